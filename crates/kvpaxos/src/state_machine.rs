@@ -2,11 +2,9 @@
 
 #![deny(clippy::disallowed_methods)]
 
-use std::hash::{BuildHasherDefault, DefaultHasher};
-
 use bytes::Bytes;
-use indexmap::IndexMap;
-use paxosrsm::state_machine::{LazySnapshot, Reader, StateMachine, put_bytes};
+use paxosrsm::{LazySnapshot, PagedMap, SnapshotReader, StateMachine, read_serde};
+use serde::{Deserialize, Serialize};
 
 use crate::command::{
     Command, Cursor, Entry, Expect, MAX_RESULT_BYTES, MAX_SCAN_BYTES, MAX_SCAN_KEYS, MAX_VALUE,
@@ -15,16 +13,19 @@ use crate::command::{
 
 /// The keys with their values and versions.
 ///
-/// The order of an `IndexMap` depends only on insertions and deletions, so it is the same on all
+/// The order of a `PagedMap` depends only on insertions and deletions, so it is the same on all
 /// replicas. With a sorted map, key comparisons took half of a replica's CPU time.
-type Entries = IndexMap<Bytes, (Bytes, Version), BuildHasherDefault<DefaultHasher>>;
+type Entries = PagedMap<(Bytes, Version)>;
+
+/// The format of a snapshot of the store.
+const FORMAT_VERSION: u8 = 1;
 
 /// Values of at least this size share the buffer of their log batch instead of being copied.
 /// Batches are limited to about 1 MiB, so such a value makes up most of its batch.
 const MIN_SHARED_VALUE_BYTES: usize = 512 << 10;
 
 /// A map from keys to values, each with the version of its last write.
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Store {
     entries: Entries,
     /// The number of writes and deletions so far, which is the source of versions.
@@ -188,31 +189,10 @@ impl StateMachine for Store {
     }
 
     fn snapshot(&self) -> LazySnapshot {
-        let store = self.clone(); // Keys and values are shared, not copied.
-        LazySnapshot::new(move || {
-            let mut snapshot = Vec::new();
-            snapshot.extend_from_slice(&store.writes.to_le_bytes());
-            snapshot.extend_from_slice(&(store.entries.len() as u64).to_le_bytes());
-            // Keep the order of the map, so that cursors stay valid after a restore.
-            for (key, (value, version)) in &store.entries {
-                put_bytes(&mut snapshot, key);
-                snapshot.extend_from_slice(&version.0.to_le_bytes());
-                put_bytes(&mut snapshot, value);
-            }
-            snapshot
-        })
+        LazySnapshot::from_serde(FORMAT_VERSION, self.clone())
     }
 
-    fn restore(snapshot: &Bytes) -> Option<Self> {
-        let mut reader = Reader::new(snapshot);
-        let (writes, count) = (reader.u64()?, reader.u64()?);
-        let mut entries = Entries::default();
-        for _ in 0..count {
-            let key = Bytes::copy_from_slice(&reader.bytes()?);
-            let version = Version(reader.u64()?);
-            let value = Bytes::copy_from_slice(&reader.bytes()?);
-            entries.insert(key, (value, version));
-        }
-        reader.finish(Self { entries, writes })
+    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
+        read_serde(FORMAT_VERSION, input)
     }
 }

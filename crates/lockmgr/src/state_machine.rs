@@ -2,8 +2,7 @@
 
 #![deny(clippy::disallowed_methods)]
 
-use bytes::Bytes;
-use paxosrsm::{LazySnapshot, StateMachine, state_machine};
+use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -14,6 +13,8 @@ use crate::{
 
 /// The maximum number of deadlock victims in one reply.
 const MAX_VICTIMS: usize = 16;
+/// The format of a snapshot of the service.
+const FORMAT_VERSION: u8 = 1;
 
 /// The state of one replica of the lock service.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,16 +124,14 @@ impl StateMachine for LockStateMachine {
     }
 
     fn snapshot(&self) -> LazySnapshot {
-        let snapshot = Self { state: self.state.without_index(), ..*self };
-        LazySnapshot::new(move || {
-            let mut bytes = Vec::new();
-            state_machine::encode(&snapshot, &mut bytes);
-            bytes
-        })
+        LazySnapshot::from_serde(
+            FORMAT_VERSION,
+            Self { state: self.state.without_index(), ..*self },
+        )
     }
 
-    fn restore(bytes: &Bytes) -> Option<Self> {
-        let snapshot: Self = state_machine::decode(bytes)?;
+    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
+        let snapshot: Self = read_serde(FORMAT_VERSION, input)?;
         Some(Self { state: snapshot.state.with_index()?, ..snapshot })
     }
 }

@@ -138,6 +138,17 @@ impl Paxos {
         &self.acceptor
     }
 
+    /// Returns whether the group has other members.
+    #[must_use]
+    pub fn has_peers(&self) -> bool {
+        self.config.members.len() > 1
+    }
+
+    /// Directs the next fetch to another peer, because the last one offered an unusable snapshot.
+    pub fn fetch_from_next_peer(&mut self) {
+        self.catch_up.rotate_peer();
+    }
+
     /// Returns the current role.
     #[must_use]
     pub fn role(&self) -> &Role {

@@ -11,6 +11,7 @@ use paxosrsm::{
     core::Restored,
     message::{Output, Request},
     sessions::{Command, Response},
+    snapshot::{Job, to_file},
 };
 use protocol::{Action, Lsn, NodeId, RawNode, Time};
 
@@ -46,8 +47,8 @@ pub(crate) fn main() {
         while let Some(action) = raw_node.next_action() {
             match action {
                 Action::Reply { reply, .. } => println!("  reply: {reply:?}"),
-                Action::Output(Output::SaveSnapshot { upto, snapshot: lazy }) => {
-                    let bytes = Bytes::from(lazy.into_bytes());
+                Action::Output(Output::Job(Job::Save { upto, payload, .. })) => {
+                    let bytes = to_file(upto, payload);
                     println!("  snapshot up to index {}: {} bytes", upto.0, bytes.len());
                     snapshot = Some(bytes);
                 }

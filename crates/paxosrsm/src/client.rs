@@ -216,6 +216,11 @@ impl<V> Connections<V> {
         self.request(server, Request::Snapshot { covering }, extract).await
     }
 
+    /// Tells `server` that its snapshot at `upto` is corrupt, so that it writes a new one.
+    pub async fn report_damaged(&self, server: NodeId, upto: Index) -> Result<(), CallError> {
+        self.request(server, Request::SnapshotDamaged(upto), |_| Some(())).await
+    }
+
     /// Fetches a snapshot chunk. Its `total` is 0 if `server` cannot serve that snapshot.
     pub async fn snapshot_chunk(
         &self,

@@ -2,15 +2,17 @@
 
 mod consensus_checks;
 mod harness;
+mod memory_worker;
 
 use bytes::Bytes;
 use protocol::{Lsn, NodeId};
 
 use crate::{
     consensus::{Consensus, Index},
-    state_machine::{Codec, LazySnapshot, StateMachine, decode, encode},
+    state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde},
 };
 use harness::Harness;
+pub use memory_worker::MemoryWorker;
 
 /// The maximum number of slots that the implementation under test may keep after a snapshot covers
 /// them. The suite relies on this limit to force snapshot transfers.
@@ -216,12 +218,10 @@ impl StateMachine for CommandRecorder {
     }
 
     fn snapshot(&self) -> LazySnapshot {
-        let mut snapshot = Vec::new();
-        encode(&self.0, &mut snapshot);
-        LazySnapshot::new(|| snapshot)
+        LazySnapshot::from_serde(1, self.0.clone())
     }
 
-    fn restore(snapshot: &Bytes) -> Option<Self> {
-        decode(snapshot).map(Self)
+    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
+        read_serde(1, input).map(Self)
     }
 }

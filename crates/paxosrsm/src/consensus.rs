@@ -42,6 +42,15 @@ pub trait Consensus: Core<Request: From<Request>, Output = Output> {
 
     /// Returns the state and counters that `synod status` shows.
     fn status(&self) -> Status;
+
+    /// Returns whether other nodes could supply a snapshot if this node's is damaged.
+    fn has_peers(&self) -> bool {
+        true
+    }
+
+    /// Called if the snapshot named by [`Output::NeedSnapshot`] is unusable. The next such output
+    /// should name another peer.
+    fn on_snapshot_rejected(&mut self) {}
 }
 
 impl Consensus for Paxos {
@@ -58,6 +67,14 @@ impl Consensus for Paxos {
 
     fn status(&self) -> Status {
         Self::status(self)
+    }
+
+    fn has_peers(&self) -> bool {
+        Self::has_peers(self)
+    }
+
+    fn on_snapshot_rejected(&mut self) {
+        self.fetch_from_next_peer();
     }
 }
 

@@ -7,6 +7,7 @@
 #![deny(clippy::disallowed_methods)]
 
 mod application;
+mod download;
 mod snapshots;
 
 use std::{
@@ -20,13 +21,12 @@ use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time
 
 use crate::{
     consensus::{Consensus, Index, RequestError},
-    message::{
-        ClientReply, ClientRequest, Digest, NodeStatus, Output, ReplicaStatus, Reply, Request,
-    },
+    message::{ClientReply, ClientRequest, NodeStatus, Output, ReplicaStatus, Reply, Request},
     scheduler::Scheduled,
     state_machine::{StateMachine, fingerprint},
 };
 use application::Completion;
+use download::Downloader;
 use snapshots::SnapshotState;
 
 pub(crate) use application::{Application, TypedApplication};
@@ -34,6 +34,10 @@ pub(crate) use application::{Application, TypedApplication};
 /// The maximum number of forwarded requests that wait for the leader's reply.
 const MAX_FORWARDED: usize = 4096;
 const MAX_FORWARDED_BYTES: usize = 64 << 20;
+/// A replica records its hash at multiples of this index, because replicas under load are rarely
+/// seen at the same index.
+const HASH_INTERVAL_SLOTS: u64 = 256;
+const MAX_RECENT_HASHES: usize = 32;
 
 /// The options of a replica.
 #[derive(Clone, Debug)]
@@ -42,7 +46,7 @@ pub struct Config {
     pub me: NodeId,
     /// The minimum number of applied command bytes between two snapshots. Default: 64 MiB.
     ///
-    /// If the latest snapshot is larger than this, its size is the threshold instead.
+    /// The threshold rises with the size of the latest snapshot.
     pub snapshot_bytes: u64,
 }
 
@@ -69,6 +73,8 @@ pub struct ReplicaCore<C, S: ?Sized> {
     applied_hash: u64,
     applied_commands: u64,
     snapshots: SnapshotState,
+    downloader: Downloader,
+    recent_hashes: VecDeque<(Index, u64)>,
     /// Requests forwarded to the leader that have no reply yet.
     forwarded: BTreeMap<CallId, Forwarded>,
     forwarded_bytes: usize,
@@ -94,9 +100,9 @@ pub struct Restored<M> {
     pub machine: M,
     /// The next index to apply.
     pub applied: Index,
-    /// The hash chain over all applied entries.
+    /// The hash chain over all applied entries and their responses.
     pub applied_hash: u64,
-    /// The size of the snapshot, in bytes.
+    /// The size of the snapshot's payload, in bytes.
     pub size: u64,
 }
 
@@ -140,6 +146,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             applied_hash,
             applied_commands: 0,
             snapshots: SnapshotState::new(applied, size),
+            downloader: Downloader::default(),
+            recent_hashes: VecDeque::new(),
             forwarded: BTreeMap::new(),
             forwarded_bytes: 0,
             read_queue: ReadQueue::default(),
@@ -160,7 +168,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.applied
     }
 
-    /// Returns the hash chain over all applied entries.
+    /// Returns the hash chain over all applied entries and their responses.
     #[must_use]
     pub fn applied_hash(&self) -> u64 {
         self.applied_hash
@@ -172,6 +180,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             consensus: self.consensus.status(),
             applied: self.applied,
             applied_hash: self.applied_hash,
+            recent_hashes: self.recent_hashes.iter().copied().collect(),
             snapshot: self.snapshots.durable(),
             commands: self.applied_commands,
         }
@@ -194,7 +203,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 paxos::Output::ReadReady { responder, query } => {
                     self.on_read_ready(now, responder, query, fx)
                 }
-                paxos::Output::NeedSnapshot { from, upto } => self.on_need_snapshot(from, upto, fx),
+                paxos::Output::NeedSnapshot { from, upto } => {
+                    self.on_need_snapshot(now, from, upto, fx)
+                }
                 paxos::Output::RoleChanged { .. } | paxos::Output::Ignored(_) => {}
             }
         }
@@ -234,12 +245,17 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.applied_commands += commands.len() as u64;
         let mut responders = responders.into_iter();
         for command in commands {
-            if let Some(completion) = self.application.apply(responders.next().flatten(), &command)
-            {
+            let (responder, hash) = (responders.next().flatten(), &mut self.applied_hash);
+            if let Some(completion) = self.application.apply(responder, &command, hash) {
                 Self::send_result(completion, fx);
             }
         }
         fx.output_immediately(Output::Applied { index, applied_hash: self.applied_hash });
+        if self.applied.0.is_multiple_of(HASH_INTERVAL_SLOTS) {
+            self.recent_hashes.push_front((self.applied, self.applied_hash));
+            self.recent_hashes.truncate(MAX_RECENT_HASHES);
+        }
+        self.cancel_obsolete_download(fx);
         self.maybe_snapshot(batch.len() as u64, fx);
     }
 
@@ -319,19 +335,17 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             }
             Request::Client(request) => self.on_client_request(now, responder, request, fx),
             Request::Chunk(request) => self.on_chunk_request(responder, request, fx),
-            Request::ChunkLoaded { load_id, chunk } => self.on_chunk_loaded(load_id, chunk, fx),
-            Request::SnapshotSaved { upto, is_durable } => {
-                self.on_snapshot_saved(now, responder, upto, is_durable, fx)
+            Request::JobDone(result) => self.on_job_done(now, responder, result, fx),
+            Request::SnapshotDamaged(upto) => {
+                self.on_snapshot_damaged(upto, fx);
+                self.on_snapshot_request(responder, upto, fx);
             }
             Request::Snapshot { covering } => self.on_snapshot_request(responder, covering, fx),
             Request::Status => {
                 let status = NodeStatus { replica: self.status(), ..NodeStatus::default() };
                 fx.reply_immediately(responder, Box::new(status));
             }
-            Request::Digest => {
-                let state_hash = fingerprint(0, &self.application.snapshot().into_bytes());
-                fx.reply_immediately(responder, Digest { applied: self.applied, state_hash });
-            }
+            Request::Digest => self.on_digest_request(responder, fx),
         }
     }
 
@@ -358,7 +372,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             (sender, Reply::Consensus(reply)) => {
                 self.step_consensus(now, Input::Reply(sender.map(|()| reply)), fx)
             }
-            (sender, Reply::Chunk(chunk)) => self.on_chunk(sender.from(), sender.call(), chunk, fx),
+            (sender, Reply::Chunk(chunk)) => self.on_chunk(now, sender.call(), chunk, fx),
+            (sender, Reply::Error(_)) => self.on_chunk_refused(sender.call(), fx),
             // A late or duplicate reply to a forwarded request that is already complete.
             _ => {}
         }
@@ -391,7 +406,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
                         RequestError::NotLeader(None)
                     };
                     fx.reply_immediately(responder, error);
-                } else if !self.on_chunk_call_failed(call) {
+                } else if !self.downloader.on_call_failed(call) {
                     self.step_consensus(now, Input::CallFailed { to, call }, fx);
                 }
             }
@@ -399,6 +414,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
                 self.step_consensus(now, Input::DiskHealthy(healthy), fx)
             }
             Input::Wake => {
+                self.compact_if_due(now, fx);
                 // Release requests first, so that they join the batch that this wake-up proposes.
                 self.run_scheduled(now, fx);
                 self.step_consensus(now, Input::Wake, fx);
@@ -415,6 +431,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
             self.read_queue.due,
             self.application.deadline(),
             self.scheduled_due,
+            self.snapshots.deadline(),
         ];
         deadlines.into_iter().flatten().min()
     }

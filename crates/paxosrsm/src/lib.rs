@@ -5,7 +5,7 @@
 //!
 //! ```
 //! use bytes::Bytes;
-//! use paxosrsm::{Codec, LazySnapshot, StateMachine, conformance};
+//! use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, conformance, read_serde};
 //!
 //! struct Counter(u64);
 //!
@@ -24,11 +24,10 @@
 //!         self.0
 //!     }
 //!     fn snapshot(&self) -> LazySnapshot {
-//!         let count = self.0;
-//!         LazySnapshot::new(move || count.to_bytes().into())
+//!         LazySnapshot::from_serde(1, self.0)
 //!     }
-//!     fn restore(snapshot: &Bytes) -> Option<Self> {
-//!         u64::decode(snapshot).map(Self)
+//!     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
+//!         read_serde(1, input).map(Self)
 //!     }
 //! }
 //!
@@ -74,10 +73,12 @@ pub mod conformance;
 pub mod consensus;
 pub mod core;
 pub mod message;
+pub mod paged_map;
 pub mod scheduler;
 pub mod server;
 pub mod sessions;
 pub mod single_node;
+pub mod snapshot;
 mod snapshot_worker;
 pub mod state_machine;
 
@@ -86,8 +87,9 @@ pub use client::{Connections, RetryingClient};
 pub use consensus::{Consensus, Index, RequestError};
 pub use core::{Config, Replica, Restored};
 pub use message::ClientRequest;
+pub use paged_map::PagedMap;
 pub use scheduler::{Scheduled, Scheduler};
 pub use sessions::{ClientId, SeqNum, Sessions};
 pub use single_node::SingleNode;
-pub use state_machine::{Codec, LazySnapshot, StateMachine};
+pub use state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde};
 pub use wal::storage;

@@ -9,7 +9,7 @@ pub use wal::Stats as LogStatus;
 
 use crate::{
     consensus::{Index, RequestError, Status},
-    state_machine::LazySnapshot,
+    snapshot::{Job, JobResult},
 };
 
 /// The maximum size of a snapshot chunk.
@@ -36,22 +36,11 @@ pub enum Request<Q> {
     Status,
     /// Asks for a hash of the entire state.
     Digest,
-    /// Local: the snapshot worker has finished an [`Output::SaveSnapshot`].
+    /// Reports that the downloaded snapshot with this index was corrupt. The replica replaces it.
+    SnapshotDamaged(Index),
+    /// Local: the snapshot worker has finished an [`Output::Job`].
     #[serde(skip)]
-    SnapshotSaved {
-        /// The index of the snapshot.
-        upto: Index,
-        /// Whether the write succeeded.
-        is_durable: bool,
-    },
-    /// Local: the snapshot worker has finished an [`Output::LoadChunk`].
-    #[serde(skip)]
-    ChunkLoaded {
-        /// The id from the output.
-        load_id: u64,
-        /// The snapshot's total size and the chunk, or `None` if the read failed.
-        chunk: Option<(u64, Bytes)>,
-    },
+    JobDone(JobResult),
 }
 
 /// An uninhabited type that stands in for consensus messages, which clients never send or receive.
@@ -140,7 +129,7 @@ pub struct SnapshotChunk {
     pub upto: Index,
     /// The byte offset of the chunk.
     pub offset: u64,
-    /// The size of the whole snapshot in bytes, or 0 if the replica cannot serve it.
+    /// The size of the whole snapshot in bytes, or 0 if the replica does not have it.
     pub total: u64,
     /// The contents of the chunk.
     pub bytes: Bytes,
@@ -167,12 +156,26 @@ pub struct ReplicaStatus {
     pub consensus: Status,
     /// The next index to apply.
     pub applied: Index,
-    /// The hash chain over all applied entries.
+    /// The hash chain over all applied entries and their responses.
     pub applied_hash: u64,
+    /// Earlier values of `applied` and `applied_hash`, at indexes that all replicas record.
+    pub recent_hashes: Vec<(Index, u64)>,
     /// The index of the latest durable snapshot, which includes all lower entries.
     pub snapshot: Index,
     /// The number of commands applied since the process started.
     pub commands: u64,
+}
+
+impl ReplicaStatus {
+    /// Returns whether two replicas of a group had different hashes at the same index.
+    #[must_use]
+    pub fn differs_from(&self, other: &Self) -> bool {
+        self.hashes().any(|(index, hash)| other.hashes().any(|(i, h)| i == index && h != hash))
+    }
+
+    fn hashes(&self) -> impl Iterator<Item = (Index, u64)> {
+        self.recent_hashes.iter().copied().chain([(self.applied, self.applied_hash)])
+    }
 }
 
 /// The status of a node. The replica fills in `replica`, and the client service adds the rest.
@@ -204,20 +207,8 @@ impl Immediate for Digest {
 /// A job or event that a replica outputs to its own process.
 #[derive(Debug)]
 pub enum Output {
-    /// Asks the process to write a snapshot durably, and then to send [`Request::SnapshotSaved`].
-    SaveSnapshot {
-        /// The index of the snapshot, which includes all lower entries.
-        upto: Index,
-        /// The contents of the snapshot file.
-        snapshot: LazySnapshot,
-    },
-    /// Asks the process to read a snapshot chunk, and then to send [`Request::ChunkLoaded`].
-    LoadChunk {
-        /// The id to return with the chunk.
-        load_id: u64,
-        /// The position from which to read at most [`MAX_CHUNK_BYTES`].
-        request: ChunkRequest,
-    },
+    /// Asks the process to run a job, and to report its result with [`Request::JobDone`].
+    Job(Job),
     /// A log entry was applied. Tests use this to compare replicas.
     Applied {
         /// The index of the entry.

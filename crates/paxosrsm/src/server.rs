@@ -17,7 +17,7 @@ use crate::{
     consensus::{ConsensusEngine, NetworkConfig, RequestError},
     core::{Application, Config, ReplicaCore, Restored, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
-    snapshot_worker::SnapshotQueue,
+    snapshot_worker::SnapshotWorker,
     state_machine::StateMachine,
 };
 
@@ -178,15 +178,17 @@ pub(crate) async fn start<E: ConsensusEngine>(
         let (records, saved) = record::replay(recovered, |records| records.collect())?;
         let consensus =
             engine.recover(seed, restored.applied, records).map_err(OpenError::Recovery)?;
+        let decoder = restored.machine.decoder();
         let core = ReplicaCore::with_application(config.clone(), consensus, restored);
         let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
-        let (jobs, worker) =
-            SnapshotQueue::new(stream, snapshots, snapshot_executor, handle.clone());
+        let worker = SnapshotWorker { stream, snapshots, executor: snapshot_executor, decoder };
+        let (jobs, worker) = worker.start(handle.clone());
         let (notification_tx, notifications) = mpsc::channel(MAX_PENDING_NOTIFICATIONS);
         let on_output = move |output: Output| match output {
             // Dropping is safe: the scheduler repeats its notifications.
             Output::Notification(notification) => drop(notification_tx.try_send(notification)),
-            output => jobs.submit(output),
+            Output::Job(job) => jobs.submit(job),
+            Output::Applied { .. } | Output::SnapshotInstalled(_) => {}
         };
         let transport = ReplicaTransport::<E> { group, connections: connections.clone() };
         let driver = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
@@ -214,15 +216,14 @@ fn restore<M: StateMachine>(
     stream: StreamId,
     initial: M,
 ) -> Result<Restored<M>, OpenError> {
-    let newest = snapshots.newest(stream).map_err(OpenError::Snapshots)?;
+    let newest = snapshots.newest(stream, Restored::read).map_err(OpenError::Snapshots)?;
     for corruption in &newest.skipped {
         tracing::error!(%corruption, "skipping a corrupt snapshot");
     }
-    let Some((_, snapshot)) = newest.snapshot else { return Ok(Restored::initial(initial)) };
+    let Some((_, restored)) = newest.snapshot else { return Ok(Restored::initial(initial)) };
     let reason = "the newest snapshot belongs to another version of this program or another type \
                   of state machine: run the version that wrote it";
-    Restored::from_snapshot(&Bytes::from(snapshot))
-        .ok_or_else(|| OpenError::Recovery(reason.to_owned()))
+    restored.ok_or_else(|| OpenError::Recovery(reason.to_owned()))
 }
 
 fn peer_service<E: ConsensusEngine>(handles: ReplicaHandles<E>) -> RpcService {

@@ -12,10 +12,15 @@ use hashlink::LruCache;
 use protocol::mutants;
 use serde::{Deserialize, Serialize};
 
-use crate::state_machine::{Codec, LazySnapshot, Reader, StateMachine, put_bytes};
+use crate::state_machine::{
+    Codec, LazySnapshot, Reader, SnapshotReader, StateMachine, put_bytes, read_serde,
+};
 
 /// The default capacity of the session table.
 pub const MAX_SESSIONS: usize = 131_072;
+
+/// The format of the session table in a snapshot.
+const FORMAT_VERSION: u8 = 1;
 
 /// The highest id that a valid snapshot can contain. It keeps the id counter from overflowing.
 const MAX_CLIENT_ID: u64 = 1 << 62;
@@ -144,6 +149,9 @@ impl<R> Session<R> {
 }
 
 /// A state machine that wraps `M` and deduplicates its commands.
+///
+/// `M` cannot have a [`Scheduler`](crate::Scheduler): a command that the scheduler proposes again
+/// would be taken for a duplicate.
 #[derive(Debug)]
 pub struct Sessions<M: StateMachine> {
     machine: M,
@@ -212,7 +220,7 @@ impl<M: StateMachine> Sessions<M> {
     }
 }
 
-impl<M: StateMachine> StateMachine for Sessions<M> {
+impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
     type Command = Command<M::Command>;
     type Response = Response<M::Response>;
     type Query = M::Query;
@@ -265,15 +273,12 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
             }
             put_bytes(&mut table, &response);
         }
-        let machine = self.machine.snapshot();
-        LazySnapshot::new(move || {
-            table.extend_from_slice(&machine.into_bytes());
-            table
-        })
+        LazySnapshot::from_serde(FORMAT_VERSION, Bytes::from(table)).chain(self.machine.snapshot())
     }
 
-    fn restore(snapshot: &Bytes) -> Option<Self> {
-        let mut reader = Reader::new(snapshot);
+    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
+        let table = read_serde(FORMAT_VERSION, input)?;
+        let mut reader = Reader::new(&table);
         let next_client_id = reader.u64()?;
         let limit = usize::try_from(reader.u64()?).ok()?;
         let count = reader.u64()?;
@@ -295,7 +300,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
                 return None; // The id was never issued, or occurs twice.
             }
         }
-        let machine = M::restore(&reader.remaining())?;
-        Some(Self { machine, sessions, next_client_id })
+        let machine = M::read_snapshot(input)?;
+        reader.finish(Self { machine, sessions, next_client_id })
     }
 }

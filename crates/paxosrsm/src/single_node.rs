@@ -190,6 +190,10 @@ impl Consensus for SingleNode {
         Paxos::request_error(reply)
     }
 
+    fn has_peers(&self) -> bool {
+        false
+    }
+
     fn leader(&self) -> Option<NodeId> {
         Some(self.me)
     }

@@ -1,94 +1,139 @@
-//! The background worker that writes and reads snapshot files, so that the replica never blocks.
+//! The background worker that runs a replica's [`Job`]s, so that the replica never blocks.
 
 use std::{io, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join};
 use net::Inbox;
 use tokio::sync::mpsc;
 use wal::{SnapshotId, SnapshotStore, StreamId, storage::SnapshotExecutor};
 
 use crate::{
     consensus::Index,
-    message::{MAX_CHUNK_BYTES, Output, Request},
+    message::{ChunkRequest, Digest, MAX_CHUNK_BYTES, Request},
+    snapshot::{Decoder, Job, JobResult, RestoredState},
 };
 
-/// The capacity of the job queue. It is never reached: a replica has at most two writes and sixteen
-/// chunk reads outstanding.
-const QUEUE_CAPACITY: usize = 64;
-
-/// The sending end of the worker's job queue. Once it is dropped, the worker finishes its jobs and
-/// ends.
-pub(crate) struct SnapshotQueue(mpsc::Sender<Output>);
+/// The sending ends of the worker's queues. Once they are dropped, the worker finishes its jobs and
+/// ends. The replica limits the number of jobs.
+pub(crate) struct SnapshotQueue {
+    /// Chunk reads have their own queue, so that a peer does not wait while a snapshot is written.
+    reads: mpsc::UnboundedSender<Job>,
+    others: mpsc::UnboundedSender<Job>,
+}
 
 impl SnapshotQueue {
-    /// Returns the queue and the worker, which reports each finished job to `inbox`.
-    pub(crate) fn new<Q: Send + 'static, R: Send + 'static>(
-        stream: StreamId,
-        snapshots: Arc<SnapshotStore>,
-        executor: SnapshotExecutor,
+    pub(crate) fn submit(&self, job: Job) {
+        let queue = if matches!(job, Job::LoadChunk(..)) { &self.reads } else { &self.others };
+        // Fails only if the worker has stopped.
+        drop(queue.send(job));
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct SnapshotWorker {
+    pub(crate) stream: StreamId,
+    pub(crate) snapshots: Arc<SnapshotStore>,
+    pub(crate) executor: SnapshotExecutor,
+    pub(crate) decoder: Decoder,
+}
+
+impl SnapshotWorker {
+    /// Returns the queue and the worker's task, which reports each result to `inbox`.
+    pub(crate) fn start<Q: Send + 'static, R: Send + 'static>(
+        self,
         inbox: Inbox<Request<Q>, R>,
-    ) -> (Self, BoxFuture<'static, io::Result<()>>) {
-        let (queue, mut jobs) = mpsc::channel(QUEUE_CAPACITY);
-        let worker = async move {
-            while let Some(job) = jobs.recv().await {
-                let snapshots = Arc::clone(&snapshots);
-                let work = move || run_job(stream, &snapshots, job);
-                let report = match &executor {
-                    SnapshotExecutor::Thread => tokio::task::spawn_blocking(work).await?,
-                    SnapshotExecutor::Task(wait_for_disk) => {
-                        let report = work();
-                        wait_for_disk().await;
-                        report
+    ) -> (SnapshotQueue, BoxFuture<'static, io::Result<()>>) {
+        let (reads, read_jobs) = mpsc::unbounded_channel();
+        let (others, other_jobs) = mpsc::unbounded_channel();
+        let reader = self.clone().serve(read_jobs, inbox.clone());
+        let both = try_join(reader, self.serve(other_jobs, inbox));
+        (SnapshotQueue { reads, others }, Box::pin(async { both.await.map(drop) }))
+    }
+
+    async fn serve<Q, R>(
+        self,
+        mut jobs: mpsc::UnboundedReceiver<Job>,
+        inbox: Inbox<Request<Q>, R>,
+    ) -> io::Result<()> {
+        while let Some(job) = jobs.recv().await {
+            if let Some(result) = self.execute(job).await? {
+                inbox.send(Request::JobDone(result)).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn execute(&self, job: Job) -> io::Result<Option<JobResult>> {
+        let SnapshotExecutor::Task(wait_for_disk) = &self.executor else {
+            let worker = self.clone();
+            return Ok(tokio::task::spawn_blocking(move || worker.run(job)).await?);
+        };
+        let result = self.run(job);
+        wait_for_disk().await;
+        Ok(result)
+    }
+
+    fn run(&self, job: Job) -> Option<JobResult> {
+        let (store, group) = (&self.snapshots, self.stream.0);
+        let id = |upto: Index| SnapshotId { stream: self.stream, index: upto.0 };
+        let log = |action: &'static str, upto: Index| {
+            move |error: &io::Error| {
+                tracing::error!(group, upto = upto.0, %error, "failed to {action} a snapshot");
+            }
+        };
+        let finish = |event: &str, upto: Index, keep: Index, bytes: u64| {
+            tracing::info!(group, upto = upto.0, bytes, "{event} a snapshot");
+            let removed = store.retain(self.stream, &|index| index >= upto.0 || index == keep.0);
+            drop(removed.inspect_err(log("clean up after", upto)));
+        };
+        Some(match job {
+            Job::Save { upto, keep, payload } => store
+                .save(&id(upto), payload.into_payload())
+                .inspect(|size| finish("wrote", upto, keep, *size))
+                .inspect_err(log("write", upto))
+                .map_or(JobResult::Failed(upto), |size| JobResult::Saved(upto, size)),
+            Job::LoadChunk(load_id, ChunkRequest { upto, offset }) => {
+                let chunk = store.read_chunk(&id(upto), offset, MAX_CHUNK_BYTES);
+                let chunk = chunk.map(|(total, bytes)| (total, Bytes::from(bytes)));
+                JobResult::ChunkLoaded(load_id, chunk.inspect_err(log("read", upto)).ok())
+            }
+            Job::WriteChunk(ChunkRequest { upto, offset }, bytes) => {
+                if offset == 0 {
+                    tracing::info!(group, upto = upto.0, "downloading a snapshot");
+                }
+                let written = store.write_chunk(&id(upto), offset, &bytes);
+                JobResult::ChunkWritten(written.inspect_err(log("download", upto)).is_ok())
+            }
+            Job::Restore { upto, keep } => {
+                match self.restore(&id(upto)).inspect_err(log("install", upto)) {
+                    Ok((size, state)) => {
+                        finish("installed", upto, keep, size);
+                        JobResult::Restored(upto, state)
                     }
-                };
-                if let Some(report) = report {
-                    inbox.send(report).await;
+                    Err(e) if e.kind() == io::ErrorKind::InvalidData => JobResult::Damaged(upto),
+                    Err(_) => JobResult::Failed(upto),
                 }
             }
-            Ok(())
+            Job::Hash(applied, state) => {
+                JobResult::Hashed(Digest { applied, state_hash: state.into_hash() })
+            }
+            Job::Discard(upto) => {
+                drop(store.discard(&id(upto)).inspect_err(log("discard", upto)));
+                return None;
+            }
+            Job::Free(_) => return None,
+        })
+    }
+
+    /// Finishes a download and decodes it. In this order, a node that has no memory for both the
+    /// old and the new state starts from the new one after it was killed.
+    fn restore(&self, id: &SnapshotId) -> io::Result<(u64, RestoredState)> {
+        let size = self.snapshots.finish(id)?;
+        let Some(state) = self.snapshots.read(id, self.decoder)? else {
+            self.snapshots.retain(self.stream, &|index| index != id.index)?;
+            return Err(io::Error::other("the peer runs another version of this program"));
         };
-        (Self(queue), Box::pin(worker))
+        Ok((size, RestoredState::once(state)))
     }
-
-    /// Queues `output` if it is a snapshot job, and ignores it otherwise.
-    pub(crate) fn submit(&self, output: Output) {
-        if matches!(output, Output::SaveSnapshot { .. } | Output::LoadChunk { .. }) {
-            // Fails only if the worker has stopped; see `QUEUE_CAPACITY`.
-            drop(self.0.try_send(output));
-        }
-    }
-}
-
-/// Runs one job and returns the request that reports its result to the replica.
-fn run_job<Q>(stream: StreamId, snapshots: &SnapshotStore, job: Output) -> Option<Request<Q>> {
-    match job {
-        Output::SaveSnapshot { upto, snapshot } => {
-            let is_durable = save(stream, snapshots, upto, snapshot.into_bytes());
-            Some(Request::SnapshotSaved { upto, is_durable })
-        }
-        Output::LoadChunk { load_id, request } => {
-            let id = SnapshotId { stream, index: request.upto.0 };
-            let chunk = snapshots.read_chunk(&id, request.offset, MAX_CHUNK_BYTES).ok();
-            let chunk = chunk.map(|(total, bytes)| (total, Bytes::from(bytes)));
-            Some(Request::ChunkLoaded { load_id, chunk })
-        }
-        Output::Applied { .. } | Output::SnapshotInstalled(_) | Output::Notification(_) => None,
-    }
-}
-
-/// Writes a snapshot and removes all but the two newest. Returns whether the snapshot is durable.
-fn save(stream: StreamId, snapshots: &SnapshotStore, upto: Index, snapshot: Vec<u8>) -> bool {
-    if let Err(error) = snapshots.save(stream, upto.0, snapshot) {
-        tracing::error!(%error, upto = upto.0, "failed to write a snapshot; log not truncated");
-        return false;
-    }
-    let newest_first = snapshots.list(stream).unwrap_or_default();
-    if let Some(previous) = newest_first.get(1) {
-        let removed = snapshots.remove_below(stream, previous.index);
-        if let Err(error) = removed {
-            tracing::warn!(%error, "failed to remove an old snapshot");
-        }
-    }
-    true
 }

@@ -1,10 +1,12 @@
 //! The [`StateMachine`] trait, and the encoding of its commands and snapshots.
 
-use std::fmt;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use protocol::codec;
 use serde::{Serialize, de::DeserializeOwned};
+pub use wal::snapshots::SnapshotReader;
+use wal::snapshots::WritePayload;
 
 use crate::scheduler::Scheduler;
 
@@ -76,11 +78,11 @@ impl_codec!(u64);
 /// A deterministic state machine: the same commands produce the same state and responses.
 ///
 /// It must not depend on a clock, randomness or hash order, and must report failures as responses.
-pub trait StateMachine: Sized {
+pub trait StateMachine: Sized + Send + 'static {
     /// A request that may change the state. Commands go through the log.
     type Command: Codec;
     /// The result of a command.
-    type Response: Codec + Clone;
+    type Response: Codec + Clone + Send;
     /// A read-only request. Queries are not logged.
     type Query: Codec;
     /// The result of a query.
@@ -101,6 +103,8 @@ pub trait StateMachine: Sized {
     fn query(&self, query: Self::Query) -> Self::QueryResult;
 
     /// Captures the current state, to be serialized later on another thread.
+    ///
+    /// The replica waits for this call, so keep large data in a [`PagedMap`](crate::PagedMap).
     fn snapshot(&self) -> LazySnapshot;
 
     /// Returns an estimate of the bytes that commands have freed since the last call.
@@ -111,34 +115,76 @@ pub trait StateMachine: Sized {
         0
     }
 
-    /// Rebuilds the state machine from a snapshot. Returns `None` if the snapshot is invalid.
-    fn restore(snapshot: &Bytes) -> Option<Self>;
+    /// Reads what [`snapshot`](Self::snapshot) wrote. Returns `None` if the input is invalid.
+    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self>;
+
+    /// Like [`read_snapshot`](Self::read_snapshot), for exactly one snapshot in memory.
+    fn restore(snapshot: &Bytes) -> Option<Self> {
+        let bytes: &mut dyn io::Read = &mut &snapshot[..];
+        let mut input = io::Read::take(bytes, snapshot.len() as u64);
+        Self::read_snapshot(&mut input).filter(|_| input.limit() == 0)
+    }
 }
 
 /// A point-in-time view of a state whose serialization is deferred to the snapshot worker.
-pub struct LazySnapshot(Box<dyn FnOnce() -> Vec<u8> + Send>);
+pub struct LazySnapshot(WritePayload<'static>);
 
 impl LazySnapshot {
-    /// Creates a snapshot from a closure, whose result must not depend on later changes of the
-    /// state.
-    #[must_use]
-    pub fn new(serialize: impl FnOnce() -> Vec<u8> + Send + 'static) -> Self {
-        Self(Box::new(serialize))
+    /// Creates a snapshot from a closure, whose output must not depend on later changes of the
+    /// state. Equal states must produce equal writes.
+    pub fn new(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static) -> Self {
+        Self(Box::new(write))
     }
 
     /// Creates a snapshot that consists of the byte `format` and the serde encoding of `state`.
     pub fn from_serde(format: u8, state: impl Serialize + Send + 'static) -> Self {
-        Self::new(move || {
-            let mut snapshot = vec![format];
-            encode(&state, &mut snapshot);
-            snapshot
-        })
+        Self::new(move |output| codec::write(&(format, state), output))
     }
 
-    /// Serializes the snapshot. Equal states must produce equal bytes.
+    /// Returns a snapshot that consists of this one and then `next`.
+    #[must_use]
+    pub fn chain(self, next: Self) -> Self {
+        Self::new(|output| (self.0)(output).and_then(|()| (next.0)(output)))
+    }
+
+    /// Returns the function that serializes the snapshot.
+    #[must_use]
+    pub fn into_payload(self) -> WritePayload<'static> {
+        self.0
+    }
+
+    /// Serializes the snapshot into memory.
     #[must_use]
     pub fn into_bytes(self) -> Vec<u8> {
-        (self.0)()
+        let mut bytes = Vec::new();
+        (self.0)(&mut bytes).expect("writing to memory succeeds");
+        bytes
+    }
+
+    /// Returns a hash of the serialized snapshot.
+    #[must_use]
+    pub fn into_hash(self) -> u64 {
+        let mut hash = HashWriter(0);
+        (self.0)(&mut hash).expect("hashing succeeds");
+        hash.0
+    }
+}
+
+/// Reverses [`LazySnapshot::from_serde`]. Returns `None` for another format or invalid input.
+pub fn read_serde<T: DeserializeOwned>(format: u8, input: &mut SnapshotReader<'_>) -> Option<T> {
+    (codec::read::<u8>(input)? == format).then(|| codec::read(input))?
+}
+
+struct HashWriter(u64);
+
+impl io::Write for HashWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 = fingerprint(self.0, bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -3,6 +3,8 @@
 //! Integers have variable length, trailing bytes are rejected, and lengths in the input are not
 //! trusted.
 
+use std::io;
+
 use bincode::Options;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -64,6 +66,23 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: u64) -> Result<T, Malfor
 /// If the input does not start with a valid value.
 pub fn decode_prefix<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, Malformed> {
     options(bytes.len() as u64).deserialize_from(bytes).map_err(|e| malformed::<T>(&e))
+}
+
+/// Writes the encoding of `value` to a stream, without a size limit.
+///
+/// # Errors
+///
+/// If the stream fails.
+pub fn write<T: Serialize>(value: &T, output: &mut dyn io::Write) -> io::Result<()> {
+    bincode::DefaultOptions::new().serialize_into(output, value).map_err(|error| match *error {
+        bincode::ErrorKind::Io(error) => error,
+        error => io::Error::other(error),
+    })
+}
+
+/// Reads one value from a stream. Returns `None` if the stream fails or holds no valid value.
+pub fn read<T: DeserializeOwned>(input: &mut io::Take<&mut dyn io::Read>) -> Option<T> {
+    options(input.limit()).deserialize_from(input).ok()
 }
 
 fn malformed<T>(error: &bincode::Error) -> Malformed {

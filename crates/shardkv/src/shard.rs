@@ -4,19 +4,24 @@
 //! its writes, and a key's version is the clock at its last write.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    ops::Bound::{Excluded, Unbounded},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
 use bytes::Bytes;
 use kvpaxos::Version;
 use lockmgr::StartTimestamp;
+use paxosrsm::PagedMap;
 use protocol::mutants;
 use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
 use crate::{
-    Map, OpResult, TxnId,
+    OpResult, TxnId,
     session::Sessions,
     txn::{StoredValue, Write, append_bytes},
 };
@@ -50,17 +55,41 @@ enum KeyLock {
 pub(crate) struct ChangeTracker {
     /// The shard's clock when tracking began.
     pub(crate) since: Version,
-    /// The changed keys, by the version of their last change.
-    pub(crate) by_version: BTreeMap<Version, Bytes>,
+    /// The changed keys, by the version of their last change, in pages of consecutive versions.
+    pages: BTreeMap<u64, ChangePage>,
     /// The deleted keys, with the version of their deletion.
-    deleted: Map<Bytes, Version>,
+    deleted: PagedMap<Version>,
 }
 
 /// How far the number of tracked deletions may exceed the number of live keys. Beyond this the
 /// tracker is reset and the copy restarts.
 const MAX_TRACKED_DELETIONS: usize = 65_536;
 
+const VERSIONS_PER_PAGE: u64 = 1024;
+
+/// A part of the changed keys, which snapshots share until it changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct ChangePage(Arc<BTreeMap<Version, Bytes>>);
+
+impl Serialize for ChangePage {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        BTreeMap::serialize(&self.0, serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for ChangePage {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        BTreeMap::deserialize(deserializer).map(|keys| Self(Arc::new(keys)))
+    }
+}
+
 impl ChangeTracker {
+    /// Returns the keys whose last change is later than `version`, oldest first.
+    pub(crate) fn after(&self, version: Version) -> impl Iterator<Item = (&Version, &Bytes)> {
+        let pages = self.pages.range(version.0 / VERSIONS_PER_PAGE..);
+        pages.flat_map(move |(_, page)| page.0.range((Excluded(version), Unbounded)))
+    }
+
     fn record(
         &mut self,
         key: &Bytes,
@@ -68,13 +97,19 @@ impl ChangeTracker {
         new_version: Version,
         is_deleted: bool,
     ) {
-        if let Some(old_version) = old_version.or_else(|| self.deleted.swap_remove(key)) {
-            self.by_version.remove(&old_version);
+        if let Some(old_version) = old_version.or_else(|| self.deleted.swap_remove(key))
+            && let Entry::Occupied(mut page) = self.pages.entry(old_version.0 / VERSIONS_PER_PAGE)
+        {
+            Arc::make_mut(&mut page.get_mut().0).remove(&old_version);
+            if page.get().0.is_empty() {
+                page.remove();
+            }
         }
         if is_deleted {
             self.deleted.insert(key.clone(), new_version);
         }
-        self.by_version.insert(new_version, key.clone());
+        let page = self.pages.entry(new_version.0 / VERSIONS_PER_PAGE).or_default();
+        Arc::make_mut(&mut page.0).insert(new_version, key.clone());
     }
 }
 
@@ -110,8 +145,7 @@ impl Eq for OpCounter {}
 /// One partition of the key space, and the unit of migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
-    #[serde(with = "indexmap::map::serde_seq")]
-    pub(crate) entries: Map<Bytes, (Bytes, Version)>,
+    pub(crate) entries: PagedMap<(Bytes, Version)>,
     /// The number of writes, including those at earlier owners. It is also the latest version.
     pub(crate) clock: Version,
     /// The version of the last deletion, which every missing key reports as its own. It lets
@@ -276,10 +310,9 @@ impl Shard {
     /// Removes at most `max_keys` keys from a dropped shard and returns the number of bytes freed.
     pub(crate) fn free(&mut self, max_keys: usize) -> u64 {
         self.changes = None;
-        let remaining = self.entries.len().saturating_sub(max_keys);
-        let removed = self.entries.drain(remaining..);
+        let removed = std::iter::from_fn(|| self.entries.pop()).take(max_keys);
         let freed = removed.map(|(key, (value, _))| (key.len() + value.len()) as u64).sum();
-        if remaining == 0 {
+        if self.entries.is_empty() {
             *self = Self::default();
         }
         freed

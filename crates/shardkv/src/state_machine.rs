@@ -14,7 +14,7 @@ use bytes::Bytes;
 use kvpaxos::Version;
 use paxosrsm::{
     ClientId,
-    state_machine::{LazySnapshot, StateMachine, decode, fingerprint},
+    state_machine::{LazySnapshot, SnapshotReader, StateMachine, fingerprint, read_serde},
 };
 use protocol::mutants;
 use serde::{Deserialize, Serialize};
@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The format version, stored in the first byte of a snapshot.
-const SNAPSHOT_VERSION: u8 = 1;
+const SNAPSHOT_VERSION: u8 = 2;
 /// The maximum total size of the values in one read result. A single value always fits.
 const MAX_RESULT_BYTES: usize = 2 << 20;
 /// The maximum number of keys examined for one page of a scan.
@@ -254,13 +254,12 @@ impl StateMachine for Group {
     }
 
     fn snapshot(&self) -> LazySnapshot {
-        // The clone shares keys and values instead of copying them.
+        // The clone shares the pages of the shards instead of copying them.
         LazySnapshot::from_serde(SNAPSHOT_VERSION, self.clone())
     }
 
-    fn restore(snapshot: &Bytes) -> Option<Self> {
-        let (version, payload) = snapshot.split_first()?;
-        let mut group: Option<Self> = decode(payload).filter(|_| *version == SNAPSHOT_VERSION);
+    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
+        let mut group: Option<Self> = read_serde(SNAPSHOT_VERSION, input);
         if mutants::is_enabled("forgets-its-votes-at-a-restart") {
             let owned = group.iter_mut().flat_map(|group| group.owned.values_mut());
             owned.for_each(|owned| owned.shard.forget_prepared());

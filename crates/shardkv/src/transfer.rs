@@ -10,8 +10,6 @@
 //! written or deleted during the copy are sent again as changes, in version order. Sessions and
 //! prepared transactions are copied after the freeze, when they can no longer change.
 
-use std::ops::Bound::{Excluded, Unbounded};
-
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE, Version};
 use paxosrsm::{ClientId, SeqNum};
@@ -148,10 +146,7 @@ impl Shard {
 
     fn copy_changes(&self, since: Version, is_frozen: bool, writer: &mut ChunkWriter) -> Cursor {
         let mut last_copied = since;
-        let changes = self
-            .changes
-            .iter()
-            .flat_map(|changes| changes.by_version.range((Excluded(since), Unbounded)));
+        let changes = self.changes.iter().flat_map(|changes| changes.after(since));
         for (version, key) in changes {
             let added = match self.get(key) {
                 (Some(value), current) => writer.try_push(key.len() + value.len(), || {

@@ -7,8 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
-use paxosrsm::state_machine::{LazySnapshot, StateMachine, decode};
+use paxosrsm::state_machine::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
 use protocol::{NodeId, codec};
 use serde::{Deserialize, Serialize};
 
@@ -340,9 +339,8 @@ impl StateMachine for ShardMaster {
         LazySnapshot::from_serde(FORMAT_VERSION, self.clone())
     }
 
-    fn restore(snapshot: &Bytes) -> Option<Self> {
-        let (version, payload) = snapshot.split_first()?;
-        let master: Self = decode(payload).filter(|_| *version == FORMAT_VERSION)?;
+    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
+        let master: Self = read_serde(FORMAT_VERSION, input)?;
         let mut pairs = master.maps.iter().zip(master.maps.iter().skip(1));
         let is_contiguous = pairs.all(|(previous, next)| previous.num.next() == next.num);
         let has_shards = master.maps.front().is_some_and(|map| !map.assignments.is_empty());

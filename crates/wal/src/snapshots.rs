@@ -1,88 +1,196 @@
 //! Snapshot files. A replica stores, sends and exports a snapshot in this one format.
 //!
-//! An *image* is an encoded snapshot, with these byte offsets:
-//!
 //! ```text
-//!  0 "SYNODSNP"     12 u32 checksum of the rest   24 u64 payload length   33 u128 origin
-//!  8 u32 version    16 u64 index                  32 u8 1 if exported     49 payload
+//!  0 "SYNODSNP"     12 u64 index          21 u128 origin    end-12 u64 length up to here
+//!  8 u32 version    20 u8 1 if exported   37 payload        end-4  u32 checksum of these bytes
 //! ```
 //!
-//! The origin is the cluster id in an exported snapshot, and otherwise the id of the replica's log
-//! stream.
+//! Snapshots are written and read as streams, so no file is ever in memory as a whole.
 
-use std::io;
-use std::ops::Range;
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
-use crate::disk::{read_file, write_atomically};
+use protocol::mutants;
+
+use crate::disk::DiskFile;
 use crate::{ClusterId, Disk, StreamId};
 
 /// The first bytes of every snapshot.
 pub const MAGIC: [u8; 8] = *b"SYNODSNP";
-const VERSION: u32 = 2;
-const HEADER_LEN: usize = 49;
-const ORIGIN: Range<usize> = 33..HEADER_LEN;
+const VERSION: u32 = 3;
+const HEADER_LEN: usize = 37;
+const TRAILER_LEN: usize = 12;
+const BUFFER_BYTES: usize = 64 << 10;
+/// A file is synced each time it has grown by this much. One large sync at the end would delay the
+/// syncs of the log on the same disk.
+const SYNC_INTERVAL_BYTES: u64 = 4 << 20;
 
-/// Maximum length of a snapshot in bytes.
-pub const MAX_SNAPSHOT_LEN: u64 = 4 << 30;
+/// The unread part of a snapshot's payload.
+pub type SnapshotReader<'a> = io::Take<&'a mut dyn Read>;
+/// A function that writes a snapshot's payload.
+pub type WritePayload<'a> = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'a>;
+/// A function that decodes a snapshot's payload. It runs before the checksum is known, so it must
+/// tolerate any input.
+pub type ReadPayload<T> = fn(Header, &mut SnapshotReader<'_>) -> T;
+
+/// Where a snapshot comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// A replica wrote it to replace records of this log stream.
+    Stream(StreamId),
+    /// It was exported from this cluster.
+    Export(ClusterId),
+}
 
 /// The metadata at the start of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The snapshot covers all slots below this one.
     pub index: u64,
-    /// Source cluster of an exported snapshot, otherwise `None`.
-    pub exported_from: Option<ClusterId>,
+    /// Where the snapshot comes from.
+    pub origin: Origin,
 }
 
 impl Header {
-    /// Returns a snapshot with this header, whose payload is the concatenation of `parts`.
-    #[must_use]
-    pub fn encode(self, parts: &[&[u8]]) -> Vec<u8> {
-        let length: usize = parts.iter().map(|part| part.len()).sum();
-        let mut image = Vec::with_capacity(HEADER_LEN + length);
-        image.extend(MAGIC);
-        image.extend(VERSION.to_le_bytes());
-        image.extend([0; 4]);
-        image.extend(self.index.to_le_bytes());
-        image.extend((length as u64).to_le_bytes());
-        image.push(self.exported_from.is_some().into());
-        image.extend(self.exported_from.map_or(0, |cluster| cluster.0).to_le_bytes());
-        parts.iter().for_each(|part| image.extend_from_slice(part));
-        set_checksum(&mut image);
-        image
+    /// Writes a snapshot with this header.
+    pub fn write(self, output: &mut dyn Write, payload: WritePayload<'_>) -> io::Result<()> {
+        let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, Checksummed::new(output));
+        let (is_export, origin) = match self.origin {
+            Origin::Stream(stream) => (0, u128::from(stream.0)),
+            Origin::Export(cluster) => (1, cluster.0),
+        };
+        let (version, index) = (VERSION.to_le_bytes(), self.index.to_le_bytes());
+        let fields = [&MAGIC[..], &version, &index, &[is_export], &origin.to_le_bytes()];
+        buffered.write_all(&fields.concat())?;
+        payload(&mut buffered)?;
+        let written = buffered.into_inner()?;
+        let trailer = written.trailer();
+        written.stream.write_all(&trailer)
     }
 
-    /// Verifies a snapshot's format and checksum, and returns its header and payload.
+    /// Reads a snapshot of `len` bytes, and returns the result of `decode` if it is intact.
     ///
     /// # Errors
     ///
-    /// A description of the check that failed.
-    pub fn verify(image: &[u8]) -> Result<(Self, &[u8]), &'static str> {
-        let (header, payload) = image.split_at_checked(HEADER_LEN).ok_or("its end is missing")?;
-        let u64_at = |offset: usize| {
-            u64::from_le_bytes(header[offset..offset + 8].try_into().expect("8 bytes"))
+    /// `InvalidData` with the check that failed, or an error of `input`.
+    pub fn read<T>(
+        input: &mut dyn Read,
+        len: u64,
+        decode: ReadPayload<T>,
+    ) -> io::Result<(Self, T)> {
+        let mut decoded = None;
+        let header = Self::visit(input, len, &mut |header, payload| {
+            decoded = Some(decode(header, payload));
+        })?;
+        Ok((header, decoded.expect("an intact snapshot has a payload")))
+    }
+
+    fn visit(
+        input: &mut dyn Read,
+        len: u64,
+        on_payload: &mut dyn FnMut(Self, &mut SnapshotReader<'_>),
+    ) -> io::Result<Self> {
+        let payload_len = len.checked_sub((HEADER_LEN + TRAILER_LEN) as u64);
+        let payload_len = payload_len.ok_or_else(|| corrupt("its end is missing"))?;
+        let body = Checksummed::new(Read::take(&mut *input, len - TRAILER_LEN as u64));
+        let mut body = BufReader::with_capacity(len.min(BUFFER_BYTES as u64) as usize, body);
+        let mut bytes = [0; HEADER_LEN];
+        body.read_exact(&mut bytes)?;
+        if bytes[..8] != MAGIC || bytes[8..12] != VERSION.to_le_bytes() {
+            return Err(corrupt("its format version is unknown"));
+        }
+        let index = u64::from_le_bytes(bytes[12..20].try_into().expect("8 bytes"));
+        let origin = u128::from_le_bytes(bytes[21..].try_into().expect("16 bytes"));
+        let origin = match bytes[20] {
+            0 => Origin::Stream(StreamId(origin as u32)),
+            _ => Origin::Export(ClusterId(origin)),
         };
-        if header[..8] != MAGIC || header[8..12] != VERSION.to_le_bytes() {
-            return Err("its format version is unknown");
+        let header = Self { index, origin };
+        on_payload(header, &mut Read::take(&mut body as &mut dyn Read, payload_len));
+        io::copy(&mut body, &mut io::sink())?;
+        let (expected, mut trailer) = (body.get_ref().trailer(), [0; TRAILER_LEN]);
+        input.read_exact(&mut trailer)?;
+        match trailer[..8] == expected[..8] {
+            false if mutants::is_enabled("short-snapshot-accepted") => Ok(header),
+            false => Err(corrupt("its end is missing")),
+            true if trailer != expected => Err(corrupt("its checksums do not match")),
+            true => Ok(header),
         }
-        if (payload.len() as u64) < u64_at(24) {
-            return Err("its end is missing");
-        }
-        if header[12..16] != crc32c::crc32c(&image[16..]).to_le_bytes() {
-            return Err("its checksums do not match");
-        }
-        let cluster = ClusterId(u128::from(u64_at(41)) << 64 | u128::from(u64_at(33)));
-        Ok((
-            Self { index: u64_at(16), exported_from: (header[32] == 1).then_some(cluster) },
-            payload,
-        ))
     }
 }
 
-fn set_checksum(image: &mut [u8]) {
-    let checksum = crc32c::crc32c(&image[16..]);
-    image[12..16].copy_from_slice(&checksum.to_le_bytes());
+fn corrupt(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
+}
+
+/// A stream that counts and checksums the bytes that pass through it.
+struct Checksummed<S> {
+    stream: S,
+    len: u64,
+    checksum: u32,
+}
+
+impl<S> Checksummed<S> {
+    fn new(stream: S) -> Self {
+        Self { stream, len: 0, checksum: 0 }
+    }
+
+    fn add(&mut self, bytes: &[u8]) {
+        self.len += bytes.len() as u64;
+        self.checksum = crc32c::crc32c_append(self.checksum, bytes);
+    }
+
+    fn trailer(&self) -> [u8; TRAILER_LEN] {
+        let mut trailer = [0; TRAILER_LEN];
+        trailer[..8].copy_from_slice(&self.len.to_le_bytes());
+        trailer[8..].copy_from_slice(&self.checksum.to_le_bytes());
+        trailer
+    }
+}
+
+impl<S: Read> Read for Checksummed<S> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.stream.read(buffer).inspect(|len| self.add(&buffer[..*len]))
+    }
+}
+
+impl<S: Write> Write for Checksummed<S> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.stream.write(bytes).inspect(|len| self.add(&bytes[..*len]))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.stream.flush()
+    }
+}
+
+/// A file as a stream. Reading past its end is an error.
+struct FileCursor {
+    file: Arc<dyn DiskFile>,
+    offset: u64,
+}
+
+impl Read for FileCursor {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.file.read_at(self.offset, buffer)?;
+        self.offset += buffer.len() as u64;
+        Ok(buffer.len())
+    }
+}
+
+impl Write for FileCursor {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write_at(self.offset, bytes)?;
+        if self.offset % SYNC_INTERVAL_BYTES + bytes.len() as u64 >= SYNC_INTERVAL_BYTES {
+            self.file.sync()?;
+        }
+        self.offset += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Identifies a snapshot file.
@@ -101,8 +209,14 @@ impl SnapshotId {
         format!("snap-{:03}-{:020}", self.stream.0, self.index)
     }
 
-    fn origin(&self) -> [u8; 16] {
-        u128::from(self.stream.0).to_le_bytes()
+    /// Returns the header of the file.
+    #[must_use]
+    pub fn header(&self) -> Header {
+        Header { index: self.index, origin: Origin::Stream(self.stream) }
+    }
+
+    fn unfinished_name(&self) -> String {
+        format!("{}.tmp", self.file_name())
     }
 
     fn from_file_name(name: &str) -> Option<Self> {
@@ -113,10 +227,10 @@ impl SnapshotId {
 }
 
 /// The result of [`SnapshotStore::newest`].
-#[derive(Debug, Default)]
-pub struct NewestSnapshot {
+#[derive(Debug)]
+pub struct NewestSnapshot<T> {
     /// Id and contents of the newest valid snapshot, if any.
-    pub snapshot: Option<(SnapshotId, Vec<u8>)>,
+    pub snapshot: Option<(SnapshotId, T)>,
     /// An error message for each newer snapshot that could not be read.
     pub skipped: Vec<String>,
 }
@@ -133,25 +247,56 @@ impl SnapshotStore {
         Self { disk }
     }
 
-    /// Atomically saves an image from [`Header::encode`], with `stream` as its origin. Older
-    /// snapshots remain until [`remove_below`](Self::remove_below).
+    /// Atomically saves a snapshot and returns its size in bytes. After an error, no unfinished
+    /// file remains.
+    pub fn save(&self, snapshot: &SnapshotId, payload: WritePayload<'_>) -> io::Result<u64> {
+        self.discard(snapshot)?;
+        let file = self.disk.open(&snapshot.unfinished_name(), true)?;
+        let written = snapshot.header().write(&mut FileCursor { file, offset: 0 }, payload);
+        if written.is_err() && !mutants::is_enabled("failed-snapshot-stays") {
+            drop(self.discard(snapshot));
+        }
+        written.and_then(|()| self.finish(snapshot))
+    }
+
+    /// Writes a downloaded chunk to an unfinished file. Chunks may arrive in any order.
+    pub fn write_chunk(&self, snapshot: &SnapshotId, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let name = snapshot.unfinished_name();
+        let file = self.disk.open(&name, false).or_else(|_| self.disk.open(&name, true))?;
+        FileCursor { file, offset }.write_all(bytes)
+    }
+
+    /// Makes an unfinished file a durable snapshot, and returns its size in bytes.
     ///
     /// # Errors
     ///
-    /// Fails if the image is too long or has no header, or on a disk error.
-    pub fn save(&self, stream: StreamId, index: u64, mut image: Vec<u8>) -> io::Result<SnapshotId> {
-        if image.len() as u64 > MAX_SNAPSHOT_LEN
-            || image.len() < HEADER_LEN
-            || !image.starts_with(&MAGIC)
-        {
-            return Err(io::ErrorKind::InvalidInput.into());
+    /// `InvalidData` if it is corrupt, or a disk error. The unfinished file is then removed.
+    pub fn finish(&self, snapshot: &SnapshotId) -> io::Result<u64> {
+        let finish = || {
+            let name = snapshot.unfinished_name();
+            let file = self.disk.open(&name, false)?;
+            file.sync()?;
+            // Detect a lost write now, while the log that this file replaces still exists.
+            self.read_file(&name, snapshot, |_, _| ())?;
+            self.disk.rename(&name, &snapshot.file_name())?;
+            self.disk.sync_dir()?;
+            file.size()
+        };
+        finish().inspect_err(|_| drop(self.discard(snapshot)))
+    }
+
+    /// Removes the unfinished file of `snapshot`, if there is one.
+    pub fn discard(&self, snapshot: &SnapshotId) -> io::Result<()> {
+        match self.disk.remove(&snapshot.unfinished_name()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
         }
-        let snapshot = SnapshotId { stream, index };
-        if image[ORIGIN] != snapshot.origin() {
-            image[ORIGIN].copy_from_slice(&snapshot.origin());
-            set_checksum(&mut image);
-        }
-        write_atomically(&*self.disk, &snapshot.file_name(), &image).map(|()| snapshot)
+    }
+
+    /// Removes the unfinished files that a crash has left.
+    pub fn discard_all(&self) -> io::Result<()> {
+        let parse = |name: &String| SnapshotId::from_file_name(name.strip_suffix(".tmp")?);
+        self.disk.list()?.iter().filter_map(parse).try_for_each(|snapshot| self.discard(&snapshot))
     }
 
     /// Lists a stream's snapshots, newest first, without verifying them.
@@ -170,12 +315,16 @@ impl SnapshotStore {
     /// # Errors
     ///
     /// Fails only if the directory cannot be listed.
-    pub fn newest(&self, stream: StreamId) -> io::Result<NewestSnapshot> {
+    pub fn newest<T>(
+        &self,
+        stream: StreamId,
+        decode: ReadPayload<T>,
+    ) -> io::Result<NewestSnapshot<T>> {
         let mut skipped = Vec::new();
         for snapshot in self.list(stream)? {
-            match self.read(&snapshot) {
-                Ok(image) => {
-                    return Ok(NewestSnapshot { snapshot: Some((snapshot, image)), skipped });
+            match self.read(&snapshot, decode) {
+                Ok(decoded) => {
+                    return Ok(NewestSnapshot { snapshot: Some((snapshot, decoded)), skipped });
                 }
                 Err(error) => {
                     skipped.push(format!("cannot read {}: {error}", snapshot.file_name()))
@@ -185,15 +334,19 @@ impl SnapshotStore {
         Ok(NewestSnapshot { snapshot: None, skipped })
     }
 
-    /// Reads and verifies a whole snapshot file.
-    pub fn read(&self, snapshot: &SnapshotId) -> io::Result<Vec<u8>> {
-        let image = read_file(&*self.disk, &snapshot.file_name())?;
-        let (header, _) = Header::verify(&image).map_err(io::Error::other)?;
-        let expected = Header { index: snapshot.index, exported_from: None };
-        if header != expected || image[ORIGIN] != snapshot.origin() {
-            return Err(io::Error::other("its stream or index differs from the one in its name"));
+    /// Reads a snapshot file, and returns the result of `decode` if the file is intact.
+    pub fn read<T>(&self, snapshot: &SnapshotId, decode: ReadPayload<T>) -> io::Result<T> {
+        self.read_file(&snapshot.file_name(), snapshot, decode)
+    }
+
+    fn read_file<T>(&self, name: &str, id: &SnapshotId, decode: ReadPayload<T>) -> io::Result<T> {
+        let file = self.disk.open(name, false)?;
+        let len = file.size()?;
+        let (header, decoded) = Header::read(&mut FileCursor { file, offset: 0 }, len, decode)?;
+        if header != id.header() {
+            return Err(corrupt("its stream or index differs from the one in its name"));
         }
-        Ok(image)
+        Ok(decoded)
     }
 
     /// Returns a snapshot file's total length and up to `len` bytes from `offset`.
@@ -213,18 +366,14 @@ impl SnapshotStore {
         Ok((total, bytes))
     }
 
-    /// Durably removes a stream's snapshots below `index`, including temporary files from failed
-    /// saves.
+    /// Durably removes a stream's snapshots, except those for whose index `keep` returns true.
     ///
     /// # Errors
     ///
     /// After an error, only some of them may have been removed.
-    pub fn remove_below(&self, stream: StreamId, index: u64) -> io::Result<()> {
-        for name in self.disk.list()? {
-            let found = SnapshotId::from_file_name(name.strip_suffix(".tmp").unwrap_or(&name));
-            if found.is_some_and(|found| found.stream == stream && found.index < index) {
-                self.disk.remove(&name)?;
-            }
+    pub fn retain(&self, stream: StreamId, keep: &dyn Fn(u64) -> bool) -> io::Result<()> {
+        for snapshot in self.list(stream)?.iter().filter(|snapshot| !keep(snapshot.index)) {
+            self.disk.remove(&snapshot.file_name())?;
         }
         self.disk.sync_dir()
     }

@@ -117,6 +117,8 @@ impl Storage {
         config: LogConfig,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
+        // The log may need the space that an unfinished snapshot takes.
+        SnapshotStore::new(Arc::clone(&disk)).discard_all().map_err(OpenError::Snapshots)?;
         let identity = Identity::open(&*disk, ClusterId(u128::from(cluster)), node)?;
         let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, config)?;
         let (wal, snapshots) = (Arc::new(wal), Arc::new(SnapshotStore::new(disk)));

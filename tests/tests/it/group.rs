@@ -12,6 +12,7 @@ use paxos::{
 use paxosrsm::{
     Consensus, Replica, Restored, StateMachine,
     message::{Output, Reply, Request},
+    snapshot::{Job, JobResult},
 };
 use protocol::{Action, NodeId};
 use sim::{CheckResult, Io, View, world::Record};
@@ -21,9 +22,9 @@ use crate::{
     hosts::{Hosts, Timers},
 };
 use invariants::ReplicaChecker;
-use snapshots::{DiskCompletion, SimSnapshots};
+use snapshots::{QueueId, SimSnapshots};
 
-/// The request id of `Request::SnapshotSaved` is this base plus the snapshot's index, so that
+/// The request id of a snapshot's report is this base plus the snapshot's index, so that
 /// `check_action` can recognize the reply. The ids of client requests stay below it.
 const SAVED_REQUEST_ID_BASE: u64 = 1 << 40;
 
@@ -99,7 +100,7 @@ pub struct ReplicaGroup {
     pub paxos_checker: InvariantChecker,
     pub snapshots: SimSnapshots,
     pub checker: ReplicaChecker,
-    timers: Timers<DiskCompletion>,
+    timers: Timers<QueueId>,
 }
 
 impl ReplicaGroup {
@@ -159,13 +160,12 @@ impl ReplicaGroup {
         io: &mut Io<Node<M>>,
     ) {
         let issuer = (node, hosts.incarnations[&node]);
-        let (delay, completion) = match output {
-            Output::SaveSnapshot { upto, snapshot } => {
-                self.checker.on_save(node);
-                self.snapshots.save(issuer, upto, snapshot.into_bytes().into(), &self.params, io)
-            }
-            Output::LoadChunk { load_id, request } => {
-                self.snapshots.load(issuer, load_id, request, &self.params, io)
+        let (delay, queue) = match output {
+            Output::Job(job) => {
+                if matches!(job, Job::Save { .. } | Job::Restore { .. }) {
+                    self.checker.on_save(node);
+                }
+                self.snapshots.submit(issuer, job, &self.params, &mut io.rng)
             }
             Output::Applied { index, applied_hash } => {
                 return self.checker.on_applied(node, index, applied_hash);
@@ -176,7 +176,7 @@ impl ReplicaGroup {
             }
             Output::Notification(_) => return,
         };
-        self.timers.schedule(io, delay, completion);
+        self.timers.schedule(io, delay, queue);
     }
 
     /// Completes a disk operation unless its node has crashed since. Ignores other timers.
@@ -187,23 +187,26 @@ impl ReplicaGroup {
         probes: &mut CodeProbes,
         io: &mut Io<Node<M>>,
     ) {
-        let Some(completion) = self.timers.pending.remove(&token) else { return };
-        let (node, incarnation) = completion.issuer();
+        let Some(queue) = self.timers.pending.remove(&token) else { return };
+        let (node, incarnation) = queue.issuer;
         if hosts.incarnations[&node] != incarnation || hosts.down.contains(&node) {
             return;
         }
         match hosts.remaining_pause(node, io.now) {
             // Wait out the pause here: the simulator would deliver a queued request even if the
             // node crashed and restarted in the meantime.
-            Some(pause) => self.timers.schedule(io, pause, completion),
+            Some(pause) => self.timers.schedule(io, pause, queue),
             None => {
-                let request = self.snapshots.complete(completion, probes);
-                let request_id = if let Request::SnapshotSaved { upto, .. } = request {
-                    SAVED_REQUEST_ID_BASE + upto.0
-                } else {
-                    0
+                let result = self.snapshots.run_next::<M>(queue, &self.params, probes, &mut io.rng);
+                let Some(result) = result else { return };
+                let request_id = match result {
+                    JobResult::Saved(upto, _)
+                    | JobResult::Restored(upto, _)
+                    | JobResult::Damaged(upto)
+                    | JobResult::Failed(upto) => SAVED_REQUEST_ID_BASE + upto.0,
+                    _ => 0,
                 };
-                io.request(Duration::ZERO, node, request_id, request);
+                io.request(Duration::ZERO, node, request_id, Request::JobDone(result));
             }
         }
     }

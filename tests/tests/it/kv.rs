@@ -171,14 +171,6 @@ impl SystemUnderTest for KvStore {
         Some(self.group.recover(node, seed, records, self.params.new_machine()))
     }
 
-    /// Serializes the snapshots of a twin, the second copy of a replica that detects
-    /// nondeterminism. Serializing tells a replica the snapshot's size, so both copies must do it.
-    fn on_twin_output(&self, output: Output) {
-        if let Output::SaveSnapshot { snapshot, .. } = output {
-            drop(snapshot.into_bytes());
-        }
-    }
-
     fn full_state(&self, core: &Node) -> String {
         format!("{core:?}")
     }

@@ -69,7 +69,8 @@ fn decoding_random_bytes_never_panics() {
         // A checksum protects snapshots, but `restore` must still tolerate any input.
         drop(Store::restore(&random_bytes));
     });
-    assert!(Store::restore(&Bytes::from(vec![0xFF; 16])).is_none(), "a forged count is rejected");
+    let forged = paxosrsm::LazySnapshot::from_serde(1, u64::MAX).into_bytes();
+    assert!(Store::restore(&forged.into()).is_none(), "a forged count is rejected");
 }
 
 /// Checks that any input that decodes re-encodes to the same bytes.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
 
-use super::CommandRecorder;
+use super::{CommandRecorder, MemoryWorker};
 use crate::{
     Codec, Config, Consensus, Index, Replica, RequestError, Restored,
     message::{Output, Reply, Request},
@@ -28,7 +28,7 @@ pub(super) struct Harness<'a, C: Consensus> {
     raw_nodes: BTreeMap<NodeId, RawNode<Replica<C, CommandRecorder>>>,
     /// The durable records of each member.
     pub(super) logs: BTreeMap<NodeId, Records<C>>,
-    pub(super) snapshots: BTreeMap<NodeId, BTreeMap<Index, Bytes>>,
+    pub(super) snapshots: BTreeMap<NodeId, MemoryWorker>,
     now: Time,
     last_request_id: u64,
     /// The unanswered calls between members, by request id.
@@ -64,7 +64,7 @@ impl<'a, C: Consensus> Harness<'a, C> {
 
     /// Crashes a member and recovers it from its durable state, with a new snapshot threshold.
     pub(super) fn restart(&mut self, me: NodeId, snapshot_bytes: u64) -> Result<(), String> {
-        let restored = match self.snapshots.entry(me).or_default().last_key_value() {
+        let restored = match self.snapshots.entry(me).or_default().files.last_key_value() {
             Some((_, snapshot)) => Restored::from_snapshot(snapshot).expect("a durable snapshot"),
             None => Restored::initial(CommandRecorder::default()),
         };
@@ -99,7 +99,7 @@ impl<'a, C: Consensus> Harness<'a, C> {
     }
 
     pub(super) fn newest_snapshot(&self, id: NodeId) -> Option<Index> {
-        self.snapshots[&id].keys().next_back().copied()
+        self.snapshots[&id].files.keys().next_back().copied()
     }
 
     fn deliver(&mut self, from: Option<NodeId>, to: NodeId, request: Request<C::Request>) -> u64 {
@@ -189,21 +189,11 @@ impl<'a, C: Consensus> Harness<'a, C> {
             Action::TruncateLog(first_needed) => {
                 self.logs.entry(id).or_default().retain(|(lsn, _)| *lsn >= first_needed)
             }
-            Action::Output(Output::SaveSnapshot { upto, snapshot }) => {
-                snapshots.insert(upto, Bytes::from(snapshot.into_bytes()));
-                if snapshots.len() > 2 {
-                    snapshots.pop_first();
+            Action::Output(Output::Job(job)) => {
+                let result = snapshots.run::<CommandRecorder>(job, CHUNK_BYTES);
+                if let Some(result) = result.filter(|_| !self.is_snapshot_ack_lost) {
+                    self.deliver(None, id, Request::JobDone(result));
                 }
-                if !self.is_snapshot_ack_lost {
-                    self.deliver(None, id, Request::SnapshotSaved { upto, is_durable: true });
-                }
-            }
-            Action::Output(Output::LoadChunk { load_id, request }) => {
-                let chunk = snapshots.get(&request.upto).map(|snapshot| {
-                    let rest = snapshot.iter().skip(request.offset as usize);
-                    (snapshot.len() as u64, rest.take(CHUNK_BYTES).copied().collect())
-                });
-                self.deliver(None, id, Request::ChunkLoaded { load_id, chunk });
             }
             Action::Output(_) => {}
         }

@@ -4,10 +4,14 @@
 //! machines.
 
 use bytes::Bytes;
-use protocol::{Responder, Time};
+use protocol::{Responder, Time, mutants};
 
 use super::Restored;
-use crate::{ClientRequest, Codec, Index, LazySnapshot, Scheduled, Scheduler, StateMachine};
+use crate::{
+    ClientRequest, Codec, LazySnapshot, Scheduled, Scheduler, StateMachine,
+    snapshot::{AnyMachine, Decoder},
+    state_machine::fingerprint,
+};
 
 /// A responder and its encoded result, which is `None` if the request could not be decoded.
 pub(super) type Completion = (Responder, Option<Bytes>);
@@ -19,17 +23,20 @@ pub trait Application {
     /// Returns the request if it can enter consensus now, or `None` if the scheduler queued it.
     fn admit(&mut self, responder: Responder, request: ClientRequest)
     -> Option<(Responder, Bytes)>;
-    /// Applies a command. Returns `None` if no client waits at this replica, or if the scheduler
-    /// queued the request again.
-    fn apply(&mut self, responder: Option<Responder>, command: &Bytes) -> Option<Completion>;
+    /// Applies a command and chains its response onto `hash`. Returns `None` if no client waits at
+    /// this replica, or if the scheduler queued the request again.
+    fn apply(
+        &mut self,
+        responder: Option<Responder>,
+        command: &Bytes,
+        hash: &mut u64,
+    ) -> Option<Completion>;
     fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion>;
     fn snapshot(&self) -> LazySnapshot;
     fn take_freed_bytes(&mut self) -> u64;
-    /// Returns the snapshot's index if it is intact and belongs to this type of state machine.
-    fn verify_snapshot(&self, snapshot: &Bytes) -> Option<Index>;
-    /// Replaces the state with `snapshot` if it is valid and ahead of `applied`, and returns the
-    /// new log position.
-    fn install_snapshot(&mut self, snapshot: &Bytes, applied: Index) -> Option<Restored<()>>;
+    fn decoder(&self) -> Decoder;
+    /// Exchanges the state machine with `other`, which the decoder has produced.
+    fn swap_machine(&mut self, other: &mut AnyMachine);
     fn tick(&mut self, now: Time);
     fn deadline(&self) -> Option<Time>;
     fn on_leader_start(&mut self);
@@ -44,11 +51,13 @@ pub trait Application {
 pub struct TypedApplication<M: StateMachine> {
     pub(super) machine: M,
     scheduler: M::Scheduler,
+    /// A reused buffer for the encoding of the latest response.
+    response: Vec<u8>,
 }
 
 impl<M: StateMachine> TypedApplication<M> {
     pub(crate) fn boxed(machine: M) -> Box<Self> {
-        Box::new(Self { machine, scheduler: M::Scheduler::default() })
+        Box::new(Self { machine, scheduler: M::Scheduler::default(), response: Vec::new() })
     }
 }
 
@@ -68,9 +77,19 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         }
     }
 
-    fn apply(&mut self, responder: Option<Responder>, command: &Bytes) -> Option<Completion> {
+    fn apply(
+        &mut self,
+        responder: Option<Responder>,
+        command: &Bytes,
+        hash: &mut u64,
+    ) -> Option<Completion> {
         let Some(decoded) = M::Command::decode(command) else { return Some((responder?, None)) };
         let response = self.machine.apply(decoded);
+        if !mutants::is_enabled("hash-ignores-responses") {
+            self.response.clear();
+            response.encode(&mut self.response);
+            *hash = fingerprint(*hash, &self.response);
+        }
         let (responder, response) =
             self.scheduler.on_applied(&self.machine, responder?, command, response)?;
         Some((responder, Some(response.to_bytes())))
@@ -92,16 +111,12 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         self.machine.take_freed_bytes()
     }
 
-    fn verify_snapshot(&self, snapshot: &Bytes) -> Option<Index> {
-        Some(Restored::<M>::from_snapshot(snapshot)?.applied)
+    fn decoder(&self) -> Decoder {
+        |header, input| Restored::<M>::read(header, input).map(Restored::into_any)
     }
 
-    fn install_snapshot(&mut self, snapshot: &Bytes, applied: Index) -> Option<Restored<()>> {
-        let restored =
-            Restored::from_snapshot(snapshot).filter(|restored| restored.applied > applied)?;
-        let Restored { machine, applied, applied_hash, size } = restored;
-        self.machine = machine;
-        Some(Restored { machine: (), applied, applied_hash, size })
+    fn swap_machine(&mut self, other: &mut AnyMachine) {
+        std::mem::swap(&mut self.machine, other.downcast_mut().expect("the types are the same"));
     }
 
     fn tick(&mut self, now: Time) {

@@ -1,122 +1,80 @@
-//! Taking, serving and installing snapshots.
+//! Taking snapshots, and serving them to lagging replicas.
 //!
-//! The log is truncated only after the snapshot that replaces it is durable. A lagging replica
-//! downloads a snapshot in chunks from any peer that has it, and resumes after a failed call. It
-//! replaces its state only after the downloaded snapshot is durable.
+//! The log is truncated only after the snapshot that replaces it is durable.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use protocol::{CallId, Effects, NodeId, Responder, Time, mutants};
-use wal::snapshots::{Header, MAX_SNAPSHOT_LEN};
+use protocol::{Effects, Responder, Time, mutants};
 
-use super::{Application, ReplicaCore, Restored};
+use super::{Application, ReplicaCore};
 use crate::{
     consensus::{Consensus, Index, RequestError},
-    message::{ChunkRequest, MAX_CHUNK_BYTES, Output, Request, SnapshotChunk, SnapshotReply},
-    state_machine::{LazySnapshot, Reader, StateMachine},
+    message::{ChunkRequest, Output, Request, SnapshotChunk, SnapshotReply},
+    snapshot::{self, Job, JobResult},
 };
 
 /// The maximum number of concurrent chunk reads from disk.
 const MAX_CHUNK_LOADS: usize = 16;
+/// The maximum number of requests that wait for a hash of the state.
+const MAX_DIGEST_REQUESTS: usize = 64;
+/// The log, which stays in memory, may grow as large as the state up to this size. Beyond that it
+/// is limited to a quarter of the state, which still bounds write amplification.
+const LARGE_LOG_BYTES: u64 = 512 << 20;
+/// After a peer has requested a chunk, the log is kept for one second per megabyte of snapshot, but
+/// at most this long. The peer needs that time to decode the snapshot and fetch the log behind it.
+const MAX_LOG_RETENTION: Duration = Duration::from_secs(120);
 
-/// The snapshots that a replica has, is writing, or is transferring.
-#[derive(Debug)]
+/// The snapshots that a replica has, is writing, or is serving.
+#[derive(Debug, Default)]
 pub(super) struct SnapshotState {
     /// The index of the latest durable snapshot.
     durable: Index,
     /// The index of the snapshot before it, which peers may still be downloading.
     previous: Index,
+    /// Whether the latest snapshot turned out to be corrupt or unreadable.
+    is_damaged: bool,
     /// The size of the latest durable snapshot, minus the bytes that commands have freed since; see
-    /// [`StateMachine::take_freed_bytes`].
+    /// [`StateMachine::take_freed_bytes`](crate::StateMachine::take_freed_bytes).
     size: u64,
-    /// The size of the snapshot being written. Set by the snapshot worker, read once it is durable.
-    written_size: Arc<AtomicU64>,
     /// The index of the snapshot being written.
     writing: Option<Index>,
     /// Bytes applied or freed since the latest snapshot started.
-    changed_bytes: u64,
+    applied_bytes: u64,
     /// Bytes freed since the latest snapshot started, which that snapshot may still contain.
     freed_bytes: u64,
     /// The chunk requests that wait for a disk read, by load id.
     loads: BTreeMap<u64, (Responder, ChunkRequest)>,
     last_load_id: u64,
-    download: Option<Download>,
-    /// A downloaded snapshot that will be installed once it is durable.
-    installing: Option<(Index, Bytes)>,
-}
-
-/// A snapshot download in progress.
-#[derive(Debug)]
-struct Download {
-    /// The index of the snapshot, which includes all lower entries.
-    upto: Index,
-    bytes: Vec<u8>,
-    /// The chunk request in flight, if any.
-    call: Option<CallId>,
+    /// The time until which a downloading peer needs the log.
+    retain_log_until: Time,
+    /// The worker's report of the latest snapshot, while the truncation of the log is deferred.
+    deferred_compaction: Option<Responder>,
+    /// The requests that wait for the hash being computed.
+    digest_requests: Vec<Responder>,
 }
 
 impl SnapshotState {
     pub(super) fn new(durable: Index, size: u64) -> Self {
-        Self {
-            durable,
-            previous: durable,
-            size,
-            written_size: Arc::default(),
-            writing: None,
-            changed_bytes: 0,
-            freed_bytes: 0,
-            loads: BTreeMap::new(),
-            last_load_id: 0,
-            download: None,
-            installing: None,
-        }
+        Self { durable, previous: durable, size, ..Self::default() }
     }
 
     pub(super) fn durable(&self) -> Index {
         self.durable
     }
-}
 
-/// The first byte of a snapshot's payload. Snapshots of other versions are rejected.
-const FORMAT_VERSION: u8 = 2;
-
-/// Builds a snapshot file. Its payload is [`FORMAT_VERSION`], the applied hash and the state
-/// machine.
-fn encode_snapshot(applied: Index, applied_hash: u64, machine: LazySnapshot) -> Vec<u8> {
-    let index = applied.0 + u64::from(mutants::is_enabled("snapshot-off-by-one"));
-    Header { index, exported_from: None }.encode(&[
-        &[FORMAT_VERSION],
-        &applied_hash.to_le_bytes(),
-        &machine.into_bytes(),
-    ])
-}
-
-impl<M: StateMachine> Restored<M> {
-    /// Builds the snapshot file of this state.
-    pub fn to_snapshot(&self) -> Vec<u8> {
-        encode_snapshot(self.applied, self.applied_hash, self.machine.snapshot())
+    /// Returns the index of the newest snapshot that is not known to be damaged.
+    pub(super) fn intact(&self) -> Index {
+        if self.is_damaged { self.previous } else { self.durable }
     }
 
-    /// Decodes a snapshot file. Returns `None` if it is corrupt, or of another version or state
-    /// machine.
-    #[must_use]
-    pub fn from_snapshot(snapshot: &Bytes) -> Option<Self> {
-        let (header, payload) = Header::verify(snapshot).ok()?;
-        let body = snapshot.slice_ref(payload);
-        let mut reader = Reader::new(&body);
-        if reader.u8()? != FORMAT_VERSION {
-            return None;
-        }
-        let (applied, applied_hash) = (Index(header.index), reader.u64()?);
-        let machine = M::restore(&reader.remaining())?;
-        Some(Self { machine, applied, applied_hash, size: snapshot.len() as u64 })
+    pub(super) fn on_durable(&mut self, upto: Index, size: u64) {
+        self.previous = self.intact();
+        (self.durable, self.size, self.is_damaged) = (upto, size, false);
+    }
+
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.deferred_compaction.as_ref().map(|_| self.retain_log_until)
     }
 }
 
@@ -126,16 +84,20 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let freed = self.application.take_freed_bytes();
         self.snapshots.size = self.snapshots.size.saturating_sub(freed);
         self.snapshots.freed_bytes += freed;
-        self.snapshots.changed_bytes += bytes + freed;
-        let threshold = self.config.snapshot_bytes.max(self.snapshots.size);
-        // All replicas apply the same bytes. Each raises its threshold by up to 3/8, depending on
-        // its node id, so that they do not write their snapshots at the same time.
-        let stagger = u64::from(self.config.me.0.wrapping_sub(1) % 4);
-        let threshold = threshold.saturating_add(threshold / 8 * stagger);
-        if self.snapshots.changed_bytes < threshold || self.snapshots.writing.is_some() {
-            return;
+        self.snapshots.applied_bytes += bytes + freed;
+        if self.snapshots.applied_bytes >= self.snapshot_threshold() {
+            self.start_snapshot(fx);
         }
-        self.start_snapshot(fx);
+    }
+
+    fn snapshot_threshold(&self) -> u64 {
+        // A node without peers keeps the log of two intervals, so each is half as long.
+        let size = self.snapshots.size / if self.consensus.has_peers() { 1 } else { 2 };
+        let threshold = size.min(LARGE_LOG_BYTES).max(size / 4).max(self.config.snapshot_bytes);
+        // All replicas apply the same bytes. Adding 0 to 3 eighths to the threshold, by node id,
+        // keeps them from writing their snapshots at the same time.
+        let stagger = u64::from(self.config.me.0.wrapping_sub(1) % 4);
+        threshold.saturating_add(threshold / 8 * stagger)
     }
 
     /// Replies with the index of the latest durable snapshot if it includes all entries below
@@ -146,141 +108,111 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         covering: Index,
         fx: &mut Effects<Self>,
     ) {
-        if covering <= self.snapshots.durable {
+        if covering <= self.snapshots.durable && !self.snapshots.is_damaged {
             return fx.reply_immediately(responder, SnapshotReply(Some(self.snapshots.durable)));
         }
-        if covering <= self.applied && self.snapshots.writing.is_none() {
+        if covering <= self.applied {
             self.start_snapshot(fx);
         }
         fx.reply_immediately(responder, SnapshotReply(None));
     }
 
+    /// Starts a snapshot, unless one is being written or installed.
     fn start_snapshot(&mut self, fx: &mut Effects<Self>) {
-        let (upto, applied_hash, machine) =
-            (self.applied, self.applied_hash, self.application.snapshot());
-        self.snapshots.changed_bytes = 0;
+        if self.snapshots.writing.is_some() || self.downloader.is_restoring() {
+            return;
+        }
+        let upto =
+            Index(self.applied.0 - u64::from(mutants::is_enabled("snapshot-sees-later-writes")));
+        self.snapshots.applied_bytes = 0;
         self.snapshots.freed_bytes = 0;
         self.snapshots.writing = Some(upto);
-        let written_size = Arc::clone(&self.snapshots.written_size);
-        let snapshot = LazySnapshot::new(move || {
-            let snapshot = encode_snapshot(upto, applied_hash, machine);
-            written_size.store(snapshot.len() as u64, Relaxed);
-            snapshot
-        });
-        fx.output_immediately(Output::SaveSnapshot { upto, snapshot });
+        let payload = snapshot::payload(self.applied_hash, self.application.snapshot());
+        let keep = self.snapshots.intact();
+        fx.output_immediately(Output::Job(Job::Save { upto, keep, payload }));
         if mutants::is_enabled("log-shortened-before-snapshot") {
             fx.send(self.config.me, Request::Consensus(paxos::Request::Compact(upto).into()));
         }
     }
 
-    /// Handles the end of a snapshot write: truncates the log, or installs a downloaded snapshot.
+    /// Handles a report of the snapshot worker.
     ///
-    /// Does neither if the write failed or the snapshot is no newer than the latest durable one.
-    /// The reply is then `Busy`, which the snapshot worker ignores.
-    pub(super) fn on_snapshot_saved(
+    /// The worker ignores replies. Tests use them: the consensus core answers the report of a
+    /// snapshot that truncates the log, and that of any other snapshot is answered with `Busy`.
+    pub(super) fn on_job_done(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        result: JobResult,
+        fx: &mut Effects<Self>,
+    ) {
+        match result {
+            JobResult::Saved(upto, size) if self.snapshots.writing == Some(upto) => {
+                return self.on_snapshot_saved(now, responder, upto, size, fx);
+            }
+            JobResult::Saved(..) => {}
+            JobResult::Failed(upto) if self.snapshots.writing == Some(upto) => {
+                self.snapshots.writing = None;
+                // The log has not shrunk, so try again after an eighth of the usual interval.
+                if !mutants::is_enabled("failed-snapshot-is-retried-late") {
+                    let nearly_due = self.snapshot_threshold() / 8 * 7;
+                    self.snapshots.applied_bytes = self.snapshots.applied_bytes.max(nearly_due);
+                }
+            }
+            JobResult::Failed(_) => self.reject_download(now, fx),
+            JobResult::Damaged(_) => self.on_download_damaged(now, fx),
+            JobResult::Restored(_, state) => return self.install(now, responder, &state, fx),
+            JobResult::ChunkLoaded(id, chunk) => return self.on_chunk_loaded(now, id, chunk, fx),
+            JobResult::ChunkWritten(is_ok) => return self.on_chunk_written(now, is_ok, fx),
+            JobResult::Hashed(digest) => {
+                let requests = self.snapshots.digest_requests.drain(..);
+                return requests.for_each(|request| fx.reply_immediately(request, digest));
+            }
+        }
+        fx.reply_immediately(responder, RequestError::Busy);
+    }
+
+    fn on_snapshot_saved(
         &mut self,
         now: Time,
         responder: Responder,
         upto: Index,
-        is_durable: bool,
+        size: u64,
         fx: &mut Effects<Self>,
     ) {
-        if self.snapshots.writing == Some(upto) {
-            self.snapshots.writing = None;
+        self.snapshots.writing = None;
+        let freed = self.snapshots.freed_bytes;
+        self.snapshots.on_durable(upto, size.saturating_sub(freed));
+        if freed > 0 {
+            // Check again now: a group that has dropped all its data may get no further command.
+            self.maybe_snapshot(0, fx);
         }
-        let installing = self.snapshots.installing.take_if(|(index, _)| *index == upto);
-        if !is_durable || upto <= self.snapshots.durable {
-            return fx.reply_immediately(responder, RequestError::Busy);
+        if let Some(earlier) = self.snapshots.deferred_compaction.replace(responder) {
+            // A slow peer holds the log back for at most one interval between snapshots.
+            fx.reply_immediately(earlier, RequestError::Busy);
+            self.snapshots.retain_log_until = Time::ZERO;
         }
-        self.snapshots.previous = self.snapshots.durable;
-        self.snapshots.durable = upto;
-        let Some((_, snapshot)) = installing else {
-            // This replica took the snapshot itself.
-            let freed = self.snapshots.freed_bytes;
-            self.snapshots.size = self.snapshots.written_size.load(Relaxed).saturating_sub(freed);
-            if freed > 0 {
-                // Check again now: a group that has dropped all its data may get no further
-                // command.
-                self.maybe_snapshot(0, fx);
-            }
-            return self.request_consensus(now, responder, paxos::Request::Compact(upto), fx);
-        };
-        self.snapshots.size = snapshot.len() as u64;
-        let Some(restored) = self.application.install_snapshot(&snapshot, self.applied) else {
-            return fx.reply_immediately(responder, RequestError::Busy);
-        };
-        self.applied = restored.applied;
-        self.applied_hash = restored.applied_hash;
-        fx.output_immediately(Output::SnapshotInstalled(upto));
-        self.request_consensus(now, responder, paxos::Request::Install(upto), fx);
+        self.compact_if_due(now, fx);
     }
 
-    /// Starts or resumes a download, because the peer has truncated entries that this replica
-    /// needs.
-    pub(super) fn on_need_snapshot(&mut self, from: NodeId, upto: Index, fx: &mut Effects<Self>) {
-        if upto <= self.applied || self.snapshots.installing.is_some() {
-            return;
-        }
-        match &mut self.snapshots.download {
-            Some(download) if download.call.is_some() => {}
-            Some(download) if download.upto == upto => {
-                let offset = download.bytes.len() as u64;
-                download.call = Some(fx.send_immediately(from, ChunkRequest { upto, offset }));
-            }
-            download => {
-                let call = Some(fx.send_immediately(from, ChunkRequest { upto, offset: 0 }));
-                *download = Some(Download { upto, bytes: Vec::new(), call });
-            }
-        }
-    }
-
-    /// Appends a downloaded chunk, then requests the next one or saves the complete snapshot.
-    pub(super) fn on_chunk(
-        &mut self,
-        from: NodeId,
-        call: CallId,
-        chunk: SnapshotChunk,
-        fx: &mut Effects<Self>,
-    ) {
-        let Some(download) =
-            self.snapshots.download.as_mut().filter(|download| download.call == Some(call))
-        else {
+    /// Truncates the log after a new snapshot, unless a downloading peer still needs it.
+    pub(super) fn compact_if_due(&mut self, now: Time, fx: &mut Effects<Self>) {
+        let is_due = now >= self.snapshots.retain_log_until;
+        let Some(responder) = self.snapshots.deferred_compaction.take_if(|_| is_due) else {
             return;
         };
-        download.call = None;
-        let is_expected =
-            chunk.upto == download.upto && chunk.offset == download.bytes.len() as u64;
-        if !is_expected || chunk.bytes.is_empty() || chunk.total > MAX_SNAPSHOT_LEN {
-            // The peer cannot serve this snapshot. The consensus core will output `NeedSnapshot`
-            // again.
-            self.snapshots.download = None;
-            return;
-        }
-        download.bytes.extend_from_slice(&chunk.bytes);
-        let (upto, offset) = (download.upto, download.bytes.len() as u64);
-        if offset < chunk.total {
-            download.call = Some(fx.send_immediately(from, ChunkRequest { upto, offset }));
-            return;
-        }
-        let Some(download) = self.snapshots.download.take() else { return };
-        let snapshot = Bytes::from(download.bytes);
-        // Verify before saving, so that an invalid snapshot never reaches the disk.
-        if self.application.verify_snapshot(&snapshot) == Some(upto) {
-            self.snapshots.installing = Some((upto, snapshot.clone()));
-            let snapshot = LazySnapshot::new(move || snapshot.to_vec());
-            fx.output_immediately(Output::SaveSnapshot { upto, snapshot });
-        }
+        // A node without peers can replace a damaged snapshot only from the one before and the log.
+        let has_peers = self.consensus.has_peers();
+        let upto = if has_peers { self.snapshots.durable } else { self.snapshots.previous };
+        self.request_consensus(now, responder, paxos::Request::Compact(upto), fx);
     }
 
-    /// Returns whether the failed call was a chunk request. If so, the download pauses until the
-    /// next `NeedSnapshot`.
-    pub(super) fn on_chunk_call_failed(&mut self, call: CallId) -> bool {
-        match &mut self.snapshots.download {
-            Some(download) if download.call == Some(call) => {
-                download.call = None;
-                true
-            }
-            _ => false,
+    /// Stops offering a corrupt or unreadable snapshot, and replaces it from the state in memory.
+    pub(super) fn on_snapshot_damaged(&mut self, upto: Index, fx: &mut Effects<Self>) {
+        self.snapshots.retain_log_until = Time::ZERO;
+        if upto == self.snapshots.durable && upto > Index(0) {
+            self.snapshots.is_damaged = true;
+            self.start_snapshot(fx);
         }
     }
 
@@ -291,30 +223,56 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         request: ChunkRequest,
         fx: &mut Effects<Self>,
     ) {
-        let is_available =
-            request.upto == self.snapshots.durable || request.upto == self.snapshots.previous;
-        if !is_available || self.snapshots.loads.len() >= MAX_CHUNK_LOADS {
+        let SnapshotState { durable, previous, is_damaged, .. } = self.snapshots;
+        let upto = request.upto;
+        let is_available = if upto == durable { !is_damaged } else { upto == previous };
+        if !is_available {
+            // The consensus core may be offering a snapshot that was found damaged at the start.
+            if (durable..=self.applied).contains(&upto) {
+                self.start_snapshot(fx);
+            }
             return fx.reply_immediately(responder, unavailable(request));
+        }
+        if self.snapshots.loads.len() >= MAX_CHUNK_LOADS {
+            return fx.reply_immediately(responder, RequestError::Busy);
         }
         self.snapshots.last_load_id += 1;
         let load_id = self.snapshots.last_load_id;
         self.snapshots.loads.insert(load_id, (responder, request));
-        fx.output_immediately(Output::LoadChunk { load_id, request });
+        fx.output_immediately(Output::Job(Job::LoadChunk(load_id, request)));
     }
 
     /// Replies with a chunk that the snapshot worker has read.
-    pub(super) fn on_chunk_loaded(
+    fn on_chunk_loaded(
         &mut self,
+        now: Time,
         load_id: u64,
         chunk: Option<(u64, Bytes)>,
         fx: &mut Effects<Self>,
     ) {
         let Some((responder, request)) = self.snapshots.loads.remove(&load_id) else { return };
-        let Some((total, bytes)) = chunk.filter(|(_, bytes)| bytes.len() <= MAX_CHUNK_BYTES) else {
+        let ChunkRequest { upto, offset } = request;
+        let Some((total, bytes)) = chunk.filter(|(total, _)| *total > 0) else {
+            self.on_snapshot_damaged(upto, fx);
             return fx.reply_immediately(responder, unavailable(request));
         };
-        let ChunkRequest { upto, offset } = request;
+        if responder.peer().is_some() && !mutants::is_enabled("log-truncated-during-download") {
+            let retention = Duration::from_micros(total).min(MAX_LOG_RETENTION);
+            self.snapshots.retain_log_until = now.plus(retention);
+        }
         fx.reply_immediately(responder, SnapshotChunk { upto, offset, total, bytes });
+    }
+
+    /// Asks the snapshot worker to hash the state. Concurrent requests share one result.
+    pub(super) fn on_digest_request(&mut self, responder: Responder, fx: &mut Effects<Self>) {
+        if self.snapshots.digest_requests.len() >= MAX_DIGEST_REQUESTS {
+            return fx.reply_immediately(responder, RequestError::Busy);
+        }
+        if self.snapshots.digest_requests.is_empty() {
+            let job = Job::Hash(self.applied, self.application.snapshot());
+            fx.output_immediately(Output::Job(job));
+        }
+        self.snapshots.digest_requests.push(responder);
     }
 }
 

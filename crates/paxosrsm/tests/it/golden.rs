@@ -100,6 +100,7 @@ fn status() -> NodeStatus {
         consensus,
         applied: Index(9),
         applied_hash: 300,
+        recent_hashes: vec![(Index(8), 7)],
         snapshot: Index(2),
         commands: 7,
     };
@@ -127,6 +128,7 @@ fn replica_messages_match_golden_bytes() {
         Request::Snapshot { covering: upto },
         Request::Status,
         Request::Digest,
+        Request::SnapshotDamaged(upto),
     ];
     let (name_of, names) = sim::variants!(Request<u8>:
         "consensus" => Request::Consensus(_),
@@ -135,7 +137,8 @@ fn replica_messages_match_golden_bytes() {
         "snapshot" => Request::Snapshot { .. },
         "status" => Request::Status,
         "digest" => Request::Digest,
-        "local" => Request::SnapshotSaved { .. } | Request::ChunkLoaded { .. },
+        "damaged" => Request::SnapshotDamaged(_),
+        "local" => Request::JobDone(_),
     );
     // The last variant is local and has no encoding.
     golden.add_messages(&requests, (name_of, &names[..names.len() - 1]));
@@ -210,7 +213,8 @@ fn count_beyond_end_of_input_is_rejected() {
     let restore = |session_count: u64| {
         // The capacity admits any count, so only the end of the input can reject it.
         let (next_client_id, capacity) = (1, usize::MAX as u64);
-        let mut snapshot = [next_client_id, capacity, session_count].map(u64::to_le_bytes).concat();
+        let table = [next_client_id, capacity, session_count].map(u64::to_le_bytes).concat();
+        let mut snapshot = paxosrsm::LazySnapshot::from_serde(1, Bytes::from(table)).into_bytes();
         snapshot.extend(CommandRecorder::default().snapshot().into_bytes());
         Sessions::<CommandRecorder>::restore(&Bytes::from(snapshot))
     };

@@ -8,6 +8,7 @@ use paxosrsm::{
     message::{ChunkRequest, Output, Reply, Request, SnapshotReply},
     sessions::Command,
     single_node::SingleNodeRequest,
+    snapshot::{Job, JobResult, to_file},
 };
 use protocol::{Lsn, NodeId, RawNode, Time};
 use sim::Driver;
@@ -40,10 +41,10 @@ fn submit(node: &mut Node, command: &'static str) {
     assert!(matches!(call(node, Request::command(command.into())), Some(Reply::Done(_))));
 }
 
-/// Removes the replica's last output, and returns its snapshot if it is a `SaveSnapshot`.
+/// Removes the replica's last output, and returns its snapshot if it is a `Job::Save`.
 fn take_pending_snapshot(node: &mut Node) -> Option<(Index, Bytes)> {
-    let Output::SaveSnapshot { upto, snapshot } = node.outputs.pop()? else { return None };
-    Some((upto, Bytes::from(snapshot.into_bytes())))
+    let Output::Job(Job::Save { upto, payload, .. }) = node.outputs.pop()? else { return None };
+    Some((upto, to_file(upto, payload)))
 }
 
 #[test]
@@ -71,7 +72,7 @@ fn corrupted_or_truncated_snapshot_is_rejected() {
     let snapshot = sample_snapshot();
     let restored = Restored::<CommandRecorder>::from_snapshot(&snapshot).expect("a valid snapshot");
     assert_eq!((restored.applied, restored.machine.0.len()), (Index(1), 1));
-    assert_eq!(restored.size, snapshot.len() as u64);
+    assert_eq!(restored.size, restored.to_payload().into_bytes().len() as u64);
     for bit in 0..snapshot.len() * 8 {
         let mut corrupted = snapshot.to_vec();
         corrupted[bit / 8] ^= 1 << (bit % 8);
@@ -89,18 +90,57 @@ fn corrupted_or_truncated_snapshot_is_rejected() {
 }
 
 #[test]
-fn snapshots_continue_after_failed_write() {
-    let mut node = start(CommandRecorder::default(), 10);
-    submit(&mut node, "well above the byte threshold");
-    let (upto, _) = take_pending_snapshot(&mut node).expect("the threshold was reached");
-    submit(&mut node, "well above the byte threshold");
-    assert!(take_pending_snapshot(&mut node).is_none(), "a write is in progress");
-    call(&mut node, Request::SnapshotSaved { upto, is_durable: false });
+fn failed_snapshot_is_retried_soon() {
+    let mut node = start(CommandRecorder::default(), 8000);
+    let commands_until_snapshot = |node: &mut Node| {
+        (1..10_000).find(|_| {
+            submit(node, "0123456789");
+            take_pending_snapshot(node).is_some()
+        })
+    };
+    let interval = commands_until_snapshot(&mut node).unwrap();
+    call(&mut node, Request::JobDone(JobResult::Failed(Index(interval))));
     assert_eq!(node.core().consensus().status().floor, Index(0), "the log is not truncated");
-    submit(&mut node, "well above the byte threshold");
-    let (upto, _) = take_pending_snapshot(&mut node).expect("the next snapshot is due");
-    call(&mut node, Request::SnapshotSaved { upto, is_durable: true });
-    assert_eq!(node.core().consensus().status().floor, Index(3));
+    let retry = commands_until_snapshot(&mut node).unwrap();
+    assert!((interval / 9..interval / 7).contains(&retry), "{retry} of {interval}");
+    assert_eq!(commands_until_snapshot(&mut node), None, "a write is in progress");
+}
+
+/// The older snapshot and the log can then replace a damaged newer one.
+#[test]
+fn single_node_keeps_log_since_previous_snapshot() {
+    let mut node = start(CommandRecorder::default(), SNAPSHOT_AT_ONCE);
+    for index in 1..4 {
+        submit(&mut node, "a");
+        let Some(Output::Job(Job::Save { upto, keep, .. })) = node.outputs.pop() else { panic!() };
+        call(&mut node, Request::JobDone(JobResult::Saved(upto, 1)));
+        assert_eq!([keep, node.core().consensus().status().floor], [Index(index - 1); 2]);
+    }
+}
+
+#[test]
+fn status_reveals_replicas_that_respond_differently() {
+    let status_after = |commands: usize, initial: &[Bytes]| {
+        let mut node = start(CommandRecorder(initial.to_vec()), NO_SNAPSHOTS);
+        (0..commands).for_each(|_| submit(&mut node, "a"));
+        let Some(Reply::Status(status)) = call(&mut node, Request::Status) else { panic!() };
+        status.replica
+    };
+    for (first, second) in [(1, 1), (300, 600)] {
+        let status = status_after(first, &[]);
+        assert!(!status.differs_from(&status_after(second, &[])));
+        assert!(status.differs_from(&status_after(second, &[Bytes::new()])));
+    }
+}
+
+#[test]
+fn concurrent_digest_requests_share_one_job() {
+    let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
+    (0..3).for_each(|_| assert_eq!(call(&mut node, Request::Digest), None));
+    assert!(matches!(node.outputs[..], [Output::Job(Job::Hash(..))]));
+    let digest = paxosrsm::message::Digest { applied: Index(0), state_hash: 7 };
+    call(&mut node, Request::JobDone(JobResult::Hashed(digest)));
+    assert_eq!(node.replies, [1, 2, 3].map(|id| (id, Reply::Digest(digest))));
 }
 
 #[test]
@@ -108,10 +148,10 @@ fn stale_snapshot_ack_is_ignored() {
     let mut node = start(CommandRecorder::default(), SNAPSHOT_AT_ONCE);
     submit(&mut node, "a");
     submit(&mut node, "b");
-    call(&mut node, Request::SnapshotSaved { upto: Index(1), is_durable: true });
-    let reply = call(&mut node, Request::SnapshotSaved { upto: Index(1), is_durable: true });
+    call(&mut node, Request::JobDone(JobResult::Saved(Index(1), 1)));
+    let reply = call(&mut node, Request::JobDone(JobResult::Saved(Index(1), 1)));
     assert_eq!(reply, Some(Reply::Error(RequestError::Busy)));
-    assert_eq!(node.core().consensus().status().floor, Index(1));
+    assert_eq!(node.core().consensus().status().floor, Index(0), "it is not a second snapshot");
 }
 
 /// The snapshot covers the requested index, and a repeated request does not start a second one.
@@ -136,14 +176,13 @@ fn snapshot_is_taken_on_request() {
     let (upto, snapshot) = take_pending_snapshot(&mut node).expect("a snapshot was requested");
     let restored = Restored::<CommandRecorder>::from_snapshot(&snapshot).expect("a valid snapshot");
     assert_eq!((upto, restored.applied), (Index(2), Index(2)), "all applied entries are included");
-    call(&mut node, Request::SnapshotSaved { upto, is_durable: false });
+    call(&mut node, Request::JobDone(JobResult::Failed(upto)));
     assert_eq!(request_snapshot(&mut node, 2), None);
     let (upto, _) = take_pending_snapshot(&mut node).expect("a failed write is retried");
-    call(&mut node, Request::SnapshotSaved { upto, is_durable: true });
+    call(&mut node, Request::JobDone(JobResult::Saved(upto, 1)));
     assert_eq!(request_snapshot(&mut node, 2), Some(Index(2)));
     assert_eq!(request_snapshot(&mut node, 1), Some(Index(2)));
     assert!(node.outputs.is_empty(), "the existing snapshot is reused");
-    assert_eq!(node.core().consensus().status().floor, Index(2), "the log is truncated");
 }
 
 /// Requests for an unknown snapshot, or beyond the limit, cause no disk read.
@@ -151,7 +190,7 @@ fn snapshot_is_taken_on_request() {
 fn concurrent_chunk_loads_are_bounded() {
     let mut node = start(CommandRecorder::default(), SNAPSHOT_AT_ONCE);
     submit(&mut node, "a");
-    call(&mut node, Request::SnapshotSaved { upto: Index(1), is_durable: true });
+    call(&mut node, Request::JobDone(JobResult::Saved(Index(1), 1)));
     node.outputs.clear();
     let is_unavailable = |node: &mut Node, upto| {
         let reply = call(node, Request::Chunk(ChunkRequest { upto, offset: 0 }));
@@ -162,14 +201,15 @@ fn concurrent_chunk_loads_are_bounded() {
     for request in 0..16 {
         assert!(!is_unavailable(&mut node, Index(1)), "request {request} waits for the disk");
     }
-    assert!(is_unavailable(&mut node, Index(1)), "request 17 exceeds the limit");
-    let Some(Output::LoadChunk { load_id, .. }) = node.outputs.pop() else {
+    let request = Request::Chunk(ChunkRequest { upto: Index(1), offset: 0 });
+    assert_eq!(call(&mut node, request.clone()), Some(Reply::Error(RequestError::Busy)));
+    let Some(Output::Job(Job::LoadChunk(load_id, _))) = node.outputs.pop() else {
         panic!("expected a chunk load")
     };
-    call(&mut node, Request::ChunkLoaded { load_id, chunk: None });
-    assert!(!is_unavailable(&mut node, Index(1)), "a finished load frees capacity");
+    call(&mut node, Request::JobDone(JobResult::ChunkLoaded(load_id, Some((1, "x".into())))));
+    assert_eq!(call(&mut node, request), None, "a finished load frees capacity");
     // An unknown load id is ignored.
-    call(&mut node, Request::ChunkLoaded { load_id: 99, chunk: None });
+    call(&mut node, Request::JobDone(JobResult::ChunkLoaded(99, None)));
 }
 
 #[test]
@@ -191,9 +231,9 @@ fn snapshots_become_rarer_as_state_grows() {
     let mut taken = 0;
     for _ in 0..1000 {
         submit(&mut node, "0123456789");
-        if let Some((upto, _)) = take_pending_snapshot(&mut node) {
+        if let Some((upto, file)) = take_pending_snapshot(&mut node) {
             taken += 1;
-            call(&mut node, Request::SnapshotSaved { upto, is_durable: true });
+            call(&mut node, Request::JobDone(JobResult::Saved(upto, file.len() as u64)));
         }
     }
     assert!((5..=20).contains(&taken), "{taken} snapshots for a thousand commands");

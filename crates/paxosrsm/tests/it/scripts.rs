@@ -10,6 +10,7 @@ use paxosrsm::{
     message::{Output, Reply, Request},
     sessions::{Command, Response},
     single_node::SingleNodeRecord,
+    snapshot::{Job, JobResult, to_file},
 };
 use protocol::{Lsn, NodeId, RawNode, Time};
 use sim::Driver;
@@ -51,8 +52,8 @@ impl Harness {
         for output in self.node.outputs.drain(..) {
             lines.push(match output {
                 Output::Applied { index, .. } => format!("applies entry {}", index.0),
-                Output::SaveSnapshot { upto, snapshot } => {
-                    self.snapshot = snapshot.into_bytes().into();
+                Output::Job(Job::Save { upto, payload, .. }) => {
+                    self.snapshot = to_file(upto, payload);
                     format!("writes a snapshot of the entries below {}", upto.0)
                 }
                 other => format!("outputs {other:?}"),
@@ -87,8 +88,8 @@ impl Runner for Harness {
                 self.node.call(None, Request::Snapshot { covering });
             }
             "sync_snapshot" => {
-                let upto = restored?.applied;
-                self.node.call(None, Request::SnapshotSaved { upto, is_durable: true });
+                let Restored { applied, size, .. } = restored?;
+                self.node.call(None, Request::JobDone(JobResult::Saved(applied, size)));
             }
             "restore" => *self = Self::start(restored?),
             "state" => return Ok(format!("{:?}", self.node.core().machine().machine())),

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read, Write},
+    io::{self, Read, Seek, Write},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -10,19 +10,21 @@ use std::{
 
 use bytes::Bytes;
 use clap::{Args, Subcommand, builder::FalseyValueParser};
-use kvpaxos::{Client, Connections, Store};
+use kvpaxos::{Client, Connections, Query, Store};
 use net::TcpNetwork;
-use paxos::{Ballot, Paxos, Record, Slot, Value, batch};
+use paxos::{Ballot, Paxos, Record, Value, batch};
 use paxosrsm::{
-    Codec, Index, Restored, Sessions, StateMachine, message::ChunkRequest,
-    state_machine::fingerprint,
+    ClientRequest, Codec, Index, Restored, Sessions, StateMachine, clerk::AttemptResult,
+    message::ChunkRequest, state_machine::fingerprint,
 };
 use protocol::{Lsn, NodeId, record};
 use serde_json::json;
 use tokio::time::Instant;
 use wal::{
-    ClusterId, OpenError, RealDisk, SnapshotStore, Storage, StreamId,
-    snapshots::{Header, MAGIC, MAX_SNAPSHOT_LEN},
+    ClusterId, OpenError, RealDisk, SnapshotId, SnapshotStore, Storage, StreamId,
+    disk::LOCK_FILE,
+    identity::IDENTITY_FILE,
+    snapshots::{Header, MAGIC, Origin},
 };
 
 use crate::{
@@ -132,7 +134,6 @@ type State = Restored<Sessions<Store>>;
 struct SnapshotExport {
     cluster: ClusterId,
     state: State,
-    payload: Bytes,
 }
 
 fn corruption_error(source: impl std::fmt::Display, reason: &str) -> CliError {
@@ -151,36 +152,34 @@ fn parent_dir(path: &Path) -> &Path {
 
 const NOT_A_KV_STORE: &str = "it does not hold the state of a key/value store";
 
-impl SnapshotExport {
-    /// Verifies `image`, the contents of a snapshot file. If `cluster` is `None`, the cluster id
-    /// must be in its header.
-    fn new(image: &Bytes, cluster: Option<ClusterId>) -> Result<Self, &'static str> {
-        let (header, payload) = Header::verify(image)?;
-        let cluster = cluster.or(header.exported_from).ok_or("`snapshot save` did not write it")?;
-        let state = State::from_snapshot(image).ok_or(NOT_A_KV_STORE)?;
-        Ok(Self { cluster, state, payload: image.slice_ref(payload) })
-    }
+/// Verifies and decodes a snapshot file.
+fn read_state(mut file: File) -> io::Result<(Origin, State)> {
+    let len = file.metadata()?.len();
+    file.rewind()?;
+    let (header, state) = Header::read(&mut file, len, State::read)?;
+    Ok((header.origin, state.ok_or_else(|| io::Error::other(NOT_A_KV_STORE))?))
+}
 
-    fn load(file: &Path) -> Result<Self, CliError> {
-        let mut image = Vec::new();
-        let read =
-            File::open(file).and_then(|input| input.take(MAX_SNAPSHOT_LEN).read_to_end(&mut image));
-        read.map_err(io_error("read", file))?;
-        let file = file.display();
-        if !image.starts_with(&MAGIC) {
+impl SnapshotExport {
+    fn load(path: &Path) -> Result<Self, CliError> {
+        let file = File::open(path).map_err(io_error("read", path))?;
+        let mut magic = Vec::new();
+        (&file).take(MAGIC.len() as u64).read_to_end(&mut magic).map_err(io_error("read", path))?;
+        let path = path.display();
+        if magic != MAGIC {
             let message =
-                format!("{file} is not a snapshot file: create one with `synod snapshot save`");
+                format!("{path} is not a snapshot file: create one with `synod snapshot save`");
             return Err(CliError::new(Exit::Environment, message));
         }
-        Self::new(&image.into(), None).map_err(|reason| corruption_error(file, reason))
-    }
-
-    fn encode(&self, exported_from: Option<ClusterId>) -> Vec<u8> {
-        Header { index: self.state.applied.0, exported_from }.encode(&[&self.payload])
+        match read_state(file) {
+            Ok((Origin::Export(cluster), state)) => Ok(Self { cluster, state }),
+            Ok(_) => Err(corruption_error(path, "`snapshot save` did not write it")),
+            Err(error) => Err(corruption_error(path, &error.to_string())),
+        }
     }
 
     fn checksum(&self) -> u64 {
-        fingerprint(self.state.applied.0, &self.payload)
+        self.state.to_payload().into_hash()
     }
 
     /// Prints a summary of this snapshot, which is stored at `path`.
@@ -208,7 +207,7 @@ async fn save(flags: &SaveFlags, format: Format) -> Result<(), CliError> {
             format!("{} already exists: choose another name, or use --force", file.display());
         return Err(CliError::new(Exit::Refused, message));
     }
-    let (cluster, image) = match (&flags.from, &flags.peers) {
+    let (cluster, state) = match (&flags.from, &flags.peers) {
         (Some(dir), _) => read_directory(dir)?,
         (None, Some(peers)) => (ClusterId(flags.cluster.into()), download(flags, peers).await?),
         (None, None) => {
@@ -217,32 +216,30 @@ async fn save(flags: &SaveFlags, format: Format) -> Result<(), CliError> {
             return Err(CliError::new(Exit::Usage, message));
         }
     };
-    let export = SnapshotExport::new(&image.into(), Some(cluster));
-    let export = export.map_err(|reason| corruption_error("the node's snapshot", reason))?;
+    let header = Header { index: state.applied.0, origin: Origin::Export(cluster) };
     let write = || {
         let mut temporary = tempfile::NamedTempFile::new_in(parent_dir(file))?;
-        temporary.write_all(&export.encode(Some(cluster)))?;
+        header.write(&mut temporary, state.to_payload().into_payload())?;
         temporary.as_file().sync_all()?;
         if flags.force { temporary.persist(file) } else { temporary.persist_noclobber(file) }?;
         File::open(parent_dir(file))?.sync_all()
     };
     write().map_err(io_error("write", file))?;
-    export.print_summary(file, format)
+    SnapshotExport { cluster, state }.print_summary(file, format)
 }
 
 /// Builds a snapshot from a node's newest intact one and the chosen commands that follow it.
-fn read_directory(dir: &Path) -> Result<(ClusterId, Vec<u8>), CliError> {
+fn read_directory(dir: &Path) -> Result<(ClusterId, State), CliError> {
     let disk = Arc::new(RealDisk::read_only(dir));
     let missing = OpenError::Empty { dir: dir.display().to_string() };
     let identity = if dir.is_dir() { wal::Identity::peek(&*disk) } else { Err(missing) };
     let identity = identity.map_err(|error| inspect_error(dir, error))?;
     let log = wal::inspect::read_records(&*disk)
         .inspect_err(|error| eprintln!("skipped the log: {error}"));
-    let newest = SnapshotStore::new(disk).newest(StreamId(0))?;
+    let newest = SnapshotStore::new(disk).newest(StreamId(0), State::read)?;
     newest.skipped.iter().for_each(|error| eprintln!("skipped a snapshot: {error}"));
     let mut state = match newest.snapshot {
-        Some((_, image)) => State::from_snapshot(&image.into())
-            .ok_or_else(|| corruption_error(dir.display(), NOT_A_KV_STORE))?,
+        Some((_, state)) => state.ok_or_else(|| corruption_error(dir.display(), NOT_A_KV_STORE))?,
         None => State::initial(Sessions::new(Store::default())),
     };
     // The log of a `synod kv` node has a single stream.
@@ -255,7 +252,7 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, Vec<u8>), CliError> {
         let message = format!("{} holds no data of `synod kv`: nothing was saved", dir.display());
         return Err(CliError::new(Exit::NotFound, message));
     }
-    Ok((identity.cluster, state.to_snapshot()))
+    Ok((identity.cluster, state))
 }
 
 /// Applies the slots that `log` marks as chosen. A value that was only accepted may not be chosen.
@@ -265,7 +262,9 @@ fn apply_chosen(state: &mut State, log: wal::RecoveredStream, id: NodeId) -> Res
     let (paxos, _) = record::replay((log.first_lsn, log.records), |records| {
         Paxos::recover(paxos::Config::new(id, vec![id]), seed, state.applied, records)
     })?;
-    let paxos = paxos.expect("the default configuration is valid");
+    let Ok(paxos) = paxos.inspect_err(|error| eprintln!("skipped the log: {error}")) else {
+        return Ok(());
+    };
     while let Some(value) = paxos.acceptor().chosen(state.applied) {
         let value = if let Value::Data(value) = value { value } else { &Bytes::new() };
         for command in batch::unpack(value).iter().flatten().filter_map(Codec::decode) {
@@ -282,7 +281,7 @@ fn apply_chosen(state: &mut State, log: wal::RecoveredStream, id: NodeId) -> Res
 }
 
 /// Asks a running node for a snapshot that covers all acknowledged writes, and downloads it.
-async fn download(flags: &SaveFlags, peers: &Addresses) -> Result<Vec<u8>, CliError> {
+async fn download(flags: &SaveFlags, peers: &Addresses) -> Result<State, CliError> {
     let connections = Connections::new(
         Arc::new(TcpNetwork),
         flags.cluster,
@@ -292,9 +291,9 @@ async fn download(flags: &SaveFlags, peers: &Addresses) -> Result<Vec<u8>, CliEr
     let timeout = Duration::from_millis(flags.timeout);
     let mut client = Client::new(connections.clone(), u64::from(std::process::id()));
     client.timeout = timeout;
-    // After a linearizable read, the leader has applied every acknowledged write.
+    // Wait until the store serves.
     client.get(Bytes::new()).await?;
-    let (node, min_index) = choose_source(flags, &connections).await?;
+    let (node, min_index) = choose_source(flags, &connections, timeout).await?;
     for _ in 0..MAX_DOWNLOAD_ATTEMPTS {
         let deadline = Instant::now() + timeout;
         let upto = loop {
@@ -316,14 +315,20 @@ async fn download(flags: &SaveFlags, peers: &Addresses) -> Result<Vec<u8>, CliEr
             let message = "the store is empty: there is nothing to save";
             return Err(CliError::new(Exit::NotFound, message));
         }
-        if let Some(payload) = download_chunks(&connections, node, upto, timeout).await? {
-            return Ok(payload);
+        let file = download_chunks(&connections, node, upto, timeout, &flags.file).await?;
+        match file.map(read_state) {
+            Some(Ok((_, state))) => return Ok(state),
+            Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                eprintln!("the snapshot of node {} is corrupt: asking for a new one", node.0);
+                drop(connections.report_damaged(node, upto).await);
+            }
+            Some(Err(error)) => {
+                return Err(corruption_error("the node's snapshot", &error.to_string()));
+            }
+            None => {}
         }
     }
-    Err(download_error(
-        node,
-        "replaces its snapshots faster than they can be downloaded; try again",
-    ))
+    Err(download_error(node, "did not deliver an intact snapshot; try again, or use --node"))
 }
 
 fn download_error(node: NodeId, reason: &str) -> CliError {
@@ -334,48 +339,56 @@ fn download_error(node: NodeId, reason: &str) -> CliError {
 async fn choose_source(
     flags: &SaveFlags,
     connections: &Connections,
+    timeout: Duration,
 ) -> Result<(NodeId, Index), CliError> {
-    let mut min_index = Index(0);
-    let mut node = None;
-    for server in connections.servers() {
-        let Ok(status) = connections.status(*server).await else { continue };
-        min_index = min_index.max(status.replica.applied);
-        if status.replica.consensus.role == "leader" || node.is_none() {
-            node = Some(*server);
-        }
-    }
+    let is_unlisted = |node: &NodeId| !connections.servers().contains(node);
     let requested = flags.node.map(NodeId);
-    if let Some(requested) =
-        requested.filter(|requested| !connections.servers().contains(requested))
-    {
-        let message = format!("--peers does not list node {}", requested.0);
-        return Err(CliError::new(Exit::Usage, message));
+    if let Some(NodeId(id)) = requested.filter(is_unlisted) {
+        return Err(CliError::new(Exit::Usage, format!("--peers does not list node {id}")));
     }
-    let unreachable =
-        || CliError::new(Exit::Environment, "no node can be reached: nothing was saved");
-    Ok((requested.or(node).ok_or_else(unreachable)?, min_index))
+    let read = ClientRequest { is_command: false, bytes: Query::Get(Bytes::new()).to_bytes() };
+    let deadline = Instant::now() + timeout;
+    for &server in connections.servers().iter().cycle().take_while(|_| Instant::now() < deadline) {
+        // Only the node that has evaluated a linearizable read is known to have applied every
+        // acknowledged write. If it no longer leads, it may have restarted since.
+        if let (AttemptResult::Done(_, hint), _) = connections.attempt(server, read.clone()).await {
+            let leader = hint.unwrap_or(server);
+            if is_unlisted(&leader) {
+                return Err(download_error(leader, "is the leader; add it to --peers"));
+            }
+            if let Ok(status) = connections.status(leader).await
+                && status.replica.consensus.leader == Some(leader)
+            {
+                return Ok((requested.unwrap_or(leader), status.replica.applied));
+            }
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    Err(CliError::new(Exit::Environment, "the leader cannot be reached: nothing was saved"))
 }
 
-/// Downloads the snapshot of all slots below `upto` in chunks. Returns `None` if the node no longer
-/// has it.
+/// Downloads the snapshot of all slots below `upto` to a temporary file next to `target`. Returns
+/// `None` if the node no longer has it.
 async fn download_chunks(
     connections: &Connections,
     node: NodeId,
     upto: Index,
     timeout: Duration,
-) -> Result<Option<Vec<u8>>, CliError> {
-    let mut payload = Vec::new();
+    target: &Path,
+) -> Result<Option<File>, CliError> {
+    let mut file = tempfile::tempfile_in(parent_dir(target)).map_err(io_error("write", target))?;
+    let mut offset = 0;
     let mut deadline = Instant::now() + timeout;
     loop {
-        let offset = payload.len() as u64;
         match connections.snapshot_chunk(node, ChunkRequest { upto, offset }).await {
             Ok(chunk) if chunk.bytes.is_empty() || chunk.offset != offset || chunk.upto != upto => {
                 return Ok(None);
             }
             Ok(chunk) => {
-                payload.extend_from_slice(&chunk.bytes);
-                if payload.len() as u64 >= chunk.total {
-                    return Ok(Some(payload));
+                file.write_all(&chunk.bytes).map_err(io_error("write", target))?;
+                offset += chunk.bytes.len() as u64;
+                if offset >= chunk.total {
+                    return Ok(Some(file));
                 }
                 deadline = Instant::now() + timeout;
             }
@@ -387,7 +400,7 @@ async fn download_chunks(
     }
 }
 
-/// Restores a data directory. Builds it under a temporary name, so that it appears atomically.
+/// Restores a data directory. It may be a mount point, so the files are built in a subdirectory.
 fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     let export = SnapshotExport::load(&flags.file)?;
     let dir = &flags.data;
@@ -403,20 +416,20 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
         return Err(CliError::new(Exit::Refused, format!("{reason}: choose another --cluster")));
     }
     let data = dir.display();
-    if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
+    let is_data =
+        |entry: fs::DirEntry| !matches!(entry.file_name().to_str(), Some("lost+found" | LOCK_FILE));
+    if fs::read_dir(dir).is_ok_and(|entries| entries.flatten().any(is_data)) {
         return Err(CliError::new(
             Exit::Refused,
             format!("{data} is not empty: choose another --data"),
         ));
     }
-    let temporary =
-        fs::create_dir_all(parent_dir(dir)).and_then(|()| tempfile::tempdir_in(parent_dir(dir)));
-    let temporary = temporary.map_err(io_error("create", dir))?;
+    let _lock = RealDisk::create(dir)?;
+    let temporary = tempfile::tempdir_in(dir).map_err(io_error("create", dir))?;
     Storage::init(temporary.path(), cluster, NodeId(id), &wal::Config::default())?;
     let storage = Storage::open(temporary.path(), cluster, NodeId(id), wal::Config::default())?;
-    write_initial_state(storage, export.state.applied, export.encode(None))
-        .and_then(|()| fs::rename(&temporary, dir))
-        .and_then(|()| File::open(parent_dir(dir))?.sync_all())
+    write_initial_state(storage, &export.state)
+        .and_then(|()| move_files(temporary.path(), dir))
         .map_err(io_error("create", dir))?;
     SnapshotExport { cluster: ClusterId(cluster.into()), ..export }.print_summary(dir, format)?;
     let start = format!("synod kv --id {id} --cluster {cluster} --data {data} --peers ...");
@@ -424,10 +437,22 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Writes the snapshot of all slots below `floor`, and a log checkpoint that marks them as
-/// committed and holds no promise.
-fn write_initial_state(mut storage: Storage, floor: Slot, image: Vec<u8>) -> io::Result<()> {
-    storage.snapshots.save(StreamId(0), floor.0, image)?;
+/// Moves a node's files durably. The identity goes last, so that no node starts on a part of them.
+fn move_files(from: &Path, to: &Path) -> io::Result<()> {
+    let mut names = wal::Disk::list(&RealDisk::read_only(from))?;
+    names.sort_by_key(|name| name == IDENTITY_FILE);
+    names.iter().try_for_each(|name| {
+        fs::rename(from.join(name), to.join(name))?;
+        File::open(to)?.sync_all()
+    })
+}
+
+/// Writes a snapshot of `state`, and a log checkpoint that marks its slots as committed and
+/// holds no promise.
+fn write_initial_state(mut storage: Storage, state: &State) -> io::Result<()> {
+    let floor = state.applied;
+    let id = SnapshotId { stream: StreamId(0), index: floor.0 };
+    storage.snapshots.save(&id, state.to_payload().into_payload())?;
     let checkpoint = Record::Checkpoint {
         promised: Ballot::NONE,
         floor,

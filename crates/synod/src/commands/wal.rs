@@ -116,8 +116,9 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
         ));
         let mut snapshots = Vec::new();
         for snapshot in store.list(stream)? {
-            let state =
-                store.read(&snapshot).map_or_else(|error| error.to_string(), |_| "intact".into());
+            let state = store
+                .read(&snapshot, |_, _| ())
+                .map_or_else(|error| error.to_string(), |_| "intact".into());
             lines.push(format!("  snapshot below slot {}: {state}", snapshot.index));
             snapshots.push(json!({"below": snapshot.index, "state": state}));
         }

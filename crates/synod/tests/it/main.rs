@@ -12,4 +12,5 @@ mod nodes;
 mod primary_backup;
 mod sharded;
 mod shell;
+mod snapshots;
 mod wal_and_snapshot;

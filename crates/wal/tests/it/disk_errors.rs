@@ -7,7 +7,8 @@ use wal::conformance::await_durable;
 use wal::sim_disk::{DiskOp, Fault, FaultKind};
 use wal::{SimDisk, SnapshotStore, StreamId, Verdict, verify};
 
-use super::{inline_config, open_sim, snapshot_image, try_open_sim};
+use super::snapshots::{read_payload, sample_payload, save};
+use super::{inline_config, open_sim, try_open_sim};
 
 /// Number of records per stream and incarnation.
 const ROUNDS: u64 = 14;
@@ -74,14 +75,14 @@ fn run_workload(disk: &SimDisk) -> Observed {
                 wal.rotate();
                 wal.flush_mark();
                 let index = observed.durable[0];
-                let saved = snapshots.save(StreamId(0), index, snapshot_image(index));
+                let saved = save(&snapshots, StreamId(0), index);
                 match saved.is_ok() {
                     true => observed.snapshot = index,
                     false => observed.has_failed = true,
                 }
                 // A failed removal is harmless, so the workload continues.
                 observed.has_failed |=
-                    snapshots.remove_below(StreamId(0), observed.snapshot).is_err();
+                    snapshots.retain(StreamId(0), &|index| index >= observed.snapshot).is_err();
             }
             if is_poisoned {
                 return observed;
@@ -103,9 +104,10 @@ fn assert_recovers(disk: &SimDisk, observed: &Observed, case: &str) {
             assert_eq!(*record, record_for(id, lsn), "{case}");
         }
     }
-    let newest = SnapshotStore::new(Arc::new(disk.clone())).newest(StreamId(0)).unwrap();
+    let newest =
+        SnapshotStore::new(Arc::new(disk.clone())).newest(StreamId(0), read_payload).unwrap();
     let recovered_index = newest.snapshot.map_or(0, |(snapshot, payload)| {
-        assert_eq!(payload, snapshot_image(snapshot.index), "{case}");
+        assert_eq!(payload, sample_payload(snapshot.index), "{case}");
         snapshot.index
     });
     assert!(

@@ -8,7 +8,7 @@ use crate::format::{
     DecodedHeader, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader,
     StreamBounds,
 };
-use crate::snapshots::Header;
+use crate::snapshots::{Header, Origin};
 use crate::{ClusterId, Config, Identity, SimDisk, SnapshotStore, StreamId, init};
 
 fn sample_record_header(kind: RecordKind, stream: u32, lsn: u64, payload: &[u8]) -> RecordHeader {
@@ -63,13 +63,14 @@ fn disk_format_matches_golden_bytes() {
     assert_eq!(opened, Identity { cluster, node, incarnation: 1 });
     golden.add("identity, opened", &read_file(&disk, "identity").unwrap());
     golden.section("a snapshot of stream 7 at index 300, as stored and as exported");
-    let image = Header { index: 300, exported_from: None }.encode(&[b"state"]);
-    let snapshots = SnapshotStore::new(std::sync::Arc::new(disk));
-    let saved = snapshots.save(StreamId(7), 300, image).unwrap();
-    golden.add(&saved.file_name(), &snapshots.read(&saved).unwrap());
-    let header = Header { index: 300, exported_from: Some(cluster) };
-    let image = header.encode(&[b"state"]);
-    assert_eq!(Header::verify(&image), Ok((header, &b"state"[..])));
+    let snapshots = SnapshotStore::new(std::sync::Arc::new(disk.clone()));
+    let saved = crate::SnapshotId { stream: StreamId(7), index: 300 };
+    snapshots.save(&saved, Box::new(|output| output.write_all(b"state"))).unwrap();
+    golden.add(&saved.file_name(), &read_file(&disk, &saved.file_name()).unwrap());
+    let (header, mut image) = (Header { index: 300, origin: Origin::Export(cluster) }, Vec::new());
+    header.write(&mut image, Box::new(|output| output.write_all(b"state"))).unwrap();
+    let read = Header::read(&mut &image[..], image.len() as u64, |_, payload| payload.limit());
+    assert_eq!(read.unwrap(), (header, 5));
     golden.add("exported", &image);
     golden.finish();
 }

@@ -70,13 +70,10 @@ fn tiny_config() -> Config {
     Config { segment_bytes: 12 << 10, ..inline_config() }
 }
 
-/// Returns a snapshot whose payload depends on its index.
-fn snapshot_image(index: u64) -> Vec<u8> {
-    wal::snapshots::Header { index, exported_from: None }.encode(&[&[index as u8; 1200]])
-}
-
 // Each test must fail when the deliberate bug next to it is enabled.
 sim::mutants! {
+    "it::snapshots::failed_save_leaves_no_file" => [failed_snapshot_stays],
+    "it::snapshots::incomplete_download_is_rejected" => [short_snapshot_accepted],
     "it::crashes::every_small_workload_survives_every_crash" => [no_directory_sync],
     "it::crashes::failed_sync_is_never_reported_durable" => [retries_failed_sync],
     "it::crashes::stale_records_in_recycled_segment_are_ignored" => [stale_records_of_recycled_segment],

@@ -1,14 +1,30 @@
 //! Snapshot files: atomic saving, chunked reads, and fallback to an older snapshot.
 
+use std::io::{self, Read};
 use std::sync::Arc;
 
+use wal::disk::read_file;
 use wal::sim_disk::{Fault, FaultKind};
-use wal::snapshots::Header;
+use wal::snapshots::{Header, SnapshotReader};
 use wal::{Disk, SimDisk, SnapshotId, SnapshotStore, StreamId};
 
-use super::snapshot_image;
-
 const STREAM: StreamId = StreamId(0);
+
+/// Returns a payload that depends on the snapshot's index.
+pub(super) fn sample_payload(index: u64) -> Vec<u8> {
+    vec![index as u8; 1200]
+}
+
+pub(super) fn save(store: &SnapshotStore, stream: StreamId, index: u64) -> io::Result<SnapshotId> {
+    let id = SnapshotId { stream, index };
+    store.save(&id, Box::new(|output| output.write_all(&sample_payload(index)))).map(|_| id)
+}
+
+pub(super) fn read_payload(_: Header, payload: &mut SnapshotReader<'_>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    payload.read_to_end(&mut bytes).unwrap();
+    bytes
+}
 
 fn store(disk: &SimDisk) -> SnapshotStore {
     SnapshotStore::new(Arc::new(disk.clone()))
@@ -18,18 +34,19 @@ fn store(disk: &SimDisk) -> SnapshotStore {
 fn newest_snapshot_is_readable_whole_and_in_chunks() {
     let disk = SimDisk::new();
     let snapshots = store(&disk);
-    assert!(snapshots.newest(STREAM).unwrap().snapshot.is_none());
-    let payload = snapshot_image(10);
-    snapshots.save(STREAM, 9, snapshot_image(9)).unwrap();
-    snapshots.save(StreamId(5), 99, snapshot_image(99)).unwrap();
-    let saved = snapshots.save(STREAM, 10, payload.clone()).unwrap();
-    let newest = snapshots.newest(STREAM).unwrap();
+    assert!(snapshots.newest(STREAM, read_payload).unwrap().snapshot.is_none());
+    let payload = sample_payload(10);
+    save(&snapshots, STREAM, 9).unwrap();
+    save(&snapshots, StreamId(5), 99).unwrap();
+    let saved = save(&snapshots, STREAM, 10).unwrap();
+    let newest = snapshots.newest(STREAM, read_payload).unwrap();
     assert_eq!(newest.snapshot, Some((saved, payload.clone())));
-    for (offset, chunk) in [(0, &payload[..900]), (900, &payload[900..]), (u64::MAX, &[])] {
+    let file = read_file(&disk, &saved.file_name()).unwrap();
+    for (offset, chunk) in [(0, &file[..900]), (900, &file[900..]), (u64::MAX, &[])] {
         let read = snapshots.read_chunk(&saved, offset, 900).unwrap();
-        assert_eq!(read, (payload.len() as u64, chunk.to_vec()));
+        assert_eq!(read, (file.len() as u64, chunk.to_vec()));
     }
-    snapshots.remove_below(STREAM, 10).unwrap();
+    snapshots.retain(STREAM, &|index| index == 10).unwrap();
     assert_eq!(snapshots.list(STREAM).unwrap(), [saved]);
 }
 
@@ -37,14 +54,13 @@ fn newest_snapshot_is_readable_whole_and_in_chunks() {
 fn corrupt_snapshot_is_skipped_and_reported() {
     let disk = SimDisk::new();
     let snapshots = store(&disk);
-    let older = snapshots.save(STREAM, 1, snapshot_image(1)).unwrap();
-    let newer = snapshots.save(STREAM, 2, snapshot_image(2)).unwrap();
-    for byte in 0..snapshot_image(2).len() as u64 {
-        assert!(Header::verify(&snapshot_image(2)[..byte as usize]).is_err(), "cut at {byte}");
+    let older = save(&snapshots, STREAM, 1).unwrap();
+    let newer = save(&snapshots, STREAM, 2).unwrap();
+    for byte in 0..read_file(&disk, &newer.file_name()).unwrap().len() as u64 {
         let corrupted = disk.synced_copy();
         corrupted.flip_bits(&newer.file_name(), byte, 2);
-        let newest = store(&corrupted).newest(STREAM).unwrap();
-        assert_eq!(newest.snapshot, Some((older, snapshot_image(1))), "byte {byte}");
+        let newest = store(&corrupted).newest(STREAM, read_payload).unwrap();
+        assert_eq!(newest.snapshot, Some((older, sample_payload(1))), "byte {byte}");
         assert_eq!(newest.skipped.len(), 1, "byte {byte}");
     }
 }
@@ -53,16 +69,16 @@ fn corrupt_snapshot_is_skipped_and_reported() {
 fn crash_during_save_leaves_old_or_new_snapshot() {
     let disk = SimDisk::new();
     let snapshots = store(&disk);
-    snapshots.save(STREAM, 1, snapshot_image(1)).unwrap();
+    save(&snapshots, STREAM, 1).unwrap();
     disk.start_trace();
-    snapshots.save(STREAM, 2, snapshot_image(2)).unwrap();
+    save(&snapshots, STREAM, 2).unwrap();
     let save_end = disk.trace_len();
-    snapshots.remove_below(STREAM, 2).unwrap();
+    snapshots.retain(STREAM, &|index| index == 2).unwrap();
     let trace = disk.take_trace().unwrap();
     trace.for_each_crash_image(0, 200, &mut protocol::Rng::new(2), |point, image| {
-        let newest = store(image).newest(STREAM).unwrap();
+        let newest = store(image).newest(STREAM, read_payload).unwrap();
         let (snapshot, payload) = newest.snapshot.expect("the old or the new snapshot is intact");
-        assert_eq!(payload, snapshot_image(snapshot.index));
+        assert_eq!(payload, sample_payload(snapshot.index));
         assert!(newest.skipped.is_empty(), "a partial file has a snapshot's name");
         assert!(point < save_end || snapshot.index == 2, "a saved snapshot was lost");
     });
@@ -70,18 +86,18 @@ fn crash_during_save_leaves_old_or_new_snapshot() {
 
 #[test]
 fn failed_save_preserves_old_snapshot() {
-    for after in 0..10 {
+    for after in 0..14 {
         let disk = SimDisk::new();
         let snapshots = store(&disk);
-        snapshots.save(STREAM, 1, snapshot_image(1)).unwrap();
+        save(&snapshots, STREAM, 1).unwrap();
         disk.inject_fault(Fault { op: None, after, kind: FaultKind::Enospc, is_permanent: true });
-        let saved = snapshots.save(STREAM, 2, snapshot_image(2));
+        let saved = save(&snapshots, STREAM, 2);
         disk.clear_faults();
         disk.crash(after);
         let (snapshot, _) =
-            store(&disk).newest(STREAM).unwrap().snapshot.expect("a snapshot exists");
+            store(&disk).newest(STREAM, read_payload).unwrap().snapshot.expect("a snapshot exists");
         assert!(snapshot.index == 2 || saved.is_err(), "fault after {after} operations");
-        store(&disk).save(STREAM, 2, snapshot_image(2)).expect("retry despite leftover files");
+        save(&store(&disk), STREAM, 2).expect("retry despite leftover files");
     }
 }
 
@@ -89,11 +105,48 @@ fn failed_save_preserves_old_snapshot() {
 fn renamed_snapshot_file_is_rejected() {
     for (stream, index) in [(0, 1), (4, 1), (5, 2)] {
         let disk = SimDisk::new();
-        let saved = store(&disk).save(StreamId(5), 1, snapshot_image(1)).unwrap();
-        let image = store(&disk).read(&saved).expect("read under the original name");
-        assert_eq!(Header::verify(&image), Header::verify(&snapshot_image(1)));
+        let saved = save(&store(&disk), StreamId(5), 1).unwrap();
+        assert_eq!(store(&disk).read(&saved, read_payload).unwrap(), sample_payload(1));
         let renamed = SnapshotId { stream: StreamId(stream), index };
         disk.rename(&saved.file_name(), &renamed.file_name()).unwrap();
-        assert!(store(&disk).read(&renamed).is_err(), "{renamed:?}");
+        assert!(store(&disk).read(&renamed, read_payload).is_err(), "{renamed:?}");
     }
+}
+
+#[test]
+fn failed_save_leaves_no_file() {
+    let disk = SimDisk::new();
+    disk.set_quota(Some(1000));
+    assert!(save(&store(&disk), STREAM, 1).is_err());
+    assert!(disk.list().unwrap().is_empty());
+}
+
+#[test]
+fn incomplete_download_is_rejected() {
+    let (source, target) = (SimDisk::new(), SimDisk::new());
+    let id = save(&store(&source), STREAM, 1).unwrap();
+    let file = read_file(&source, &id.file_name()).unwrap();
+    for cut in 0..file.len() {
+        store(&target).write_chunk(&id, 0, &file[..cut]).unwrap();
+        assert!(store(&target).finish(&id).is_err(), "cut at {cut}");
+        assert!(target.list().unwrap().is_empty());
+    }
+    store(&target).write_chunk(&id, 700, &file[700..]).unwrap();
+    store(&target).write_chunk(&id, 0, &file[..700]).unwrap();
+    assert_eq!(store(&target).finish(&id).unwrap(), file.len() as u64);
+}
+
+#[test]
+fn snapshot_of_any_size_passes_through_a_pipe() {
+    let len: u64 = if sim::is_soak() { 5 << 30 } else { 1 << 20 };
+    let header = SnapshotId { stream: STREAM, index: 1 }.header();
+    let (mut input, mut output) = io::pipe().unwrap();
+    let writer = std::thread::spawn(move || {
+        let mut payload = io::repeat(7).take(len);
+        header.write(&mut output, Box::new(|output| io::copy(&mut payload, output).map(drop)))
+    });
+    let header_and_trailer = 49;
+    let read = Header::read(&mut input, len + header_and_trailer, |_, payload| payload.limit());
+    assert_eq!(read.unwrap(), (header, len));
+    writer.join().unwrap().unwrap();
 }

@@ -30,6 +30,8 @@ struct ObservedReplica {
     pending_writes: u32,
     /// The index of the latest snapshot that the replica has acknowledged as durable.
     saved: u64,
+    /// The index of the snapshot before it. A group of one truncates only this far.
+    previous: u64,
     /// Bytes applied since the latest snapshot.
     unsaved_bytes: u64,
 }
@@ -80,7 +82,9 @@ impl ReplicaChecker {
     pub(crate) fn on_saved(&mut self, node: NodeId, upto: Option<u64>) {
         let observed = self.replicas.entry(node).or_default();
         observed.pending_writes -= 1;
-        observed.saved = upto.unwrap_or(observed.saved);
+        if let Some(upto) = upto {
+            observed.previous = std::mem::replace(&mut observed.saved, upto);
+        }
     }
 
     /// Asserts that snapshots are taken in time and truncate the log.
@@ -90,7 +94,8 @@ impl ReplicaChecker {
         params: &GroupParams,
         snapshots: &SimSnapshots,
     ) {
-        let ObservedReplica { floor, saved, unsaved_bytes, .. } = self.replicas[&node];
+        let ObservedReplica { floor, saved, previous, unsaved_bytes, .. } = self.replicas[&node];
+        let saved = if self.replicas.len() == 1 { previous } else { saved };
         let limit = 2 * params.snapshot_bytes.max(snapshots.max_bytes);
         assert!(
             unsaved_bytes <= limit,
@@ -119,7 +124,9 @@ impl ReplicaChecker {
         chunk: ChunkRequest,
         probes: &mut CodeProbes,
     ) {
-        let is_repeat = self.last_chunk_requests.insert(pair, chunk) == Some(chunk);
+        let last = self.last_chunk_requests.insert(pair, chunk);
+        let is_repeat =
+            last.is_some_and(|last| last.upto == chunk.upto && last.offset >= chunk.offset);
         if is_repeat && chunk.offset > 0 {
             probes.hit("transfer resumed");
         }

@@ -171,18 +171,13 @@ impl StateMachine for Machine {
             Self::Master(master) => (0, master.snapshot()),
             Self::Group(group) => (1, group.group.snapshot()),
         };
-        LazySnapshot::new(move || {
-            let mut bytes = vec![tag];
-            bytes.extend(snapshot.into_bytes());
-            bytes
-        })
+        LazySnapshot::new(move |output| output.write_all(&[tag])).chain(snapshot)
     }
 
-    fn restore(snapshot: &Bytes) -> Option<Self> {
-        let payload = snapshot.slice(1..);
-        Some(match snapshot[0] {
-            0 => Self::Master(Box::new(Sessions::restore(&payload)?)),
-            _ => Self::Group(Box::new(ObservedGroup::new(Group::restore(&payload)?))),
+    fn read_snapshot(input: &mut paxosrsm::SnapshotReader<'_>) -> Option<Self> {
+        Some(match protocol::codec::read::<u8>(input)? {
+            0 => Self::Master(Box::new(Sessions::read_snapshot(input)?)),
+            _ => Self::Group(Box::new(ObservedGroup::new(Group::read_snapshot(input)?))),
         })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{
     cell::Cell,
+    io::Read,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -11,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use paxosrsm::{
     StateMachine, conformance,
-    state_machine::{LazySnapshot, Reader, put_bytes},
+    state_machine::{LazySnapshot, Reader, SnapshotReader, put_bytes},
 };
 
 const SNAPSHOT_OMITS_COUNT: u8 = 0;
@@ -63,7 +64,7 @@ impl<const FLAW: u8> StateMachine for WordList<FLAW> {
         let last = if FLAW == SNAPSHOT_OMITS_LAST_WORD { Bytes::new() } else { self.last.clone() };
         let shared = Arc::clone(&self.words);
         let words = shared.lock().expect("not poisoned").clone();
-        LazySnapshot::new(move || {
+        LazySnapshot::new(move |output| {
             let mut words = match FLAW {
                 SNAPSHOT_SHARES_STATE => shared.lock().expect("not poisoned").clone(),
                 _ => words,
@@ -79,12 +80,15 @@ impl<const FLAW: u8> StateMachine for WordList<FLAW> {
             if FLAW == ACCEPTS_TRUNCATED_SNAPSHOT {
                 snapshot.extend_from_slice(b"unchecked trailer");
             }
-            snapshot
+            output.write_all(&snapshot)
         })
     }
 
-    fn restore(snapshot: &Bytes) -> Option<Self> {
-        let mut reader = Reader::new(snapshot);
+    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
+        let mut snapshot = Vec::new();
+        input.read_to_end(&mut snapshot).ok()?;
+        let snapshot = Bytes::from(snapshot);
+        let mut reader = Reader::new(&snapshot);
         let (count, last) = (reader.u64()?, reader.bytes()?);
         let words = (0..reader.u64()?).map(|_| reader.bytes()).collect::<Option<Vec<_>>>()?;
         let machine =

@@ -1,0 +1,150 @@
+//! The contents of a snapshot, and the jobs that a replica gives to its snapshot worker.
+//!
+//! All work that grows with the size of the state is a [`Job`], so that the replica's own steps
+//! stay short.
+
+use std::{
+    any::Any,
+    fmt,
+    sync::{Arc, Mutex},
+};
+
+use bytes::Bytes;
+use protocol::mutants;
+use wal::{
+    SnapshotId, StreamId,
+    snapshots::{Header, ReadPayload},
+};
+
+use crate::{
+    Index, LazySnapshot, Restored, SnapshotReader, StateMachine,
+    message::{ChunkRequest, Digest},
+    read_serde,
+};
+
+/// The first byte of a snapshot's payload. Snapshots of other versions are rejected.
+const FORMAT_VERSION: u8 = 3;
+
+/// A state machine of any type.
+pub type AnyMachine = Box<dyn Any + Send>;
+/// A function that restores one type of state machine from a snapshot.
+pub(crate) type Decoder = ReadPayload<Option<Restored<AnyMachine>>>;
+
+/// Returns a snapshot's payload: the format version, the applied hash and the state machine.
+pub(crate) fn payload(applied_hash: u64, machine: LazySnapshot) -> LazySnapshot {
+    LazySnapshot::from_serde(FORMAT_VERSION, applied_hash).chain(machine)
+}
+
+/// Builds the file of a [`Job::Save`] in memory, for tests and simulations.
+#[must_use]
+pub fn to_file(upto: Index, payload: LazySnapshot) -> Bytes {
+    let (mut file, id) = (Vec::new(), SnapshotId { stream: StreamId(0), index: upto.0 });
+    id.header().write(&mut file, payload.into_payload()).expect("writing to memory succeeds");
+    file.into()
+}
+
+impl<M: StateMachine> Restored<M> {
+    /// Returns the payload of a snapshot of this state.
+    pub fn to_payload(&self) -> LazySnapshot {
+        payload(self.applied_hash, self.machine.snapshot())
+    }
+
+    /// Decodes a snapshot's payload. Returns `None` if it is of another version or state machine.
+    pub fn read(header: Header, input: &mut SnapshotReader<'_>) -> Option<Self> {
+        let applied = Index(header.index + u64::from(mutants::is_enabled("snapshot-off-by-one")));
+        let size = input.limit();
+        let applied_hash = read_serde(FORMAT_VERSION, input)?;
+        let machine = M::read_snapshot(input)?;
+        (input.limit() == 0).then_some(Self { machine, applied, applied_hash, size })
+    }
+
+    /// Verifies and decodes a snapshot file in memory.
+    #[must_use]
+    pub fn from_snapshot(file: &Bytes) -> Option<Self> {
+        Header::read(&mut &file[..], file.len() as u64, Self::read).ok()?.1
+    }
+
+    /// Erases the type of the state machine.
+    pub fn into_any(self) -> Restored<AnyMachine> {
+        self.map(|machine| Box::new(machine) as AnyMachine)
+    }
+}
+
+/// Work for the snapshot worker. All jobs except `LoadChunk` must run one at a time, in order.
+#[derive(Debug)]
+pub enum Job {
+    /// Writes a snapshot durably and removes older ones. Ends with `Saved` or `Failed`.
+    Save {
+        /// The index of the snapshot, which includes all lower entries.
+        upto: Index,
+        /// The one older snapshot to keep.
+        keep: Index,
+        /// The contents of the snapshot.
+        payload: LazySnapshot,
+    },
+    /// Reads a chunk for the request with this id. Ends with `ChunkLoaded`.
+    LoadChunk(u64, ChunkRequest),
+    /// Writes a downloaded chunk to an unfinished file. Ends with `ChunkWritten`.
+    WriteChunk(ChunkRequest, Bytes),
+    /// Removes the unfinished file of the download with this index.
+    Discard(Index),
+    /// Verifies a complete download, makes it durable and decodes it. Ends with `Restored`,
+    /// `Damaged` or `Failed`.
+    Restore {
+        /// The index of the snapshot.
+        upto: Index,
+        /// The one older snapshot to keep.
+        keep: Index,
+    },
+    /// Hashes the state at this index. Ends with `Hashed`.
+    Hash(Index, LazySnapshot),
+    /// Frees a state machine that is no longer used.
+    Free(AnyMachine),
+}
+
+/// The result of a [`Job`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JobResult {
+    /// The snapshot with this index and this size in bytes is durable.
+    Saved(Index, u64),
+    /// The downloaded snapshot with this index is durable and decoded.
+    Restored(Index, RestoredState),
+    /// The downloaded snapshot with this index was corrupt, and was removed.
+    Damaged(Index),
+    /// The snapshot with this index could not be saved or restored.
+    Failed(Index),
+    /// The id from the job and, unless the read failed, the size of the snapshot and the chunk.
+    ChunkLoaded(u64, Option<(u64, Bytes)>),
+    /// A chunk was written (`true`), or the write failed.
+    ChunkWritten(bool),
+    /// The hash of the state.
+    Hashed(Digest),
+}
+
+/// A function that hands a decoded state to the replica. Unlike the state, it can be cloned with
+/// the request that carries it.
+#[derive(Clone)]
+pub struct RestoredState(pub Arc<dyn Fn() -> Option<Restored<AnyMachine>> + Send + Sync>);
+
+impl RestoredState {
+    /// Returns a function that yields `state` to its first caller.
+    #[must_use]
+    pub fn once(state: Restored<AnyMachine>) -> Self {
+        let state = Mutex::new(Some(state));
+        Self(Arc::new(move || state.lock().ok()?.take()))
+    }
+}
+
+impl PartialEq for RestoredState {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for RestoredState {}
+
+impl fmt::Debug for RestoredState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RestoredState")
+    }
+}

@@ -1,0 +1,196 @@
+//! Both ends of a snapshot transfer. The test plays the peers and the snapshot worker.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use paxos::{Ballot, FetchReply, Heartbeat, Paxos, Value, Watermark};
+use paxosrsm::{
+    Config, Index, Replica, RequestError, Restored,
+    conformance::CommandRecorder,
+    message::{ChunkRequest, Output, Reply, Request, SnapshotChunk},
+    snapshot::{Job, JobResult},
+};
+use protocol::{CallId, Lsn, NodeId, RawNode};
+use sim::Driver;
+
+const ME: NodeId = NodeId(1);
+const LEADER: NodeId = NodeId(2);
+const OTHER: NodeId = NodeId(3);
+/// The index of the peers' snapshot.
+const UPTO: Index = Index(10);
+/// Its size. Each chunk has one byte.
+const TOTAL: u64 = 100;
+
+type ChunkCall = (NodeId, CallId, u64);
+
+struct Follower(Driver<Replica<Paxos, CommandRecorder>>);
+
+impl Follower {
+    fn new() -> Self {
+        let mut config = paxos::Config::new(ME, vec![ME, LEADER, OTHER]);
+        config.trailing_slots = 0;
+        let paxos = Paxos::recover(config, 1, Index(0), []).unwrap();
+        let state = Restored::initial(CommandRecorder::default());
+        Self(Driver::new(RawNode::new(ME, Replica::new(Config::new(ME), paxos, state), Lsn(0))))
+    }
+
+    fn wait(&mut self, millis: u64) {
+        self.0.run_until(self.0.now.plus(Duration::from_millis(millis)));
+    }
+
+    fn reply(&mut self, from: NodeId, call: CallId, reply: Reply<paxos::Reply>) {
+        self.0.raw_node.on_reply(self.0.now, from, call, reply);
+        self.0.sync();
+    }
+
+    fn report(&mut self, result: JobResult) {
+        self.0.call(None, Request::JobDone(result));
+    }
+
+    /// Lets the replica fetch. The peer has truncated below `floor`, and sends the slots from there
+    /// to `end`.
+    fn answer_fetch(&mut self, floor: Index, end: Index) {
+        let watermark = Watermark { end, ..Watermark::default() };
+        let ballot = Ballot { round: 1, node: LEADER };
+        let heartbeat = Heartbeat { ballot, watermark, read_seq: 0, done: Vec::new() };
+        self.0.call(Some(LEADER), Request::Consensus(heartbeat.into()));
+        self.wait(100);
+        let mut requests = self.0.sent.iter().map(|(_, _, request)| request);
+        let fetch =
+            requests.position(|r| matches!(r, Request::Consensus(paxos::Request::Fetch(_))));
+        let (peer, call, _) = self.0.sent.remove(fetch.expect("the replica fetches"));
+        let chosen = (floor.0..end.0).map(|slot| (Index(slot), Value::Noop)).collect();
+        let reply = FetchReply { chosen, committed: end, floor, snapshot: Some(floor) };
+        self.reply(peer, call, Reply::Consensus(reply.into()));
+    }
+
+    fn offer_snapshot(&mut self) {
+        self.answer_fetch(UPTO, UPTO);
+    }
+
+    fn take_chunk_calls(&mut self) -> Vec<ChunkCall> {
+        let mut calls = Vec::new();
+        self.0.sent.retain(|(peer, call, request)| {
+            let Request::Chunk(chunk) = request else { return true };
+            calls.push((*peer, *call, chunk.offset));
+            false
+        });
+        calls
+    }
+
+    /// Answers the chunk requests in flight, last first, and returns their number.
+    fn send_chunks(&mut self) -> usize {
+        let calls = self.take_chunk_calls();
+        for &(peer, call, offset) in calls.iter().rev() {
+            let chunk = SnapshotChunk { upto: UPTO, offset, total: TOTAL, bytes: "x".into() };
+            self.reply(peer, call, chunk.into());
+        }
+        calls.len()
+    }
+
+    /// Like `send_chunks`, and then reports the chunks as written.
+    fn round_trip(&mut self) -> usize {
+        let count = self.send_chunks();
+        (0..count).for_each(|_| self.report(JobResult::ChunkWritten(true)));
+        count
+    }
+
+    fn take_job(&mut self) -> Option<Job> {
+        let to_job = |output| if let Output::Job(job) = output { Some(job) } else { None };
+        self.0.outputs.drain(..).rev().find_map(to_job)
+    }
+
+    /// Applies the entries below `index` and saves a snapshot. Returns the start of the log.
+    fn snapshot_at(&mut self, index: u64) -> u64 {
+        self.answer_fetch(Index(0), Index(index));
+        self.0.call(None, Request::Snapshot { covering: Index(index) });
+        assert!(matches!(self.take_job(), Some(Job::Save { .. })));
+        self.report(JobResult::Saved(Index(index), TOTAL));
+        self.floor()
+    }
+
+    fn floor(&self) -> u64 {
+        self.0.core().consensus().status().floor.0
+    }
+
+    /// Serves a chunk of a snapshot of 10 MB to a peer.
+    fn serve_chunk(&mut self, index: u64) {
+        self.0.call(Some(OTHER), ChunkRequest { upto: Index(index), offset: 0 }.into());
+        let Some(Job::LoadChunk(id, _)) = self.take_job() else { panic!("no chunk is read") };
+        self.report(JobResult::ChunkLoaded(id, Some((10_000_000, Bytes::from("x")))));
+    }
+}
+
+#[test]
+fn window_follows_link_and_disk() {
+    let mut node = Follower::new();
+    node.offer_snapshot();
+    assert_eq!([(); 5].map(|()| node.round_trip()), [1, 2, 4, 8, 8]);
+    node.wait(450);
+    assert_eq!([(); 2].map(|()| node.round_trip()), [8, 1], "the link was slow");
+    assert_eq!([(); 4].map(|()| node.send_chunks()), [2, 4, 2, 0], "the disk writes nothing");
+}
+
+#[test]
+fn busy_peer_only_pauses_download() {
+    let mut node = Follower::new();
+    node.offer_snapshot();
+    let mut chunks = node.round_trip() + node.round_trip();
+    for (peer, call, _) in node.take_chunk_calls() {
+        node.reply(peer, call, RequestError::Busy.into());
+    }
+    assert_eq!(node.round_trip(), 0);
+    node.offer_snapshot();
+    chunks += (0..TOTAL).map(|_| node.round_trip()).sum::<usize>();
+    assert_eq!(chunks as u64, TOTAL, "no chunk is sent twice");
+    assert!(matches!(node.take_job(), Some(Job::Restore { upto: UPTO, .. })));
+}
+
+#[test]
+fn damaged_snapshot_is_avoided() {
+    let mut node = Follower::new();
+    node.offer_snapshot();
+    while node.round_trip() > 0 {}
+    node.report(JobResult::Damaged(UPTO));
+    let report = node.0.sent.last().cloned();
+    node.offer_snapshot();
+    node.offer_snapshot();
+    assert!(matches!(node.take_chunk_calls()[..], [(OTHER, _, 0)]), "another peer is asked");
+    assert!(matches!(report, Some((LEADER, _, Request::SnapshotDamaged(UPTO)))));
+}
+
+#[test]
+fn obsolete_download_is_discarded() {
+    let mut node = Follower::new();
+    node.offer_snapshot();
+    node.round_trip();
+    node.answer_fetch(Index(0), UPTO);
+    assert!(matches!(node.take_job(), Some(Job::Discard(UPTO))));
+}
+
+#[test]
+fn source_replaces_damaged_snapshot() {
+    let mut node = Follower::new();
+    node.snapshot_at(5);
+    node.snapshot_at(UPTO.0);
+    node.0.call(Some(OTHER), Request::SnapshotDamaged(UPTO));
+    assert!(matches!(node.take_job(), Some(Job::Save { upto: UPTO, keep: Index(5), .. })));
+    let reply = node.0.call(Some(OTHER), ChunkRequest { upto: UPTO, offset: 0 }.into());
+    assert!(matches!(reply, Some(Reply::Chunk(SnapshotChunk { total: 0, .. }))));
+    node.report(JobResult::Saved(UPTO, TOTAL));
+    node.serve_chunk(UPTO.0);
+}
+
+#[test]
+fn log_is_kept_for_downloading_peer() {
+    let mut node = Follower::new();
+    assert_eq!(node.snapshot_at(10), 10);
+    node.serve_chunk(10);
+    assert_eq!(node.snapshot_at(20), 10);
+    node.serve_chunk(10);
+    assert_eq!(node.snapshot_at(30), 30, "for at most one interval");
+    node.serve_chunk(30);
+    assert_eq!(node.snapshot_at(40), 30);
+    node.wait(10_000);
+    assert_eq!(node.floor(), 40, "the peer has stopped asking");
+}

@@ -1,0 +1,226 @@
+//! The snapshots of running nodes: failed writes, damaged files and large stores.
+
+use std::{
+    fs,
+    os::unix::fs::FileExt,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use kvpaxos::{Client, Connections};
+use net::TcpNetwork;
+use paxosrsm::message::NodeStatus;
+use protocol::NodeId;
+use tokio::runtime::{Builder, Runtime};
+
+use crate::harness::{
+    CLUSTER_ID, EXIT_ENVIRONMENT, NODES, TIMEOUT, TestCluster, assert_fails, wait_until,
+};
+
+const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
+
+/// A blocking client of a store.
+struct Operator {
+    runtime: Runtime,
+    connections: Connections,
+    client: Client,
+}
+
+impl Operator {
+    fn new(store: &TestCluster) -> Self {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let connections = runtime.block_on(async {
+            Connections::new(Arc::new(TcpNetwork), CLUSTER_ID, store.endpoints().0, 1)
+        });
+        let mut client = Client::new(connections.clone(), 1);
+        client.timeout = TIMEOUT;
+        Self { runtime, connections, client }
+    }
+
+    fn put(&mut self, keys: impl IntoIterator<Item = u64>, value: &Bytes) {
+        let pairs = keys.into_iter().map(|key| (format!("{key:020}").into(), value.clone()));
+        self.runtime.block_on(self.client.put_many(pairs.collect())).unwrap();
+    }
+
+    /// Writes more than a log keeps behind a snapshot.
+    fn outrun_trailing_log(&mut self) {
+        (0..18).for_each(|_| self.put([0], &vec![b'v'; 1 << 20].into()));
+    }
+
+    fn status(&self, node: NodeId) -> NodeStatus {
+        let mut status = None;
+        wait_until("the node answers", || {
+            status = self.runtime.block_on(self.connections.status(node)).ok();
+            status.is_some()
+        });
+        status.unwrap()
+    }
+
+    /// Returns the nodes, with the leader first.
+    fn leader_first(&mut self) -> [NodeId; 3] {
+        self.put([0], &VALUE);
+        let mut nodes = NODES;
+        nodes.sort_by_cached_key(|node| self.status(*node).replica.consensus.role != "leader");
+        nodes
+    }
+
+    /// Has each of `nodes` take a snapshot of all that any of them has applied.
+    fn snapshot(&self, nodes: &[NodeId]) {
+        let applied = nodes.iter().map(|node| self.status(*node).replica.applied).max().unwrap();
+        for node in nodes {
+            let request = || self.runtime.block_on(self.connections.snapshot(*node, applied));
+            wait_until("the snapshot is durable", || matches!(request(), Ok(Some(_))));
+        }
+    }
+
+    fn wait_until_caught_up(&self, node: NodeId, peer: NodeId) {
+        let target = self.status(peer).replica.applied;
+        wait_until("the node has caught up", || self.status(node).replica.applied >= target);
+        assert!(!self.status(node).replica.differs_from(&self.status(peer).replica));
+    }
+}
+
+/// Returns the snapshot files of a node, oldest first, including unfinished ones.
+fn snapshot_files(store: &TestCluster, node: NodeId) -> Vec<PathBuf> {
+    let entries = fs::read_dir(store.data_dir(node)).unwrap().flatten();
+    let entries = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("snap-"));
+    let mut files: Vec<_> = entries.map(|entry| entry.path()).collect();
+    files.sort();
+    files
+}
+
+fn damage_newest_snapshot(store: &TestCluster, node: NodeId) {
+    let file = fs::File::options().write(true).open(snapshot_files(store, node).pop().unwrap());
+    file.unwrap().write_all_at(b"damage", 200).unwrap();
+}
+
+#[test]
+fn unfinished_snapshot_survives_neither_failure_nor_start() {
+    let mut store = TestCluster::kv();
+    let mut operator = Operator::new(&store);
+    let [leader, _, node] = operator.leader_first();
+    operator.put([0], &vec![b'v'; 1 << 20].into());
+    operator.wait_until_caught_up(node, leader);
+    let covering = operator.status(node).replica.applied;
+    // The node exits if its log hits the limit first, and is then restarted.
+    wait_until("the write fails", || {
+        if store.exit_status(node).is_some() {
+            store.start(node).unwrap();
+            operator.wait_until_caught_up(node, leader);
+        }
+        store.limit_file_size(node, 500_000);
+        drop(operator.runtime.block_on(operator.connections.snapshot(node, covering)));
+        store.log(node).contains("failed to write a snapshot")
+    });
+    wait_until("no file remains", || {
+        snapshot_files(&store, node).is_empty() || store.exit_status(node).is_some()
+    });
+
+    store.kill(node).unwrap();
+    fs::write(store.data_dir(node).join(format!("snap-000-{:020}.tmp", 99)), "half").unwrap();
+    store.start(node).unwrap();
+    operator.wait_until_caught_up(node, leader);
+    assert!(snapshot_files(&store, node).is_empty());
+}
+
+#[test]
+fn damaged_snapshots_are_replaced() {
+    let mut store = TestCluster::kv();
+    let mut operator = Operator::new(&store);
+    let [leader, other, node] = operator.leader_first();
+    store.kill(node).unwrap();
+    operator.outrun_trailing_log();
+    operator.snapshot(&[leader, other]);
+    damage_newest_snapshot(&store, leader);
+    damage_newest_snapshot(&store, other);
+    store.start(node).unwrap();
+    operator.wait_until_caught_up(node, leader);
+    assert!(store.log(node).contains("checksums do not match"), "{}", store.log(node));
+
+    // The node's own snapshot is damaged, and its log starts after it.
+    store.kill(node).unwrap();
+    damage_newest_snapshot(&store, node);
+    store.start(node).unwrap();
+    operator.wait_until_caught_up(node, leader);
+
+    damage_newest_snapshot(&store, node);
+    assert_eq!(store.run_json(&format!("snapshot save saved --node {}", node.0))["keys"], 1);
+}
+
+#[test]
+fn backup_needs_leader_and_restores_into_new_file_system() {
+    let store = TestCluster::kv();
+    let mut operator = Operator::new(&store);
+    // A follower cannot tell whether it has every acknowledged write. It may get elected, though.
+    wait_until("a follower alone is refused", || {
+        let [.., node] = operator.leader_first();
+        let peers = format!("{}={}", node.0, store.addr(node));
+        let output = store.run(&format!("snapshot save saved --force --peers {peers}"));
+        if !output.status.success() {
+            assert_fails(&output, EXIT_ENVIRONMENT, "is the leader; add it to --peers");
+        }
+        !output.status.success()
+    });
+    store.run_ok("snapshot save saved --force");
+    fs::create_dir_all(store.dir.path().join("mount/lost+found")).unwrap();
+    store.run_ok("snapshot restore saved --id 1 --data mount");
+    assert_eq!(store.run_json("snapshot save again --from mount")["keys"], 1);
+}
+
+/// Returns a field of a node's `/proc/PID/status`, in megabytes.
+fn memory_mb(store: &TestCluster, node: NodeId, field: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{}/status", store.pid(node).unwrap())).unwrap();
+    let value = status.split_whitespace().skip_while(|word| *word != field).nth(1);
+    value.unwrap().parse::<u64>().unwrap() / 1000
+}
+
+/// Simulations cannot see pauses, because their time stands still while a replica computes.
+#[test]
+#[ignore = "needs an optimized build, an idle machine, 8 GB of memory and 10 GB of disk"]
+fn large_store_takes_and_installs_snapshots_without_pause() {
+    const KEYS: u64 = 3_000_000;
+    let mut store = TestCluster::kv();
+    let mut operator = Operator::new(&store);
+    let [leader, other, lagging] = operator.leader_first();
+    let ballot = operator.status(leader).replica.consensus.ballot;
+    (0..KEYS).step_by(1000).for_each(|first| operator.put(first..first + 1000, &VALUE));
+    let loaded_mb = memory_mb(&store, leader, "VmRSS:");
+
+    let is_done = Arc::new(AtomicBool::new(false));
+    let writers = [1, 2, 3, 4].map(|seed| {
+        let (mut writer, is_done) = (Operator::new(&store), Arc::clone(&is_done));
+        writer.put([0], &VALUE);
+        std::thread::spawn(move || {
+            let (mut rng, mut slowest) = (protocol::Rng::new(seed), Duration::ZERO);
+            while !is_done.load(Relaxed) {
+                let start = Instant::now();
+                writer.put([rng.below(KEYS)], &VALUE);
+                slowest = slowest.max(start.elapsed());
+            }
+            slowest
+        })
+    });
+    (0..3).for_each(|_| operator.snapshot(&NODES));
+    store.kill(lagging).unwrap();
+    operator.outrun_trailing_log();
+    operator.snapshot(&[leader, other]);
+    store.start(lagging).unwrap();
+    operator.wait_until_caught_up(lagging, leader);
+    is_done.store(true, Relaxed);
+
+    let slowest = writers.map(|writer| writer.join().unwrap()).into_iter().max().unwrap();
+    let syncs = NODES.map(|node| operator.status(node).log.unwrap().max_sync_us);
+    let sync = Duration::from_micros(syncs.into_iter().max().unwrap());
+    let peaks = [leader, other, lagging].map(|node| memory_mb(&store, node, "VmHWM:"));
+    println!("slowest put {slowest:?}, sync {sync:?}; {loaded_mb} MB loaded, peaks {peaks:?} MB");
+    assert!(store.log(lagging).contains("installed a snapshot"));
+    assert_eq!(operator.status(leader).replica.consensus.ballot, ballot, "there was an election");
+    assert!(slowest <= Duration::from_millis(100) + sync);
+    let snapshot_mb = KEYS * 280 / 1_000_000;
+    assert!(peaks[0] < loaded_mb + snapshot_mb, "a snapshot was built in memory");
+}
