@@ -192,6 +192,7 @@ impl Paxos {
             floor: self.acceptor.floor,
             undecided: self.replication.undecided.len() as u64,
             queued: self.replication.queue.len() as u64,
+            voters: self.members.iter().collect(),
             peers: self.replication.peers.iter().map(|peer| (peer.node, peer.committed)).collect(),
             campaigns: self.election.campaigns,
             batches: self.replication.batches,

@@ -182,6 +182,8 @@ pub struct Status {
     pub undecided: u64,
     /// The number of commands waiting for a slot.
     pub queued: u64,
+    /// The nodes that vote in this group, in ascending order.
+    pub voters: Vec<NodeId>,
     /// On a leader, the end of each peer's committed prefix.
     pub peers: Vec<(NodeId, Slot)>,
     /// The number of campaigns since startup.

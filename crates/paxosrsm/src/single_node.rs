@@ -202,6 +202,7 @@ impl Consensus for SingleNode {
         Status {
             role: "alone".to_owned(),
             leader: Some(self.me),
+            voters: vec![self.me],
             me: self.me,
             committed: self.committed,
             floor: self.floor,

@@ -19,7 +19,7 @@ use crate::{
         node::{self, InitFlags, PbFlags, ReplicaFlags, ShardFlags, ViewFlags},
         shell::{self, ShellFlags},
         snapshot::SnapshotFlags,
-        status,
+        status::{self, StatusFlags},
         txn::TxnFlags,
         wal::WalFlags,
     },
@@ -49,7 +49,8 @@ pub(crate) struct Cli {
     /// Set the output format [default: table on a terminal, otherwise plain].
     #[arg(short, long, global = true, env = "SYNOD_OUTPUT", value_name = "FORMAT")]
     pub(crate) output: Option<Format>,
-    /// Select the kind of store that client commands connect to.
+    /// Select the kind of store that client commands connect to. An address flag on the command
+    /// line implies it.
     #[arg(long, global = true, env = "SYNOD_STORE", value_name = "KIND", default_value = "kv")]
     pub(crate) store: StoreKind,
     /// Read settings from this TOML file. Flags and environment variables override it.
@@ -101,7 +102,7 @@ pub(crate) enum CliCommand {
     Load(LoadFlags),
     /// Show the health of a store and the state of each node.
     #[command(after_help = status::HELP)]
-    Status(StoreFlags),
+    Status(StatusFlags),
     /// Inspect a node's write-ahead log.
     Wal(WalFlags),
     /// Save a store to a file, or restore a new cluster from one.
@@ -139,8 +140,8 @@ Getting started:
 Results go to standard output; progress and errors go to standard error. NO_COLOR disables colors,
 and SYNOD_LOG sets the log filter.
 
-Exit codes: 0 success, 1 check failed, 2 usage error, 3 not found, 4 refused (not applied),
-5 outcome unknown, 6 environment error (not applied), 7 storage failure.";
+Exit codes: 0 success, 1 check failed or store not serving, 2 usage error, 3 not found,
+4 refused (not applied), 5 outcome unknown, 6 environment error (not applied), 7 storage failure.";
 
 const COMPLETIONS_HELP: &str = "\
 Examples:

@@ -11,6 +11,6 @@ pub(crate) mod lock;
 pub mod node;
 pub(crate) mod shell;
 pub(crate) mod snapshot;
-pub(crate) mod status;
+pub mod status;
 pub(crate) mod txn;
 pub(crate) mod wal;

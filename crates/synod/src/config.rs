@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, ffi::OsString, path::PathBuf, str::FromStr};
 
 use anyhow::Context;
-use clap::{Arg, ArgMatches, Command, parser::ValueSource};
+use clap::{Arg, ArgMatches, Command, Id, parser::ValueSource};
 use net::Addr;
 use protocol::NodeId;
 use toml::{Table, Value};
@@ -70,12 +70,20 @@ impl std::fmt::Display for Addresses {
 /// The keys of the `--config` file are the names of flags. A key is added to the command line if
 /// the command has that flag and neither the flag nor its variable is set. So clap checks all
 /// three sources alike, and one file can serve a node and its clients.
-pub(crate) fn parse(mut root: Command, mut args: Vec<OsString>) -> Result<ArgMatches, CliError> {
+///
+/// Also returns the ids of the arguments that the user typed.
+pub(crate) fn parse(
+    mut root: Command,
+    mut args: Vec<OsString>,
+) -> Result<(ArgMatches, Vec<Id>), CliError> {
     // A first pass finds `--config`. It ignores errors, because the file may supply required flags.
     let mut lenient = root.clone().ignore_errors(true);
     let mut parse_leniently =
         |args: &[OsString]| lenient.try_get_matches_from_mut(args).unwrap_or_default();
     let matches = parse_leniently(&args);
+    let (_, flags) = leaf_subcommand(&root, &matches);
+    let is_typed = |id: &&Id| flags.value_source(id.as_str()) == Some(ValueSource::CommandLine);
+    let typed = flags.ids().filter(is_typed).cloned().collect();
     if let Ok(Some(path)) = matches.try_get_one::<PathBuf>("config") {
         let name = path.display();
         let text = std::fs::read_to_string(path).context(format!("cannot read {name}"))?;
@@ -106,7 +114,7 @@ pub(crate) fn parse(mut root: Command, mut args: Vec<OsString>) -> Result<ArgMat
             }
         }
     }
-    Ok(root.get_matches_from(args))
+    Ok((root.get_matches_from(args), typed))
 }
 
 /// Returns the last subcommand of a command line, and its flags.

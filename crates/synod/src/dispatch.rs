@@ -5,7 +5,7 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{ArgMatches, FromArgMatches};
+use clap::{ArgMatches, FromArgMatches, Id};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tracing_subscriber::{filter::Targets, prelude::*};
@@ -19,7 +19,7 @@ use crate::{
     },
     config,
     error::CliError,
-    flags::StoreFlags,
+    flags::{StoreFlags, StoreKind, typed_store},
     output,
     testbed::processes,
 };
@@ -53,19 +53,20 @@ fn run() -> Result<(), CliError> {
         let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), maximum });
     }
 
-    let matches = config::parse(cli::command(), std::env::args_os().collect())?;
+    let (matches, typed) = config::parse(cli::command(), std::env::args_os().collect())?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let result = dispatch(&matches, &runtime);
+    let result = dispatch(&matches, &typed, &runtime);
     // A thread may still be blocked on standard input.
     runtime.shutdown_background();
     result
 }
 
-fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
+fn dispatch(matches: &ArgMatches, typed: &[Id], runtime: &Runtime) -> Result<(), CliError> {
     // Each command gets its own future: an async `dispatch` would be slower to compile.
     let block_on = |command: Pin<&mut dyn Future<Output = _>>| runtime.block_on(command);
     let cli = Cli::from_arg_matches(matches).map_err(CliError::usage)?;
     let format = output::resolve_format(cli.output);
+    let store = || typed_store(typed, cli.store).map(|kind| kind.unwrap_or(cli.store));
     match cli.command {
         CliCommand::Init(flags) => node::init(&flags, format),
         CliCommand::Kv(flags) => block_on(pin!(node::run_kv(&flags, format))),
@@ -78,14 +79,17 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
         CliCommand::KeyValue(command) => {
             let (_, flags) = matches.subcommand().expect("a command was parsed");
             let store_flags = StoreFlags::from_arg_matches(flags).map_err(CliError::usage)?;
-            block_on(pin!(kv::run(command, &store_flags, cli.store, format)))
+            block_on(pin!(kv::run(command, &store_flags, store()?, format)))
         }
-        CliCommand::Txn(flags) => block_on(pin!(txn::run(&flags, format))),
-        CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, cli.store, format))),
-        CliCommand::Load(flags) => block_on(pin!(load::run(&flags, cli.store, format))),
-        CliCommand::Status(flags) => block_on(pin!(status::run(&flags, cli.store, format))),
+        CliCommand::Txn(flags) => match typed_store(typed, cli.store)? {
+            None | Some(StoreKind::Shard) => block_on(pin!(txn::run(&flags, format))),
+            _ => Err(CliError::usage("only a sharded store has transactions: use --master")),
+        },
+        CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, store()?, format))),
+        CliCommand::Load(flags) => block_on(pin!(load::run(&flags, store()?, format))),
+        CliCommand::Status(flags) => block_on(pin!(status::run(&flags, store()?, format))),
         CliCommand::Wal(flags) => wal::run(&flags, format),
-        CliCommand::Snapshot(flags) => block_on(pin!(snapshot::run(&flags, cli.store, format))),
+        CliCommand::Snapshot(flags) => block_on(pin!(snapshot::run(&flags, store()?, format))),
         CliCommand::Check(flags) => {
             let CheckCommand::History { file, html } = flags.command;
             check::check_history(&file, html.as_deref(), format)

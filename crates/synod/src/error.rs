@@ -12,7 +12,7 @@ use crate::output::{self, Color};
 pub enum Exit {
     /// The command succeeded.
     Ok = 0,
-    /// A requested check failed.
+    /// A requested check failed, or the store is not serving.
     CheckFailed = 1,
     /// The command line or the input is invalid.
     Usage = 2,

@@ -2,9 +2,15 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{Args, ValueEnum, value_parser};
+use clap::{Args, Id, ValueEnum, value_parser};
 
-use crate::config::{Addresses, HostPort};
+use crate::{
+    config::{Addresses, HostPort},
+    error::CliError,
+};
+
+/// The longest run of `bench` or `chaos`, in seconds.
+const MAX_SECONDS: f64 = 86_400.0;
 
 /// The output format of results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -26,6 +32,25 @@ pub enum StoreKind {
     Pb,
     /// Use a sharded store (`synod master` and `synod shard`).
     Shard,
+}
+
+/// Returns the kind of store that the `typed` flags name, if any. `store` is the `--store` setting.
+///
+/// A typed address must win over exported settings, which may describe a different store.
+pub(crate) fn typed_store(typed: &[Id], store: StoreKind) -> Result<Option<StoreKind>, CliError> {
+    use StoreKind::{Kv, Pb, Shard};
+    if protocol::mutants::is_enabled("typed-address-is-ignored") {
+        return Ok(None);
+    }
+    let flags = [("store", store), ("peers", Kv), ("view", Pb), ("master", Shard)];
+    let mut named = flags.into_iter().filter(|(flag, _)| typed.iter().any(|id| id == flag));
+    let Some((first, kind)) = named.next() else { return Ok(None) };
+    match named.find(|(_, other)| *other != kind) {
+        Some((second, _)) => Err(CliError::usage(format!(
+            "--{first} and --{second} name different kinds of store: omit one"
+        ))),
+        None => Ok(Some(kind)),
+    }
 }
 
 /// The flags for connecting to a store.
@@ -68,6 +93,11 @@ pub(crate) fn value_name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
+pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
+    let seconds = text.parse().ok().filter(|seconds| (0.0..=MAX_SECONDS).contains(seconds));
+    seconds.map(Duration::from_secs_f64).ok_or(format!("expected 0 to {MAX_SECONDS} seconds"))
+}
+
 /// The flags that `demo` and `chaos` share.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct TestbedFlags {
@@ -79,6 +109,10 @@ pub(crate) struct TestbedFlags {
     /// Use this seed for all random choices.
     #[arg(long, env = "SYNOD_SEED")]
     pub(crate) seed: Option<u64>,
+    /// Allow a key to be unavailable for this long while its group has a majority.
+    #[arg(long, env = "SYNOD_MAX_OUTAGE", default_value = "5s")]
+    #[arg(value_parser = humantime::parse_duration)]
+    pub(crate) max_outage: Duration,
     /// Keep the nodes' data and logs here. By default they are kept only after a failure.
     #[arg(long, env = "SYNOD_DIR")]
     pub(crate) dir: Option<PathBuf>,

@@ -67,14 +67,30 @@ fn stdout_error(error: io::Error) -> CliError {
             let message = format!(
                 "cannot write to standard output: {error}; completed requests remain applied"
             );
-            CliError::new(Exit::Environment, message)
+            // Not `Environment`, which would invite a script to repeat an applied write.
+            CliError::new(Exit::Unknown, message)
         }
     }
 }
 
+/// Prints exactly `bytes`.
+pub(crate) fn print_bytes(bytes: &[u8]) -> Result<(), CliError> {
+    let mut stdout = io::stdout();
+    stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(stdout_error)
+}
+
 /// Prints `bytes` and a newline in a single write.
 pub fn print_line(bytes: impl AsRef<[u8]>) -> Result<(), CliError> {
-    io::stdout().write_all(&[bytes.as_ref(), b"\n"].concat()).map_err(stdout_error)
+    print_bytes(&[bytes.as_ref(), b"\n"].concat())
+}
+
+/// Prints stored data and a newline. On a terminal, escapes control characters other than tabs and
+/// newlines, because they could hide or rewrite text.
+pub(crate) fn print_data(bytes: &[u8]) -> Result<(), CliError> {
+    match io::stdout().is_terminal() {
+        true => print_line(escape_except(bytes, "\t\n")),
+        false => print_line(bytes),
+    }
 }
 
 /// Prints a JSON value on one line.
@@ -91,15 +107,28 @@ pub fn lossy_text(bytes: &[u8]) -> String {
 /// Converts bytes to a table cell, escaping control characters.
 #[must_use]
 pub fn escape_cell(bytes: &[u8]) -> String {
-    let mut cell = String::new();
-    for c in String::from_utf8_lossy(bytes).chars() {
-        if c.is_control() { cell.extend(c.escape_default()) } else { cell.push(c) }
-    }
-    cell
+    escape_except(bytes, "")
 }
 
-/// Prints a heading and rows in aligned columns.
-pub fn print_table(heading: &[&str], rows: &[Vec<String>]) -> Result<(), CliError> {
+fn escape_except(bytes: &[u8], allowed: &str) -> String {
+    let mut text = String::new();
+    for c in String::from_utf8_lossy(bytes).chars() {
+        match c.is_control() && !allowed.contains(c) {
+            true => text.extend(c.escape_default()),
+            false => text.push(c),
+        }
+    }
+    text
+}
+
+/// Prints rows in aligned columns under a heading, or as plain tab-separated cells. Prints nothing
+/// if the format is JSON.
+pub fn print_table(format: Format, heading: &[&str], rows: &[Vec<String>]) -> Result<(), CliError> {
+    match format {
+        Format::Json => return Ok(()),
+        Format::Plain => return rows.iter().try_for_each(|row| print_line(row.join("\t"))),
+        Format::Table => {}
+    }
     let mut widths: Vec<usize> = heading.iter().map(|cell| cell.len()).collect();
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use kvpaxos::{Cursor, Entry, Expect, Projection, Version};
 use net::{Addr, TcpNetwork};
 use shardkv::ShardId;
@@ -17,6 +18,11 @@ use crate::{
 const MISSING_PEERS: &str = "--peers is missing: give 1=HOST:PORT,2=..., or choose another --store";
 const MISSING_VIEW: &str = "--view is missing: give the view service as HOST:PORT";
 pub(crate) const MISSING_MASTER: &str = "--master is missing: give 1=HOST:PORT,2=...";
+
+/// The number of keys that a deletion by prefix collects before it deletes them.
+const DELETE_BATCH_KEYS: usize = 100_000;
+/// The number of clients that delete a batch concurrently.
+const DELETE_CLIENTS: usize = 32;
 
 /// The kind and address of a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,6 +130,41 @@ pub enum Connections {
     Pb(pbservice::Connections),
     /// Connections to a sharded store.
     Shard(shardkv::Connections),
+}
+
+impl Connections {
+    /// Deletes the keys that begin with `prefix`, not atomically, and returns their number.
+    pub(crate) async fn delete_prefix(
+        &self,
+        prefix: Bytes,
+        timeout: Duration,
+    ) -> Result<u64, CliError> {
+        if let Self::Pb(_) = self {
+            return Err(unsupported_by_pb("--prefix"));
+        }
+        let incomplete = |error| {
+            let hint = "some keys may have been deleted: repeat the command";
+            CliError::new(Exit::Unknown, format!("a request failed ({error}); {hint}"))
+        };
+        let seeds = (u64::from(std::process::id())..).take(DELETE_CLIENTS);
+        let mut clients = Vec::from_iter(seeds.map(|seed| Client::new(self, seed, timeout)));
+        let mut deleted = 0;
+        loop {
+            let mut keys = Vec::new();
+            let mut collect = |page: Vec<Entry>| {
+                keys.extend(page.into_iter().map(|entry| entry.key));
+                Ok(keys.len() < DELETE_BATCH_KEYS)
+            };
+            let scanned = clients[0].scan(prefix.clone(), Projection::Keys, &mut collect).await;
+            scanned.map_err(|error| if deleted == 0 { error } else { incomplete(error) })?;
+            let shares = keys.chunks(keys.len() / DELETE_CLIENTS + 1).zip(&mut clients);
+            let counts = try_join_all(shares.map(|(keys, client)| client.delete_each(keys))).await;
+            deleted += counts.map_err(incomplete)?.iter().sum::<u64>();
+            if keys.len() < DELETE_BATCH_KEYS {
+                return Ok(deleted);
+            }
+        }
+    }
 }
 
 /// A client of a store, with one request in flight at a time.
@@ -322,6 +363,15 @@ impl Client {
             Self::Shard(client) => Some(client.store().append(key, suffix).await?),
             Self::Pb(client) => client.append(key, suffix).await.map(|_| None)?,
         })
+    }
+
+    /// Deletes keys one by one. Returns how many existed.
+    async fn delete_each(&mut self, keys: &[Bytes]) -> Result<u64, CliError> {
+        let mut deleted = 0;
+        for key in keys {
+            deleted += u64::from(self.delete(key.clone()).await?);
+        }
+        Ok(deleted)
     }
 
     /// Deletes a key. Returns whether it existed.

@@ -13,6 +13,7 @@ mod workload;
 
 use std::{
     fmt::Display,
+    ops::Range,
     path::Path,
     pin::Pin,
     rc::Rc,
@@ -95,6 +96,8 @@ pub struct Testbed {
     kills: usize,
     /// The time from each kill of a leader until its group answered again.
     failovers: Vec<Duration>,
+    /// The periods in which the injected faults were more than the store can tolerate.
+    expected_outages: Vec<Range<u64>>,
 }
 
 impl Testbed {
@@ -137,6 +140,7 @@ impl Testbed {
             flags,
             kills: 0,
             failovers: Vec::new(),
+            expected_outages: Vec::new(),
         })
     }
 
@@ -221,6 +225,26 @@ impl Testbed {
             format!("node {new_leader} took over and answered after {} ms", elapsed.as_millis());
         self.recorder.mark(MarkKind::Leader, text);
         Ok(leader)
+    }
+
+    /// Exempts the time from `start` until now from the availability check.
+    pub(crate) fn excuse_outage_since(&mut self, start: u64) {
+        self.expected_outages.push(start..self.recorder.now());
+    }
+
+    /// Kills nodes that the store cannot do without, and restarts them after `downtime`.
+    pub(crate) async fn cause_outage(
+        &mut self,
+        nodes: &[NodeId],
+        role: &str,
+        downtime: Duration,
+    ) -> Result<(), CliError> {
+        let start = self.recorder.now();
+        self.kill(nodes, role)?;
+        tokio::time::sleep(downtime).await;
+        self.restart(nodes).await?;
+        self.excuse_outage_since(start);
+        Ok(())
     }
 
     /// Restarts killed nodes and waits until they listen.

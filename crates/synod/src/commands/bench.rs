@@ -15,7 +15,7 @@ use txn2pc::{AckAt, MiniTransaction, Op};
 use crate::{
     config::Addresses,
     error::{CliError, Exit},
-    flags::{Format, StoreKind, value_name},
+    flags::{Format, StoreKind, parse_seconds, value_name},
     output,
     store::{Client, Connections},
     testbed::{
@@ -31,19 +31,14 @@ use crate::{
 const CLIENTS_PER_CONNECTION: u16 = 64;
 /// The time limit for a request, including retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The prefix of all keys and locks, which keeps them apart from the user's.
+const KEY_PREFIX: &str = "synod-bench/";
 /// The default of `--groups`.
 const DEFAULT_GROUPS: u32 = 3;
 /// The skew of the workload `contended`, as in YCSB.
 const ZIPF_EXPONENT: f64 = 0.99;
-/// The longest warm-up or measurement, in seconds.
-const MAX_SECONDS: f64 = 86_400.0;
 /// The share of gets in the workload `mixed`.
 const MIXED_GETS_PER_MILLE: u64 = 500;
-
-fn parse_seconds(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse().ok().filter(|seconds| (0.0..=MAX_SECONDS).contains(seconds));
-    seconds.map(Duration::from_secs_f64).ok_or(format!("expected 0 to {MAX_SECONDS} seconds"))
-}
 
 /// A benchmark workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -88,7 +83,7 @@ pub(crate) struct BenchFlags {
     #[arg(value_enum, default_value_t = WorkloadKind::Put, value_name = "WORKLOAD")]
     workload: WorkloadKind,
     /// Measure a running store, given by its replicas or its shardmaster. Writes keys with the
-    /// prefix `synod-bench/`, even for the workload `get`.
+    /// prefix `synod-bench/`, even for the workload `get`, and deletes them after the run.
     #[arg(long, conflicts_with_all = ["groups", "shards", "colocated", "round_trip"])]
     peers: Option<Addresses>,
     /// Use this cluster id.
@@ -155,13 +150,12 @@ pub(crate) async fn run(
     supervise(None, async |dir| {
         let is_sharded = matches!(topology, Topology::Sharded(_));
         let mut report = run_workload(flags, topology, dir).await?;
-        // The first five keys are shared with the reports of `demo`, `chaos` and `check`; the rest
+        // The first four keys are shared with the reports of `demo`, `chaos` and `check`; the rest
         // repeat the flags.
         let fields = json!({
             "verdict": verdict::pass_or_fail(report["errors"] == 0),
             "seed": flags.seed,
             "checks": {},
-            "unknown": report["errors"],
             "max_unavailable_ms": report["max_ms"],
             "mix": value_name(&flags.workload),
             "clients": flags.clients,
@@ -177,13 +171,13 @@ pub(crate) async fn run(
         for (name, value) in fields.as_object().into_iter().flatten() {
             report[name] = value.clone();
         }
-        output::print_line(if format == Format::Json {
+        let printed = output::print_line(if format == Format::Json {
             report.to_string()
         } else {
             format_report(flags, &report)
-        })?;
+        });
         let first_error = report["first_error"].as_str();
-        first_error.map_or(Ok(()), |error| {
+        first_error.map_or(printed, |error| {
             Err(check_failed(format!("requests failed; the first: {error}")))
         })
     })
@@ -281,10 +275,22 @@ async fn run_workload(
         });
     }
     let clients = setup_tasks.join_all().await.into_iter().collect::<Result<_, CliError>>()?;
-    let mut report = measure(clients, durations, &nodes.pids()).await?;
+    let report = measure(clients, durations, &nodes.pids()).await;
+    if flags.peers.is_some() {
+        delete_keys(&connections[0], flags.workload).await;
+    }
+    let mut report = report?;
     report["groups"] = workload.map.as_ref().map_or(1, |map| map.groups.len()).into();
     report["shards"] = workload.map.as_ref().map(|map| map.shards().count()).into();
     Ok(report)
+}
+
+/// Deletes the keys of a workload from the user's store.
+async fn delete_keys(connections: &Connections, kind: WorkloadKind) {
+    let prefix = format!("{KEY_PREFIX}{}/", kind as u8);
+    if connections.delete_prefix(prefix.into(), REQUEST_TIMEOUT).await.is_err() {
+        eprintln!("cannot delete the benchmark's keys: run synod delete --prefix {KEY_PREFIX}");
+    }
 }
 
 /// The request generator that all clients share.
@@ -300,7 +306,7 @@ struct Workload {
 
 /// Returns key `number`. Each workload has its own prefix, because `bank` needs numeric values.
 fn key(kind: WorkloadKind, number: u64) -> Bytes {
-    Bytes::from(format!("synod-bench/{}/{number}", kind as u8))
+    Bytes::from(format!("{KEY_PREFIX}{}/{number}", kind as u8))
 }
 
 impl Workload {

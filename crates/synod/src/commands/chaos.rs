@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
     error::CliError,
-    flags::{Format, StoreKind, TestbedFlags, value_name},
+    flags::{Format, StoreKind, TestbedFlags, parse_seconds, value_name},
     store::{self, Connections},
     testbed::{GROUPS, Recorder, Testbed, cluster, supervise},
 };
@@ -34,8 +34,8 @@ const MOVE_SALT: u64 = 0x407E;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ChaosFlags {
     /// Inject faults for this many seconds.
-    #[arg(long, env = "SYNOD_SECONDS", default_value_t = 60)]
-    seconds: u32,
+    #[arg(long, env = "SYNOD_SECONDS", default_value = "60", value_parser = parse_seconds)]
+    seconds: Duration,
     #[command(flatten)]
     testbed: TestbedFlags,
 }
@@ -55,10 +55,11 @@ pub(crate) async fn run(
         let workload = testbed.start(GROUPS, ACCOUNTS).await?;
         let connections = testbed.connections.clone();
         let recorder = testbed.recorder.clone();
-        let end = Instant::now() + Duration::from_secs(flags.seconds.into());
+        let end = Instant::now() + flags.seconds;
         let moves = move_shards(&connections, &recorder, testbed.seed, end);
         testbed.moves = tokio::try_join!(moves, kill_nodes(&mut testbed, end))?.0;
-        let command = format!("chaos --store {} --seconds {}", value_name(&store), flags.seconds);
+        let seconds = flags.seconds.as_secs_f64();
+        let command = format!("chaos --store {} --seconds {seconds}", value_name(&store));
         testbed.finish(workload, &command, format).await
     })
     .await

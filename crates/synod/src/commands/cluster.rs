@@ -59,7 +59,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long, env = "SYNOD_PEERS", required = true)]
         peers: Vec<Addresses>,
         /// Wait until the group has installed all its shards.
-        #[arg(long, env = "SYNOD_WAIT", value_parser = FalseyValueParser::new())]
+        #[arg(long)]
         wait: bool,
     },
     /// Remove a group and reassign its shards.
@@ -89,7 +89,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long, env = "SYNOD_GROUP")]
         group: u32,
         /// Wait until the group has installed the shard.
-        #[arg(long, env = "SYNOD_WAIT", value_parser = FalseyValueParser::new())]
+        #[arg(long)]
         wait: bool,
     },
     /// Show the assignment of shards to groups.
@@ -339,6 +339,7 @@ impl Admin {
         }
         if self.format != Format::Json {
             return output::print_table(
+                self.format,
                 &["GROUP", "SHARDS", "LEFT", "INSTALLED", "OPS/S", "NODES"],
                 &rows,
             );
@@ -367,10 +368,7 @@ impl Admin {
         let rows = map.groups.keys().map(|gid| {
             row![gid.0, output::format_ranges(map.shards_of(*gid).map(|shard| shard.0))]
         });
-        match self.format {
-            Format::Json => Ok(()),
-            _ => output::print_table(&["GROUP", "SHARDS"], &Vec::from_iter(rows)),
-        }
+        output::print_table(self.format, &["GROUP", "SHARDS"], &Vec::from_iter(rows))
     }
 }
 

@@ -126,8 +126,10 @@ impl Demo<'_> {
 
         // The view service still receives the primary's pings, so the view stays and the clients
         // wait.
+        let cut_at = self.testbed.recorder.now();
         self.partition(Partition::FromClients(primary), "the primary from the clients");
         self.heal().await;
+        self.testbed.excuse_outage_since(cut_at);
         self.record_view(cluster::wait_for_healthy_view(store, None).await?);
         self.pause().await;
 
@@ -138,9 +140,8 @@ impl Demo<'_> {
 
         let HealthyView { primary, backup, .. } =
             self.record_view(cluster::wait_for_healthy_view(store, None).await?);
-        self.testbed.kill(&[primary, backup], "primary and backup: only their logs remain")?;
-        self.pause().await;
-        self.testbed.restart(&[primary, backup]).await?;
+        let role = "primary and backup: only their logs remain";
+        self.testbed.cause_outage(&[primary, backup], role, self.pause).await?;
         self.record_view(cluster::wait_for_healthy_view(store, None).await?);
         Ok(())
     }

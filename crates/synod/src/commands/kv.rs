@@ -1,9 +1,15 @@
 //! The commands that read and write keys, on the command line and in the shell.
 
-use std::io::Read;
+use std::{
+    collections::BTreeMap, io::Read, os::unix::ffi::OsStringExt, path::PathBuf, time::Duration,
+};
 
+use anyhow::Context;
 use bytes::Bytes;
-use clap::{Args, Subcommand, builder::FalseyValueParser};
+use clap::{
+    Args, Subcommand,
+    builder::{FalseyValueParser, OsStringValueParser, TypedValueParser},
+};
 use kvpaxos::{Entry, Expect, Projection, Version};
 use serde_json::{Value, json};
 
@@ -25,15 +31,19 @@ pub(crate) enum KvCommand {
     Append(KeyValue),
     /// Print a key's value.
     #[command(after_help = GET_HELP)]
-    Get {
-        /// Read this key.
-        key: String,
-    },
-    /// Delete a key.
+    Get(GetFlags),
+    /// Delete a key, or all keys with a prefix.
     #[command(after_help = DELETE_HELP)]
     Delete {
         /// Delete this key.
-        key: String,
+        #[arg(value_parser = raw_bytes())]
+        key: Bytes,
+        /// Delete every key that begins with KEY, and print their number.
+        #[arg(long)]
+        prefix: bool,
+        /// Read KEY as base64, as `scan -o json` prints a key that is not text.
+        #[arg(long)]
+        base64: bool,
     },
     /// Set a key if its current value or version matches (compare-and-set).
     #[command(after_help = CAS_HELP)]
@@ -47,30 +57,50 @@ pub(crate) enum KvCommand {
     #[command(after_help = MGET_HELP)]
     Mget {
         /// Read these keys.
-        #[arg(required = true, value_name = "KEY")]
-        keys: Vec<String>,
+        #[arg(required = true, value_name = "KEY", value_parser = raw_bytes())]
+        keys: Vec<Bytes>,
     },
     /// Set several keys atomically.
     #[command(after_help = MSET_HELP)]
     Mset {
         /// Set each KEY to the VALUE that follows it.
         #[arg(required = true, num_args = 2.., value_names = ["KEY", "VALUE"])]
-        #[arg(allow_negative_numbers = true)]
-        pairs: Vec<String>,
+        #[arg(allow_negative_numbers = true, value_parser = raw_bytes())]
+        pairs: Vec<Bytes>,
     },
     /// List all keys, or those with a prefix.
     #[command(after_help = SCAN_HELP)]
     Scan(ScanFlags),
 }
 
+/// Parses an argument as bytes, which need not be UTF-8.
+fn raw_bytes() -> impl TypedValueParser<Value = Bytes> {
+    OsStringValueParser::new().map(|argument| Bytes::from(argument.into_vec()))
+}
+
+/// The flags of `synod get`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct GetFlags {
+    /// Read this key.
+    #[arg(value_parser = raw_bytes())]
+    key: Bytes,
+    /// Read KEY as base64, as `scan -o json` prints a key that is not text.
+    #[arg(long)]
+    base64: bool,
+    /// Write the exact value to this file; `-` is standard output.
+    #[arg(long, value_name = "FILE")]
+    to: Option<PathBuf>,
+}
+
 /// A key and a value.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct KeyValue {
     /// Write to this key.
-    key: String,
+    #[arg(value_parser = raw_bytes())]
+    key: Bytes,
     /// Write this value; `-` reads it from standard input.
-    #[arg(allow_negative_numbers = true)]
-    value: String,
+    #[arg(allow_negative_numbers = true, value_parser = raw_bytes())]
+    value: Bytes,
 }
 
 /// The flags of `synod scan`.
@@ -78,13 +108,20 @@ pub(crate) struct KeyValue {
 pub(crate) struct ScanFlags {
     /// List only keys with this prefix.
     #[arg(long, env = "SYNOD_PREFIX", default_value = "", hide_default_value = true)]
-    prefix: String,
+    #[arg(value_parser = raw_bytes())]
+    prefix: Bytes,
     /// List at most this many keys.
     #[arg(long, env = "SYNOD_LIMIT")]
     limit: Option<usize>,
     /// Print keys without their values.
     #[arg(long, env = "SYNOD_KEYS_ONLY", value_parser = FalseyValueParser::new())]
     keys_only: bool,
+    /// Print only the number of keys.
+    #[arg(long, env = "SYNOD_COUNT_ONLY", value_parser = FalseyValueParser::new())]
+    count_only: bool,
+    /// List the keys in byte order. The result is held in memory.
+    #[arg(long, env = "SYNOD_SORTED", value_parser = FalseyValueParser::new())]
+    sorted: bool,
 }
 
 /// The condition of a compare-and-set. Exactly one flag is required.
@@ -93,7 +130,8 @@ pub(crate) struct ScanFlags {
 pub(crate) struct CasCondition {
     /// Write only if the key has this value.
     #[arg(long, env = "SYNOD_IF_VALUE", value_name = "OLD", allow_hyphen_values = true)]
-    if_value: Option<String>,
+    #[arg(value_parser = raw_bytes())]
+    if_value: Option<Bytes>,
     /// Write only if the key has this version.
     #[arg(long, value_name = "VERSION", env = "SYNOD_IF_VERSION")]
     if_version: Option<u64>,
@@ -104,64 +142,73 @@ pub(crate) struct CasCondition {
 
 /// Runs a command from the command line, where the value `-` means standard input.
 pub(crate) async fn run(
-    command: KvCommand,
+    mut command: KvCommand,
     store_flags: &StoreFlags,
     store: StoreKind,
     format: Format,
 ) -> Result<(), CliError> {
-    let mut client = StoreAddr::from_flags(store, store_flags)?.client(store_flags.timeout());
-    let mut stdin_value = None;
-    if let KvCommand::Put(pair) | KvCommand::Append(pair) | KvCommand::Cas { pair, .. } = &command
+    let store_addr = StoreAddr::from_flags(store, store_flags)?;
+    let timeout = store_flags.timeout();
+    let mut client = store_addr.client(timeout);
+    if let KvCommand::Put(pair) | KvCommand::Append(pair) | KvCommand::Cas { pair, .. } =
+        &mut command
         && pair.value == "-"
     {
         // One byte above the limit is enough for the value to be refused.
         let limit = kvpaxos::MAX_VALUE as u64 + 1;
-        std::io::stdin().take(limit).read_to_end(stdin_value.insert(Vec::new()))?;
+        let mut value = Vec::new();
+        std::io::stdin().take(limit).read_to_end(&mut value)?;
+        pair.value = value.into();
     }
-    let result = execute(command, stdin_value, &mut client, format).await;
+    let result = execute(command, &mut client, &store_addr, timeout, format).await;
     client.drain().await;
     result
 }
 
-/// Executes a command and prints its result. `stdin_value`, if set, replaces the command's value.
+/// Executes a command and prints its result. `delete --prefix` opens more clients at `store_addr`.
 pub(crate) async fn execute(
     command: KvCommand,
-    stdin_value: Option<Vec<u8>>,
     client: &mut Client,
+    store_addr: &StoreAddr,
+    timeout: Duration,
     format: Format,
 ) -> Result<(), CliError> {
-    let value_bytes = |value: String| Bytes::from(stdin_value.unwrap_or(value.into_bytes()));
     match command {
         KvCommand::Put(KeyValue { key, value }) => {
-            print_written(&key, client.put(key.clone().into(), value_bytes(value)).await?, format)
+            print_written(&key, client.put(key.clone(), value).await?, format)
         }
-        KvCommand::Append(KeyValue { key, value }) => print_written(
-            &key,
-            client.append(key.clone().into(), value_bytes(value)).await?,
-            format,
-        ),
-        KvCommand::Get { key } => match client.get(key.clone().into()).await? {
-            Some((value, version)) if format == Format::Json => {
-                output::print_json(&entry_to_json(key.as_bytes(), Some(&value), version))
+        KvCommand::Append(KeyValue { key, value }) => {
+            print_written(&key, client.append(key.clone(), value).await?, format)
+        }
+        KvCommand::Get(flags) => get(client, flags, format).await,
+        KvCommand::Delete { key, prefix: false, base64 } => {
+            match client.delete(decode_key(&key, base64)?).await? {
+                true => output::print_result(format, &json!({"deleted": true}), "", "ok, deleted"),
+                false => Err(not_found(&[key])),
             }
-            Some((value, _)) => output::print_line(value),
-            None => Err(not_found(&[key])),
-        },
-        KvCommand::Delete { key } => match client.delete(key.clone().into()).await? {
-            true => output::print_result(format, &json!({"deleted": true}), "", "ok, deleted"),
-            false => Err(not_found(&[key])),
-        },
+        }
+        // Most likely an unset shell variable.
+        KvCommand::Delete { key, .. } if key.is_empty() => {
+            Err(CliError::usage("an empty prefix would delete every key: give at least one byte"))
+        }
+        KvCommand::Delete { key, base64, .. } => {
+            let connections = store_addr.connect(std::process::id().into());
+            let count = connections.delete_prefix(decode_key(&key, base64)?, timeout).await?;
+            let table = format!("ok, keys deleted: {count}");
+            output::print_result(format, &json!({"count": count}), &count.to_string(), &table)
+        }
         KvCommand::Cas { pair: KeyValue { key, value }, condition } => {
             let expect = match (condition.if_value, condition.if_version) {
-                (Some(value), _) => Expect::Value(value.into()),
+                (Some(value), _) => Expect::Value(value),
                 (None, Some(version)) => Expect::Version(Version(version)),
                 (None, None) => Expect::Absent,
             };
-            let actual = match client.cas(key.clone().into(), expect, value_bytes(value)).await? {
+            let actual = match client.cas(key.clone(), expect, value).await? {
                 Ok(version) => return print_written(&key, Some(version), format),
                 Err(Some(version)) => format!("has version {}", version.0),
                 Err(None) => "does not exist".to_owned(),
             };
+            let key = output::lossy_text(&key);
             let message = format!("not applied: the comparison failed; key {key:?} {actual}");
             Err(CliError::new(Exit::Refused, message))
         }
@@ -172,7 +219,7 @@ pub(crate) async fn execute(
                     "the last key has no value: write KEY VALUE KEY VALUE",
                 ));
             };
-            let puts = pairs.iter().cloned().map(|[key, value]| (key.into(), value.into()));
+            let puts = pairs.iter().cloned().map(Into::into);
             let versions = client.put_many(puts.collect()).await?;
             pairs
                 .iter()
@@ -183,28 +230,52 @@ pub(crate) async fn execute(
     }
 }
 
-fn not_found(keys: &[String]) -> CliError {
-    let keys = output::comma_separated(keys.iter().map(|key| format!("{key:?}")));
-    CliError::new(Exit::NotFound, format!("key not found: {keys}"))
+/// Returns the key that an argument names. Only base64 can express a zero byte.
+fn decode_key(argument: &Bytes, is_base64: bool) -> Result<Bytes, CliError> {
+    if !is_base64 {
+        return Ok(argument.clone());
+    }
+    let text = output::lossy_text(argument);
+    let key = histcheck::bytes_from_json(&json!({"b64": text})).map(Bytes::from);
+    key.ok_or_else(|| CliError::usage(format!("{text:?} is not base64: omit --base64")))
 }
 
-fn print_written(key: &str, version: Option<Version>, format: Format) -> Result<(), CliError> {
+fn not_found(keys: &[Bytes]) -> CliError {
+    let keys = keys.iter().map(|key| format!("{:?}", output::lossy_text(key)));
+    CliError::new(Exit::NotFound, format!("key not found: {}", output::comma_separated(keys)))
+}
+
+fn print_written(key: &[u8], version: Option<Version>, format: Format) -> Result<(), CliError> {
     let plain = version.map(|version| version.0.to_string()).unwrap_or_default();
     let table = if version.is_some() { &format!("ok, version {plain}") } else { "ok" };
-    output::print_result(format, &entry_to_json(key.as_bytes(), None, version), &plain, table)
+    output::print_result(format, &entry_to_json(key, None, version), &plain, table)
 }
 
-async fn mget(client: &mut Client, keys: Vec<String>, format: Format) -> Result<(), CliError> {
-    let entries = client.get_many(keys.iter().cloned().map(Bytes::from).collect()).await?;
+async fn get(client: &mut Client, flags: GetFlags, format: Format) -> Result<(), CliError> {
+    let key = decode_key(&flags.key, flags.base64)?;
+    let (value, version) = client.get(key.clone()).await?.ok_or_else(|| not_found(&[flags.key]))?;
+    match flags.to {
+        Some(file) if file.as_os_str() == "-" => output::print_bytes(&value),
+        Some(file) => {
+            std::fs::write(&file, value).context(format!("cannot write {}", file.display()))?;
+            output::print_if_json(format, &entry_to_json(&key, None, version))
+        }
+        None if format == Format::Json => {
+            output::print_json(&entry_to_json(&key, Some(&value), version))
+        }
+        None => output::print_data(&value),
+    }
+}
+
+async fn mget(client: &mut Client, keys: Vec<Bytes>, format: Format) -> Result<(), CliError> {
+    let entries = client.get_many(keys.clone()).await?;
     let mut missing = Vec::new();
     for (key, entry) in keys.into_iter().zip(entries) {
         if let Some((value, version)) = entry {
-            output::print_line(format_entry(
-                &Entry { key: key.into(), version, value: Some(value) },
-                format,
-            ))?;
+            output::print_data(&format_entry(&Entry { key, version, value: Some(value) }, format))?;
         } else {
-            output::print_if_json(format, &json!({"key": key, "value": null}))?;
+            let object = json!({"key": histcheck::bytes_to_json(&key), "value": null});
+            output::print_if_json(format, &object)?;
             missing.push(key);
         }
     }
@@ -212,10 +283,12 @@ async fn mget(client: &mut Client, keys: Vec<String>, format: Format) -> Result<
 }
 
 async fn scan(client: &mut Client, flags: ScanFlags, format: Format) -> Result<(), CliError> {
-    let projection = if flags.keys_only { Projection::Keys } else { Projection::Values };
-    let mut remaining = flags.limit.unwrap_or(usize::MAX);
+    let ScanFlags { prefix, limit, keys_only, count_only, sorted } = flags;
+    let projection = if keys_only || count_only { Projection::Keys } else { Projection::Values };
+    let limit = limit.unwrap_or(usize::MAX);
+    let mut remaining = limit;
     let mut ambiguous = 0;
-    let mut on_page = |mut page: Vec<Entry>| {
+    let mut print_page = |mut page: Vec<Entry>| {
         page.truncate(remaining);
         remaining -= page.len();
         let lines = Vec::from_iter(page.iter().map(|entry| format_entry(entry, format)));
@@ -223,11 +296,29 @@ async fn scan(client: &mut Client, flags: ScanFlags, format: Format) -> Result<(
             ambiguous += u64::from(entry.key.contains(&b'\t') || line.contains(&b'\n'));
         }
         if !lines.is_empty() {
-            output::print_line(lines.join(&b'\n'))?;
+            output::print_data(&lines.join(&b'\n'))?;
         }
         Ok(remaining > 0)
     };
-    client.scan(flags.prefix.into(), projection, &mut on_page).await?;
+    if sorted || count_only {
+        // Counting needs the map too, because a scan can return a key twice.
+        let mut entries = BTreeMap::new();
+        let mut collect = |page: Vec<Entry>| {
+            entries.extend(page.into_iter().map(|entry| (entry.key.clone(), entry)));
+            while entries.len() > limit {
+                entries.pop_last();
+            }
+            Ok(true)
+        };
+        client.scan(prefix, projection, &mut collect).await?;
+        if count_only {
+            let count = entries.len().to_string();
+            return output::print_result(format, &json!({"count": entries.len()}), &count, &count);
+        }
+        print_page(entries.into_values().collect())?;
+    } else {
+        client.scan(prefix, projection, &mut print_page).await?;
+    }
     if ambiguous > 0 && format == Format::Plain {
         eprintln!(
             "{ambiguous} entries contain tabs or newlines: use -o json for unambiguous output"
@@ -265,13 +356,16 @@ const GET_HELP: &str = "\
 Examples:
   synod get greeting
   synod get greeting -o json           with its version, for cas --if-version
-  synod --store pb get greeting --view 127.0.0.1:7100
+  synod get picture --to picture.png   the exact bytes, without a newline
+  synod get greeting --view 127.0.0.1:7100
 
-Plain output is the unescaped value, followed by a newline.";
+Prints the value and a newline. Control characters are escaped only on a terminal.";
 
 const DELETE_HELP: &str = "\
-Example:
-  synod delete greeting                exits with 3 if the key does not exist";
+Examples:
+  synod delete greeting                exits with 3 if the key does not exist
+  synod delete --prefix user/          not atomic: repeat it after a failure
+  synod delete --base64 AP8=           the key with the bytes 0 and 255";
 
 const PUT_HELP: &str = "\
 Examples:
@@ -303,10 +397,11 @@ Prints the new versions in order. Put -- before non-numeric arguments that start
 
 const SCAN_HELP: &str = "\
 Examples:
-  synod scan --prefix user/ --limit 10
+  synod scan --prefix user/ --sorted --limit 10
+  synod scan --prefix user/ --count-only
   synod scan -o json > dump.jsonl          then: synod load dump.jsonl --format json
 
-A scan is unordered and is not a consistent snapshot. It may miss keys that are created or
+A scan is not a consistent snapshot. It may miss keys that are created or
 deleted concurrently, and concurrent deletes may cause a key to be listed twice. Plain output
 has lines of key, tab, value; use -o json if the data contains tabs or newlines.";
 

@@ -5,7 +5,7 @@
 
 use std::{
     fs::File,
-    io::{BufRead, BufReader, Read},
+    io::{BufRead, BufReader, BufWriter, Read, Seek, Write},
     mem,
     path::{Path, PathBuf},
     time::Instant,
@@ -31,6 +31,7 @@ const MAX_BATCH_BYTES: usize = 256 << 10;
 const MAX_QUEUED_BATCHES: usize = 2;
 /// Enough for the largest key and value as JSON, with every byte escaped as `\u00XX`.
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY + MAX_VALUE) + 1024;
+const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
 /// The input format of `synod load`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -51,8 +52,8 @@ pub(crate) struct LoadFlags {
     format: InputFormat,
     /// Use this many concurrent clients.
     #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 8)]
-    #[arg(value_parser = clap::value_parser!(u8).range(1..=64))]
-    clients: u8,
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
+    clients: u16,
     #[command(flatten)]
     store_flags: StoreFlags,
 }
@@ -95,7 +96,8 @@ pub(crate) async fn run(
     // The writers end only after the reader has dropped their queues.
     reader.join().expect("the reader does not panic").map_err(|CliError { exit, message }| {
         CliError::new(
-            exit,
+            // `Environment` would claim that nothing was applied.
+            if exit == Exit::Environment && lines > 0 { Exit::Unknown } else { exit },
             format!("{}: {message}; {lines} lines are loaded", flags.file.display()),
         )
     })?;
@@ -130,7 +132,7 @@ fn read_batches(
         true => Box::new(std::io::stdin()),
         false => Box::new(File::open(file)?),
     };
-    let mut input = BufReader::with_capacity(MAX_BATCH_BYTES, input);
+    let (mut input, is_crlf) = detect_line_ends(BufReader::with_capacity(MAX_BATCH_BYTES, input))?;
     // For each client: its unsent batch and the batch's size in bytes.
     let mut pending = vec![(Batch::new(), 0); queues.len()];
     let send = |client: usize, batch: Batch| match batch.is_empty() {
@@ -140,8 +142,14 @@ fn read_batches(
     let mut line_number = 0_u64;
     let result = loop {
         line_number += 1;
-        let mut line = Vec::new();
-        input.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
+        let mut line = read_line(&mut input)?;
+        if line_number == 1 && line.starts_with(BYTE_ORDER_MARK) {
+            eprintln!("removing the byte order mark at the start of the input");
+            line.drain(..BYTE_ORDER_MARK.len());
+        }
+        if is_crlf && line.ends_with(b"\r\n") {
+            line.remove(line.len() - 2);
+        }
         let (key, value) = match &line[..] {
             b"" => break Ok(()),
             b"\n" => continue,
@@ -164,6 +172,37 @@ fn read_batches(
     };
     pending.into_iter().enumerate().try_for_each(|(client, (batch, _))| send(client, batch))?;
     result
+}
+
+/// Reads a line with its line end, or enough of it to exceed the limit.
+fn read_line(input: &mut impl BufRead) -> std::io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    input.take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
+    Ok(line)
+}
+
+/// Returns the whole input again, and whether every line end in it has a carriage return.
+///
+/// Reads ahead up to the first line without one, into a temporary file if that is far.
+fn detect_line_ends(mut input: impl BufRead) -> std::io::Result<(impl BufRead, bool)> {
+    let mut ahead = BufWriter::new(tempfile::spooled_tempfile(MAX_LINE_BYTES));
+    let mut is_crlf = false;
+    loop {
+        let line = read_line(&mut input)?;
+        ahead.write_all(&line)?;
+        if line.ends_with(b"\n") {
+            is_crlf = line.ends_with(b"\r\n");
+        }
+        if !line.ends_with(b"\r\n") {
+            break;
+        }
+    }
+    if is_crlf {
+        eprintln!("removing the carriage return at the end of every line");
+    }
+    let mut ahead = ahead.into_inner()?;
+    ahead.rewind()?;
+    Ok((BufReader::new(ahead).chain(input), is_crlf))
 }
 
 fn parse_line(mut line: Vec<u8>, input_format: InputFormat) -> Result<(Bytes, Bytes), CliError> {
@@ -198,4 +237,5 @@ Examples:
   zcat pairs.tsv.gz | synod load -
 
 The last line for a key wins. If the load stops, repeat it: that is harmless as long as no other
-client writes these keys.";
+client writes these keys. A byte order mark is removed, and so are carriage returns if every line
+ends with one.";

@@ -130,13 +130,13 @@ fn print_locks(
                 &json!({"names": lock_count, "waiting": waiting, "policy": policy.to_string()}),
             )
         }
-        Format::Plain => rows.iter().try_for_each(|row| output::print_line(row.join(" "))),
+        Format::Plain => output::print_table(format, &[], &rows),
         Format::Table => {
             output::print_line(format!(
                 "locks: {lock_count}, waiting requests: {waiting}, policy: {policy}"
             ))?;
             let heading = ["NAME", "SESSION", "STATE", "MODE", "TOKEN", "BLOCKED-BY"];
-            if rows.is_empty() { Ok(()) } else { output::print_table(&heading, &rows) }
+            if rows.is_empty() { Ok(()) } else { output::print_table(format, &heading, &rows) }
         }
     }
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context;
-use clap::{CommandFactory, Parser, builder::FalseyValueParser};
+use clap::{Command, CommandFactory, FromArgMatches, Parser, builder::FalseyValueParser};
 use rustyline::error::ReadlineError;
 use tokio::signal::{ctrl_c, unix};
 
@@ -23,8 +23,6 @@ use crate::{
     store::{Client, StoreAddr},
 };
 
-/// The time limit for a node's reply to `status`.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size limit for a command in a script: enough for the largest value, quoted.
 const MAX_COMMAND_BYTES: usize = 4 << 20;
 
@@ -64,6 +62,19 @@ enum ShellCommand {
     Quit,
 }
 
+/// Builds the commands, and hides those that `store` lacks from help and completion.
+fn commands_of(store: StoreKind) -> Command {
+    let lacking: &[_] = match store {
+        StoreKind::Kv => &["txn"],
+        StoreKind::Pb => &["txn", "cas", "mget", "mset", "scan"],
+        StoreKind::Shard => &[],
+    };
+    ShellCommand::command().mut_subcommands(|command| {
+        let is_lacking = lacking.contains(&command.get_name());
+        command.hide(is_lacking)
+    })
+}
+
 /// Runs the shell. A script fails at its first failed command; an interactive session fails only on
 /// terminal errors.
 pub(crate) async fn run(
@@ -73,8 +84,9 @@ pub(crate) async fn run(
 ) -> Result<(), CliError> {
     let store_addr = StoreAddr::from_flags(store, &flags.store_flags)?;
     let timeout = flags.store_flags.timeout();
-    let mut shell =
-        Shell { client: store_addr.client(timeout), store_addr, timeout, format, is_timing: false };
+    let client = store_addr.client(timeout);
+    let commands = commands_of(store);
+    let mut shell = Shell { commands, client, store_addr, timeout, format, is_timing: false };
     let result = match std::io::stdin().is_terminal() {
         true => shell.run_interactive(flags).await,
         false => tokio::select! {
@@ -105,7 +117,9 @@ fn read_command() -> Result<String, CliError> {
         let line_start = text.len();
         // An I/O error would exit with 6 (not applied), although earlier commands were applied.
         // Report a usage error instead.
-        let length = input.read_line(&mut text).map_err(CliError::usage)?;
+        let length = input.read_line(&mut text).map_err(|error| {
+            CliError::usage(format!("{error}: a script is text, so name binary keys with --base64"))
+        })?;
         if length == 0 || add_line(&mut pending, &text[line_start..]).is_some() {
             break;
         }
@@ -117,6 +131,7 @@ fn read_command() -> Result<String, CliError> {
 }
 
 struct Shell {
+    commands: Command,
     store_addr: StoreAddr,
     timeout: Duration,
     client: Client,
@@ -131,10 +146,10 @@ impl Shell {
             env!("CARGO_PKG_VERSION"),
             self.store_addr
         );
-        let mut commands = ShellCommand::command();
+        let mut commands = self.commands.clone();
         commands.build();
-        let names =
-            commands.get_subcommands().map(|command| command.get_name().to_owned()).collect();
+        let offered = commands.get_subcommands().filter(|command| !command.is_hide_set());
+        let names = offered.map(|command| command.get_name().to_owned()).collect();
         let editor = LineEditor::open(flags.history_file.clone(), names);
         let mut editor = editor.context("cannot use this terminal")?;
         // From here on SIGINT does not end the process, not even between two commands.
@@ -187,15 +202,17 @@ impl Shell {
     async fn execute_all(&mut self, text: &str) -> Result<ControlFlow<()>, CliError> {
         for words in split_commands(text).ok_or_else(|| CliError::usage("a quote is not closed"))? {
             let start = Instant::now();
-            match ShellCommand::try_parse_from(words) {
+            let matches = self.commands.try_get_matches_from_mut(words);
+            match matches.and_then(|matches| ShellCommand::from_arg_matches(&matches)) {
                 Ok(ShellCommand::Quit) => return Ok(Break(())),
                 Ok(ShellCommand::Timing) => self.is_timing = !self.is_timing,
                 Ok(ShellCommand::Output { format }) => self.format = format,
                 Ok(ShellCommand::Status) => {
-                    status::print_status(&self.store_addr, STATUS_TIMEOUT, self.format).await?
+                    status::inspect(&self.store_addr, self.timeout).await.print(self.format)?
                 }
                 Ok(ShellCommand::KeyValue(command)) => {
-                    kv::execute(command, None, &mut self.client, self.format).await?
+                    let Self { client, store_addr, timeout, format, .. } = self;
+                    kv::execute(command, client, store_addr, *timeout, *format).await?
                 }
                 Ok(ShellCommand::Txn { steps }) => {
                     txn::execute(self.client.txn_client()?, &steps.join("\n"), self.format).await?;

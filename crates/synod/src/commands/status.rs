@@ -1,14 +1,18 @@
 //! `synod status`: the health of a store in one sentence, and a line for each node.
 
-use std::time::Duration;
+pub mod health;
 
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use clap::Args;
+use futures_util::future::join_all;
+use health::{Group, Health, ShardCounts, State};
 use net::CallError;
-use paxosrsm::message::NodeStatus;
+use paxosrsm::{Codec, RetryingClient, message::NodeStatus};
 use protocol::{Gid, NodeId};
 use serde_json::{Value, json};
-use shardmaster::Overview;
 use tokio::time::{Instant, sleep, timeout};
-use viewservice::{Outage, Server};
 
 use crate::{
     error::{CliError, Exit},
@@ -21,89 +25,197 @@ use crate::{
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limit for a reply from a node that may be down.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit for the read that tests a group. It is long enough for an election.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay between two inspections under `--wait`.
+const WAIT_INTERVAL: Duration = Duration::from_millis(200);
+/// An arbitrary seed for the retries of the clients.
+const SEED: u64 = 1;
 
 const REPLICA_COLUMNS: &str =
     "GROUP NODE ROLE BALLOT COMMITTED APPLIED TRUNCATED LAG SNAPSHOT SYNCS BATCH SYNC-US HASH";
 const PB_COLUMNS: &str =
     "NODE INCARNATION ADDRESS LAST-PING ROLE VIEW KEYS BYTES SESSIONS LAST ACKED SYNCS";
 
-/// A one-line summary of a store: `Ok` if it is healthy, otherwise `Err`.
-type Health = Result<String, String>;
-/// The replicas of a group, each with its status or the error from requesting it.
-type ReplicaStatuses = Vec<(NodeId, Result<NodeStatus, String>)>;
+/// Nodes, each with its status or the error from requesting it.
+pub type Replies<T> = Vec<(NodeId, Result<T, String>)>;
 /// A node's status, as a JSON object and as a table row.
 type NodeReport = (Value, Vec<String>);
 
+/// The flags of `synod status`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StatusFlags {
+    /// Wait up to this long, such as 30s, for the store to serve.
+    #[arg(long, default_value = "0s", value_parser = humantime::parse_duration)]
+    wait: Duration,
+    #[command(flatten)]
+    store_flags: StoreFlags,
+}
+
+/// The result of inspecting a store once.
+pub(crate) struct Report {
+    health: Health,
+    /// Additional fields for the last line of JSON.
+    details: Value,
+    columns: &'static str,
+    nodes: Vec<NodeReport>,
+}
+
 pub(crate) async fn run(
-    store_flags: &StoreFlags,
+    flags: &StatusFlags,
     store: StoreKind,
     format: Format,
 ) -> Result<(), CliError> {
-    print_status(&StoreAddr::from_flags(store, store_flags)?, store_flags.timeout(), format).await
+    let store_addr = StoreAddr::from_flags(store, &flags.store_flags)?;
+    let start = Instant::now();
+    loop {
+        let report = inspect(&store_addr, flags.store_flags.timeout()).await;
+        if report.health.is_serving() || start.elapsed() >= flags.wait {
+            return report.print(format);
+        }
+        sleep(WAIT_INTERVAL).await;
+    }
 }
 
-/// Prints the status of a store. Waits up to `time_limit` for each node.
-pub(crate) async fn print_status(
-    store_addr: &StoreAddr,
-    time_limit: Duration,
-    format: Format,
-) -> Result<(), CliError> {
-    let unreachable = |reason: &str| {
-        let message =
-            format!("cannot reach {store_addr} ({reason}): is it running, and is --cluster right?");
-        CliError::new(Exit::Environment, message)
-    };
-    let mut summary = json!({});
-    let mut columns = REPLICA_COLUMNS;
-    let seed = 1;
-    let (health, reports) = match store_addr.connect(seed) {
-        Connections::Kv(group) => {
-            let nodes = replica_statuses(&group, time_limit).await;
-            if count_up(&nodes) == 0
-                && let Some((_, Err(reason))) = nodes.first()
-            {
-                return Err(unreachable(reason));
-            }
-            (group_health(&nodes), replica_reports(&[(Gid::NONE, nodes)], "-"))
-        }
-        Connections::Shard(store) => {
-            let mut master = shardmaster::Client::new(store.master().clone(), seed);
-            master.timeout = time_limit;
-            let overview = master.overview().await?;
-            let mut groups = vec![(Gid::NONE, replica_statuses(store.master(), time_limit).await)];
-            for gid in overview.map.groups.keys().copied().chain(overview.draining_groups()) {
-                groups.push((
-                    gid,
-                    replica_statuses(&store.group(gid, &overview.map), time_limit).await,
-                ));
-            }
-            (sharded_health(&overview, &groups), replica_reports(&groups, "master"))
-        }
-        Connections::Pb(store) => {
-            let deadline = Instant::now() + time_limit;
-            let view_status = loop {
-                match with_timeout(deadline - Instant::now(), store.view_status()).await {
-                    Err(_) if Instant::now() + RETRY_INTERVAL < deadline => {
-                        sleep(RETRY_INTERVAL).await
-                    }
-                    view_status => break view_status.map_err(|reason| unreachable(&reason))?,
+/// Asks all nodes of a store for their status. Waits up to `time_limit` for each reply.
+pub(crate) async fn inspect(store_addr: &StoreAddr, time_limit: Duration) -> Report {
+    match store_addr.connect(SEED) {
+        Connections::Kv(store) => {
+            let query = kvpaxos::Query::Get(Bytes::new()).to_bytes();
+            let (group, _) = inspect_group(Gid::NONE, store, query, time_limit).await;
+            let health = match group.nodes.first() {
+                Some((_, Err(reason))) if count_up(&group.nodes) == 0 => {
+                    unreachable(store_addr, reason)
                 }
+                _ => group.health(),
             };
-            summary = json!(view_status);
-            columns = PB_COLUMNS;
-            (pb_health(&view_status), pb_reports(&store, &view_status).await)
+            Report::of_groups(health, &[group], "-")
+        }
+        Connections::Shard(store) => inspect_sharded(&store, time_limit).await,
+        Connections::Pb(store) => inspect_pair(&store, time_limit).await.unwrap_or_else(|reason| {
+            let health = unreachable(store_addr, &reason);
+            Report { health, details: json!({}), columns: PB_COLUMNS, nodes: Vec::new() }
+        }),
+    }
+}
+
+fn unreachable(store_addr: &StoreAddr, reason: &str) -> Health {
+    Health(State::NotServing, format!("cannot reach {store_addr} ({reason}): is it running?"))
+}
+
+/// Asks a group's replicas for their status. If they seem to serve, tests that with a linearizable
+/// `query`, and also returns its result.
+async fn inspect_group<M>(
+    gid: Gid,
+    connections: paxosrsm::Connections<M>,
+    query: Bytes,
+    time_limit: Duration,
+) -> (Group, Option<Bytes>) {
+    let nodes = replica_statuses(&connections, time_limit).await;
+    let mut group = Group { gid, nodes, can_read: true };
+    let mut result = None;
+    if group.health().0 != State::NotServing {
+        let mut client = RetryingClient::new(connections.clone(), SEED);
+        result = client.query(query, time_limit.min(READ_TIMEOUT)).await.ok();
+        if check_quorum(&group.nodes).is_err() {
+            // The followers may have named a dead leader, and replaced it during the read.
+            group.nodes = replica_statuses(&connections, time_limit).await;
+        }
+    }
+    group.can_read = result.is_some();
+    (group, result)
+}
+
+async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> Report {
+    let query = shardmaster::Query::Overview.to_bytes();
+    let (master, result) =
+        inspect_group(Gid::NONE, store.master().clone(), query, time_limit).await;
+    let overview = match result.as_ref().and_then(Codec::decode) {
+        Some(shardmaster::QueryResult::Overview(overview)) => Some(overview),
+        _ => None,
+    };
+    let map = overview.as_ref().map(|overview| overview.map.clone());
+    let mut groups = vec![master];
+    let mut counts = ShardCounts::default();
+    if let Some(map) = &map {
+        let draining = overview.iter().flat_map(|overview| overview.draining_groups());
+        let query = shardkv::Query::Overview.to_bytes();
+        let inspect = |gid| inspect_group(gid, store.group(gid, map), query.clone(), time_limit);
+        let mut served = BTreeSet::new();
+        for (group, result) in
+            join_all(map.groups.keys().copied().chain(draining).map(inspect)).await
+        {
+            groups.push(group);
+            if let Some(shardkv::QueryResult::Overview(own)) =
+                result.as_ref().and_then(Codec::decode)
+            {
+                served.extend(own.serving.iter().map(|(shard, _)| *shard));
+            }
+        }
+        counts.unassigned = map.shards_of(Gid::NONE).count();
+        counts.unserved = map.shards().filter(|(shard, _)| !served.contains(shard)).count();
+        counts.moving = overview.map(|overview| count_moving(&overview));
+    }
+    Report::of_groups(health::of_sharded(&groups, counts), &groups, "master")
+}
+
+/// Counts the shards whose new owner has not installed the configuration that assigned them.
+fn count_moving(shardmaster::Overview { map, installed, .. }: &shardmaster::Overview) -> usize {
+    let moved = map.assignments.iter().filter(|assignment| assignment.previous_owner.is_some());
+    moved.filter(|assignment| installed.get(&assignment.gid) < Some(&assignment.since)).count()
+}
+
+/// Inspects a primary/backup store. Fails if its view service does not reply.
+async fn inspect_pair(
+    store: &pbservice::Connections,
+    time_limit: Duration,
+) -> Result<Report, String> {
+    let start = Instant::now();
+    let view_status = loop {
+        match with_timeout(time_limit.saturating_sub(start.elapsed()), store.view_status()).await {
+            Err(_) if start.elapsed() + RETRY_INTERVAL < time_limit => sleep(RETRY_INTERVAL).await,
+            view_status => break view_status?,
         }
     };
-    let (Ok(sentence) | Err(sentence)) = &health;
-    let (objects, rows): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
-    if format == Format::Json {
-        summary["healthy"] = json!(health.is_ok());
-        summary["summary"] = json!(sentence);
-        return objects.iter().chain([&summary]).try_for_each(output::print_json);
+    let calls = view_status.servers.iter().map(|entry| async move {
+        store.add_server(&entry.server);
+        let node = entry.server.member.node;
+        (node, with_timeout(time_limit, store.status(node)).await)
+    });
+    let servers = join_all(calls).await;
+    Ok(Report {
+        health: health::of_pair(&view_status, &servers),
+        details: json!(view_status),
+        columns: PB_COLUMNS,
+        nodes: pb_reports(&view_status, &servers),
+    })
+}
+
+impl Report {
+    fn of_groups(health: Health, groups: &[Group], default_label: &str) -> Self {
+        let nodes = replica_reports(groups, default_label);
+        Self { health, details: json!({}), columns: REPLICA_COLUMNS, nodes }
     }
-    let color = if health.is_ok() { Color::Green } else { Color::Red };
-    output::print_line(output::colorize(&std::io::stdout(), color, sentence))?;
-    output::print_table(&Vec::from_iter(columns.split(' ')), &rows)
+
+    /// Prints the report. Fails if the store does not serve, even if the output pipe is closed.
+    pub(crate) fn print(self, format: Format) -> Result<(), CliError> {
+        let Self { health, mut details, columns, nodes } = self;
+        let is_healthy = health.0 == State::Healthy;
+        let (objects, rows): (Vec<_>, Vec<_>) = nodes.into_iter().unzip();
+        let printed = if format == Format::Json {
+            details["healthy"] = json!(is_healthy);
+            details["state"] = json!(health.0.name());
+            details["summary"] = json!(health.to_string());
+            objects.iter().chain([&details]).try_for_each(output::print_json)
+        } else {
+            let color = if is_healthy { Color::Green } else { Color::Red };
+            output::print_line(output::colorize(&std::io::stdout(), color, &health.to_string()))
+                .and_then(|()| {
+                    output::print_table(format, &Vec::from_iter(columns.split(' ')), &rows)
+                })
+        };
+        if health.is_serving() { printed } else { Err(CliError::new(Exit::CheckFailed, health)) }
+    }
 }
 
 async fn with_timeout<T>(
@@ -120,12 +232,9 @@ async fn with_timeout<T>(
 pub(crate) async fn replica_statuses<M>(
     group: &paxosrsm::Connections<M>,
     time_limit: Duration,
-) -> ReplicaStatuses {
-    let mut replicas = Vec::new();
-    for node in group.servers() {
-        replicas.push((*node, with_timeout(time_limit, group.status(*node)).await));
-    }
-    replicas
+) -> Replies<NodeStatus> {
+    let ask = |node| async move { (node, with_timeout(time_limit, group.status(node)).await) };
+    join_all(group.servers().iter().copied().map(ask)).await
 }
 
 pub(crate) fn is_leader(status: &NodeStatus) -> bool {
@@ -133,74 +242,30 @@ pub(crate) fn is_leader(status: &NodeStatus) -> bool {
     matches!(&status.replica.consensus.role[..], "leader" | "alone")
 }
 
-fn count_up(nodes: &ReplicaStatuses) -> usize {
+fn count_up(nodes: &Replies<NodeStatus>) -> usize {
     nodes.iter().filter(|(_, status)| status.is_ok()).count()
 }
 
 /// Returns the leader of a group and the number of further failures it tolerates, or the reason it
 /// is unavailable.
-pub(crate) fn check_quorum(nodes: &ReplicaStatuses) -> Result<(&NodeStatus, usize), &'static str> {
+pub(crate) fn check_quorum(
+    nodes: &Replies<NodeStatus>,
+) -> Result<(&NodeStatus, usize), &'static str> {
     let tolerated = count_up(nodes).checked_sub(nodes.len() / 2 + 1).ok_or("no majority")?;
     let leader = nodes.iter().flat_map(|(_, status)| status).find(|status| is_leader(status));
     Ok((leader.ok_or("no leader")?, tolerated))
 }
 
-fn group_health(nodes: &ReplicaStatuses) -> Health {
-    let count = format!("{} of {} nodes up", count_up(nodes), nodes.len());
-    let (leader, tolerated) =
-        check_quorum(nodes).map_err(|reason| format!("not serving: {reason}, {count}"))?;
-    Ok(format!("healthy: node {} leads, {count}, {tolerated} more can fail", leader.replica.me.0))
-}
-
-fn sharded_health(
-    Overview { map, installed, .. }: &Overview,
-    groups: &[(Gid, ReplicaStatuses)],
-) -> Health {
-    // A shard is moving until its new owner has installed the configuration that assigned it.
-    let moved = map.assignments.iter().filter(|assignment| assignment.previous_owner.is_some());
-    let moving =
-        moved.filter(|assignment| installed.get(&assignment.gid) < Some(&assignment.since)).count();
-    let moving = format!("shards moving: {moving}");
-    let mut tolerated = usize::MAX;
-    for (gid, nodes) in groups {
-        let name = if gid.is_some() { &gid.to_string() } else { "the shardmaster" };
-        let unhealthy = |reason| format!("degraded: {name} has {reason}; {moving}");
-        let (_, group_tolerates) = check_quorum(nodes).map_err(unhealthy)?;
-        tolerated = tolerated.min(group_tolerates);
-    }
-    match map.shards_of(Gid::NONE).count() {
-        0 => Ok(format!("healthy: in each group {tolerated} more can fail; {moving}")),
-        count => Err(format!("degraded: {count} shards have no group")),
-    }
-}
-
-fn pb_health(status: &viewservice::Status) -> Health {
-    let name = |server: &Server| format!("node {}", server.member.node.0);
-    let primary = status.view.primary.as_ref();
-    let backup = status.view.backup.as_ref();
-    match (&status.outage, primary.map(name), backup.map(name)) {
-        (Some(outage), ..) if *outage != Outage::NoServers => Err(format!("not serving: {outage}")),
-        (_, None, _) => Err("not serving: no server has registered yet".to_owned()),
-        (_, Some(primary), Some(backup)) if status.is_acknowledged => {
-            Ok(format!("healthy: {primary} is primary, {backup} is backup; either can fail"))
-        }
-        (_, Some(primary), backup) => {
-            let reason = backup
-                .map_or("it has no backup".into(), |backup| backup + " is receiving the state");
-            Err(format!("{primary} is primary and must not fail: {reason}"))
-        }
-    }
-}
-
 /// Returns a report for each replica. `default_label` is shown for a group without an id: the
 /// shardmaster, or an unsharded store.
-fn replica_reports(groups: &[(Gid, ReplicaStatuses)], default_label: &str) -> Vec<NodeReport> {
+fn replica_reports(groups: &[Group], default_label: &str) -> Vec<NodeReport> {
     let mut reports = Vec::new();
-    for (gid, nodes) in groups {
-        let group = if gid.is_some() { &gid.0.to_string() } else { default_label };
-        for (node, status) in nodes {
+    for group in groups {
+        let gid = group.gid;
+        let label = if gid.is_some() { &gid.0.to_string() } else { default_label };
+        for (node, status) in &group.nodes {
             let details = status.as_ref().map(|status| (json!(status), replica_row(status)));
-            let (mut object, row) = node_report(*node, row![group, node.0], details);
+            let (mut object, row) = node_report(*node, row![label, node.0], details);
             object["group"] = json!(gid.0);
             reports.push((object, row));
         }
@@ -221,16 +286,15 @@ fn replica_row(NodeStatus { replica, log, .. }: &NodeStatus) -> Vec<String> {
     [consensus, row![replica.snapshot.0, log.syncs, batch, log.last_sync_us, hash]].concat()
 }
 
-async fn pb_reports(
-    store: &pbservice::Connections,
+fn pb_reports(
     view_status: &viewservice::Status,
+    servers: &Replies<pbservice::message::NodeStatus>,
 ) -> Vec<NodeReport> {
     let mut reports = Vec::new();
-    for viewservice::ServerStatus { server, since_last_ping, .. } in &view_status.servers {
-        store.add_server(server);
+    for (entry, (_, status)) in view_status.servers.iter().zip(servers) {
+        let viewservice::ServerStatus { server, since_last_ping, .. } = entry;
         let node = server.member.node;
         let addr = output::escape_cell(server.addr.as_bytes());
-        let status = with_timeout(PROBE_TIMEOUT, store.status(node)).await;
         let details = status.as_ref().map(|status| {
             let details = &status.server;
             let syncs = status.log.as_ref().map_or(0, |log| log.syncs);
@@ -268,8 +332,11 @@ pub(crate) const HELP: &str = "\
 Examples:
   synod status --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
   SYNOD_PEERS=1=127.0.0.1:7001 synod status -o json
-  synod --store pb status --view 127.0.0.1:7100
-  synod --store shard status --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+  synod status --view 127.0.0.1:7100
+  synod status --wait 30s --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+
+Exits with 0 if the store is healthy or degraded (one more failure stops it), and with 1 if it is
+not serving or raises an alarm.
 
 COMMITTED, APPLIED and TRUNCATED are slots of the node's log, and LAG is COMMITTED minus
 APPLIED. BATCH is the mean number of commands per proposal, SYNC-US the duration of the last

@@ -251,10 +251,7 @@ async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> 
             rows.push(row![handle, gid.0, writes.join(" "), reads.join(" "), blocked.join(" ")]);
         }
     }
-    match format {
-        Format::Json => Ok(()),
-        _ => output::print_table(&["TRANSACTION", "GROUP", "WRITES", "READS", "BLOCKS"], &rows),
-    }
+    output::print_table(format, &["TRANSACTION", "GROUP", "WRITES", "READS", "BLOCKS"], &rows)
 }
 
 /// A parsed transaction script.

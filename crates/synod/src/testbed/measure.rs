@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::check_failed;
-use crate::error::CliError;
+use crate::error::{CliError, Exit};
 
 /// A distribution of durations.
 pub struct Latencies(Vec<Duration>);
@@ -57,6 +57,8 @@ impl Latencies {
 struct Samples {
     by_kind: BTreeMap<&'static str, Vec<Duration>>,
     errors: u64,
+    /// The number of errors that left the outcome unknown.
+    unknown: u64,
     first_error: Option<String>,
 }
 
@@ -64,7 +66,8 @@ struct Samples {
 ///
 /// Each client is a closure that performs one request and returns a label, such as `"get"`, by
 /// which latencies are grouped. `servers` lists the ids of the processes whose CPU time is
-/// measured. Requests still in flight at the end count only if they fail. Must run in a `LocalSet`.
+/// measured. Requests still in flight at the end count toward latency and errors, but not toward
+/// throughput. Must run in a `LocalSet`.
 pub async fn measure(
     clients: Vec<impl AsyncFnMut() -> Result<&'static str, CliError> + 'static>,
     (warmup, duration): (Duration, Duration),
@@ -87,6 +90,7 @@ pub async fn measure(
                     Ok(kind) => samples.by_kind.entry(kind).or_default().push(sent_at.elapsed()),
                     Err(error) => {
                         samples.errors += 1;
+                        samples.unknown += u64::from(error.exit == Exit::Unknown);
                         samples.first_error.get_or_insert(error.message);
                     }
                 }
@@ -101,18 +105,18 @@ pub async fn measure(
     let started = Instant::now();
     let [server_before, client_before] = cpu();
     tokio::time::sleep(duration).await;
-    let by_kind = std::mem::take(&mut samples.borrow_mut().by_kind);
+    let completed: usize = samples.borrow().by_kind.values().map(Vec::len).sum();
     let seconds = started.elapsed().as_secs_f64();
     let [server_after, client_after] = cpu();
     tasks.join_all().await;
 
-    let Samples { errors, first_error, .. } = samples.take();
+    let Samples { by_kind, errors, unknown, first_error } = samples.take();
     let all_samples: Vec<_> = by_kind.values().flatten().copied().collect();
-    if all_samples.is_empty() {
+    if completed == 0 {
         let reason = first_error.as_deref().unwrap_or("the run was too short");
         return Err(check_failed(format!("no request succeeded: {reason}")));
     }
-    let ops = all_samples.len() as f64;
+    let ops = completed as f64;
     let server_us = (server_after - server_before) / ops;
     let client_us = (client_after - client_before) / ops;
     let mut report = Latencies::new(all_samples).to_json();
@@ -123,6 +127,7 @@ pub async fn measure(
     report["server_cpu_us_per_op"] = (!servers.is_empty()).then_some(server_us).into();
     report["client_cpu_us_per_op"] = client_us.into();
     report["errors"] = errors.into();
+    report["unknown"] = unknown.into();
     report["first_error"] = first_error.into();
     Ok(report)
 }

@@ -27,8 +27,6 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Recorder {
     start: Instant,
     operations: RefCell<Vec<Operation>>,
-    /// The time of each acknowledgement in nanoseconds, ascending.
-    ack_times: RefCell<Vec<u64>>,
     /// The events for the timeline, such as kills and partitions.
     marks: RefCell<Vec<Mark>>,
     next_operation_id: Cell<u64>,
@@ -42,7 +40,6 @@ impl Recorder {
         Rc::new(Self {
             start: Instant::now(),
             operations: RefCell::default(),
-            ack_times: RefCell::default(),
             marks: RefCell::default(),
             next_operation_id: Cell::new(1),
             next_client_id: Cell::new(1),
@@ -58,11 +55,6 @@ impl Recorder {
     /// Returns the operations recorded so far.
     pub fn operations(&self) -> Ref<'_, Vec<Operation>> {
         self.operations.borrow()
-    }
-
-    /// Returns the time of each acknowledgement in nanoseconds, ascending.
-    pub fn ack_times(&self) -> Ref<'_, Vec<u64>> {
-        self.ack_times.borrow()
     }
 
     /// Prints a progress line with the seconds since the start.
@@ -99,9 +91,6 @@ impl Recorder {
 
     /// Records an operation that has just returned.
     pub fn record(&self, operation: Operation) {
-        if let Outcome::Ok(_) = operation.outcome {
-            self.ack_times.borrow_mut().push(self.now());
-        }
         self.operations.borrow_mut().push(operation);
     }
 

@@ -1,8 +1,8 @@
 //! The checks at the end of a run, and their report.
 
-use std::{collections::BTreeMap, ops::Range, rc::Rc};
+use std::{collections::BTreeMap, ops::Range, rc::Rc, time::Duration};
 
-use histcheck::{Outcome, Verdict};
+use histcheck::{Operation, Outcome, Verdict};
 use serde_json::json;
 
 use super::{
@@ -86,16 +86,40 @@ async fn check_linearizable(recorder: &Recorder) -> Result<(), CliError> {
     }
 }
 
-/// Returns the length of the longest interval within `period` that contains none of the ascending
-/// `times`.
+/// Returns the longest time from a request until its key was next served, or until `end` if it
+/// never was. Time within the `excused` periods, which must not overlap, does not count.
+///
+/// Each key is judged alone, so that the replies of other groups cannot hide an outage.
 #[must_use]
-pub fn longest_gap(times: &[u64], period: &Range<u64>) -> u64 {
-    let mut last = period.start;
-    let ends = times.iter().copied().filter(|time| period.contains(time)).chain([period.end]);
-    ends.map(|time| time - std::mem::replace(&mut last, time)).max().unwrap_or_default()
+pub fn longest_outage(operations: &[Operation], end: u64, excused: &[Range<u64>]) -> Duration {
+    let mut acks = BTreeMap::<_, Vec<u64>>::new();
+    for operation in operations.iter().filter(|op| matches!(op.outcome, Outcome::Ok(_))) {
+        acks.entry(operation.key()).or_default().extend(operation.return_time);
+    }
+    acks.values_mut().for_each(|times| times.sort_unstable());
+    let requests = operations.iter().filter(|op| op.key().is_some() && op.call_time < end);
+    let outages = requests.map(|request| {
+        let from = request.call_time;
+        let times = acks.get(&request.key()).map_or(&[][..], Vec::as_slice);
+        let until = *times.get(times.partition_point(|time| *time < from)).unwrap_or(&end);
+        let overlap =
+            |period: &Range<u64>| period.end.min(until).saturating_sub(period.start.max(from));
+        until - from - excused.iter().map(overlap).sum::<u64>()
+    });
+    Duration::from_nanos(outages.max().unwrap_or_default())
 }
 
 impl Testbed {
+    fn check_available(&self) -> Check {
+        let now = self.recorder.now();
+        let outage = longest_outage(&self.recorder.operations(), now, &self.expected_outages);
+        let result = match outage <= self.flags.max_outage {
+            true => Ok(()),
+            false => Err(check_failed(format!("a key was unavailable for {outage:.1?}"))),
+        };
+        ("available", "no tolerable fault caused a long outage", result)
+    }
+
     /// Stops the clients, runs all checks and prints the verdict. Fails if a check does.
     pub(crate) async fn finish(
         &mut self,
@@ -108,6 +132,7 @@ impl Testbed {
         let clients = self.flags.clients;
         let command = format!("synod {command} --clients {clients} --seed {seed}");
         let period = workload.stop().await;
+        let available = self.check_available();
         recorder.log("the clients have stopped; checking");
         cluster::wait_until_up(&mut self.nodes).await?;
         let bank_checks = match &mut self.bank {
@@ -116,6 +141,7 @@ impl Testbed {
         };
         let mut checks = run_checks(recorder, &self.connections, clients.into()).await;
         checks.extend(bank_checks);
+        checks.push(available);
         for (name, _, result) in &checks {
             if let Err(error) = result {
                 eprintln!("{name}: {error}");
@@ -148,7 +174,7 @@ impl Testbed {
             self.bank.as_ref().map_or([None; 3], |bank| bank.counts().map(Some));
         let operations = recorder.operations();
         let unknown = operations.iter().filter(|op| op.outcome == Outcome::Unknown).count();
-        let gap_ms = longest_gap(&recorder.ack_times(), period) as f64 / 1e6;
+        let outage_ms = longest_outage(&operations, period.end, &[]).as_secs_f64() * 1e3;
         let ops = operations.len();
         let seconds = (period.end - period.start) as f64 / 1e9;
         let kills = self.kills;
@@ -164,7 +190,7 @@ impl Testbed {
             let is_dir_kept = self.flags.dir.is_some() || !has_passed;
             let report = json!({
                 "verdict": pass_or_fail(has_passed), "seed": seed, "ops": ops, "unknown": unknown,
-                "max_unavailable_ms": gap_ms, "checks": checks, "seconds": seconds,
+                "max_unavailable_ms": outage_ms, "checks": checks, "seconds": seconds,
                 "clients": clients, "kills": kills, "leader_kills": leader_kills,
                 "failover_ms": { "p50": p50, "p99": p99, "max": max },
                 "transfers": transfers, "interactive_transfers": interactive, "audits": audits,
@@ -188,7 +214,7 @@ impl Testbed {
             lines.push(format!("  to repeat: {command}"));
             lines.push(format!(
                 "{}: {ops} operations of {clients} clients in {seconds:.1} s, {unknown} unknown, \
-                 never unavailable for more than {gap_ms:.0} ms (seed {seed})",
+                 never unavailable for more than {outage_ms:.0} ms (seed {seed})",
                 colored_verdict(has_passed)
             ));
         }

@@ -39,12 +39,14 @@ fn kinds(report: &Value) -> Vec<&String> {
 #[test]
 fn single_key_workloads_run_on_existing_store() {
     let store = TestCluster::kv();
+    store.run_ok("put key-00000000 mine");
     for (workload, expected) in
         [("get", &["get"][..]), ("append", &["append"]), ("mixed", &["get", "put"])]
     {
         let report =
             bench(&format!("{workload} --keys 20 --connections 2 --peers {}", store.peers), 20);
         assert_eq!(kinds(&report), expected);
+        assert_eq!(store.run_ok("scan"), "key-00000000\tmine");
     }
 }
 
@@ -113,17 +115,21 @@ fn histogram_rounds_up_to_two_digits() {
 }
 
 #[tokio::test]
-async fn failure_after_measurement_window_counts_as_error() {
+async fn requests_that_outlast_measurement_are_counted() {
     let duration = Duration::from_secs(1);
-    let mut is_first = true;
-    let client = async move || {
-        if std::mem::take(&mut is_first) {
-            return Ok("put");
+    // Each client has one instant request, and one that ends after the measurement.
+    let client = |does_fail: bool| {
+        let mut is_first = true;
+        async move || {
+            if std::mem::take(&mut is_first) {
+                return Ok("put");
+            }
+            tokio::time::sleep(duration * 3 / 2).await;
+            if does_fail { Err(check_failed("timeout")) } else { Ok("put") }
         }
-        tokio::time::sleep(duration * 3 / 2).await;
-        Err(check_failed("timeout"))
     };
-    let measuring = measure(vec![client], (Duration::ZERO, duration), &[]);
+    let measuring = measure(vec![client(true), client(false)], (Duration::ZERO, duration), &[]);
     let report = tokio::task::LocalSet::new().run_until(measuring).await.expect("a report");
-    assert_eq!([&report["ops"], &report["errors"]], [1, 1]);
+    assert_eq!([&report["ops"], &report["errors"], &report["unknown"]], [3, 1, 0]);
+    assert!(report["max_ms"].as_f64() >= Some(1500.0), "{report}");
 }

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use histcheck::{Action, OpResult, Operation};
 use protocol::NodeId;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -294,9 +295,24 @@ async fn partition_stalls_clients_until_it_heals() {
 }
 
 #[test]
-fn unavailability_is_longest_gap_between_acks() {
-    assert_eq!(verdict::longest_gap(&[1, 12, 15, 40], &(10..30)), 15);
-    assert_eq!(verdict::longest_gap(&[], &(10..30)), 20);
+fn replies_for_other_keys_do_not_hide_outage() {
+    let get = |key: &str, at| Operation::invoked(at, at, at, Action::Get { key: key.into() });
+    let served = |key, at| get(key, at).completed(at + 1, OpResult::Value(None));
+    let mut history = Vec::from_iter((0..100).map(|at| served("up", at)));
+    history.extend([served("down", 5), get("down", 10).failed(20), get("down", 20)]);
+    assert_eq!(verdict::longest_outage(&history, 100, &[]).as_nanos(), 90);
+    history.push(served("down", 59));
+    assert_eq!(verdict::longest_outage(&history, 100, &[]).as_nanos(), 50);
+    assert_eq!(verdict::longest_outage(&history, 100, &[0..15, 40..70]).as_nanos(), 25);
+}
+
+#[test]
+fn outage_beyond_limit_fails_run() {
+    let dir = tempdir();
+    let output = run(dir.path(), "chaos --seconds 0 --clients 1 --max-outage 1us -o json");
+    let report: Value = serde_json::from_str(&stdout(&output)).expect("one object");
+    assert!(report["checks"]["available"] == "fail" && report["kills"] == 1, "{report}");
+    assert_eq!(exit_code(&output), 1);
 }
 
 #[test]

@@ -39,7 +39,7 @@ fn one_group_starts_as_documented() {
 
 #[test]
 fn sharded_store_starts_as_documented() {
-    assert_prints("shards", "\ngood morning\nhealthy");
+    assert_prints("shards", "\ngood morning\ndegraded");
 }
 
 #[test]

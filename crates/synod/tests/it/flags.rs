@@ -1,5 +1,7 @@
 //! Conventions that every command and flag must follow.
 
+use std::collections::BTreeMap;
+
 use clap::Command;
 
 /// Returns each runnable command at or below `command`, with its path, such as `synod wal dump`.
@@ -42,7 +44,15 @@ fn every_flag_has_matching_environment_variable() {
             // `bench --shards` requires `--groups`, so it has no variable either.
             let is_bench_exception =
                 path.ends_with("bench") && ["peers", "groups", "shards"].contains(&long);
-            if ["help", "version"].contains(&long) || is_restore_cluster || is_bench_exception {
+            // An exported variable must not change which keys or files a command affects.
+            // `SYNOD_WAIT` is the time to wait for a lock, and nothing else.
+            let is_typed_only = match long {
+                "help" | "version" | "base64" | "to" => true,
+                "prefix" => path.ends_with("delete"),
+                "wait" => !path.ends_with("lock with"),
+                _ => false,
+            };
+            if is_typed_only || is_restore_cluster || is_bench_exception {
                 assert_eq!(flag.get_env(), None, "{path} --{long}");
                 continue;
             }
@@ -74,6 +84,19 @@ fn every_command_has_help_and_example() {
         assert!(help.contains(&format!("{path} ")), "no example uses {path}");
         for flag in command.get_arguments() {
             assert!(flag.get_help().is_some(), "{path} does not explain {}", flag.get_id());
+        }
+    }
+}
+
+#[test]
+fn every_variable_has_one_type() {
+    let mut types = BTreeMap::new();
+    for (path, command) in all_commands() {
+        for flag in command.get_arguments() {
+            let Some(variable) = flag.get_env() else { continue };
+            let found = flag.get_value_parser().type_id();
+            let first = *types.entry(variable.to_owned()).or_insert(found);
+            assert_eq!(found, first, "{variable:?} in {path}");
         }
     }
 }

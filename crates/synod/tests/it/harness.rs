@@ -53,7 +53,13 @@ pub(crate) fn tempdir() -> TempDir {
 pub(crate) fn program(name: &str) -> Command {
     let mut command = Command::new(name);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("SYNOD_")) {
-        command.env_remove(name);
+        if name != protocol::mutants::ENV_VAR {
+            command.env_remove(name);
+        }
+    }
+    if !sim::is_soak() {
+        // Other tests can keep a node from running for seconds.
+        command.env("SYNOD_MAX_OUTAGE", "20s");
     }
     command.env("SYNOD_TIMEOUT", TIMEOUT.as_millis().to_string());
     command.env("TMPDIR", scratch_dir()).env("SYNOD_HISTORY_FILE", "/dev/null");
@@ -201,6 +207,12 @@ impl TestCluster {
     #[track_caller]
     pub(crate) fn run_json(&self, line: &str) -> Value {
         json_lines(&self.run_ok(&format!("{line} -o json"))).pop().unwrap()
+    }
+
+    /// Returns the summary of `status` as JSON, whether or not the store serves.
+    #[track_caller]
+    pub(crate) fn status(&self) -> Value {
+        json_lines(&stdout(&self.run("status -o json"))).pop().unwrap()
     }
 
     /// Waits until the output of `status` contains `message`.

@@ -75,3 +75,17 @@ fn scan_output_round_trips_through_load() {
     assert_eq!(store.run_ok("mget 'a\tb' ü"), "a\tb\tone\ntwo\nü\t-");
     assert_eq!(store.run("get raw").stdout, b"\0\xFF\t\x80\n");
 }
+
+#[test]
+fn byte_order_mark_and_uniform_carriage_returns_are_removed() {
+    let store = TestCluster::kv();
+    let loaded = store.run_with_stdin("load -", "\u{FEFF}a\t1\r\n\r\nb\t2\r\nc\t3");
+    assert_ok(&loaded);
+    assert!(
+        ["byte order mark", "carriage return"].iter().all(|note| stderr(&loaded).contains(note))
+    );
+    assert_eq!(store.run_ok("mget a b c"), "a\t1\nb\t2\nc\t3");
+    // One line without a carriage return makes the others part of their values.
+    assert_eq!(stderr(&store.run_with_stdin("load -", "a\t4\r\nb\t5\r\nc\t6\n")), "");
+    assert_eq!(store.run_ok("mget a b c"), "a\t4\r\nb\t5\r\nc\t6");
+}

@@ -37,7 +37,7 @@ fn finish_holder(mut holder: BackgroundProcess, exit: i32) -> (i32, String) {
 fn start_waiter(service: &TestCluster) -> BackgroundProcess {
     let waiter =
         BackgroundProcess::start(&mut service.command("lock with k --mode S --wait 1m -- true"));
-    wait_until("the request waits", || service.run_ok("lock list").contains("waits S"));
+    wait_until("the request waits", || service.run_ok("lock list").contains("waits\tS"));
     waiter
 }
 
@@ -92,7 +92,7 @@ fn waiter_is_listed_until_timeout_or_signal() {
         assert_eq!(lock["waiting"][0]["blocked_by"], json!([lock["holders"][0]["session"]]));
         signal(waiter.child.id(), stop);
         assert_eq!(waiter.wait_for_exit().0, exit);
-        assert!(service.run_ok("lock list").ends_with("holds X 1 -"));
+        assert!(service.run_ok("lock list").ends_with("holds\tX\t1\t-"));
     }
     let waiter = start_waiter(&service);
     assert_eq!((finish_holder(holder, 0).0, waiter.wait_for_exit().0), (0, 0));

@@ -6,6 +6,7 @@ mod demo;
 mod docs;
 mod flags;
 mod harness;
+mod keys;
 mod load;
 mod locks;
 mod nodes;
@@ -13,4 +14,9 @@ mod primary_backup;
 mod sharded;
 mod shell;
 mod snapshots;
+mod status;
 mod wal_and_snapshot;
+
+sim::mutants! {
+    "keys::typed_address_selects_store" => [typed_address_is_ignored],
+}

@@ -20,8 +20,8 @@ use viewservice::{
 use crate::{
     commands::check_limits,
     harness::{
-        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster, assert_fails,
-        assert_ok, command, json_lines, run, signal, wait_until,
+        BackgroundProcess, EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster,
+        assert_fails, command, json_lines, run, signal, wait_until,
     },
 };
 
@@ -44,7 +44,7 @@ pub(crate) fn start_pb_store(durable: bool) -> TestCluster {
 }
 
 fn view_number(store: &TestCluster) -> u64 {
-    store.run_json("status")["view"]["number"].as_u64().unwrap()
+    store.status()["view"]["number"].as_u64().unwrap()
 }
 
 /// Runs `scenario` on a new store (view 2, node 1 as primary) until it returns `Some`.
@@ -65,7 +65,7 @@ fn retry_on_spurious_view_change(attempts: u32, scenario: fn(TestCluster) -> Opt
 fn wait_for_view(store: &TestCluster, number: u64, primary: NodeId, message: &str) -> Option<()> {
     let mut is_expected = false;
     wait_until(message, || {
-        let status = store.run_json("status");
+        let status = store.status();
         let view = &status["view"];
         let summary = status["summary"].as_str().unwrap();
         is_expected = view["number"] == number && view["primary"]["member"]["node"] == primary.0;
@@ -85,9 +85,9 @@ fn pb_store_supports_only_basic_commands() {
     assert_eq!(store.run_ok("append a 2 -o table"), "ok");
     assert_eq!(store.run_json("get a"), json!({"key": "a", "value": "12"}));
     assert_eq!(store.run_ok("delete a -o table"), "ok, deleted");
-    assert_eq!(store.run_ok("status").lines().count(), 4);
+    assert_eq!(store.run_ok("status --wait 1m").lines().count(), 3);
     wait_until("the servers report their roles", || {
-        let status = json_lines(&store.run_ok("status -o json"));
+        let status = json_lines(&store.run_ok("status --wait 1m -o json"));
         ["PairedPrimary", "Backup"]
             .iter()
             .all(|role| status.iter().any(|node| node["server"]["role"] == *role))
@@ -117,7 +117,7 @@ fn in_memory_data_survives_one_crash_but_not_two() {
         store.wait_for_status("came back empty");
         assert_fails(&store.run("get k --timeout 1000"), EXIT_ENVIRONMENT, "not applied");
         store.wait_for_status("not serving: view ");
-        assert_eq!(store.run_json("status")["healthy"], false);
+        assert_eq!(store.status()["healthy"], false);
         Some(())
     });
 }
@@ -178,13 +178,13 @@ fn view_survives_view_service_restart() {
             store.kill(SERVICE_NODE).unwrap();
             assert_fails(
                 &store.run(&format!("status --timeout {downtime}")),
-                EXIT_ENVIRONMENT,
+                EXIT_CHECK_FAILED,
                 "cannot reach the view",
             );
             write(downtime)?;
             store.start(SERVICE_NODE).unwrap();
             wait_until("both servers have pinged", || {
-                let status = store.run_json("status");
+                let status = store.status();
                 (0..2).all(|server| !status["servers"][server]["reported_view"].is_null())
             });
             wait_for_view(&store, 2, NODE_1, "healthy")?;
@@ -286,9 +286,9 @@ async fn status_retries_view_service_until_timeout() {
     // While this thread is blocked, the service hangs.
     assert_fails(
         &run(&format!("{line} --timeout 100")),
-        EXIT_ENVIRONMENT,
+        EXIT_CHECK_FAILED,
         "cannot reach the view service",
     );
     let output = spawn_blocking(move || run(&line)).await.unwrap();
-    assert!(assert_ok(&output).starts_with("not serving: no server has registered yet"));
+    assert_fails(&output, EXIT_CHECK_FAILED, "not serving: no server has registered yet");
 }

@@ -72,7 +72,7 @@ fn groups_join_exchange_shards_and_leave() {
     assert_eq!(cluster("members")["automatic"], true);
     assert_eq!(cluster("leave --group 1")["config"], 4);
     assert_eq!(cluster("leave --group 1 --drain")["config"], 4);
-    assert_eq!(store.run_ok("cluster config"), "GROUP  SHARDS\n2      0-7");
+    assert_eq!(store.run_ok("cluster config"), "2\t0-7");
     store.wait_for_status("healthy: in each group 1 more can fail; shards moving: 0");
     assert_eq!(store.run_ok("get k"), "v");
     assert_eq!(cluster("leave --group 2 --allow-empty")["config"], 5);
@@ -86,7 +86,7 @@ fn foreign_or_leaderless_group_cannot_join() {
     let join = format!("cluster join {}", join_flags(&store, 1));
     assert_fails(&other_master.run(&join), EXIT_REFUSED, "it belongs to another shardmaster");
     let _nodes = store.isolate("shard --groups 1,2", [11, 12, 13].map(NodeId));
-    store.wait_for_status("degraded: group 1 has no leader");
+    store.wait_for_status("not serving: group 1 has no leader");
     let join = || stderr(&other_master.run(&format!("{join} --timeout 0")));
     wait_until("a majority replies in time", || join().contains("cannot join: it has no leader"));
     assert_eq!(other_master.run_json("cluster members")["groups"], 0);
@@ -123,7 +123,7 @@ fn transaction_applies_all_steps_or_none() {
         "bob\t129"
     );
     store.run_ok("txn run 'if ada exists'");
-    store.run_ok("txn pending");
+    wait_until("nothing is pending", || store.run_ok("txn pending").is_empty());
     // An unknown transaction is not found. Resolving it on shards 0 and 1 aborts it.
     assert_eq!(exit_code(&store.run("txn status 99.1")), 3);
     assert_eq!(exit_code(&store.run("txn resolve 99.1@0,1")), 4);
@@ -136,6 +136,8 @@ fn multi_key_commands_span_groups() {
     assert_ok(&store.run_with_stdin("load - --clients 2", &text));
     assert_store_matches(&store, &text);
     assert_eq!(store.run_ok("scan --limit 50").lines().count(), 50);
+    assert_eq!(store.run_ok("delete --prefix k299"), "10");
+    assert_eq!(store.run_ok("scan --prefix k29 --count-only"), "90");
     // Builds the arguments `k10 VALUE k20 VALUE ...`. All these keys were loaded above.
     let keys = |count, value| (1..=count).map(|n| format!(" k{n}0 {value}")).collect::<String>();
     assert_fails(&store.run(&format!("mset {}", keys(200, "x"))), EXIT_REFUSED, "64 shards");

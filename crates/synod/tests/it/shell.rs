@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::PermissionsExt};
 
 use crate::harness::{
     BackgroundProcess, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_USAGE, TestCluster, assert_fails,
-    assert_ok, json_lines, stderr, wait_until,
+    assert_ok, command, json_lines, stderr, wait_until,
 };
 
 #[test]
@@ -33,6 +33,7 @@ fn script_stops_at_first_failure() {
         assert_fails(&script(text), exit, message);
     }
     assert_fails(&store.run_with_stdin("shell", b"put l 1\nget \xFF\n"), EXIT_USAGE, "UTF-8");
+    store.wait_for_status("healthy");
     let json = json_lines(&assert_ok(&script("output json\nget k\n\\status\n")));
     assert!(json[0]["value"] == "3" && json[4]["healthy"] == true, "{json:?}");
     let help = stderr(&script("help\nhelp put\n"));
@@ -120,4 +121,19 @@ fn ctrl_c_interrupts_command_but_not_shell() {
         shell.child.try_wait().unwrap().is_some()
     });
     assert_eq!(shell.wait_for_exit().0, 0);
+}
+
+#[test]
+fn help_offers_only_commands_of_store() {
+    for (address, expected) in
+        [("--view ", "put"), ("--peers 1=", "put cas scan"), ("--master 1=", "put cas scan txn")]
+    {
+        let mut shell =
+            BackgroundProcess::start(&mut command(&format!("shell {address}127.0.0.1:1")));
+        shell.send_input("help\nquit\n");
+        let (_, help) = shell.wait_for_exit();
+        let mut offered = vec!["put", "cas", "scan", "txn"];
+        offered.retain(|name| help.lines().any(|line| line.trim().starts_with(name)));
+        assert_eq!(offered.join(" "), expected, "{help}");
+    }
 }

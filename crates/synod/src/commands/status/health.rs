@@ -1,0 +1,220 @@
+//! Judges the health of a store from the replies of its nodes. Does no I/O.
+
+use std::{collections::BTreeSet, fmt};
+
+use paxosrsm::message::{NodeStatus, ReplicaStatus};
+use protocol::{Gid, NodeId};
+use viewservice::{Outage, Server};
+
+use super::{Replies, is_leader};
+
+/// The condition of a store or a group, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum State {
+    /// It serves, and keeps serving if any one node fails.
+    Healthy,
+    /// It serves. Too few nodes were asked to tell whether it survives a failure.
+    Serving,
+    /// It serves, but one more failure can stop it.
+    Degraded,
+    /// Some or all requests fail.
+    NotServing,
+    /// The replicas have different states, or the store is out of space.
+    Alarm,
+}
+
+impl State {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Serving => "serving",
+            Self::Degraded => "degraded",
+            Self::NotServing => "not serving",
+            Self::Alarm => "alarm",
+        }
+    }
+}
+
+/// A state and its explanation, which are displayed as one sentence.
+pub struct Health(pub State, pub String);
+
+impl Health {
+    pub(super) fn is_serving(&self) -> bool {
+        self.0 < State::NotServing
+    }
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.0.name(), self.1)
+    }
+}
+
+/// What was observed of one Paxos group.
+pub struct Group {
+    /// The group, or [`Gid::NONE`] for a shardmaster or an unsharded store.
+    pub gid: Gid,
+    /// The reply of each node that was asked.
+    pub nodes: Replies<NodeStatus>,
+    /// Whether a linearizable read succeeded.
+    pub can_read: bool,
+}
+
+impl Group {
+    fn replicas(&self) -> impl Iterator<Item = &ReplicaStatus> {
+        self.nodes.iter().flat_map(|(_, status)| status).map(|status| &status.replica)
+    }
+
+    /// Returns the voters as the replicas report them. Without a reply, returns the asked nodes.
+    fn voters(&self) -> BTreeSet<NodeId> {
+        match self.replicas().next() {
+            Some(replica) => replica.consensus.voters.iter().copied().collect(),
+            None => self.nodes.iter().map(|(node, _)| *node).collect(),
+        }
+    }
+
+    /// Returns the voters whose address is not known.
+    fn not_asked(&self) -> Vec<NodeId> {
+        let is_asked = |voter: &NodeId| self.nodes.iter().any(|(node, _)| node == voter);
+        self.voters().into_iter().filter(|voter| !is_asked(voter)).collect()
+    }
+
+    /// Returns the leader with the highest ballot. A follower's word counts only for a node that
+    /// did not reply itself.
+    fn leader(&self) -> Option<NodeId> {
+        let has_no_reply = |node: &NodeId| self.replicas().all(|replica| replica.me != *node);
+        let claims = self.nodes.iter().flat_map(|(_, status)| status).filter_map(|status| {
+            let consensus = &status.replica.consensus;
+            let itself = is_leader(status).then_some(status.replica.me);
+            Some((consensus.ballot, itself.or(consensus.leader.filter(has_no_reply))?))
+        });
+        claims.max().map(|(_, leader)| leader)
+    }
+
+    /// Returns why a replica that replied is of no use to the leader.
+    fn defect(&self, replica: &ReplicaStatus) -> Option<String> {
+        let node = replica.me;
+        let is_other = |leader| node != leader && replica.consensus.leader != Some(leader);
+        let is_cut_off = self.leader().is_some_and(is_other);
+        is_cut_off.then(|| format!("node {} has no contact with the leader", node.0))
+    }
+
+    fn count_up(&self) -> usize {
+        self.replicas().filter(|replica| self.defect(replica).is_none()).count()
+    }
+
+    fn majority(&self) -> usize {
+        self.voters().len() / 2 + 1
+    }
+
+    /// Returns how many more nodes can fail, even if those that were not asked are down.
+    fn tolerated(&self) -> usize {
+        self.count_up().saturating_sub(self.majority())
+    }
+
+    /// Judges the group against all its voters, whichever of them were asked.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        let not_asked = self.not_asked();
+        let up_at_most = self.count_up() + not_asked.len();
+        let count = format!("{} of {} nodes up", self.count_up(), self.voters().len());
+        let (state, text) = match self.leader() {
+            _ if up_at_most < self.majority() => {
+                (State::NotServing, format!("no majority, {count}"))
+            }
+            None => (State::NotServing, format!("no leader, {count}")),
+            _ if !self.can_read => (State::NotServing, format!("no leader that answers, {count}")),
+            Some(NodeId(leader)) => {
+                let (state, margin) = match self.tolerated() {
+                    0 if up_at_most > self.majority() => {
+                        (State::Serving, "one more failure may stop it".to_owned())
+                    }
+                    0 => (State::Degraded, "one more failure stops it".to_owned()),
+                    tolerated => (State::Healthy, format!("{tolerated} more can fail")),
+                };
+                (state, format!("node {leader} leads, {count}, {margin}"))
+            }
+        };
+        let mut parts = vec![text];
+        parts.extend(self.replicas().filter_map(|replica| self.defect(replica)));
+        parts.extend(not_asked.iter().map(|node| format!("node {} was not asked", node.0)));
+        Health(state, parts.join("; "))
+    }
+}
+
+/// The numbers of a sharded store's shards that are not at rest.
+#[derive(Clone, Copy, Default)]
+pub struct ShardCounts {
+    /// The shards that the configuration assigns to no group.
+    pub unassigned: usize,
+    /// The shards that no group was seen to serve. Each migration has such a moment.
+    pub unserved: usize,
+    /// The shards that their new owner has not installed yet, if the shardmaster has replied.
+    pub moving: Option<usize>,
+}
+
+/// Judges a sharded store by its worst group. `groups` includes the shardmaster.
+#[must_use]
+pub fn of_sharded(groups: &[Group], shards: ShardCounts) -> Health {
+    let mut findings = Vec::new();
+    for group in groups {
+        let name = if group.gid.is_some() { &group.gid.to_string() } else { "the shardmaster" };
+        findings.push(match group.health() {
+            Health(State::Healthy, _) => continue,
+            // The group has not taken its shards over yet, or has handed them all over.
+            Health(State::NotServing, text) if group.gid.is_some() && shards.unserved == 0 => {
+                (State::Degraded, format!("{name} has {text}, but other groups serve all shards"))
+            }
+            Health(State::NotServing, text) => (State::NotServing, format!("{name} has {text}")),
+            Health(state, text) => (state, format!("in {name}, {text}")),
+        });
+    }
+    if shards.unassigned > 0 {
+        findings.push((State::NotServing, format!("{} shards have no group", shards.unassigned)));
+    }
+    if findings.is_empty() {
+        let tolerated = groups.iter().map(Group::tolerated).min().unwrap_or_default();
+        findings.push((State::Healthy, format!("in each group {tolerated} more can fail")));
+    }
+    findings.sort_by_key(|(state, _)| std::cmp::Reverse(*state));
+    let texts = Vec::from_iter(findings.iter().map(|(_, text)| text.as_str())).join("; ");
+    let moving = shards.moving.map_or(String::new(), |count| format!("; shards moving: {count}"));
+    Health(findings[0].0, texts + &moving)
+}
+
+/// Judges a primary/backup store by its view and by the replies of the two servers.
+pub(super) fn of_pair(
+    status: &viewservice::Status,
+    servers: &Replies<pbservice::message::NodeStatus>,
+) -> Health {
+    let name = |server: &Server| format!("node {}", server.member.node.0);
+    let reply = |server: &Server| {
+        let (_, reply) = servers.iter().find(|(node, _)| *node == server.member.node)?;
+        Some(&reply.as_ref().ok()?.server)
+    };
+    let defect = |server: &Server| match reply(server) {
+        None => Some(format!("{} is unreachable", name(server))),
+        Some(_) => None,
+    };
+    let primary = match (&status.outage, &status.view.primary) {
+        (Some(outage), _) if *outage != Outage::NoServers => {
+            return Health(State::NotServing, outage.to_string());
+        }
+        (_, None) => return Health(State::NotServing, "no server has registered yet".to_owned()),
+        (_, Some(primary)) => primary,
+    };
+    if let Some(defect) = defect(primary) {
+        return Health(State::NotServing, format!("the primary has failed: {defect}"));
+    }
+    let primary = name(primary);
+    let reason = match status.view.backup.as_ref().map(|backup| (name(backup), defect(backup))) {
+        None => "it has no backup".to_owned(),
+        Some((_, Some(defect))) => defect,
+        Some((backup, None)) if !status.is_acknowledged => backup + " is receiving the state",
+        Some((backup, None)) => {
+            let text = format!("{primary} is primary, {backup} is backup; either can fail");
+            return Health(State::Healthy, text);
+        }
+    };
+    Health(State::Degraded, format!("{primary} is primary and must not fail: {reason}"))
+}

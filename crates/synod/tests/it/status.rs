@@ -1,0 +1,89 @@
+//! `synod status`: its verdict and its exit code.
+
+use paxosrsm::message::NodeStatus;
+use protocol::{Gid, NodeId};
+use synod::commands::status::health::{self, Group, ShardCounts};
+
+use crate::{
+    harness::{BackgroundProcess, EXIT_CHECK_FAILED, NODES, TestCluster, assert_fails, stdout},
+    sharded::start_two_groups,
+};
+
+/// Builds a group with one letter for each voter. Node 1 is the leader, unless it is down.
+///
+/// `u` is up, `d` is down, `?` is not asked, and `c` is cut off from the leader.
+fn group(gid: u32, letters: &str) -> Group {
+    let voters = Vec::from_iter((1..).map(NodeId).take(letters.len()));
+    let asked = voters.iter().zip(letters.chars()).filter(|(_, letter)| *letter != '?');
+    let nodes = asked.map(|(node, letter)| {
+        let mut status = NodeStatus::default();
+        let replica = &mut status.replica;
+        replica.me = *node;
+        replica.consensus.voters.clone_from(&voters);
+        replica.consensus.role = if node.0 == 1 { "leader" } else { "follower" }.to_owned();
+        replica.consensus.leader = (letter != 'c').then_some(NodeId(1));
+        (*node, if letter == 'd' { Err("refused".to_owned()) } else { Ok(status) })
+    });
+    Group { gid: Gid(gid), nodes: nodes.collect(), can_read: !letters.starts_with('d') }
+}
+
+#[test]
+fn group_is_judged_against_all_voters() {
+    for (letters, start, end) in [
+        ("uuu", "healthy: node 1 leads, 3 of 3", "1 more can fail"),
+        ("uuuud", "healthy: node 1 leads, 4 of 5", "1 more can fail"),
+        ("u", "degraded", "one more failure stops it"),
+        ("uud", "degraded", "one more failure stops it"),
+        ("uuc", "degraded", "node 3 has no contact with the leader"),
+        ("?u?", "serving: node 1 leads, 1 of 3", "node 3 was not asked"),
+        ("uuu??", "serving: node 1 leads, 3 of 5", "node 5 was not asked"),
+        ("udd", "not serving: no majority", "1 of 3 nodes up"),
+        ("duu", "not serving: no leader", "2 of 3 nodes up"),
+    ] {
+        let sentence = group(0, letters).health().to_string();
+        assert!(sentence.starts_with(start) && sentence.ends_with(end), "{letters}: {sentence}");
+    }
+}
+
+#[test]
+fn dead_group_stops_store_only_if_shards_are_unserved() {
+    let groups = [group(0, "uuu"), group(1, "uuu"), group(2, "ddd")];
+    for (unserved, state) in [(0, "degraded"), (1, "not serving")] {
+        let counts = ShardCounts { unserved, ..ShardCounts::default() };
+        let sentence = health::of_sharded(&groups, counts).to_string();
+        assert!(sentence.starts_with(&format!("{state}: group 2 has no majority")), "{sentence}");
+    }
+}
+
+#[test]
+fn exit_code_tells_whether_store_serves() {
+    let mut store = TestCluster::kv();
+    store.wait_for_status("healthy");
+    for node in NODES {
+        let text =
+            store.run_ok(&format!("status --wait 1m --peers {}={}", node.0, store.addr(node)));
+        assert!(text.contains(" of 3 nodes up"), "{text}");
+    }
+    store.kill(NODES[0]).unwrap();
+    assert_eq!(store.run_json("status --wait 1m")["state"], "degraded");
+    store.kill(NODES[1]).unwrap();
+    let waiting = BackgroundProcess::start(&mut store.command("status --wait 1m"));
+    assert_fails(&store.run("status --wait 300ms"), EXIT_CHECK_FAILED, "not serving: no majority");
+    // As in `synod status | head -0`.
+    let closed = std::io::pipe().unwrap().1;
+    let output = store.command("status").stdout(closed).output().unwrap();
+    assert_fails(&output, EXIT_CHECK_FAILED, "not serving");
+    store.start(NODES[0]).unwrap();
+    assert_eq!(waiting.wait_for_exit().0, 0);
+}
+
+#[test]
+fn nodes_are_listed_while_shardmaster_has_no_majority() {
+    let mut store = start_two_groups();
+    NODES[..2].iter().for_each(|node| store.kill(*node).unwrap());
+    let output = store.run("status");
+    assert_fails(&output, EXIT_CHECK_FAILED, "not serving: the shardmaster has no majority");
+    for row in ["\nmaster\t1\tunreachable", "\nmaster\t3\t"] {
+        assert!(stdout(&output).contains(row), "{}", stdout(&output));
+    }
+}
