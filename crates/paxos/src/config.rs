@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use protocol::NodeId;
 
+use crate::Slot;
+
 /// The maximum group size. Votes are counted in a 16-bit set.
 pub const MAX_MEMBERS: usize = 15;
 
@@ -36,11 +38,12 @@ pub struct Config {
     /// Each timeout is randomized to between 1 and 1.5 times this value. Default: 500 ms, because a
     /// sync can take 230 ms on some disks.
     pub election_timeout: Duration,
-    /// The time a pre-vote, which probes all peers, waits for replies. A campaign waits four times
-    /// as long. Default: 150 ms.
+    /// The time a pre-vote, which probes all peers, waits for the replies beyond a majority. A first
+    /// campaign waits four times as long. Default: 150 ms.
     pub probe_timeout: Duration,
-    /// The time a proposal may stay undecided before the leader reports itself unhealthy. Default:
-    /// 1 s.
+    /// The time a proposal may stay undecided before the leader reports itself unhealthy, not
+    /// counting the transfer of large values. A new leader also steps down if its catch-up makes no
+    /// progress for this long. Default: 1 s.
     pub stall_timeout: Duration,
     /// The time a leader waits to piggyback newly chosen slots on an `Accept`. If it sends none in
     /// that time, it announces them in a heartbeat.
@@ -144,7 +147,7 @@ impl Config {
     }
 }
 
-/// An invalid [`Config`].
+/// An invalid [`Config`], or a state from which a node cannot start.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// `members` contains a node twice.
@@ -166,4 +169,16 @@ pub enum ConfigError {
     /// healthy leader.
     #[error("election_timeout must be at least four times heartbeat_interval")]
     ElectionTimeoutTooShort,
+    /// The application's state is older than the start of the log, and the group has no other member
+    /// that could supply the slots in between.
+    #[error(
+        "the log starts at slot {floor}, but the newest intact snapshot ends at {applied}: restore \
+         a backup"
+    )]
+    LogTruncated {
+        /// The first slot in the log.
+        floor: Slot,
+        /// The first slot that the application's state does not cover.
+        applied: Slot,
+    },
 }

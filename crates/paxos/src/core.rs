@@ -2,7 +2,7 @@
 //!
 //! Safety depends on the modules `quorum`, `acceptor`, `proposer` and `learner`. `election` and
 //! `replication` provide liveness. `read_index` implements linearizable reads, and `instances` the
-//! API of [`Mode::Explicit`](crate::Mode::Explicit).
+//! API of [`Mode::Explicit`].
 
 #![deny(clippy::disallowed_methods)]
 
@@ -14,6 +14,7 @@ mod proposer;
 mod quorum;
 mod read_index;
 mod replication;
+mod slot_ranges;
 
 use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 
@@ -22,13 +23,15 @@ pub use proposer::{Candidate, Leader};
 pub use quorum::{Members, Votes};
 
 use crate::{
-    Config, ConfigError, Ignored, LocalReply, Output, Record, Reply, Request, Slot, Status, message,
+    Ballot, Config, ConfigError, Ignored, LocalReply, Mode, Output, Record, Reply, Request, Slot,
+    Status, message,
 };
 use acceptor::RecordIndex;
 use election::Election;
 use instances::Instances;
 use read_index::ReadIndex;
 use replication::{CatchUp, Replication, Waiter};
+use slot_ranges::SlotRanges;
 
 /// The role of a node. In every role, the node is also an acceptor and a learner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -44,7 +47,7 @@ pub enum Role {
 impl Role {
     /// Returns the node's own ballot, or `None` for a follower.
     #[must_use]
-    pub fn ballot(&self) -> Option<crate::Ballot> {
+    pub fn ballot(&self) -> Option<Ballot> {
         match self {
             Self::Follower => None,
             Self::Candidate(candidate) => Some(candidate.ballot),
@@ -70,6 +73,9 @@ pub struct Paxos {
     record_index: RecordIndex,
     /// All slots below this one were delivered to the application.
     delivered: Slot,
+    /// The ballot of the latest watermark, and the slot below which it was applied to all votes. A
+    /// lagging node would otherwise examine all its uncommitted slots for each message.
+    applied_watermark: (Ballot, Slot),
     /// A scratch buffer that `on_watermark` reuses to save an allocation. Empty between steps.
     newly_chosen: Vec<Slot>,
     /// The end (exclusive) of the application's latest snapshot.
@@ -84,9 +90,12 @@ impl Paxos {
     /// `applied` is the first slot that the application's snapshot does not cover; delivery resumes
     /// there. `seed` randomizes timeouts and must differ between incarnations.
     ///
+    /// The log may start after `applied`, for example if the newest snapshot was damaged. The node
+    /// then votes as usual, and gets the missing values or a snapshot from its peers.
+    ///
     /// # Errors
     ///
-    /// If `config` is invalid.
+    /// If `config` is invalid, or if slots are missing and the node has no peers.
     pub fn recover(
         config: Config,
         seed: u64,
@@ -96,24 +105,25 @@ impl Paxos {
         config.validate()?;
         let mut acceptor = AcceptorState::default();
         let mut record_index = RecordIndex::default();
-        let mut snapshot = None;
         let mut instances = Instances::default();
         for (lsn, record) in records {
             acceptor.replay(&record);
             record_index.replay(lsn, &record, acceptor.floor);
-            match record {
-                Record::Checkpoint { snapshot: snapshot_end, .. } => snapshot = snapshot_end,
-                Record::Accepted { slot, .. } | Record::Learned { slot, .. } => {
-                    instances.observe_slot(slot);
-                }
-                Record::Promised { .. } => {}
+            if let Record::Accepted { slot, .. } | Record::Learned { slot, .. } = record {
+                instances.observe_slot(slot);
             }
         }
         acceptor.advance_committed();
         let members = Members::new(config.members.clone());
-        let delivered = applied.max(acceptor.floor);
-        // The node may have crashed after the application saved a snapshot but before `Compact`.
-        let snapshot = snapshot.max((applied > Slot(0)).then_some(applied));
+        let delivered = match config.mode {
+            Mode::Append => applied,
+            Mode::Explicit => applied.max(acceptor.floor),
+        };
+        if delivered < acceptor.floor && members.len() == 1 {
+            return Err(ConfigError::LogTruncated { floor: acceptor.floor, applied });
+        }
+        // The snapshot that the last checkpoint names may have been replaced or damaged since.
+        let snapshot = (applied > Slot(0)).then_some(applied);
         Ok(Self {
             members,
             acceptor,
@@ -125,6 +135,7 @@ impl Paxos {
             instances,
             record_index,
             delivered,
+            applied_watermark: Default::default(),
             newly_chosen: Vec::new(),
             snapshot,
             is_started: false,
@@ -185,7 +196,7 @@ impl Paxos {
             me: self.config.me,
             role: role.to_owned(),
             ballot: self.role.ballot().or(self.election.following()).unwrap_or_default(),
-            leader: self.election.leader(),
+            leader: self.election.leader().filter(|_| !self.election.is_leader_suspected),
             promised: self.acceptor.promised,
             committed: self.acceptor.committed,
             delivered: self.delivered,

@@ -144,7 +144,9 @@ impl InvariantChecker {
                 let last = Slot(leader.chosen_end.0 - 1);
                 let vote_count =
                     self.votes.get(&(last, leader.ballot)).map_or(0, |(_, voters)| voters.len());
-                if vote_count < self.majority {
+                // The leader does not propose a value that a promise reported as chosen.
+                let was_reported = vote_count == 0 && self.chosen.contains_key(&last);
+                if vote_count < self.majority && !was_reported {
                     return Err(format!(
                         "scoped watermark: {node} claims slot {last} at {} with {vote_count} \
                          votes",

@@ -99,6 +99,7 @@ pub mod message;
 #[cfg(feature = "net")]
 pub mod server;
 pub mod slots;
+mod timeouts;
 
 pub use ballot::{Ballot, Slot, Value};
 pub use config::{Config, ConfigError, Mode};

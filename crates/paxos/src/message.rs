@@ -168,7 +168,7 @@ pub struct Status {
     pub role: String,
     /// The ballot of this leader or candidate, or the ballot that this follower follows.
     pub ballot: Ballot,
-    /// The last known leader.
+    /// The last known leader, unless this node has lost contact with it.
     pub leader: Option<NodeId>,
     /// The highest ballot promised.
     pub promised: Ballot,
@@ -253,6 +253,8 @@ pub enum RoleChangeReason {
     CampaignFailed,
     /// A new leader could not fetch the slots committed before its election.
     CatchUpStalled,
+    /// A leader had no replies from a majority for two election timeouts.
+    QuorumLost,
 }
 
 /// The reason a message was ignored. Each variant has an example in `tests/scripts`.
@@ -350,6 +352,9 @@ pub struct Promise {
 }
 
 /// The slots that were chosen at a leader's own ballot. It plays the role of Raft's commit index.
+///
+/// In `Explicit` mode it also covers the slots that promises reported as chosen. The leader proposes
+/// nothing there, so no vote matches, and a node that lacks such a value fetches it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watermark {
     /// Earlier slots are committed, but possibly at other ballots. A node that lacks them must
@@ -375,6 +380,10 @@ pub struct Accept {
     pub value: Value,
     /// The slots chosen so far, piggybacked to save a message.
     pub watermark: Watermark,
+    /// The size of the leader's unanswered proposals to all peers, including this one. It extends
+    /// [`Request::timeout`] and is not sent.
+    #[serde(skip)]
+    pub in_flight_kib: usize,
 }
 impl Immediate for Accept {
     const SAFE_BECAUSE: &'static str =
@@ -450,7 +459,7 @@ impl Immediate for Probe {
 }
 
 /// The reply to a [`Probe`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeReply {
     /// The highest ballot that the sender has promised.
     pub ballot: Ballot,
@@ -458,6 +467,10 @@ pub struct ProbeReply {
     pub healthy_leader: Option<Ballot>,
     /// The end of the sender's committed prefix.
     pub committed: Slot,
+    /// The first slot that the sender has not truncated.
+    pub floor: Slot,
+    /// Whether the sender is a candidate with a healthy disk.
+    pub is_campaigning: bool,
 }
 impl Immediate for ProbeReply {
     const SAFE_BECAUSE: &'static str = "it only affects when elections start, not their safety";
@@ -468,6 +481,10 @@ impl Immediate for ProbeReply {
 pub struct Fetch {
     /// The first slot requested.
     pub from: Slot,
+    /// The number of failed fetches since the sender fell behind. It extends [`Request::timeout`]
+    /// and is not sent.
+    #[serde(skip)]
+    pub failures: u32,
 }
 impl Immediate for Fetch {
     const SAFE_BECAUSE: &'static str = "the request carries no state";
@@ -476,7 +493,7 @@ impl Immediate for Fetch {
 /// The reply to a [`Fetch`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchReply {
-    /// One page of chosen values, in slot order.
+    /// One page of chosen values, in slot order. Empty if the requested slot is below `floor`.
     pub chosen: Vec<(Slot, Value)>,
     /// The end of the sender's committed prefix.
     pub committed: Slot,
@@ -577,20 +594,25 @@ fn is_valid_slot(slot: Slot) -> bool {
     slot <= Slot::MAX
 }
 
+/// A range excludes its end, which can therefore be one past the highest slot.
+fn is_valid_bound(bound: Slot) -> bool {
+    bound <= Slot::MAX.next()
+}
+
 fn is_valid_value(value: &Value) -> bool {
     value.len() as u64 <= MAX_RECORD - MAX_RECORD_OVERHEAD
 }
 
 fn is_valid_watermark(watermark: &Watermark) -> bool {
     let Watermark { start, end, ranges } = watermark;
-    is_valid_slot(*start)
-        && is_valid_slot(*end)
+    is_valid_bound(*start)
+        && is_valid_bound(*end)
         && ranges.len() <= MAX_RANGES
-        && ranges.iter().all(|(first, end)| is_valid_slot(*first) && is_valid_slot(*end))
+        && ranges.iter().all(|(first, end)| is_valid_bound(*first) && is_valid_bound(*end))
 }
 
 fn is_valid_done(done: &[(NodeId, Slot)]) -> bool {
-    done.iter().all(|(_, upto)| is_valid_slot(*upto))
+    done.iter().all(|(_, upto)| is_valid_bound(*upto))
 }
 
 /// Checks that all numbers and sizes in `request` are in range, and that its ballot belongs to
@@ -602,7 +624,7 @@ pub(crate) fn validate_request(sender: Option<NodeId>, request: &Request) -> Res
     let is_senders_ballot = |ballot: Ballot| sender == Some(ballot.node) && is_valid_ballot(ballot);
     let is_valid = match request {
         Request::Prepare(prepare) => {
-            is_senders_ballot(prepare.ballot) && is_valid_slot(prepare.from)
+            is_senders_ballot(prepare.ballot) && is_valid_bound(prepare.from)
         }
         Request::Accept(accept) => {
             is_senders_ballot(accept.ballot)
@@ -631,32 +653,33 @@ pub(crate) fn validate_reply(reply: &Reply) -> Result<(), Ignored> {
                     && is_valid_value(&vote.value)
             };
             is_valid_ballot(*ballot)
-                && is_valid_slot(*committed)
-                && next_page.is_none_or(is_valid_slot)
+                && is_valid_bound(*committed)
+                && next_page.is_none_or(is_valid_bound)
                 && accepted.iter().all(is_valid_vote)
         }
         Reply::Nack(Nack { promised, committed, chosen }) => {
             is_valid_ballot(*promised)
-                && is_valid_slot(*committed)
+                && is_valid_bound(*committed)
                 && chosen
                     .as_ref()
                     .is_none_or(|(slot, chosen)| is_valid_slot(*slot) && is_valid_value(chosen))
         }
         Reply::Accepted(accepted) => {
-            is_valid_slot(accepted.slot) && is_valid_slot(accepted.committed)
+            is_valid_slot(accepted.slot) && is_valid_bound(accepted.committed)
         }
         Reply::HeartbeatReply(reply) => {
-            is_valid_slot(reply.committed) && is_valid_done(&reply.done)
+            is_valid_bound(reply.committed) && is_valid_done(&reply.done)
         }
         Reply::ProbeReply(reply) => {
             is_valid_ballot(reply.ballot)
                 && reply.healthy_leader.is_none_or(is_valid_ballot)
-                && is_valid_slot(reply.committed)
+                && is_valid_bound(reply.committed)
+                && is_valid_bound(reply.floor)
         }
         Reply::FetchReply(FetchReply { chosen, committed, floor, snapshot }) => {
-            is_valid_slot(*committed)
-                && is_valid_slot(*floor)
-                && snapshot.is_none_or(is_valid_slot)
+            is_valid_bound(*committed)
+                && is_valid_bound(*floor)
+                && snapshot.is_none_or(is_valid_bound)
                 && chosen
                     .iter()
                     .all(|(slot, chosen)| is_valid_slot(*slot) && is_valid_value(chosen))
@@ -664,7 +687,7 @@ pub(crate) fn validate_reply(reply: &Reply) -> Result<(), Ignored> {
         Reply::ForwardReply(ForwardReply::Chosen(slot, chosen)) => {
             is_valid_slot(*slot) && is_valid_value(chosen)
         }
-        Reply::ForwardReply(ForwardReply::Forgotten(upto)) => is_valid_slot(*upto),
+        Reply::ForwardReply(ForwardReply::Forgotten(upto)) => is_valid_bound(*upto),
         Reply::ForwardReply(ForwardReply::NotLeader(_)) | Reply::LocalReply(_) => true,
     };
     if is_valid { Ok(()) } else { Err(Ignored::Invalid) }

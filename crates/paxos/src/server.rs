@@ -1,6 +1,6 @@
 //! Runs a standalone Paxos node over a network and a write-ahead log.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use net::{
     Addr, ConnectionClass, ConnectionLimits, DriverConfig, Inbox, Network, PeersConfig,
@@ -9,30 +9,18 @@ use net::{
 use protocol::{NodeId, record};
 use wal::{OpenError, Storage};
 
-use crate::{Config, Output, Paxos, Reply, Request, Slot};
+use crate::{Config, ConfigError, Output, Paxos, Reply, Request, Slot};
 
 /// The service name that peers send in the handshake.
 pub const SERVICE: &str = "paxos";
 
-/// Selects the connection that carries `request`. Elections and heartbeats have their own, so that
-/// they do not queue behind large values.
+/// Selects the connection that carries `request`. Probes and heartbeats have their own, so that
+/// they do not queue behind large values, which a promise can also carry.
 #[must_use]
 pub fn connection_class(request: &Request) -> ConnectionClass {
     match request {
-        Request::Prepare(_) | Request::Heartbeat(_) | Request::Probe(_) => ConnectionClass::Control,
+        Request::Heartbeat(_) | Request::Probe(_) => ConnectionClass::Control,
         _ => ConnectionClass::Bulk,
-    }
-}
-
-/// Returns the RPC timeout for `request`. Requests that wait for a disk get more time.
-#[must_use]
-pub fn call_timeout(request: &Request) -> Duration {
-    match request {
-        Request::Probe(_) => Duration::from_millis(150),
-        Request::Heartbeat(_) => Duration::from_millis(300),
-        Request::Prepare(_) => Duration::from_millis(600),
-        Request::Forward(_) => Duration::from_secs(1),
-        _ => Duration::from_secs(2),
     }
 }
 
@@ -58,7 +46,7 @@ pub type PaxosServer = RunningNode<Inbox<Request, Reply>>;
 ///
 /// # Errors
 ///
-/// If the configuration is invalid, the log cannot be decoded, or the address is not available.
+/// If [`Paxos::recover`] fails, the log cannot be decoded, or the address is not available.
 pub async fn open(
     config: Config,
     options: NodeOptions,
@@ -70,13 +58,17 @@ pub async fn open(
     let (me, members) = (config.me, config.members.clone());
     let (core, saved) =
         record::replay(recovered, |records| Paxos::recover(config, seed, applied, records))?;
-    let core = core.map_err(|error| OpenError::Config(error.to_string()))?;
+    let core = core.map_err(|error| match error {
+        ConfigError::LogTruncated { .. } => OpenError::Recovery(error.to_string()),
+        _ => OpenError::Config(error.to_string()),
+    })?;
     let addr = addrs.get(&me).cloned().unwrap_or_else(Addr::any);
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
     let service = RpcService::from_inbox(ConnectionLimits::PEER, handle.clone()).members(members);
     let mut node = Server::new(cluster, me).mount_per_class(SERVICE, service).start(listener);
     let hello = Hello { cluster, node: Some(me), service: SERVICE.to_owned() };
+    let call_timeout = Request::timeout;
     let config = PeersConfig { hello, addrs, limits: ConnectionLimits::PEER, call_timeout, seed };
     let transport = PerClassTransport::new(&network, config, connection_class);
     let driver = DriverConfig { me, core, saved, log, transport, inbox_rx, on_output };

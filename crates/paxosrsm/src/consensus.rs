@@ -164,16 +164,7 @@ impl ConsensusEngine for paxos::Config {
         applied: Index,
         records: RecoveredRecords<Self>,
     ) -> Result<Paxos, String> {
-        let paxos = Paxos::recover(self.clone(), seed, applied, records)
-            .map_err(|error| error.to_string())?;
-        let floor = paxos.acceptor().floor();
-        if floor > applied {
-            return Err(format!(
-                "the log starts at slot {floor}, but the newest intact snapshot ends at {}",
-                applied.0
-            ));
-        }
-        Ok(paxos)
+        Paxos::recover(self.clone(), seed, applied, records).map_err(|error| error.to_string())
     }
 
     fn connection_class(request: &Request) -> ConnectionClass {
@@ -181,7 +172,7 @@ impl ConsensusEngine for paxos::Config {
     }
 
     fn call_timeout(request: &Request) -> Duration {
-        paxos::server::call_timeout(request)
+        request.timeout()
     }
 
     /// Has the same body as the default. The override saves build time: the server is compiled

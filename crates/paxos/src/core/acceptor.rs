@@ -7,7 +7,7 @@
 
 use protocol::{Lsn, Responder, Time, mutants};
 
-use super::{Fx, Paxos};
+use super::{Fx, Paxos, SlotRanges};
 use crate::{
     Accept, Accepted, AcceptedValue, Ballot, Ignored, Nack, Prepare, Promise, Record, Reply, Slot,
     Slots, Value,
@@ -41,6 +41,8 @@ pub struct AcceptorState {
     pub(crate) committed: Slot,
     /// The entries from `floor` on.
     pub(crate) slots: Slots<Entry>,
+    /// An index of the chosen entries above `committed`.
+    pub(crate) chosen_ranges: SlotRanges,
 }
 
 /// The acceptor's response to a proposal.
@@ -176,7 +178,7 @@ impl AcceptorState {
                     let ballot = self.entry(*slot).map_or(Ballot::NONE, |entry| entry.ballot);
                     let entry = Entry { ballot, value: value.clone(), is_chosen: true };
                     self.slots.insert(*slot, entry);
-                    self.advance_committed();
+                    self.on_entry_chosen(*slot);
                 }
             }
             Record::Checkpoint { promised, floor, committed, .. } => {
@@ -196,6 +198,14 @@ impl AcceptorState {
         }
     }
 
+    /// Extends the committed prefix or `chosen_ranges` by `slot`, which was just marked as chosen.
+    pub(crate) fn on_entry_chosen(&mut self, slot: Slot) {
+        if slot > self.committed {
+            self.chosen_ranges.insert(slot);
+        }
+        self.advance_committed();
+    }
+
     /// Advances `committed` over consecutive chosen slots.
     pub(crate) fn advance_committed(&mut self) {
         while self.slots.get(self.committed).is_some_and(|entry| entry.is_chosen) {
@@ -206,6 +216,7 @@ impl AcceptorState {
         {
             self.committed = slot.next();
         }
+        self.chosen_ranges.truncate_below(self.committed);
     }
 
     /// Discards all slots below `floor` and treats them as committed. The floor never decreases.
@@ -259,7 +270,7 @@ impl Paxos {
         accept: Accept,
         fx: &mut Fx,
     ) {
-        let Accept { ballot, slot, value, watermark } = accept;
+        let Accept { ballot, slot, value, watermark, .. } = accept;
         self.election.observe_ballot(ballot);
         self.instances.observe_slot(slot);
         match self.acceptor.vote(ballot, slot, &value) {
@@ -277,6 +288,8 @@ impl Paxos {
                 let committed = self.acceptor.committed;
                 let lsn = fx.save(Record::Accepted { ballot, slot, value, committed });
                 self.record_index.insert(slot, lsn);
+                // A watermark may have overtaken this proposal.
+                self.applied_watermark.1 = self.applied_watermark.1.min(slot);
             }
         }
         self.follow(now, ballot, fx);

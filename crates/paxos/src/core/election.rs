@@ -6,19 +6,20 @@
 //!
 //! On a timeout, a follower first runs a pre-vote (Raft thesis, section 9.6). It campaigns only if
 //! a quorum replies and no reply names a healthy leader. A node that returns from a partition
-//! therefore does not depose the leader.
+//! therefore does not depose the leader. It also lets a running campaign finish, and lets the others
+//! go first if it is far behind.
 
 use std::time::Duration;
 
-use protocol::{CallId, NodeId, PeerReply, Responder, Rng, Time};
+use protocol::{CallId, NodeId, PeerReply, Responder, Rng, Time, mutants};
 
 use super::{
-    Fx, Paxos, Role,
+    Fx, Paxos, Role, Votes,
     replication::{Progress, next_watermark},
 };
 use crate::{
     Ballot, Config, Heartbeat, HeartbeatReply, Ignored, Output, Probe, ProbeReply,
-    RoleChangeReason, Slot, message::MAX_ROUND,
+    RoleChangeReason, Slot, message::MAX_ROUND, timeouts::with_backoff,
 };
 
 /// The range of the election timeout when there is evidence that the leader is gone, such as a
@@ -35,6 +36,17 @@ const MAX_FAST_RETRIES: u8 = 3;
 /// other node would time out.
 const MAX_TIMEOUT_RESETS: u8 = 3;
 
+/// The timeout of a first campaign, in probe timeouts. Unlike a probe, a promise waits for a sync.
+const CAMPAIGN_TIMEOUT_FACTOR: u32 = 4;
+
+/// A node that lacks more committed slots than this, or needs a snapshot, postpones its campaign. As
+/// the leader it could answer no request until it had caught up.
+const MAX_CANDIDATE_LAG_SLOTS: u64 = 1024;
+
+/// The number of election timeouts for which such a node waits. Without a limit, a group would have
+/// no leader while only lagging nodes can reach a majority.
+const MAX_POSTPONEMENTS: u8 = 3;
+
 /// Election timers and this node's view of the leader, which may be stale.
 #[derive(Debug)]
 pub(super) struct Election {
@@ -45,6 +57,8 @@ pub(super) struct Election {
     pub(super) following: Option<Ballot>,
     /// The last time the leader answered a probe and reported itself healthy.
     pub(super) last_leader_contact: Option<Time>,
+    /// Whether the election timeout has expired since that contact, or since the ballot changed.
+    pub(super) is_leader_suspected: bool,
     /// The time at which a follower starts a pre-vote, or a candidate gives up.
     pub(super) timeout_at: Time,
     /// Counts down from [`MAX_TIMEOUT_RESETS`].
@@ -64,18 +78,25 @@ pub(super) struct Election {
     pub(super) is_disk_healthy: bool,
     /// The number of campaigns since startup.
     pub(super) campaigns: u64,
-    /// The end of a new leader's committed prefix, and when it last advanced. Detects a stalled
-    /// catch-up.
-    pub(super) last_commit_progress: (Slot, Time),
+    /// The number of ballots used or followed since there last was a healthy leader.
+    ballots_without_leader: u32,
+    /// Counts up to [`MAX_POSTPONEMENTS`].
+    postponements: u8,
+    /// The first slot that a new leader lacks, and when that last changed.
+    pub(super) last_catch_up_progress: (Slot, Time),
 }
 
 /// A pre-vote in progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct PreVote {
     pending_calls: Vec<CallId>,
-    /// The number of members that replied, including this node.
-    replies: usize,
+    /// The peers that replied.
+    replies: Votes,
     has_healthy_leader: bool,
+    has_candidate: bool,
+    /// This node is far behind if it lacks a slot below this one.
+    required: Slot,
+    /// The time at which the pre-vote ends or, with too few replies, probes again.
     deadline: Time,
 }
 
@@ -86,6 +107,7 @@ impl Election {
             highest_round: 0,
             following: None,
             last_leader_contact: None,
+            is_leader_suspected: false,
             fast_retries_left: 0,
             timeout_at: Time::ZERO,
             timeout_resets_left: MAX_TIMEOUT_RESETS,
@@ -96,7 +118,9 @@ impl Election {
             pending_prepares: Vec::new(),
             is_disk_healthy: true,
             campaigns: 0,
-            last_commit_progress: (Slot(0), Time::ZERO),
+            ballots_without_leader: 0,
+            postponements: 0,
+            last_catch_up_progress: (Slot(0), Time::ZERO),
         }
     }
 
@@ -113,6 +137,26 @@ impl Election {
     /// Returns the ballot of the last known leader.
     pub(super) fn following(&self) -> Option<Ballot> {
         self.following
+    }
+
+    pub(super) fn on_new_ballot(&mut self) {
+        self.is_leader_suspected = false;
+        self.ballots_without_leader = self.ballots_without_leader.saturating_add(1);
+    }
+
+    /// Resets the backoff because this node was elected or has reached a healthy leader.
+    pub(super) fn on_leader_established(&mut self) {
+        self.is_leader_suspected = false;
+        self.ballots_without_leader = 0;
+        self.postponements = 0;
+    }
+
+    /// Gives a candidate time for the next promise or page. The time doubles with each failed ballot
+    /// in the group, until it suffices for slow links and disks.
+    pub(super) fn restart_campaign_timer(&mut self, now: Time, config: &Config) {
+        let timeout = config.probe_timeout * CAMPAIGN_TIMEOUT_FACTOR;
+        let failures = self.ballots_without_leader.saturating_sub(1);
+        self.timeout_at = now.plus(with_backoff(timeout, failures));
     }
 
     /// Shortens the election timeout because there is probably no leader.
@@ -186,8 +230,10 @@ impl Paxos {
         } else {
             RoleChangeReason::LeaderDiscovered
         };
-        self.step_down(reason, fx);
+        self.step_down(reason, Some(ballot.node), fx);
         self.election.following = Some(ballot);
+        self.election.on_new_ballot();
+        self.redirect_catch_up();
         self.election.last_leader_contact = None;
         let timeout_at = now.plus(self.election.random_timeout(&self.config));
         if self.election.timeout_resets_left > 0 {
@@ -208,17 +254,22 @@ impl Paxos {
         }
     }
 
-    /// Becomes a follower and fails all pending requests.
-    pub(super) fn step_down(&mut self, reason: RoleChangeReason, fx: &mut Fx) {
+    /// Becomes a follower and fails all pending requests, with `successor` as the leader hint.
+    pub(super) fn step_down(
+        &mut self,
+        reason: RoleChangeReason,
+        successor: Option<NodeId>,
+        fx: &mut Fx,
+    ) {
         if self.role.ballot().is_none() {
             return;
         }
         self.role = Role::Follower;
         self.election.following = None;
         self.election.last_leader_contact = None;
-        self.fail_proposals(fx);
-        self.fail_reads(fx);
-        self.fail_forwards(fx);
+        self.fail_proposals(successor, fx);
+        self.fail_reads(successor, fx);
+        self.fail_forwards(successor, fx);
         fx.output_immediately(Output::RoleChanged {
             ballot: Ballot::NONE,
             is_leader: false,
@@ -229,20 +280,9 @@ impl Paxos {
     /// Handles the election timers of the current role.
     pub(super) fn tick_election(&mut self, now: Time, fx: &mut Fx) {
         match &self.role {
-            Role::Leader(leader) => {
-                // A new leader must fetch the slots below `start`, and campaigns again if that
-                // stalls. The check needs no deadline of its own: heartbeats wake the leader.
-                let is_behind = self.acceptor.committed < leader.start;
-                let (last_committed, advanced_at) = self.election.last_commit_progress;
-                if last_committed != self.acceptor.committed || !is_behind {
-                    self.election.last_commit_progress = (self.acceptor.committed, now);
-                } else if now.since(advanced_at) > self.config.stall_timeout {
-                    self.step_down(RoleChangeReason::CatchUpStalled, fx);
-                    self.campaign(now, fx);
-                }
-            }
+            Role::Leader(leader) => self.tick_leader(now, leader.start, fx),
             Role::Candidate(_) if now >= self.election.timeout_at => {
-                self.step_down(RoleChangeReason::CampaignFailed, fx);
+                self.step_down(RoleChangeReason::CampaignFailed, None, fx);
                 self.election.timeout_at = now.plus(self.election.jitter_millis(50, 300));
             }
             Role::Candidate(candidate) => {
@@ -258,12 +298,49 @@ impl Paxos {
         }
     }
 
+    /// Steps down if this leader cannot serve: it does not get the slots below `start`, or it is cut
+    /// off. The checks need no deadline of their own, because heartbeats wake the leader.
+    fn tick_leader(&mut self, now: Time, start: Slot, fx: &mut Fx) {
+        let needed = self.next_needed();
+        let (last_needed, advanced_at) = self.election.last_catch_up_progress;
+        if needed != last_needed || needed >= start {
+            self.election.last_catch_up_progress = (needed, now);
+        } else if now.since(advanced_at) > self.config.stall_timeout {
+            self.step_down(RoleChangeReason::CatchUpStalled, None, fx);
+            // Wait longer than any follower, so that one of them takes over.
+            self.election.timeout_at = now.plus(2 * self.election.random_timeout(&self.config));
+            if mutants::is_enabled("stalled-leader-campaigns-again") {
+                self.campaign(now, fx);
+            }
+            return;
+        }
+        if self.has_active_quorum(now, |_| true) || mutants::is_enabled("isolated-leader-stays") {
+            self.replication.quorum_lost_at = None;
+            return;
+        }
+        // Wait once more: this process may have been paused, and so have sent no heartbeats.
+        let lost_at = *self.replication.quorum_lost_at.get_or_insert(now);
+        if now.since(lost_at) >= self.config.election_timeout {
+            self.step_down(RoleChangeReason::QuorumLost, None, fx);
+            self.election.shorten_timeout(now);
+        }
+    }
+
     fn tick_follower(&mut self, now: Time, fx: &mut Fx) {
-        if self.election.pre_vote.as_ref().is_some_and(|pre_vote| now >= pre_vote.deadline) {
-            self.finish_pre_vote(now, fx);
+        if let Some(pre_vote) = &self.election.pre_vote
+            && now >= pre_vote.deadline
+        {
+            let is_conclusive =
+                pre_vote.has_healthy_leader || self.is_quorum_with(pre_vote.replies.count());
+            if is_conclusive || mutants::is_enabled("pre-vote-ignores-late-replies") {
+                self.finish_pre_vote(now, fx);
+            } else {
+                // The probes may be lost, or the link long. Replies to the earlier ones still count.
+                self.send_pre_vote(now, fx);
+            }
         }
         if self.election.pre_vote.is_none() && now >= self.election.timeout_at {
-            self.start_pre_vote(now, fx);
+            self.send_pre_vote(now, fx);
         }
         if self.election.pre_vote.is_some() || self.role.ballot().is_some() {
             return;
@@ -278,17 +355,18 @@ impl Paxos {
     }
 
     /// Asks all peers whether they have a healthy leader.
-    fn start_pre_vote(&mut self, now: Time, fx: &mut Fx) {
+    fn send_pre_vote(&mut self, now: Time, fx: &mut Fx) {
+        self.election.is_leader_suspected = true;
         if !self.election.is_disk_healthy {
+            self.election.pre_vote = None;
             self.election.timeout_at = now.plus(self.config.election_timeout);
             return;
         }
         let peers = self.members.iter().filter(|node| *node != self.config.me);
-        let pending_calls =
-            peers.map(|node| fx.send_immediately(node, Probe { is_pre_vote: true })).collect();
-        let deadline = now.plus(self.config.probe_timeout);
-        self.election.pre_vote =
-            Some(PreVote { pending_calls, replies: 1, has_healthy_leader: false, deadline });
+        let calls = peers.map(|node| fx.send_immediately(node, Probe { is_pre_vote: true }));
+        let pre_vote = self.election.pre_vote.get_or_insert_default();
+        pre_vote.pending_calls.extend(calls);
+        pre_vote.deadline = now.plus(self.config.probe_timeout);
         if self.members.len() == 1 {
             self.finish_pre_vote(now, fx);
         }
@@ -303,11 +381,22 @@ impl Paxos {
                 self.election.fast_retries_left -= 1;
                 self.election.shorten_timeout(now);
             }
-        } else if pre_vote.replies >= self.members.majority() {
-            self.campaign(now, fx);
-        } else {
+        } else if pre_vote.has_candidate || !self.is_quorum_with(pre_vote.replies.count()) {
             self.election.timeout_at = now.plus(self.election.jitter_millis(50, 150));
+        } else if self.should_postpone_campaign(pre_vote.required) {
+            self.election.postponements += 1;
+            self.election.timeout_at = now.plus(self.election.random_timeout(&self.config));
+        } else {
+            self.election.postponements = 0;
+            self.campaign(now, fx);
         }
+    }
+
+    fn should_postpone_campaign(&self, required: Slot) -> bool {
+        let is_far_behind = self.next_needed() < required.max(self.acceptor.floor);
+        let can_wait = self.election.postponements < MAX_POSTPONEMENTS
+            || mutants::is_enabled("lagging-node-waits-forever");
+        is_far_behind && can_wait && !mutants::is_enabled("lagging-node-campaigns")
     }
 
     /// Replies with this node's view of the leader.
@@ -315,11 +404,15 @@ impl Paxos {
         let sender = responder.peer();
         // The sender's own earlier leadership must not keep it from campaigning.
         let healthy_leader = self.healthy_leader(now).filter(|ballot| Some(ballot.node) != sender);
-        let ballot = self.acceptor.promised;
-        fx.reply_immediately(
-            responder,
-            ProbeReply { ballot, healthy_leader, committed: self.acceptor.committed },
-        );
+        let reply = ProbeReply {
+            ballot: self.acceptor.promised,
+            healthy_leader,
+            committed: self.acceptor.committed,
+            floor: self.acceptor.floor,
+            is_campaigning: matches!(self.role, Role::Candidate(_))
+                && self.election.is_disk_healthy,
+        };
+        fx.reply_immediately(responder, reply);
     }
 
     /// Handles the reply to a leader probe or a pre-vote.
@@ -331,7 +424,6 @@ impl Paxos {
         fx: &mut Fx,
     ) {
         self.election.observe_ballot(reply.ballot);
-        self.catch_up.observe_committed(origin.from(), reply.committed);
         let call = origin.call();
         if self.election.pending_probe.is_some_and(|(probe, _)| probe == call) {
             self.election.pending_probe = None;
@@ -340,7 +432,11 @@ impl Paxos {
             && pre_vote.pending_calls.contains(&call)
         {
             pre_vote.pending_calls.retain(|pending| *pending != call);
-            pre_vote.replies += 1;
+            pre_vote.replies.insert(&self.members, origin);
+            let recent = Slot(reply.committed.0.saturating_sub(MAX_CANDIDATE_LAG_SLOTS));
+            pre_vote.required = pre_vote.required.max(recent).max(reply.floor);
+            pre_vote.has_candidate |=
+                reply.is_campaigning && !mutants::is_enabled("campaigns-interrupt-each-other");
             pre_vote.has_healthy_leader |= reply.healthy_leader.is_some();
             if pre_vote.pending_calls.is_empty() {
                 self.finish_pre_vote(now, fx);
@@ -353,6 +449,7 @@ impl Paxos {
                 self.election.last_leader_contact = Some(now);
                 self.election.timeout_resets_left = MAX_TIMEOUT_RESETS;
                 self.election.fast_retries_left = 0;
+                self.election.on_leader_established();
                 self.election.timeout_at = now.plus(self.election.random_timeout(&self.config));
             }
         }
@@ -445,12 +542,13 @@ impl Paxos {
         let Role::Leader(leader) = &self.role else {
             return self.ignore(Ignored::StaleBallot, fx);
         };
-        if reply.ballot != leader.ballot {
+        if reply.ballot != leader.ballot && !mutants::is_enabled("earlier-ballot-confirms-reads") {
             return self.ignore(Ignored::StaleBallot, fx);
         }
         if let Some(peer) = self.replication.progress_mut(origin.from()) {
             peer.last_reply_at = now;
-            peer.is_unreachable = false;
+            peer.is_paused &=
+                !reply.is_disk_healthy && !mutants::is_enabled("feeds-a-stalled-disk");
             peer.read_seq = peer.read_seq.max(reply.read_seq);
             peer.committed = peer.committed.max(reply.committed);
             peer.is_disk_healthy = reply.is_disk_healthy;
@@ -464,20 +562,26 @@ impl Paxos {
     /// A quorum must be replying and the leader's disk must work. Proposals must also get chosen in
     /// time, unless the followers' disks cause the delay: a new leader would not help then.
     pub(super) fn is_healthy_leader(&self, now: Time) -> bool {
-        let is_active =
-            |peer: &&Progress| now.since(peer.last_reply_at) < self.config.election_timeout;
-        let active_peers = self.replication.peers.iter().filter(is_active).count();
-        let healthy_peers =
-            self.replication.peers.iter().filter(is_active).filter(|p| p.is_disk_healthy).count();
         let is_stalled = self
             .replication
             .undecided
             .first_key_value()
             .is_some_and(|(_, since)| now.since(*since) > self.config.stall_timeout);
-        let majority = self.members.majority();
-        // The leader counts itself.
-        let has_quorum = active_peers + 1 >= majority;
-        let is_cause_of_stall = is_stalled && healthy_peers + 1 >= majority;
-        has_quorum && self.election.is_disk_healthy && !is_cause_of_stall
+        let is_cause_of_stall =
+            is_stalled && self.has_active_quorum(now, |peer| peer.is_disk_healthy);
+        self.has_active_quorum(now, |_| true) && self.election.is_disk_healthy && !is_cause_of_stall
+    }
+
+    /// Returns whether enough peers for a quorum have replied recently and satisfy `condition`.
+    fn has_active_quorum(&self, now: Time, condition: impl Fn(&Progress) -> bool) -> bool {
+        let is_active = |peer: &&Progress| {
+            now.since(peer.last_reply_at) < self.config.election_timeout && condition(peer)
+        };
+        self.is_quorum_with(self.replication.peers.iter().filter(is_active).count())
+    }
+
+    /// Returns whether this node and that many peers form a quorum.
+    fn is_quorum_with(&self, peers: usize) -> bool {
+        peers + 1 >= self.members.majority()
     }
 }

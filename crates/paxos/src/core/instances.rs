@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use protocol::{CallId, NodeId, PeerReply, Responder, Time};
+use protocol::{CallId, NodeId, PeerReply, Responder, Time, mutants};
 
 use super::{Fx, Paxos, Role};
 use crate::{
@@ -23,7 +23,8 @@ pub(super) struct Instances {
     max: Option<Slot>,
     /// Instances started on this node and not known to be chosen.
     pending: BTreeMap<Slot, PendingStart>,
-    /// `Forward` requests that wait for their slot to be chosen.
+    /// `Forward` requests that wait for their slot to be chosen: one per peer and slot, for at most
+    /// `max_undecided_slots` slots.
     forward_responders: BTreeMap<Slot, Vec<Responder>>,
     /// The first slot that each member still needs.
     done: BTreeMap<NodeId, Slot>,
@@ -190,14 +191,26 @@ impl Paxos {
             return fx
                 .reply_immediately(responder, ForwardReply::NotLeader(self.election.leader()));
         };
-        if leader.can_propose(slot) {
+        let is_bounded = !mutants::is_enabled("forwards-wait-unbounded");
+        let is_free = leader.can_propose(slot);
+        let waiting = &self.instances.forward_responders;
+        let is_full =
+            waiting.len() >= self.config.max_undecided_slots && !waiting.contains_key(&slot);
+        if (is_bounded && is_full) || (is_free && !self.replication.has_capacity(&self.config)) {
             // `ForwardReply` has no `Busy`; `NotLeader` also makes the follower retry.
-            if !self.replication.has_capacity(&self.config) {
-                return fx.reply_immediately(responder, ForwardReply::NotLeader(None));
-            }
+            return fx.reply_immediately(responder, ForwardReply::NotLeader(None));
+        }
+        if is_free {
             self.propose(now, slot, value, Vec::new(), fx);
         }
-        self.instances.forward_responders.entry(slot).or_default().push(responder);
+        let waiting = self.instances.forward_responders.entry(slot).or_default();
+        // A peer forwards a slot again only after it has given up on its previous call.
+        for previous in
+            waiting.extract_if(.., |other| is_bounded && other.peer() == responder.peer())
+        {
+            fx.reply_immediately(previous, ForwardReply::NotLeader(None));
+        }
+        waiting.push(responder);
     }
 
     /// Learns the result of a forwarded value, or schedules a retry.
@@ -251,11 +264,11 @@ impl Paxos {
     }
 
     /// Replies `NotLeader` to all waiting peers when this node steps down.
-    pub(super) fn fail_forwards(&mut self, fx: &mut Fx) {
+    pub(super) fn fail_forwards(&mut self, successor: Option<NodeId>, fx: &mut Fx) {
         for responder in
             std::mem::take(&mut self.instances.forward_responders).into_values().flatten()
         {
-            fx.reply_immediately(responder, ForwardReply::NotLeader(None));
+            fx.reply_immediately(responder, ForwardReply::NotLeader(successor));
         }
     }
 }

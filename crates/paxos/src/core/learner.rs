@@ -39,20 +39,24 @@ impl AcceptorState {
         let previous_len = newly_chosen.len();
         let is_covered =
             |entry: &Entry| entry.ballot >= ballot || mutants::is_enabled("unscoped-watermark");
-        // Iterate over stored slots, because the range comes from a peer and may be huge.
-        newly_chosen.extend(
-            self.slots
-                .iter_from(start.max(self.committed))
-                .take_while(|(slot, _)| *slot < end)
-                .filter(|(_, entry)| !entry.is_chosen && is_covered(entry))
-                .map(|(slot, _)| slot),
-        );
+        let mut from = start.max(self.committed);
+        while let Some((gap_start, gap_end)) = self.chosen_ranges.first_gap(from, end) {
+            // Iterate over stored slots, because the range comes from a peer and may be huge.
+            newly_chosen.extend(
+                self.slots
+                    .iter_from(gap_start)
+                    .take_while(|(slot, _)| *slot < gap_end)
+                    .filter(|(_, entry)| !entry.is_chosen && is_covered(entry))
+                    .map(|(slot, _)| slot),
+            );
+            from = gap_end;
+        }
         for slot in &newly_chosen[previous_len..] {
             if let Some(entry) = self.slots.get_mut(*slot) {
                 entry.is_chosen = true;
             }
+            self.on_entry_chosen(*slot);
         }
-        self.advance_committed();
     }
 
     /// Records that `value` is chosen in `slot`.
@@ -79,17 +83,13 @@ impl AcceptorState {
                 LearnResult::New
             }
         };
-        self.advance_committed();
+        self.on_entry_chosen(slot);
         result
     }
 
     /// Returns the first slot in `first..end` whose chosen value is not known.
     fn first_unknown(&self, first: Slot, end: Slot) -> Option<Slot> {
-        let mut slot = first.max(self.committed);
-        while slot < end && self.chosen(slot).is_some() {
-            slot = slot.next();
-        }
-        (slot < end).then_some(slot)
+        self.chosen_ranges.first_gap(first.max(self.committed), end).map(|(slot, _)| slot)
     }
 }
 
@@ -97,7 +97,12 @@ impl Paxos {
     /// Applies a leader's watermark, and records which values must be fetched.
     pub(super) fn on_watermark(&mut self, ballot: Ballot, watermark: &Watermark, fx: &mut Fx) {
         let mut newly_chosen = std::mem::take(&mut self.newly_chosen);
-        self.acceptor.mark_chosen(ballot, watermark.start, watermark.end, &mut newly_chosen);
+        let start = match self.applied_watermark {
+            (applied_ballot, end) if applied_ballot == ballot => watermark.start.max(end),
+            _ => watermark.start,
+        };
+        self.applied_watermark = (ballot, watermark.end);
+        self.acceptor.mark_chosen(ballot, start, watermark.end, &mut newly_chosen);
         for (first, end) in &watermark.ranges {
             self.acceptor.mark_chosen(ballot, *first, *end, &mut newly_chosen);
         }
@@ -110,9 +115,27 @@ impl Paxos {
         self.newly_chosen = newly_chosen;
     }
 
+    /// Returns the first slot whose value the application lacks.
+    pub(super) fn next_needed(&self) -> Slot {
+        match self.config.mode {
+            Mode::Append => self.delivered,
+            Mode::Explicit => self.acceptor.committed,
+        }
+    }
+
     /// Records a chosen value, saves it if it is new, and delivers it.
     pub(super) fn learn(&mut self, slot: Slot, value: &Value, fx: &mut Fx) {
         self.instances.observe_slot(slot);
+        if slot < self.acceptor.floor && slot == self.next_needed() {
+            // The application restarted from a snapshot that is older than the log.
+            self.delivered = slot.next();
+            fx.output_immediately(Output::Decided {
+                slot,
+                value: value.clone(),
+                responders: Vec::new(),
+            });
+            return self.deliver(&[], fx);
+        }
         match self.acceptor.learn(slot, value) {
             LearnResult::AlreadyKnown => return,
             LearnResult::Contradiction => return self.ignore(Ignored::Contradiction, fx),
@@ -130,7 +153,7 @@ impl Paxos {
     pub(super) fn deliver(&mut self, newly_chosen: &[Slot], fx: &mut Fx) {
         match self.config.mode {
             Mode::Append => {
-                while self.delivered < self.acceptor.committed {
+                while (self.acceptor.floor..self.acceptor.committed).contains(&self.delivered) {
                     let slot = self.delivered;
                     self.delivered = slot.next();
                     let Some(value) = self.acceptor.chosen(slot).cloned() else {
@@ -164,6 +187,9 @@ impl Paxos {
         let mut chosen = Vec::new();
         let mut bytes = 0;
         for (slot, entry) in self.acceptor.entries_from(fetch.from) {
+            if fetch.from < self.acceptor.floor {
+                break; // The peer needs a snapshot first, and values would slow its download.
+            }
             if !entry.is_chosen {
                 continue;
             }
@@ -189,7 +215,7 @@ impl Paxos {
             return self.ignore(Ignored::Unsolicited, fx);
         }
         let is_new =
-            |slot: Slot| slot >= self.acceptor.floor && self.acceptor.chosen(slot).is_none();
+            |slot: Slot| slot >= self.next_needed() && self.acceptor.chosen(slot).is_none();
         let has_new_values = reply.chosen.iter().any(|(slot, _)| is_new(*slot));
         for (slot, value) in &reply.chosen {
             self.learn(*slot, value, fx);
@@ -198,7 +224,7 @@ impl Paxos {
             self.catch_up.missing_range =
                 self.acceptor.first_unknown(first, end).map(|slot| (slot, end));
         }
-        if self.acceptor.committed < reply.floor {
+        if self.next_needed() < reply.floor {
             return self.on_peer_truncated(origin.from(), &reply, fx);
         }
         if has_new_values {
@@ -214,10 +240,10 @@ impl Paxos {
         match (self.config.mode, reply.snapshot) {
             // All members have released these slots with `Done`, so their values are not needed.
             (Mode::Explicit, _) => self.truncate_log(reply.floor, fx),
-            (Mode::Append, Some(upto)) => {
+            (Mode::Append, Some(upto)) if upto > self.delivered => {
                 fx.output_immediately(Output::NeedSnapshot { from, upto })
             }
-            (Mode::Append, None) => self.catch_up.rotate_peer(),
+            (Mode::Append, _) => self.catch_up.rotate_peer(),
         }
     }
 

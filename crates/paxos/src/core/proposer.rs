@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use protocol::{NodeId, PeerReply, Time, mutants};
 
-use super::{Fx, Members, Paxos, Replication, Role, Votes};
+use super::{Fx, Members, Paxos, Replication, Role, SlotRanges, Votes};
 use crate::{
     Accepted, AcceptedValue, Ballot, Ignored, Mode, Output, Prepare, Promise, Record,
     RoleChangeReason, Slot, Slots, Value, Watermark,
@@ -24,9 +24,6 @@ use crate::{
 /// memory. Ignoring the vote would be unsafe, because it might be the only trace of a chosen value.
 /// The candidate gives up instead.
 const MAX_RECOVERY_SLOTS: u64 = 1 << 20;
-
-/// The timeout of a campaign, in probe timeouts. Unlike a probe, a promise waits for a sync.
-const CAMPAIGN_TIMEOUT_FACTOR: u32 = 4;
 
 /// The state of a node that is collecting promises.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -127,6 +124,7 @@ impl Candidate {
         let recovery_end =
             self.highest_accepted.last_key_value().map_or(start, |(slot, _)| slot.next());
         let mut recovery_proposals = VecDeque::new();
+        let (mut tallies, mut chosen_ranges) = (Slots::default(), SlotRanges::default());
         match mode {
             Mode::Append => {
                 let mut slot = start;
@@ -138,9 +136,16 @@ impl Candidate {
                 }
             }
             Mode::Explicit => {
-                recovery_proposals.extend(
-                    self.highest_accepted.into_iter().map(|(slot, vote)| (slot, vote.value)),
-                );
+                // A slot that is never started leaves any number of chosen ones above `start`.
+                // They need no new votes.
+                for (slot, ReportedVote { value, is_chosen, .. }) in self.highest_accepted {
+                    if is_chosen {
+                        tallies.insert(slot, Tally { value, votes: Votes::default(), is_chosen });
+                        chosen_ranges.insert(slot);
+                    } else {
+                        recovery_proposals.push_back((slot, value));
+                    }
+                }
             }
         }
         Leader {
@@ -150,7 +155,8 @@ impl Candidate {
             next_slot: recovery_end,
             chosen_end: start,
             recovery_proposals,
-            tallies: Slots::default(),
+            tallies,
+            chosen_ranges,
         }
     }
 }
@@ -167,14 +173,17 @@ pub struct Leader {
     pub recovery_end: Slot,
     /// The slot for the next batch in `Append` mode.
     pub next_slot: Slot,
-    /// All slots in `start..chosen_end` were chosen at this ballot.
+    /// All slots in `start..chosen_end` were chosen at this ballot or, in `Explicit` mode, reported
+    /// as chosen by a promise.
     pub chosen_end: Slot,
     /// Adopted values and no-ops that remain to be proposed, in slot order.
     recovery_proposals: VecDeque<(Slot, Value)>,
     tallies: Slots<Tally>,
+    /// An index of the chosen tallies above `chosen_end`.
+    chosen_ranges: SlotRanges,
 }
 
-/// A proposal of this ballot and the votes for it.
+/// A proposal of this ballot and the votes for it, or a value that a promise reported as chosen.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Tally {
     pub(crate) value: Value,
@@ -236,6 +245,9 @@ impl Leader {
             return Err(Ignored::Duplicate);
         }
         tally.is_chosen = members.is_quorum(tally.votes);
+        if tally.is_chosen && accepted.slot > self.chosen_end {
+            self.chosen_ranges.insert(accepted.slot);
+        }
         Ok(tally.is_chosen)
     }
 
@@ -245,6 +257,7 @@ impl Leader {
             self.chosen_end = self.chosen_end.next();
         }
         self.tallies.truncate_below(self.chosen_end);
+        self.chosen_ranges.truncate_below(self.chosen_end);
     }
 
     /// Moves `start` past slots that an acceptor has committed. They may hold another leader's
@@ -271,26 +284,13 @@ impl Leader {
         self.tallies.get(slot)
     }
 
-    /// Returns the proposals that are not yet chosen, in slot order.
-    pub(crate) fn undecided(&self) -> impl Iterator<Item = (Slot, &Tally)> {
-        self.tallies.iter_from(self.chosen_end).filter(|(_, tally)| !tally.is_chosen)
-    }
-
     /// Returns the slots chosen at this ballot. In `Explicit` mode, includes up to [`MAX_RANGES`]
     /// ranges beyond `chosen_end`, starting at `from`.
     pub(crate) fn watermark(&self, mode: Mode, from: Slot) -> Watermark {
-        let mut ranges: Vec<(Slot, Slot)> = Vec::new();
-        if mode == Mode::Explicit {
-            let from = from.max(self.chosen_end);
-            for (slot, _) in self.tallies.iter_from(from).filter(|(_, t)| t.is_chosen) {
-                let is_full = ranges.len() == MAX_RANGES;
-                match ranges.last_mut() {
-                    Some((_, end)) if *end == slot => *end = slot.next(),
-                    _ if is_full => break,
-                    _ => ranges.push((slot, slot.next())),
-                }
-            }
-        }
+        let ranges = match mode {
+            Mode::Append => Vec::new(),
+            Mode::Explicit => self.chosen_ranges.iter_from(from).take(MAX_RANGES).collect(),
+        };
         Watermark { start: self.start, end: self.chosen_end, ranges }
     }
 }
@@ -317,7 +317,9 @@ impl Paxos {
         self.election.pre_vote = None;
         self.election.prepares_to_retry.clear();
         self.election.pending_prepares.clear();
-        self.election.timeout_at = now.plus(self.config.probe_timeout * CAMPAIGN_TIMEOUT_FACTOR);
+        self.election.on_new_ballot();
+        self.election.restart_campaign_timer(now, &self.config);
+        self.catch_up.most_advanced = None;
         self.election.probe_at = now.plus(self.config.heartbeat_interval);
         if !mutants::is_enabled("ballot-reused-after-restart") {
             self.acceptor.promise(ballot);
@@ -365,19 +367,21 @@ impl Paxos {
         if promise.next_page.is_some_and(|next| last_covered.is_none_or(|last| next <= last)) {
             return self.ignore(Ignored::Invalid, fx); // Paging would never end.
         }
-        self.catch_up.observe_committed(origin.from(), promise.committed);
+        if promise.ballot == ballot && origin.from() != self.config.me {
+            let reported = Some((promise.committed, origin.from()));
+            self.catch_up.most_advanced = self.catch_up.most_advanced.max(reported);
+        }
         match candidate.on_promise(&self.members, origin, promise, self.config.mode) {
             PromiseResult::Ignore(reason) => self.ignore(reason, fx),
             PromiseResult::NextPage(next) => {
                 // Extend the timeout, so that a promise with many pages can complete.
-                self.election.timeout_at =
-                    now.plus(self.config.probe_timeout * CAMPAIGN_TIMEOUT_FACTOR);
+                self.election.restart_campaign_timer(now, &self.config);
                 self.send_prepare(origin.from(), ballot, next, fx);
             }
             PromiseResult::Pending => {}
             PromiseResult::Won => self.become_leader(now, fx),
             PromiseResult::GapTooLarge => {
-                self.step_down(RoleChangeReason::CampaignFailed, fx);
+                self.step_down(RoleChangeReason::CampaignFailed, None, fx);
                 self.election.timeout_at = now.plus(self.election.random_timeout(&self.config));
             }
         }
@@ -388,7 +392,12 @@ impl Paxos {
         let Role::Candidate(candidate) = std::mem::replace(&mut self.role, Role::Follower) else {
             return;
         };
-        let leader = candidate.into_leader(self.config.mode);
+        let mut leader = candidate.into_leader(self.config.mode);
+        // So far, the only tallies are values that were reported as chosen.
+        for (slot, tally) in leader.tallies.iter_from(leader.start) {
+            self.learn(slot, &tally.value, fx);
+        }
+        leader.advance_watermark();
         let (ballot, start) = (leader.ballot, leader.start);
         let batches = self.replication.batches;
         self.replication = Replication::new(now, &self.config, &self.members);
@@ -397,8 +406,10 @@ impl Paxos {
         self.election.following = Some(ballot);
         // A leader has no election timeout.
         self.election.timeout_at = Time(u64::MAX);
-        self.election.last_commit_progress = (self.acceptor.committed, now);
+        self.election.last_catch_up_progress = (self.next_needed(), now);
+        self.election.on_leader_established();
         self.role = Role::Leader(leader);
+        self.redirect_catch_up();
         fx.output_immediately(Output::RoleChanged {
             ballot,
             is_leader: true,

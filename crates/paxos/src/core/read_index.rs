@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use protocol::{Responder, Time};
+use protocol::{NodeId, Responder, Time, mutants};
 
 use super::{Fx, Paxos, Role};
 use crate::{LocalReply, Mode, Output, RequestError, Slot};
@@ -85,7 +85,12 @@ impl Paxos {
         while let Some((read_seq, _)) = self.reads.confirming.front() {
             let acks =
                 self.replication.peers.iter().filter(|peer| peer.read_seq >= *read_seq).count();
-            if acks + 1 < self.members.majority() {
+            let quorum = if mutants::is_enabled("one-peer-confirms-reads") {
+                2
+            } else {
+                self.members.majority()
+            };
+            if acks + 1 < quorum {
                 break;
             }
             if let Some((_, reads)) = self.reads.confirming.pop_front() {
@@ -112,8 +117,8 @@ impl Paxos {
     }
 
     /// Fails all pending reads when this node steps down.
-    pub(super) fn fail_reads(&mut self, fx: &mut Fx) {
-        let error = RequestError::NotLeader(self.election.leader());
+    pub(super) fn fail_reads(&mut self, successor: Option<NodeId>, fx: &mut Fx) {
+        let error = RequestError::NotLeader(successor);
         let ReadIndex { arrived, confirming, confirmed, .. } = std::mem::take(&mut self.reads);
         let confirming = confirming.into_iter().flat_map(|(_, reads)| reads);
         for read in arrived.into_iter().chain(confirming).chain(confirmed) {

@@ -11,13 +11,19 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use protocol::{CallId, NodeId, PeerReply, Responder, Time};
+use protocol::{CallId, NodeId, PeerReply, Responder, Time, mutants};
 
 use super::{Fx, Members, Paxos, Role};
 use crate::{
     Accept, Accepted, Config, Fetch, Heartbeat, Ignored, LocalReply, Mode, Nack, RequestError,
-    RoleChangeReason, Slot, Value, Watermark, batch, message::MAX_RANGES,
+    RoleChangeReason, Slot, Value, Watermark, batch, message::MAX_RANGES, timeouts::transfer_time,
 };
+
+/// A leader stops proposing while this many bytes of its own votes wait for its disk. Its followers
+/// can form a majority without it, so nothing else would limit them.
+const MAX_UNSYNCED_BYTES: usize = 16 << 20;
+/// The bytes that each such vote counts for, besides its value.
+const UNSYNCED_VOTE_OVERHEAD: usize = 1024;
 
 /// A client that waits for its command to be committed.
 #[derive(Debug)]
@@ -34,16 +40,17 @@ pub(super) struct Progress {
     pub(super) node: NodeId,
     /// The peer's index in `Members`.
     position: usize,
-    /// The unanswered `Accept` calls.
-    pub(super) in_flight: Vec<(CallId, Slot)>,
+    /// The unanswered `Accept` calls, each with its slot and the size of its value.
+    in_flight: Vec<(CallId, Slot, usize)>,
     /// The time of the peer's latest reply.
     pub(super) last_reply_at: Time,
     /// The highest read sequence number that the peer acknowledged.
     pub(super) read_seq: u64,
     pub(super) committed: Slot,
     pub(super) is_disk_healthy: bool,
-    /// Set when an `Accept` call fails. The peer gets only heartbeats until it replies again.
-    pub(super) is_unreachable: bool,
+    /// Set when an `Accept` call fails. The peer gets only heartbeats until it reports a healthy
+    /// disk, because further values would pile up in front of a stalled one.
+    pub(super) is_paused: bool,
 }
 
 /// A leader's queued and in-flight proposals. Empty in the other roles.
@@ -53,8 +60,13 @@ pub(super) struct Replication {
     queue_bytes: usize,
     /// The clients of each proposed batch, in slot order.
     waiters: VecDeque<(Slot, Vec<Waiter>)>,
-    /// The time at which each undecided slot was proposed.
+    /// The undecided slots, each with the time by which its value should have reached the peers.
     pub(super) undecided: BTreeMap<Slot, Time>,
+    /// The leader's unanswered `Accept` calls to itself, oldest first, each with its size.
+    unsynced: VecDeque<(CallId, usize)>,
+    unsynced_bytes: usize,
+    /// The time at which the leader noticed that no majority replies.
+    pub(super) quorum_lost_at: Option<Time>,
     pub(super) peers: Vec<Progress>,
     pub(super) heartbeat_at: Time,
     /// The time to send a new watermark in a heartbeat, unless an `Accept` carries it earlier.
@@ -84,7 +96,7 @@ impl Replication {
                 read_seq: 0,
                 committed: Slot(0),
                 is_disk_healthy: true,
-                is_unreachable: false,
+                is_paused: false,
             })
             .collect();
         Self { peers, heartbeat_at: now, ..Self::default() }
@@ -94,11 +106,34 @@ impl Replication {
         self.peers.iter_mut().find(|peer| peer.node == node)
     }
 
+    /// Returns the size of the values in all unanswered `Accept` calls. They may share one uplink.
+    fn in_flight_bytes(&self) -> usize {
+        self.peers.iter().flat_map(|peer| &peer.in_flight).map(|(_, _, bytes)| bytes).sum()
+    }
+
+    /// Removes an answered call from its acceptor's window.
+    fn on_reply(&mut self, now: Time, origin: &PeerReply<()>) {
+        if let Some(peer) = self.progress_mut(origin.from()) {
+            peer.last_reply_at = now;
+            peer.in_flight.retain(|(call, ..)| *call != origin.call());
+            return;
+        }
+        while let Some((_, bytes)) = self.unsynced.pop_front_if(|(call, _)| *call <= origin.call())
+        {
+            self.unsynced_bytes -= bytes;
+        }
+    }
+
     /// Returns whether another slot may be proposed.
     ///
     /// In `Append` mode, one stuck slot eventually blocks new proposals: later slots cannot be
     /// delivered, and the next leader would have to recover all of them.
     pub(super) fn has_capacity(&self, config: &Config) -> bool {
+        if self.unsynced_bytes >= MAX_UNSYNCED_BYTES
+            && !mutants::is_enabled("leader-outruns-its-disk")
+        {
+            return false;
+        }
         match config.mode {
             Mode::Append => {
                 let oldest =
@@ -200,19 +235,24 @@ impl Paxos {
         let ballot = leader.ballot;
         let watermark =
             next_watermark(&self.role, &mut self.replication.ranges_from, self.config.mode);
-        self.replication.undecided.insert(slot, now);
+        let bytes = value.len();
+        let in_flight_kib =
+            (self.replication.in_flight_bytes() + bytes * self.replication.peers.len()) / 1024;
+        self.replication.undecided.insert(slot, now.plus(transfer_time(in_flight_kib)));
         self.replication.next_slot = self.replication.next_slot.max(slot.next());
         if !waiters.is_empty() {
             self.replication.waiters.push_back((slot, waiters));
         }
-        let accept = Accept { ballot, slot, value, watermark };
+        let accept = Accept { ballot, slot, value, watermark, in_flight_kib };
         for peer in &mut self.replication.peers {
-            if !peer.is_unreachable && peer.in_flight.len() < self.config.max_in_flight_per_peer {
+            if !peer.is_paused && peer.in_flight.len() < self.config.max_in_flight_per_peer {
                 let call = fx.send_immediately(peer.node, accept.clone());
-                peer.in_flight.push((call, slot));
+                peer.in_flight.push((call, slot, bytes));
             }
         }
-        fx.send_immediately(self.config.me, accept);
+        let call = fx.send_immediately(self.config.me, accept);
+        self.replication.unsynced.push_back((call, bytes + UNSYNCED_VOTE_OVERHEAD));
+        self.replication.unsynced_bytes += bytes + UNSYNCED_VOTE_OVERHEAD;
         self.replication.announce_at = None;
     }
 
@@ -223,19 +263,27 @@ impl Paxos {
             next_watermark(&self.role, &mut self.replication.ranges_from, self.config.mode);
         let Role::Leader(leader) = &self.role else { return };
         let window = self.config.max_in_flight_per_peer;
-        let Some(peer) = self.replication.progress_mut(node) else { return };
-        for (slot, tally) in leader.undecided() {
-            if peer.is_unreachable || peer.in_flight.len() >= window {
+        let replication = &mut self.replication;
+        let Some(index) = replication.peers.iter().position(|peer| peer.node == node) else {
+            return;
+        };
+        for &slot in replication.undecided.keys() {
+            let peer = &replication.peers[index];
+            if peer.is_paused || peer.in_flight.len() >= window {
                 return;
             }
-            let is_in_flight = peer.in_flight.iter().any(|(_, sent)| *sent == slot);
-            if is_in_flight || tally.votes.contains(peer.position) {
+            let Some(tally) = leader.tally(slot) else { continue };
+            if tally.votes.contains(peer.position)
+                || peer.in_flight.iter().any(|(_, sent, _)| *sent == slot)
+            {
                 continue;
             }
-            let (ballot, value) = (leader.ballot, tally.value.clone());
-            let accept = Accept { ballot, slot, value, watermark: watermark.clone() };
-            let call = fx.send_immediately(peer.node, accept);
-            peer.in_flight.push((call, slot));
+            let (ballot, value, bytes) = (leader.ballot, tally.value.clone(), tally.value.len());
+            let in_flight_kib = (replication.in_flight_bytes() + bytes) / 1024;
+            let accept =
+                Accept { ballot, slot, value, watermark: watermark.clone(), in_flight_kib };
+            let call = fx.send_immediately(node, accept);
+            replication.peers[index].in_flight.push((call, slot, bytes));
         }
     }
 
@@ -250,11 +298,10 @@ impl Paxos {
         let Role::Leader(leader) = &mut self.role else {
             return self.ignore(Ignored::StaleBallot, fx);
         };
+        self.replication.on_reply(now, origin);
         if let Some(peer) = self.replication.progress_mut(origin.from()) {
-            peer.last_reply_at = now;
-            peer.is_unreachable = false;
+            peer.is_paused = false;
             peer.committed = peer.committed.max(accepted.committed);
-            peer.in_flight.retain(|(call, _)| *call != origin.call());
         }
         match leader.count_vote(&self.members, origin, accepted) {
             Err(reason) => self.ignore(reason, fx),
@@ -314,15 +361,12 @@ impl Paxos {
     /// has committed.
     pub(super) fn on_nack(&mut self, now: Time, origin: &PeerReply<()>, nack: &Nack, fx: &mut Fx) {
         self.election.observe_ballot(nack.promised);
-        if let Some(peer) = self.replication.progress_mut(origin.from()) {
-            peer.last_reply_at = now;
-            peer.in_flight.retain(|(call, _)| *call != origin.call());
-        }
+        self.replication.on_reply(now, origin);
         if let Some((slot, value)) = &nack.chosen {
             self.learn(*slot, value, fx);
         }
         if self.role.ballot().is_some_and(|ballot| nack.promised > ballot) {
-            self.step_down(RoleChangeReason::HigherBallot, fx);
+            self.step_down(RoleChangeReason::HigherBallot, Some(nack.promised.node), fx);
             self.election.shorten_timeout(now);
         } else if let Role::Leader(leader) = &mut self.role {
             leader.skip_committed(nack.committed);
@@ -332,15 +376,15 @@ impl Paxos {
         }
     }
 
-    /// Pauses replication to `to` after a failed `Accept`, until the peer replies again.
+    /// Pauses replication to `to` after a failed `Accept`, and asks for its health.
     pub(super) fn on_accept_failed(&mut self, to: NodeId, call: CallId, fx: &mut Fx) {
         let Some(peer) = self.replication.progress_mut(to) else { return };
         let before = peer.in_flight.len();
-        peer.in_flight.retain(|(sent, _)| *sent != call);
-        if peer.in_flight.len() == before || peer.is_unreachable {
+        peer.in_flight.retain(|(sent, ..)| *sent != call);
+        if peer.in_flight.len() == before || peer.is_paused {
             return;
         }
-        peer.is_unreachable = true;
+        peer.is_paused = true;
         let watermark =
             next_watermark(&self.role, &mut self.replication.ranges_from, self.config.mode);
         if let Role::Leader(leader) = &self.role {
@@ -352,8 +396,7 @@ impl Paxos {
 
     /// Fails all commands when this node steps down. Proposed ones may still be chosen and get
     /// `OutcomeUnknown`; queued ones get `NotLeader`.
-    pub(super) fn fail_proposals(&mut self, fx: &mut Fx) {
-        let leader = self.election.leader();
+    pub(super) fn fail_proposals(&mut self, successor: Option<NodeId>, fx: &mut Fx) {
         let replication = std::mem::take(&mut self.replication);
         for (_, waiters) in replication.waiters {
             waiters
@@ -361,7 +404,7 @@ impl Paxos {
                 .for_each(|waiter| reply_error(waiter, RequestError::OutcomeUnknown, fx));
         }
         for (_, waiter) in replication.queue {
-            reply_error(waiter, RequestError::NotLeader(leader), fx);
+            reply_error(waiter, RequestError::NotLeader(successor), fx);
         }
         self.replication.batches = replication.batches;
     }
@@ -404,33 +447,24 @@ pub(super) struct CatchUp {
     pub(super) target: Slot,
     /// A chosen range above `target` whose first value is missing here (`Explicit` mode only).
     pub(super) missing_range: Option<(Slot, Slot)>,
-    in_flight: Option<CallId>,
+    /// The unanswered fetch and its recipient.
+    in_flight: Option<(CallId, NodeId)>,
+    /// See [`Fetch::failures`].
+    failures: u32,
     /// Whether a value was already missing at the previous tick.
     is_gap_noticed: bool,
     /// The earliest time for the next fetch.
     not_before: Time,
     /// The number of unsuccessful fetches. It selects the peer to try next.
     rotations: usize,
-    /// The end of each member's committed prefix, as last reported.
-    peer_committed: Vec<(NodeId, Slot)>,
+    /// The longest committed prefix that a peer reported in the latest campaign, and that peer.
+    pub(super) most_advanced: Option<(Slot, NodeId)>,
 }
 
 impl CatchUp {
-    /// Records how far `node` has committed.
-    pub(super) fn observe_committed(&mut self, node: NodeId, committed: Slot) {
-        match self.peer_committed.iter_mut().find(|(member, _)| *member == node) {
-            Some((_, highest)) => *highest = committed.max(*highest),
-            None => self.peer_committed.push((node, committed)),
-        }
-    }
-
     /// Clears the fetch in flight if it is `call`, and returns whether it was.
     pub(super) fn finish_fetch(&mut self, call: CallId) -> bool {
-        let is_pending = self.in_flight == Some(call);
-        if is_pending {
-            self.in_flight = None;
-        }
-        is_pending
+        self.in_flight.take_if(|(pending, _)| *pending == call).is_some()
     }
 
     /// Allows the next fetch at the next tick.
@@ -447,8 +481,8 @@ impl CatchUp {
 impl Paxos {
     /// Returns the first chosen slot whose value this node lacks.
     fn first_missing(&self) -> Option<Slot> {
-        if self.acceptor.committed < self.catch_up.target {
-            return Some(self.acceptor.committed);
+        if self.next_needed() < self.catch_up.target.max(self.acceptor.floor) {
+            return Some(self.next_needed());
         }
         let missing_range =
             self.catch_up.missing_range.filter(|_| self.config.mode == Mode::Explicit);
@@ -477,6 +511,7 @@ impl Paxos {
         let Some(from) = self.first_missing().filter(|_| !peers.is_empty()) else {
             self.catch_up.is_gap_noticed = false;
             self.catch_up.rotations = 0;
+            self.catch_up.failures = 0;
             self.catch_up.target = self.catch_up.target.min(self.acceptor.committed);
             return;
         };
@@ -489,14 +524,18 @@ impl Paxos {
             }
         }
         let preferred = self
-            .election
-            .leader()
-            .filter(|leader| *leader != self.config.me)
-            .or_else(|| self.most_advanced_peer())
+            .preferred_source()
             .and_then(|node| peers.iter().position(|peer| *peer == node))
             .unwrap_or(0);
         let to = peers[(preferred + self.catch_up.rotations) % peers.len()];
-        self.catch_up.in_flight = Some(fx.send_immediately(to, Fetch { from }));
+        let fetch = Fetch { from, failures: self.catch_up.failures };
+        let call = if mutants::is_enabled("fetch-outruns-the-disk") {
+            fx.send_immediately(to, fetch)
+        } else {
+            // Wait until the previous page is durable, or pages would pile up in memory.
+            fx.send(to, fetch.into())
+        };
+        self.catch_up.in_flight = Some((call, to));
         self.catch_up.not_before = now.plus(self.config.heartbeat_interval);
         // Every peer was tried twice: start over with the preferred one.
         if self.catch_up.rotations > 2 * peers.len() {
@@ -504,14 +543,24 @@ impl Paxos {
         }
     }
 
-    fn most_advanced_peer(&self) -> Option<NodeId> {
-        let peers = self.catch_up.peer_committed.iter().filter(|(node, _)| *node != self.config.me);
-        peers.max_by_key(|(_, committed)| *committed).map(|(node, _)| *node)
+    /// Returns the peer that most likely has the missing values.
+    fn preferred_source(&self) -> Option<NodeId> {
+        let leader = self.election.leader().filter(|leader| *leader != self.config.me);
+        leader.or(self.catch_up.most_advanced.map(|(_, node)| node))
+    }
+
+    /// Turns to the preferred peer after a change of leader. A fetch from the old leader may take
+    /// seconds to fail.
+    pub(super) fn redirect_catch_up(&mut self) {
+        let preferred = self.preferred_source();
+        self.catch_up.in_flight.take_if(|(_, to)| Some(*to) != preferred);
+        self.catch_up.rotations = 0;
     }
 
     /// Switches to another peer if `call` was the fetch in flight.
     pub(super) fn on_fetch_failed(&mut self, call: CallId) {
         if self.catch_up.finish_fetch(call) {
+            self.catch_up.failures = self.catch_up.failures.saturating_add(1);
             self.catch_up.rotate_peer();
         }
     }

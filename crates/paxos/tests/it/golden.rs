@@ -53,17 +53,14 @@ fn peer_messages_match_golden_bytes() {
     let watermark = Watermark { start: Slot(1), end: Slot(3), ranges: vec![(Slot(5), Slot(7))] };
     let done = vec![(NodeId(1), Slot(2))];
     golden.section("requests");
+    let accept =
+        Accept { ballot, slot, value: data(), watermark: watermark.clone(), in_flight_kib: 0 };
     let requests = [
         Request::Prepare(Prepare { ballot, from: slot }),
-        Request::Accept(Accept {
-            ballot,
-            slot,
-            value: value.clone(),
-            watermark: watermark.clone(),
-        }),
+        Request::Accept(accept),
         Request::Heartbeat(Heartbeat { ballot, watermark, read_seq: 9, done: done.clone() }),
         Request::Probe(Probe { is_pre_vote: true }),
-        Request::Fetch(Fetch { from: slot }),
+        Request::Fetch(Fetch { from: slot, failures: 0 }),
         Request::Forward(Forward { slot, value: value.clone() }),
     ];
     let (name_of, names) = sim::variants!(Request:
@@ -81,6 +78,7 @@ fn peer_messages_match_golden_bytes() {
     golden.add_messages(&requests, (name_of, &names[..requests.len()]));
     golden.section("replies");
     let vote = AcceptedValue { slot, ballot, value: value.clone(), is_chosen: true };
+    let (healthy_leader, floor, is_campaigning) = (Some(ballot), committed, true);
     let replies = [
         Reply::Promise(Promise { ballot, committed, accepted: vec![vote], next_page: Some(slot) }),
         Reply::Nack(Nack { promised: ballot, committed, chosen: Some((slot, value.clone())) }),
@@ -92,7 +90,7 @@ fn peer_messages_match_golden_bytes() {
             is_disk_healthy: true,
             done,
         }),
-        Reply::ProbeReply(ProbeReply { ballot, healthy_leader: Some(ballot), committed }),
+        Reply::ProbeReply(ProbeReply { ballot, healthy_leader, committed, floor, is_campaigning }),
         Reply::FetchReply(FetchReply {
             chosen: vec![(slot, value.clone())],
             committed,

@@ -10,6 +10,7 @@ mod scripts;
 #[cfg(feature = "net")]
 mod server;
 mod sim_cluster;
+mod slow_hardware;
 
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
@@ -30,8 +31,28 @@ fn quickstart_node_runs() {
 }
 
 // Each test must fail with its mutant (a deliberate bug) enabled. The workspace's simulations catch
-// this crate's other mutants, but would need hundreds of seeds for these two.
+// this crate's other mutants.
 sim::mutants! {
     "replica::rules::p2c_leader_proposes_value_of_highest_vote" => [adopts_first_reported],
     "replica::rules::votes_at_different_ballots_do_not_add_up" => [counts_mixed_ballots],
+    "replica::elections::lagging_node_postpones_its_campaign_three_times"
+        => [lagging_node_campaigns, lagging_node_waits_forever],
+    "replica::elections::leader_that_cannot_catch_up_yields" => [stalled_leader_campaigns_again],
+    "replica::elections::isolated_leader_releases_its_clients" => [isolated_leader_stays],
+    "replica::flow_control::next_page_is_fetched_once_the_previous_one_is_durable"
+        => [fetch_outruns_the_disk],
+    "replica::flow_control::failed_accept_is_sent_again_once_the_peers_disk_is_healthy"
+        => [feeds_a_stalled_disk],
+    "replica::flow_control::leader_waits_for_its_own_disk" => [leader_outruns_its_disk],
+    "replica::instances::waiting_forwards_are_bounded" => [forwards_wait_unbounded],
+    "replica::reads::half_confirmed_read_fails_when_the_leader_is_deposed"
+        => [one_peer_confirms_reads],
+    "replica::reads::replies_to_an_earlier_ballot_do_not_confirm_a_read"
+        => [earlier_ballot_confirms_reads],
+    "slow_hardware::dead_leader_is_replaced_over_long_links_and_slow_disks"
+        => [pre_vote_ignores_late_replies, timeouts_never_double],
+    "slow_hardware::large_promise_arrives_over_a_narrow_link"
+        => [short_prepare_timeout, campaigns_interrupt_each_other],
+    "slow_hardware::large_values_on_a_narrow_link_do_not_depose_the_leader"
+        => [timeouts_ignore_size],
 }

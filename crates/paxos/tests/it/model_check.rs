@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use paxos::{Config, LocalReply, Output, Paxos, Reply, Request, Slot, core::Role};
+use paxos::{Config, LocalReply, Mode, Output, Paxos, Reply, Request, Slot, core::Role};
 use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
 
 const NODES: usize = 3;
@@ -63,12 +63,14 @@ struct World {
 /// The request ids of the two commands.
 const FIRST: u64 = 1;
 const SECOND: u64 = 2;
+/// The request id of all other local requests.
+const OTHER: u64 = 3;
 
 impl World {
-    fn new() -> Self {
+    fn new(mode: Mode) -> Self {
         let members: Vec<NodeId> = (1..=NODES as u16).map(NodeId).collect();
         let raw_node = |me: &NodeId| {
-            let config = Config::new(*me, members.clone());
+            let config = Config { mode, trailing_slots: 0, ..Config::new(*me, members.clone()) };
             let core =
                 Paxos::recover(config, u64::from(me.0), Slot(0), []).expect("valid configuration");
             RawNode::new(*me, core, Lsn(0))
@@ -78,7 +80,7 @@ impl World {
             now: Time::ZERO,
             in_flight: Vec::new(),
             pending_calls: BTreeMap::new(),
-            last_request_id: 100, // Above `FIRST` and `SECOND`.
+            last_request_id: 100, // Above the ids of local requests.
             local_replies: BTreeMap::new(),
             logs: vec![Vec::new(); NODES],
             isolated: None,
@@ -89,9 +91,7 @@ impl World {
         // Only the first node's timers fire, so it wins the election.
         while !is_leader(&world, 0) {
             world.wake(0);
-            while !world.in_flight.is_empty() {
-                world.deliver(0);
-            }
+            world.deliver_all();
         }
         world
     }
@@ -163,6 +163,12 @@ impl World {
         self.process_actions(to);
     }
 
+    fn deliver_all(&mut self) {
+        while !self.in_flight.is_empty() {
+            self.deliver(0);
+        }
+    }
+
     fn wake(&mut self, node: usize) {
         let Some(deadline) = self.raw_nodes[node].deadline() else { return };
         self.wake_counts[node] += 1;
@@ -173,7 +179,11 @@ impl World {
 
     fn append(&mut self, node: usize, request_id: u64, command: &'static str) {
         let command = Bytes::from_static(command.as_bytes());
-        self.raw_nodes[node].on_request(self.now, request_id, None, Request::Append(command));
+        self.submit(node, request_id, Request::Append(command));
+    }
+
+    fn submit(&mut self, node: usize, request_id: u64, request: Request) {
+        self.raw_nodes[node].on_request(self.now, request_id, None, request);
         self.process_actions(node);
     }
 
@@ -329,7 +339,7 @@ fn deliveries(world: &World) -> Vec<Choice> {
 /// Returns a state in which node 0 leads and has proposed the first command, and node 2 is
 /// isolated.
 fn first_command_in_flight() -> World {
-    let mut world = World::new();
+    let mut world = World::new(Mode::Append);
     world.isolate(2);
     world.append(0, FIRST, "first");
     world
@@ -366,4 +376,63 @@ fn overlapping_majorities_agree_in_every_interleaving() {
     search(&|| replay(leader_isolated(), &path), with_both_timers, |world| {
         world.acked_slot(SECOND).is_some()
     });
+}
+
+/// Completes the leader's work while node 2 is isolated, then isolates the leader instead.
+fn isolate_leader_when_idle(mut world: World) -> World {
+    world.deliver_all();
+    world.wake(0); // Announces what was chosen.
+    world.deliver_all();
+    world.isolate(0);
+    world
+}
+
+/// Returns all deliveries or, if there is none, the earliest timer among `nodes`.
+fn deliveries_then_timer(world: &World, nodes: &[usize]) -> Vec<Choice> {
+    let next = nodes.iter().min_by_key(|node| world.raw_nodes[**node].deadline());
+    match next {
+        Some(node) if world.in_flight.is_empty() => vec![Choice::Wake(*node)],
+        _ => deliveries(world),
+    }
+}
+
+#[test]
+fn node_that_needs_a_snapshot_does_not_win_the_election() {
+    let root = || {
+        let mut world = isolate_leader_when_idle(first_command_in_flight());
+        world.submit(1, OTHER, Request::Compact(Slot(1)));
+        // Node 2 times out first.
+        world.now = world.now.plus(std::time::Duration::from_secs(1));
+        world.wake(2);
+        world
+    };
+    let (_, is_exhaustive) = search(
+        &root,
+        |world| deliveries_then_timer(world, &[1, 2]),
+        |world| {
+            assert!(!is_leader(world, 2));
+            is_leader(world, 1)
+        },
+    );
+    assert!(is_exhaustive);
+}
+
+/// Slot 1 is chosen above a gap without node 2, which then starts a different value there.
+#[test]
+fn value_reported_as_chosen_reaches_all_nodes() {
+    let start = |text: &'static str| Request::Start(Slot(1), Bytes::from(text));
+    let root = || {
+        let mut world = World::new(Mode::Explicit);
+        world.isolate(2);
+        world.submit(0, OTHER, start("chosen"));
+        let mut world = isolate_leader_when_idle(world);
+        world.submit(2, OTHER, start("rival"));
+        world
+    };
+    let timers: [fn(&World) -> Vec<Choice>; 2] =
+        [|world| deliveries_then_timer(world, &[1, 2]), |world| deliveries_then_timer(world, &[2])];
+    for choices in timers {
+        let (_, is_exhaustive) = search(&root, choices, |world| !world.logs[2].is_empty());
+        assert!(is_exhaustive);
+    }
 }

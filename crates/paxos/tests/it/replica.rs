@@ -1,10 +1,15 @@
 //! Tests of a single core whose peers are played by the test, and their shared harness.
 
+mod catch_up;
 mod data_structures;
+mod elections;
+mod flow_control;
+mod instances;
 mod invalid_messages;
 mod leader_recovery;
 mod limits;
 mod liveness;
+mod reads;
 mod rules;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -13,8 +18,9 @@ use bytes::Bytes;
 use protocol::{CallId, Lsn, NodeId, RawNode};
 
 use paxos::{
-    Accept, AcceptedValue, Ballot, Config, LocalReply, Mode, Nack, Output, Paxos, Prepare,
-    ProbeReply, Promise, Record, Reply, Request, Slot, Value, Watermark,
+    Accept, Accepted, AcceptedValue, Ballot, Config, FetchReply, Heartbeat, HeartbeatReply,
+    LocalReply, Mode, Nack, Output, Paxos, Prepare, ProbeReply, Promise, Record, Reply, Request,
+    RequestError, Slot, Value, Watermark,
 };
 use sim::Driver;
 
@@ -36,11 +42,66 @@ fn accepted_value(slot: u64, ballot: Ballot, text: &str) -> AcceptedValue {
 
 fn accept(ballot: Ballot, slot: u64, text: &str) -> Request {
     let watermark = Watermark::default();
-    Request::Accept(Accept { ballot, slot: Slot(slot), value: value(text), watermark })
+    Request::Accept(Accept {
+        ballot,
+        slot: Slot(slot),
+        value: value(text),
+        watermark,
+        in_flight_kib: 0,
+    })
 }
 
 fn prepare(ballot: Ballot) -> Request {
     Request::Prepare(Prepare { ballot, from: Slot(0) })
+}
+
+/// Returns a heartbeat which announces that the slots below `end` are chosen.
+fn heartbeat(ballot: Ballot, end: u64) -> Request {
+    let watermark = Watermark { end: Slot(end), ..Watermark::default() };
+    Heartbeat { ballot, watermark, read_seq: 0, done: Vec::new() }.into()
+}
+
+fn heartbeat_reply(ballot: Ballot, read_seq: u64) -> HeartbeatReply {
+    HeartbeatReply { ballot, read_seq, committed: Slot(0), is_disk_healthy: true, done: Vec::new() }
+}
+
+fn promise(ballot: Ballot, committed: u64) -> Promise {
+    Promise { ballot, committed: Slot(committed), accepted: Vec::new(), next_page: None }
+}
+
+fn vote(ballot: Ballot, slot: u64) -> Accepted {
+    Accepted { ballot, slot: Slot(slot), committed: Slot(0) }
+}
+
+/// Returns a page with a chosen value for each of `slots`.
+fn page(slots: std::ops::Range<u64>) -> FetchReply {
+    let committed = Slot(slots.end);
+    let chosen = slots.map(|slot| (Slot(slot), value("v"))).collect();
+    FetchReply { chosen, committed, floor: Slot(0), snapshot: None }
+}
+
+fn error(error: RequestError) -> Reply {
+    LocalReply::Error(error).into()
+}
+
+fn is_prepare(request: &Request) -> bool {
+    matches!(request, Request::Prepare(_))
+}
+
+fn is_accept(request: &Request) -> bool {
+    matches!(request, Request::Accept(_))
+}
+
+fn is_heartbeat(request: &Request) -> bool {
+    matches!(request, Request::Heartbeat(_))
+}
+
+fn is_probe(request: &Request) -> bool {
+    matches!(request, Request::Probe(_))
+}
+
+fn is_fetch(request: &Request) -> bool {
+    matches!(request, Request::Fetch(_))
 }
 
 /// Drives node 1 of a group, and records its messages and log records.
@@ -57,9 +118,13 @@ impl Harness {
     }
 
     fn recover(config: Config, records: Vec<Record>) -> Self {
+        Self::recover_with_snapshot(config, Slot(0), records)
+    }
+
+    fn recover_with_snapshot(config: Config, applied: Slot, records: Vec<Record>) -> Self {
         let saved = Lsn(records.len() as u64);
         let seed = 7;
-        let core = Paxos::recover(config, seed, Slot(0), (1..).map(Lsn).zip(records));
+        let core = Paxos::recover(config, seed, applied, (1..).map(Lsn).zip(records));
         let driver = Driver::new(RawNode::new(N1, core.expect("a valid configuration"), saved));
         let mut node = Self { driver, last_request_id: 0, auto_sync: true };
         node.wake(Duration::ZERO);
@@ -121,22 +186,53 @@ impl Harness {
         self.drain();
     }
 
+    /// Runs the node's timers for `millis`, in steps of 5 ms.
+    fn run_millis(&mut self, millis: u64) {
+        (0..millis / 5).for_each(|_| self.wake(Duration::from_millis(5)));
+    }
+
+    /// Returns the recipients of the calls that match `filter`, in order.
+    fn recipients(&self, filter: fn(&Request) -> bool) -> Vec<NodeId> {
+        let calls = self.driver.sent.iter().filter(|(_, _, request)| filter(request));
+        calls.map(|(to, ..)| *to).collect()
+    }
+
+    /// Submits a command of `bytes` bytes, lets the leader propose it, and returns the request id.
+    fn append(&mut self, bytes: usize) -> u64 {
+        self.call(None, Request::Append(Bytes::from(vec![0; bytes])));
+        self.wake(Duration::ZERO);
+        self.last_request_id
+    }
+
+    /// Returns the slots that the node has delivered, in order.
+    fn decided(&self) -> Vec<u64> {
+        let slots = self.driver.outputs.iter().filter_map(|output| match output {
+            Output::Decided { slot, .. } => Some(slot.0),
+            _ => None,
+        });
+        slots.collect()
+    }
+
+    /// Lets the node time out, and answers its pre-vote with `reply` from all peers. Returns its
+    /// ballot if it campaigns.
+    fn pre_vote(&mut self, reply: &ProbeReply) -> Option<Ballot> {
+        self.wake(Duration::from_millis(800)); // Longer than any election timeout.
+        for peer in BTreeSet::from_iter(self.recipients(is_probe)) {
+            self.reply(peer, is_probe, reply.clone());
+        }
+        self.core().role().ballot()
+    }
+
     /// Lets the node time out and pass its pre-vote. Returns its ballot as a candidate.
     fn campaign(&mut self) -> Ballot {
-        self.wake(Duration::from_millis(800)); // Longer than any election timeout.
-        let reply = ProbeReply { ballot: Ballot::NONE, healthy_leader: None, committed: Slot(0) };
-        let peers: BTreeSet<NodeId> = self.driver.sent.iter().map(|(to, ..)| *to).collect();
-        for peer in peers {
-            self.reply(peer, |r| matches!(r, Request::Probe(_)), reply.clone());
-        }
-        self.core().role().ballot().expect("the node is a candidate")
+        self.pre_vote(&ProbeReply::default()).expect("the node is a candidate")
     }
 
     /// Elects the node with a promise from node 2 that reports `accepted`.
     fn become_leader(&mut self, accepted: Vec<AcceptedValue>) -> Ballot {
         let ballot = self.campaign();
         let promise = Promise { ballot, committed: Slot(0), accepted, next_page: None };
-        self.reply(N2, |r| matches!(r, Request::Prepare(_)), promise);
+        self.reply(N2, is_prepare, promise);
         assert!(self.core().is_leader(), "two of three promised");
         self.wake(Duration::ZERO);
         ballot

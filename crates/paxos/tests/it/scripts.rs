@@ -36,6 +36,8 @@ fn abbreviate(text: &str) -> String {
         ("Forward(Forward {", "Forward {"),
         ("NodeId(", "(n"),
         (" })", " }"),
+        (", in_flight_kib: 0", ""),
+        (", failures: 0", ""),
         (", responders: []", ""),
         ("[b\"", "[\""),
     ] {
@@ -270,7 +272,7 @@ impl PaxosScript {
         }
         let request: Request = match fields[2] {
             "prepare" => Prepare { ballot, from: slot }.into(),
-            "accept" => Accept { ballot, slot, value, watermark }.into(),
+            "accept" => Accept { ballot, slot, value, watermark, in_flight_kib: 0 }.into(),
             "forward" => Forward { slot, value }.into(),
             "watermark" => {
                 let watermark = Watermark { start: Slot(0), end: slot, ranges: Vec::new() };

@@ -17,6 +17,9 @@ use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World};
 /// The number of commands in a random run.
 pub const WORKLOAD_COMMANDS: u64 = 300;
 
+/// The request ids of the workload's reads start here.
+const FIRST_READ_ID: u64 = 1 << 32;
+
 /// The clients of a simulated group, and the results and statistics of the run.
 pub struct SimCluster {
     pub nodes: Vec<NodeId>,
@@ -32,6 +35,10 @@ pub struct SimCluster {
     pub role_changes: Vec<(NodeId, RoleChangeReason)>,
     pub replies: BTreeMap<u64, LocalReply>,
     pending_appends: BTreeMap<u64, Bytes>,
+    /// The slot after the highest one that a client has seen.
+    observed_end: Slot,
+    /// The value of `observed_end` at the start of each read.
+    pending_reads: BTreeMap<u64, Slot>,
     /// The number of commands that the workload has yet to submit.
     pub remaining_commands: u64,
     /// The mean time between two commands.
@@ -64,6 +71,8 @@ impl SimCluster {
             role_changes: Vec::new(),
             replies: BTreeMap::new(),
             pending_appends: BTreeMap::new(),
+            observed_end: Slot(0),
+            pending_reads: BTreeMap::new(),
             remaining_commands: 0,
             mean_interval: Duration::from_millis(10),
             paged_promises: 0,
@@ -127,6 +136,16 @@ impl SystemUnderTest for SimCluster {
         {
             self.acknowledged.insert(command);
         }
+        let required = self.pending_reads.remove(&request_id).unwrap_or_default();
+        match local_reply {
+            LocalReply::ReadReady(end) if end < required => {
+                self.violation =
+                    Some(format!("linearizability: a read misses slots {end}..{required}"));
+            }
+            LocalReply::ReadReady(end) => self.observed_end = self.observed_end.max(end),
+            LocalReply::Appended(slot) => self.observed_end = self.observed_end.max(slot.next()),
+            _ => {}
+        }
         self.replies.insert(request_id, local_reply);
     }
 
@@ -144,6 +163,8 @@ impl SystemUnderTest for SimCluster {
             Mode::Append => {
                 self.pending_appends.insert(request_id, command.clone());
                 io.request(Duration::ZERO, node, request_id, Request::Append(command));
+                self.pending_reads.insert(FIRST_READ_ID + number, self.observed_end);
+                io.request(Duration::ZERO, node, FIRST_READ_ID + number, Request::ReadBarrier);
             }
             Mode::Explicit => {
                 // Pick from a window of 8 slots that advances with every fourth command, so that
@@ -156,6 +177,14 @@ impl SystemUnderTest for SimCluster {
         }
         let pause = io.rng.between(Duration::ZERO, self.mean_interval * 2);
         io.set_timer(pause, 0);
+    }
+
+    fn size(&self, payload: sim::Payload<'_, Paxos>) -> u64 {
+        payload.encoded_size()
+    }
+
+    fn call_timeout(&self, request: &Request) -> Option<Duration> {
+        Some(request.timeout())
     }
 
     fn check_action(

@@ -67,7 +67,7 @@ async fn client_service_refuses_consensus_requests() {
     let config =
         PeersConfig { hello, addrs, limits: ConnectionLimits::CLIENT, call_timeout, seed: 1 };
     let client: Peers<_, ServiceReply> = Peers::new(network, config);
-    let fetch = Request::Consensus(Fetch { from: Index(0) }.into());
+    let fetch = Request::Consensus(Fetch { from: Index(0), failures: 0 }.into());
     let reply = client.call(ME, (Gid::NONE, fetch)).await.expect("a reply");
     assert_eq!(reply, Reply::Error(RequestError::Malformed));
 }

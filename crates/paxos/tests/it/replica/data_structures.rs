@@ -21,7 +21,7 @@ fn candidate_wins_with_smallest_majority() {
         for (promises, peer) in (2..).zip((2..=count).rev()) {
             let promise =
                 Promise { ballot, committed: Slot(0), accepted: Vec::new(), next_page: None };
-            node.reply(NodeId(peer), |r| matches!(r, Request::Prepare(_)), promise);
+            node.reply(NodeId(peer), is_prepare, promise);
             assert_eq!(node.core().is_leader(), 2 * promises > count, "{promises} of {count}");
         }
     }

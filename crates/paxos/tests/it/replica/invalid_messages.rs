@@ -1,7 +1,7 @@
 //! Invalid messages must not cause a panic, an endless loop or an unsafe promise.
 
 use super::*;
-use paxos::{FetchReply, Forward, ForwardReply, Heartbeat, HeartbeatReply, Ignored};
+use paxos::{Forward, ForwardReply, Ignored};
 
 /// Both ends of `u64`, the highest valid round (2^48) and the highest valid slot (2^62).
 const EXTREME_VALUES: [u64; 6] = [0, 1, 1 << 48, 1 << 62, u64::MAX - 1, u64::MAX];
@@ -23,10 +23,22 @@ fn requests(number: u64) -> Vec<Request> {
     vec![
         Request::Prepare(Prepare { ballot, from: slot }),
         Request::Prepare(Prepare { ballot: super::ballot(7, N1), from: slot }),
-        Request::Accept(Accept { ballot, slot, value: value("x"), watermark: watermark.clone() }),
-        Request::Accept(Accept { ballot, slot, value: huge, watermark: watermark.clone() }),
+        Request::Accept(Accept {
+            ballot,
+            slot,
+            value: value("x"),
+            watermark: watermark.clone(),
+            in_flight_kib: 0,
+        }),
+        Request::Accept(Accept {
+            ballot,
+            slot,
+            value: huge,
+            watermark: watermark.clone(),
+            in_flight_kib: 0,
+        }),
         Request::Heartbeat(Heartbeat { ballot, watermark, read_seq: number, done }),
-        Request::Fetch(paxos::Fetch { from: slot }),
+        Request::Fetch(paxos::Fetch { from: slot, failures: 0 }),
         Request::Forward(Forward { slot, value: value("x") }),
     ]
 }
@@ -39,11 +51,18 @@ fn replies(number: u64) -> Vec<Reply> {
     vec![
         Promise { ballot, committed, accepted: accepted.clone(), next_page: None }.into(),
         Promise { ballot, committed: Slot(0), accepted, next_page: Some(slot) }.into(),
-        paxos::Accepted { ballot, slot, committed }.into(),
+        Accepted { ballot, slot, committed }.into(),
         HeartbeatReply { ballot, read_seq: number, committed, is_disk_healthy: false, done }.into(),
         Nack { promised: Ballot::NONE, committed, chosen: Some((slot, value("x"))) }.into(),
         Nack { promised: ballot, committed, chosen: None }.into(),
-        ProbeReply { ballot, healthy_leader: Some(ballot), committed }.into(),
+        ProbeReply {
+            ballot,
+            healthy_leader: Some(ballot),
+            committed,
+            floor: committed,
+            is_campaigning: true,
+        }
+        .into(),
         FetchReply {
             chosen: vec![(slot, value("x"))],
             committed,
@@ -100,22 +119,23 @@ fn ballot_of_another_node_is_ignored() {
 /// advance, the candidate stops asking this peer and can still win with another one.
 #[test]
 fn candidate_stops_paging_without_progress() {
-    let mut node = Harness::new(Mode::Append);
-    let ballot = node.campaign();
-    let sent_before = node.driver.sent.len();
-    for next_page in [Slot(0), Slot(7)] {
-        let page = Promise {
-            ballot,
-            committed: Slot(0),
-            accepted: Vec::new(),
-            next_page: Some(next_page),
-        };
-        node.reply(N2, |r| matches!(r, Request::Prepare(_)), page.clone());
+    for next_pages in [&[0][..], &[7, 7], &[7, 3], &[7, 9, 8]] {
+        let mut node = Harness::new(Mode::Append);
+        let ballot = node.campaign();
+        for next in next_pages {
+            node.reply(
+                N2,
+                is_prepare,
+                Promise { next_page: Some(Slot(*next)), ..promise(ballot, 0) },
+            );
+        }
+        let requests = node.recipients(is_prepare).into_iter().filter(|to| *to == N2).count();
+        assert_eq!(requests, next_pages.len(), "no request follows the last of {next_pages:?}");
+        assert_eq!(node.ignored(), [Ignored::Invalid]);
+        assert!(!node.core().is_leader(), "an incomplete promise does not count");
+        node.reply(N3, is_prepare, promise(ballot, 0));
+        assert!(node.core().is_leader());
     }
-    assert!(node.driver.sent.len() <= sent_before + 1, "the candidate kept requesting empty pages");
-    let promise = Promise { ballot, committed: Slot(0), accepted: Vec::new(), next_page: None };
-    node.reply(N3, |r| matches!(r, Request::Prepare(_)), promise);
-    assert!(node.core().is_leader());
 }
 
 /// A promise reports a vote in slot 2^60. Filling the gap before it with no-ops would exhaust
@@ -126,7 +146,7 @@ fn candidate_gives_up_on_huge_log_gap() {
     let ballot = node.campaign();
     let accepted = vec![accepted_value(1 << 60, super::ballot(1, N3), "x")];
     let promise = Promise { ballot, committed: Slot(0), accepted, next_page: None };
-    node.reply(N2, |r| matches!(r, Request::Prepare(_)), promise);
+    node.reply(N2, is_prepare, promise);
     assert!(!node.core().is_leader() && node.core().role().ballot().is_none());
 }
 

@@ -3,7 +3,7 @@
 //! By rule P2c of *Paxos Made Simple*, it must propose the value of the highest reported vote.
 
 use super::*;
-use paxos::{Accepted, Forward, ForwardReply};
+use paxos::{Forward, ForwardReply};
 
 /// The recovered value may already be chosen. Both a local `Start` and a `Forward` arrive before
 /// the leader has proposed it again.
@@ -18,7 +18,7 @@ fn p2c_recovered_value_wins_over_started_value() {
     let ballot = node.campaign();
     let accepted = vec![accepted_value(5, super::ballot(1, N3), "old")];
     let promise = Promise { ballot, committed: Slot(0), accepted, next_page: None };
-    node.reply(N2, |r| matches!(r, Request::Prepare(_)), promise);
+    node.reply(N2, is_prepare, promise);
     let forward = Forward { slot: Slot(5), value: value("new") };
     assert_eq!(
         node.call(Some(N3), Request::Forward(forward)),
@@ -29,7 +29,7 @@ fn p2c_recovered_value_wins_over_started_value() {
     node.wake(Duration::ZERO);
     assert_eq!(node.proposals(), [(Slot(5), value("old"))], "Forward must not replace the value");
     let accepted = Accepted { ballot, slot: Slot(5), committed: Slot(0) };
-    node.reply(N2, |r| matches!(r, Request::Accept(_)), accepted);
+    node.reply(N2, is_accept, accepted);
     let reply = ForwardReply::Chosen(Slot(5), value("old"));
     assert_eq!(node.reply_to(forward_id), Some(reply.into()), "the peer learns the chosen value");
 }
@@ -48,10 +48,10 @@ fn p2c_vote_far_ahead_of_candidate_is_recovered() {
         accepted: vec![accepted_value(far_slot, super::ballot(1, N3), "chosen")],
         next_page: Some(Slot(far_slot + 1)),
     };
-    node.reply(N2, |r| matches!(r, Request::Prepare(_)), page);
+    node.reply(N2, is_prepare, page);
     let page =
         Promise { ballot, committed: Slot(far_slot - 1), accepted: Vec::new(), next_page: None };
-    node.reply(N2, |r| matches!(r, Request::Prepare(_)), page);
+    node.reply(N2, is_prepare, page);
     node.wake(Duration::ZERO);
     let proposals = node.proposals();
     assert_eq!(proposals, [(Slot(far_slot - 1), Value::Noop), (Slot(far_slot), value("chosen"))]);

@@ -2,7 +2,7 @@
 
 use super::*;
 use paxos::{
-    ConfigError, RequestError,
+    ConfigError,
     config::{MAX_MEMBERS, MAX_VALUE},
 };
 
@@ -63,7 +63,8 @@ fn trailing_log_is_bounded_by_slots_and_bytes() {
             // Each `Accept` announces that all earlier slots are chosen.
             let watermark = Watermark { end: Slot(slot), ..Watermark::default() };
             let value = value("ten bytes.");
-            let accept = Accept { ballot: leader, slot: Slot(slot), value, watermark };
+            let accept =
+                Accept { ballot: leader, slot: Slot(slot), value, watermark, in_flight_kib: 0 };
             node.call(Some(N2), Request::Accept(accept));
         }
         assert_eq!(node.call_local(Request::Compact(Slot(6))), Some(LocalReply::Ack));
@@ -124,8 +125,7 @@ fn lagging_node_fetches_immediately_with_zero_linger() {
     config.commit_linger = Duration::ZERO;
     let mut node = Harness::recover(config, Vec::new());
     let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Vec::new() };
-    let heartbeat =
-        paxos::Heartbeat { ballot: ballot(1, N2), watermark, read_seq: 0, done: Vec::new() };
+    let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, read_seq: 0, done: Vec::new() };
     node.call(Some(N2), Request::Heartbeat(heartbeat));
     node.wake(Duration::ZERO);
     assert!(node.driver.sent.iter().any(|(_, _, request)| matches!(request, Request::Fetch(_))));

@@ -1,7 +1,7 @@
 //! Liveness: no request waits forever, and no node retries in a tight loop.
 
 use super::*;
-use paxos::{Fetch, FetchReply, Forward, ForwardReply, Heartbeat, RoleChangeReason};
+use paxos::{Fetch, Forward, ForwardReply, RoleChangeReason};
 
 fn fetch_count(node: &Harness) -> usize {
     node.driver.sent.iter().filter(|(_, _, request)| matches!(request, Request::Fetch(_))).count()
@@ -66,14 +66,9 @@ fn forward_is_answered_when_slot_is_forgotten() {
     // All members have released the slots below 9, including the forwarded one.
     let done = vec![(N1, Slot(9)), (N2, Slot(9)), (N3, Slot(9))];
     let (read_seq, committed) = (0, Slot(0));
-    let reply = paxos::HeartbeatReply {
-        ballot: leader_ballot,
-        read_seq,
-        committed,
-        is_disk_healthy: true,
-        done,
-    };
-    node.reply(N2, |r| matches!(r, Request::Heartbeat(_)), reply);
+    let reply =
+        HeartbeatReply { ballot: leader_ballot, read_seq, committed, is_disk_healthy: true, done };
+    node.reply(N2, is_heartbeat, reply);
     assert_eq!(node.reply_to(forward_id), Some(ForwardReply::Forgotten(Slot(9)).into()));
     assert_eq!(node.core().status().undecided, 0, "truncated slots are no longer undecided");
 }
@@ -85,7 +80,7 @@ fn deposed_leader_does_not_follow_itself() {
     let old_ballot = node.become_leader(Vec::new());
     node.wake(Duration::from_millis(100));
     let nack = Nack { promised: ballot(9, N3), committed: Slot(0), chosen: None };
-    node.reply(N2, |r| matches!(r, Request::Heartbeat(_)), nack);
+    node.reply(N2, is_heartbeat, nack);
     assert!(!node.core().is_leader());
     node.call(Some(N1), accept(old_ballot, 0, "late"));
     assert_eq!(node.core().leader(), None);

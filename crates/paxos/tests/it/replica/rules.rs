@@ -2,7 +2,7 @@
 //! Simple*.
 
 use super::*;
-use paxos::{Accepted, Ignored};
+use paxos::Ignored;
 
 #[test]
 fn p1a_acceptor_rejects_only_ballots_below_promise() {
@@ -60,7 +60,7 @@ fn gaps_are_filled_only_in_append_mode() {
     let ballot = node.become_leader(accepted());
     assert_eq!(node.proposals(), [a.clone(), (Slot(1), Value::Noop)]);
     let vote = Accepted { ballot, slot: Slot(0), committed: Slot(0) };
-    node.reply(N2, |r| matches!(r, Request::Accept(_)), vote);
+    node.reply(N2, is_accept, vote);
     node.wake(Duration::ZERO);
     assert_eq!(node.proposals().last(), Some(&c));
     let mut node = Harness::new(Mode::Explicit);
@@ -77,7 +77,7 @@ fn value_is_chosen_by_majority_of_durable_votes() {
     node.wake(Duration::ZERO);
     let vote = Accepted { ballot, slot: Slot(0), committed: Slot(0) };
     for _ in 0..2 {
-        node.reply(N2, |r| matches!(r, Request::Accept(_)), vote.clone());
+        node.reply(N2, is_accept, vote.clone());
     }
     assert_eq!(node.core().acceptor().chosen(Slot(0)), None, "a duplicate vote counts once");
     assert_eq!(node.ignored(), [Ignored::Duplicate]);
@@ -93,7 +93,7 @@ fn watermark_does_not_cover_votes_at_lower_ballots() {
         node.call(Some(vote_ballot.node), accept(vote_ballot, 0, "v"));
         let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Vec::new() };
         let (read_seq, done) = (0, Vec::new());
-        let heartbeat = paxos::Heartbeat { ballot: ballot(2, N2), watermark, read_seq, done };
+        let heartbeat = Heartbeat { ballot: ballot(2, N2), watermark, read_seq, done };
         node.call(Some(N2), Request::Heartbeat(heartbeat));
         assert_eq!(node.core().acceptor().chosen(Slot(0)).is_some(), is_chosen);
     }
@@ -119,8 +119,8 @@ fn votes_at_different_ballots_do_not_add_up() {
     node.call(None, Request::Append(Bytes::from_static(b"x")));
     node.wake(Duration::ZERO);
     let vote = Accepted { ballot: ballot(0, N2), slot: Slot(0), committed: Slot(0) };
-    node.reply(N2, |r| matches!(r, Request::Accept(_)), vote.clone());
-    node.reply(N3, |r| matches!(r, Request::Accept(_)), vote);
+    node.reply(N2, is_accept, vote.clone());
+    node.reply(N3, is_accept, vote);
     assert_eq!(node.core().acceptor().chosen(Slot(0)), None);
     assert_eq!(node.ignored(), [Ignored::StaleBallot; 2]);
 }
@@ -133,16 +133,82 @@ fn broken_leader_connection_triggers_early_election() {
     let leader = ballot(1, N2);
     node.call(Some(N2), accept(leader, 0, "x"));
     node.wake(Duration::ZERO);
-    let reply = |healthy_leader| ProbeReply { ballot: leader, healthy_leader, committed: Slot(0) };
-    node.reply(N2, |r| matches!(r, Request::Probe(_)), reply(Some(leader)));
+    let reply =
+        |healthy_leader| ProbeReply { ballot: leader, healthy_leader, ..ProbeReply::default() };
+    node.reply(N2, is_probe, reply(Some(leader)));
     // The next probe fails immediately, as a refused connection does.
     node.wake(Duration::from_millis(80));
-    node.fail_call(N2, |r| matches!(r, Request::Probe(_)));
+    node.fail_call(N2, is_probe);
     // Node 3 still reports a healthy leader in the first pre-vote, but not in the second.
     for healthy_leader in [Some(leader), None] {
         node.wake(Duration::from_millis(150));
-        node.fail_call(N2, |r| matches!(r, Request::Probe(_)));
-        node.reply(N3, |r| matches!(r, Request::Probe(_)), reply(healthy_leader));
+        node.fail_call(N2, is_probe);
+        node.reply(N3, is_probe, reply(healthy_leader));
     }
     assert!(node.core().role().ballot().is_some(), "the node campaigns within 380 ms");
+}
+
+#[test]
+fn promise_and_later_votes_survive_truncation() {
+    for has_later_vote in [false, true] {
+        let mut node = Harness::new(Mode::Append);
+        let later = Vec::from_iter(has_later_vote.then(|| accepted_value(7, ballot(1, N2), "v")));
+        node.call(Some(N2), accept(ballot(1, N2), if has_later_vote { 7 } else { 0 }, "v"));
+        node.call(Some(N3), prepare(ballot(4, N3)));
+        node.call(None, Request::Install(Slot(5)));
+        let kept = node.driver.records.split_off(node.driver.first_needed.0 as usize - 1);
+        assert_eq!(kept.len(), if has_later_vote { 3 } else { 1 });
+        let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(5), kept);
+        expect_nack(node.call(Some(N2), prepare(ballot(3, N2))));
+        let promise = expect_promise(node.call(Some(N3), prepare(ballot(5, N3))));
+        assert_eq!((promise.committed, promise.accepted), (Slot(5), later));
+        expect_nack(node.call(Some(N3), accept(ballot(5, N3), 4, "truncated")));
+    }
+}
+
+/// Otherwise the vote that lost would count as chosen after a restart.
+#[test]
+fn fetched_value_replaces_an_older_vote_on_disk() {
+    let mut node = Harness::new(Mode::Append);
+    node.call(Some(N3), accept(ballot(1, N3), 0, "lost"));
+    node.call(Some(N2), heartbeat(ballot(2, N2), 1));
+    node.run_millis(10);
+    node.reply(N2, is_fetch, page(0..1));
+    node.call(Some(N2), accept(ballot(2, N2), 1, "next"));
+    let node = Harness::recover(config(Mode::Append), node.driver.records);
+    assert_eq!(node.core().acceptor().chosen(Slot(0)), Some(&value("v")));
+    assert_eq!(node.decided(), [0]);
+}
+
+#[test]
+fn repeated_requests_wait_for_the_first_ones_record() {
+    for request in [prepare(ballot(1, N2)), accept(ballot(1, N2), 0, "v")] {
+        let mut node = Harness::new(Mode::Append);
+        node.auto_sync = false;
+        assert_eq!(node.call(Some(N2), request.clone()), None);
+        assert_eq!(node.call(Some(N2), request), None);
+        node.driver.sync();
+        assert_eq!((node.driver.records.len(), node.driver.replies.len()), (1, 2));
+    }
+}
+
+/// Promises omit the votes of committed slots, so those slots look unused.
+#[test]
+fn leader_proposes_and_announces_only_above_committed_slots() {
+    let mut node = Harness::new(Mode::Append);
+    let ballot = node.campaign();
+    node.reply(N2, is_prepare, promise(ballot, 5));
+    let overtaken = node.append(1);
+    node.reply(N2, is_accept, Nack { promised: ballot, committed: Slot(8), chosen: None });
+    assert_eq!(node.reply_to(overtaken), Some(error(RequestError::OutcomeUnknown)));
+    node.append(1);
+    assert!(matches!(node.proposals()[..], [(Slot(5), _), (Slot(8), _)]));
+    node.reply(N2, is_accept, vote(ballot, 8));
+    node.driver.sent.clear();
+    node.run_millis(5); // An idle leader does not wait for its next regular heartbeat.
+    let watermark = Watermark { start: Slot(8), end: Slot(9), ranges: Vec::new() };
+    assert_eq!(
+        node.driver.sent[0].2,
+        Heartbeat { ballot, watermark, read_seq: 0, done: Vec::new() }.into()
+    );
 }

@@ -1,0 +1,103 @@
+//! How a node gets the values that it has missed.
+
+use super::*;
+use paxos::{ConfigError, Fetch};
+
+/// Returns a log that was truncated below slot 5, and has that slot's chosen value.
+fn truncated_log() -> Vec<Record> {
+    let (promised, floor) = (ballot(1, N2), Slot(5));
+    vec![
+        Record::Checkpoint { promised, floor, committed: floor, snapshot: Some(floor) },
+        Record::Learned { slot: floor, value: value("v") },
+    ]
+}
+
+#[test]
+fn fetch_from_dead_leader_is_abandoned() {
+    for is_elected in [true, false] {
+        let mut node = Harness::new(Mode::Append);
+        node.call(Some(N2), heartbeat(ballot(1, N2), 10));
+        node.run_millis(100);
+        node.reply(N2, is_probe, ProbeReply { committed: Slot(20), ..ProbeReply::default() });
+        // Node 2 loses power, so the call neither fails nor returns.
+        if is_elected {
+            let ballot = node.campaign();
+            node.reply(N3, is_prepare, promise(ballot, 10));
+        } else {
+            node.call(Some(N3), heartbeat(ballot(2, N3), 10));
+        }
+        node.run_millis(10);
+        assert_eq!(node.recipients(is_fetch), [N2, N3]);
+    }
+}
+
+#[test]
+fn failed_fetch_goes_to_the_next_peer_with_twice_the_time() {
+    let mut node = Harness::new(Mode::Append);
+    node.call(Some(N3), heartbeat(ballot(1, N3), 10));
+    for (peer, seconds) in [(N3, 2), (N2, 4), (N3, 8), (N2, 16), (N3, 16)] {
+        node.run_millis(80);
+        let (to, _, fetch) =
+            node.driver.sent.iter().rfind(|(.., request)| is_fetch(request)).expect("a fetch");
+        assert_eq!((*to, fetch.timeout()), (peer, Duration::from_secs(seconds)));
+        node.fail_call(peer, is_fetch);
+    }
+}
+
+#[test]
+fn fetch_returns_only_chosen_values_and_none_below_the_floor() {
+    let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(5), truncated_log());
+    node.call(Some(N2), accept(ballot(1, N2), 6, "undecided"));
+    for (from, slots) in [(5, 5..6), (4, 6..6)] {
+        let reply = FetchReply { floor: Slot(5), snapshot: Some(Slot(5)), ..page(slots) };
+        assert_eq!(
+            node.call(Some(N3), Fetch { from: Slot(from), failures: 0 }.into()),
+            Some(reply.into())
+        );
+    }
+}
+
+#[test]
+fn proposal_overtaken_by_its_watermark_needs_no_fetch() {
+    let mut node = Harness::new(Mode::Append);
+    let leader = ballot(1, N2);
+    for request in [heartbeat(leader, 1), accept(leader, 0, "v"), heartbeat(leader, 1)] {
+        node.call(Some(N2), request);
+    }
+    assert_eq!(node.decided(), [0]);
+}
+
+#[test]
+fn state_older_than_the_log_is_refused_without_peers() {
+    let records = (1..).map(Lsn).zip(truncated_log());
+    let result = Paxos::recover(Config::new(N1, vec![N1]), 0, Slot(2), records);
+    assert_eq!(result.err(), Some(ConfigError::LogTruncated { floor: Slot(5), applied: Slot(2) }));
+}
+
+#[test]
+fn state_older_than_the_log_is_completed_from_a_peers_log() {
+    let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(2), truncated_log());
+    let leader = ballot(1, N2);
+    assert_eq!(
+        node.call(Some(N2), accept(leader, 6, "v")),
+        Some(Accepted { committed: Slot(6), ..vote(leader, 6) }.into())
+    );
+    let offer = FetchReply { floor: Slot(5), snapshot: Some(Slot(2)), ..page(6..6) };
+    let reply = node.call(Some(N3), Fetch { from: Slot(0), failures: 0 }.into());
+    assert_eq!(reply, Some(offer.into()), "the lost snapshot is not offered");
+    for slots in [2..4, 4..5] {
+        node.run_millis(10);
+        node.reply(N2, is_fetch, page(slots));
+    }
+    assert_eq!(node.decided(), [2, 3, 4, 5]);
+}
+
+#[test]
+fn state_older_than_the_log_is_replaced_by_a_peers_snapshot() {
+    let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(2), truncated_log());
+    assert_eq!(node.pre_vote(&ProbeReply::default()), None, "the others go first");
+    node.reply(N2, is_fetch, FetchReply { floor: Slot(4), snapshot: Some(Slot(5)), ..page(6..6) });
+    assert!(matches!(node.driver.outputs[..], [Output::NeedSnapshot { from: N2, upto: Slot(5) }]));
+    node.call(None, Request::Install(Slot(5)));
+    assert_eq!(node.decided(), [5]);
+}

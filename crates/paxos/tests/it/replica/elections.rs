@@ -1,0 +1,157 @@
+//! When a node campaigns, and when a leader steps down.
+
+use super::*;
+
+#[test]
+fn lagging_node_postpones_its_campaign_three_times() {
+    // In the last case the node lacks only two slots, but needs a snapshot.
+    for (committed, floor, postponements) in [(1024, 0, 0), (1025, 0, 3), (2, 1, 3)] {
+        let mut node = Harness::new(Mode::Append);
+        let reply =
+            ProbeReply { committed: Slot(committed), floor: Slot(floor), ..ProbeReply::default() };
+        let first_campaign = (0..10).position(|_| node.pre_vote(&reply).is_some());
+        assert_eq!(first_campaign, Some(postponements), "{reply:?}");
+    }
+}
+
+#[test]
+fn leader_that_cannot_catch_up_yields() {
+    let mut node = Harness::new(Mode::Append);
+    let ballot = node.campaign();
+    node.reply(N2, is_prepare, promise(ballot, 10));
+    for _ in 0..11 {
+        assert!(node.core().is_leader());
+        node.run_millis(100);
+        node.reply(N2, is_heartbeat, heartbeat_reply(ballot, 0));
+    }
+    assert_eq!(node.core().role().ballot(), None);
+    node.driver.sent.clear();
+    node.run_millis(800);
+    assert_eq!(node.recipients(is_probe), [], "the followers time out first");
+}
+
+#[test]
+fn isolated_leader_releases_its_clients() {
+    let mut node = Harness::new(Mode::Append);
+    node.become_leader(Vec::new());
+    let [proposed, _, queued] = [1, 1, 1].map(|bytes| node.append(bytes));
+    node.run_millis(1200);
+    let not_leader = Some(error(RequestError::NotLeader(None)));
+    assert_eq!(node.reply_to(proposed), Some(error(RequestError::OutcomeUnknown)));
+    assert_eq!(node.reply_to(queued), not_leader);
+    assert_eq!(node.call(None, Request::Append(Bytes::new())), not_leader);
+}
+
+#[test]
+fn paused_leader_stays_if_its_followers_still_reply() {
+    let mut node = Harness::new(Mode::Append);
+    let ballot = node.become_leader(Vec::new());
+    for _ in 0..2 {
+        node.wake(Duration::from_secs(10));
+        node.reply(N2, is_heartbeat, heartbeat_reply(ballot, 0));
+        node.run_millis(100);
+        assert!(node.core().is_leader());
+    }
+}
+
+#[test]
+fn deposed_leader_names_its_successor() {
+    for is_told_by_successor in [true, false] {
+        let mut node = Harness::new(Mode::Append);
+        node.become_leader(Vec::new());
+        let requests = [Request::Append(Bytes::new()), Request::ReadBarrier];
+        let request_ids = requests.map(|request| node.driver.submit(None, request));
+        let promised = ballot(9, N3);
+        if is_told_by_successor {
+            node.call(Some(N3), prepare(promised));
+        } else {
+            node.reply(N2, is_heartbeat, Nack { promised, committed: Slot(0), chosen: None });
+        }
+        for request_id in request_ids {
+            assert_eq!(node.reply_to(request_id), Some(error(RequestError::NotLeader(Some(N3)))));
+        }
+    }
+}
+
+#[test]
+fn node_does_not_campaign_against_a_leader_or_candidate() {
+    let mut node = Harness::new(Mode::Append);
+    let candidate = ProbeReply { is_campaigning: true, ..ProbeReply::default() };
+    assert_eq!(node.pre_vote(&candidate), None);
+    let follower = ProbeReply { healthy_leader: Some(ballot(1, N2)), ..ProbeReply::default() };
+    assert_eq!(node.pre_vote(&follower), None);
+    node.campaign();
+}
+
+#[test]
+fn repeated_pre_vote_counts_each_peer_once() {
+    let mut node = Harness::recover(Config::new(N1, (1..=5).map(NodeId).collect()), Vec::new());
+    for _ in 0..5 {
+        node.run_millis(200);
+        node.reply(N2, is_probe, ProbeReply::default());
+    }
+    assert_eq!(node.core().status().campaigns, 0);
+    node.reply(N3, is_probe, ProbeReply::default());
+    node.run_millis(200);
+    assert_eq!(node.core().status().campaigns, 1);
+}
+
+#[test]
+fn node_with_stalled_disk_does_not_campaign() {
+    let mut node = Harness::new(Mode::Append);
+    node.driver.raw_node.on_disk_health(node.driver.now, false);
+    assert_eq!(node.pre_vote(&ProbeReply::default()), None);
+    node.driver.raw_node.on_disk_health(node.driver.now, true);
+    node.campaign();
+}
+
+#[test]
+fn failed_prepare_is_sent_again() {
+    let mut node = Harness::new(Mode::Append);
+    node.campaign();
+    node.fail_call(N2, is_prepare);
+    node.run_millis(200);
+    assert_eq!(node.recipients(is_prepare), [N2, N3, N2]);
+}
+
+/// Heartbeats are answered, but the proposal is not. Another leader would not help if the cause is
+/// the size of the value or the follower's disk.
+#[test]
+fn leader_with_stalled_proposal_reports_itself_unhealthy() {
+    for (bytes, is_disk_healthy, is_healthy) in
+        [(1, true, false), (1 << 20, true, true), (1, false, true)]
+    {
+        let mut node = Harness::new(Mode::Append);
+        let ballot = node.become_leader(Vec::new());
+        node.append(bytes);
+        for _ in 0..11 {
+            node.run_millis(100);
+            node.reply(
+                N2,
+                is_heartbeat,
+                HeartbeatReply { is_disk_healthy, ..heartbeat_reply(ballot, 0) },
+            );
+        }
+        let healthy_leader = is_healthy.then_some(ballot);
+        let reply = ProbeReply { ballot, healthy_leader, ..ProbeReply::default() };
+        assert_eq!(
+            node.call(Some(N2), paxos::Probe { is_pre_vote: false }.into()),
+            Some(reply.into())
+        );
+    }
+}
+
+#[test]
+fn status_names_no_leader_while_it_is_unreachable() {
+    let mut node = Harness::new(Mode::Append);
+    node.call(Some(N2), heartbeat(ballot(1, N2), 0));
+    assert_eq!(node.core().status().leader, Some(N2));
+    node.run_millis(800);
+    assert_eq!(node.core().status().leader, None);
+    node.reply(
+        N2,
+        is_probe,
+        ProbeReply { healthy_leader: Some(ballot(1, N2)), ..ProbeReply::default() },
+    );
+    assert_eq!(node.core().status().leader, Some(N2));
+}

@@ -1,0 +1,60 @@
+//! No node takes in values faster than its disk can write them.
+
+use super::*;
+
+#[test]
+fn next_page_is_fetched_once_the_previous_one_is_durable() {
+    let mut node = Harness::new(Mode::Append);
+    node.call(Some(N2), heartbeat(ballot(1, N2), 10));
+    node.run_millis(10);
+    node.auto_sync = false;
+    node.reply(N2, is_fetch, page(0..5));
+    node.run_millis(200);
+    assert_eq!(node.recipients(is_fetch), [N2]);
+    node.driver.sync();
+    assert_eq!(node.recipients(is_fetch), [N2, N2]);
+}
+
+#[test]
+fn failed_accept_is_sent_again_once_the_peers_disk_is_healthy() {
+    let mut node = Harness::new(Mode::Append);
+    let ballot = node.become_leader(Vec::new());
+    node.append(1);
+    node.fail_call(N2, is_accept);
+    node.reply(
+        N2,
+        is_heartbeat,
+        HeartbeatReply { is_disk_healthy: false, ..heartbeat_reply(ballot, 0) },
+    );
+    node.append(1);
+    assert_eq!(node.recipients(is_accept), [N2, N3, N3]);
+    node.reply(N2, is_heartbeat, heartbeat_reply(ballot, 0));
+    assert_eq!(node.recipients(is_accept), [N2, N3, N3, N2, N2]);
+}
+
+#[test]
+fn leader_skips_a_peer_whose_window_is_full() {
+    let mut node = Harness::new(Mode::Append);
+    let ballot = node.become_leader(Vec::new());
+    for slot in 0..20 {
+        node.append(1);
+        node.reply(N3, is_accept, vote(ballot, slot));
+    }
+    assert_eq!((node.decided().len(), node.proposals().len()), (20, 8));
+}
+
+#[test]
+fn leader_waits_for_its_own_disk() {
+    let mut node = Harness::new(Mode::Append);
+    let ballot = node.become_leader(Vec::new());
+    node.auto_sync = false;
+    for slot in 0..17 {
+        node.append(1 << 20);
+        node.reply(N2, is_accept, vote(ballot, slot));
+        node.reply(N3, is_accept, vote(ballot, slot));
+    }
+    assert_eq!(node.proposals().len(), 16);
+    node.driver.sync();
+    node.wake(Duration::ZERO);
+    assert_eq!(node.proposals().len(), 17);
+}

@@ -1,0 +1,96 @@
+//! Bounds and costs in `Explicit` mode.
+
+use std::time::Instant;
+
+use super::*;
+use paxos::{Forward, ForwardReply};
+
+fn last_heartbeat(node: &mut Harness) -> Request {
+    node.wake(Duration::from_millis(100));
+    let call = node.driver.sent.iter().rfind(|(.., request)| is_heartbeat(request));
+    call.expect("a heartbeat was sent").2.clone()
+}
+
+#[test]
+fn waiting_forwards_are_bounded() {
+    let limited = Config { max_undecided_slots: 4, ..config(Mode::Explicit) };
+    let mut node = Harness::recover(limited, Vec::new());
+    let ballot = node.campaign();
+    // The leader has to fetch these slots, so it neither proposes nor replies.
+    node.reply(N2, is_prepare, promise(ballot, 10));
+    for slot in (0..10).cycle().take(50) {
+        for peer in [N2, N3] {
+            node.call(Some(peer), Forward { slot: Slot(slot), value: value("new") }.into());
+        }
+    }
+    assert_eq!(100 - node.driver.replies.len(), 8, "two peers wait for four slots");
+    node.driver.replies.clear();
+    node.run_millis(10);
+    node.reply(N2, is_fetch, page(0..1));
+    let chosen = Reply::from(ForwardReply::Chosen(Slot(0), value("v")));
+    assert_eq!(node.driver.replies, [(81, chosen.clone()), (82, chosen)], "the latest calls");
+}
+
+#[test]
+fn highest_slot_does_not_invalidate_heartbeats() {
+    for request in [Request::Done(Slot(u64::MAX)), Request::Start(Slot::MAX, Bytes::new())] {
+        let mut leader = Harness::new(Mode::Explicit);
+        let ballot = leader.become_leader(Vec::new());
+        leader.call(None, request);
+        leader.wake(Duration::ZERO);
+        for (slot, _) in leader.proposals() {
+            leader.reply(N2, is_accept, vote(ballot, slot.0));
+        }
+        let reply = Harness::new(Mode::Explicit).call(Some(N1), last_heartbeat(&mut leader));
+        leader.reply(N2, is_heartbeat, reply.expect("the heartbeat is valid"));
+        assert_eq!(leader.ignored(), []);
+    }
+}
+
+#[test]
+fn values_reported_as_chosen_are_announced_without_new_votes() {
+    let mut node = Harness::new(Mode::Explicit);
+    let reported =
+        |slot| AcceptedValue { is_chosen: slot != 3, ..accepted_value(slot, ballot(1, N3), "old") };
+    node.call(None, Request::Start(Slot(2), Bytes::from_static(b"new")));
+    let ballot = node.become_leader([1, 2, 3, 4, 7].map(reported).to_vec());
+    assert_eq!(node.proposals(), [(Slot(3), value("old"))]);
+    node.reply(N2, is_accept, vote(ballot, 3));
+    assert_eq!(node.decided(), [1, 2, 4, 7, 3]);
+    let Request::Heartbeat(heartbeat) = last_heartbeat(&mut node) else { unreachable!() };
+    assert_eq!(heartbeat.watermark.ranges, [(Slot(1), Slot(5)), (Slot(7), Slot(8))]);
+}
+
+/// The follower never learns slot 0. Compares the fastest of the first and of the last hundred slots,
+/// which other load on the machine hardly affects.
+#[test]
+fn timing_cost_of_a_slot_does_not_grow_above_a_gap() {
+    for mode in [Mode::Explicit, Mode::Append] {
+        let (mut leader, mut follower) = (Harness::new(mode), Harness::new(mode));
+        let ballot = leader.become_leader(Vec::new());
+        if mode == Mode::Append {
+            leader.append(1);
+            leader.reply(N2, is_accept, vote(ballot, 0));
+        }
+        let decide = |slot| {
+            leader.driver.sent.clear();
+            leader.driver.replies.clear();
+            follower.driver.replies.clear();
+            let started_at = Instant::now();
+            let request = match mode {
+                Mode::Explicit => Request::Start(Slot(slot), Bytes::new()),
+                Mode::Append => Request::Append(Bytes::new()),
+            };
+            leader.call(None, request);
+            leader.wake(Duration::ZERO);
+            let vote = follower.call(Some(N1), leader.driver.sent[0].2.clone());
+            leader.reply(N2, is_accept, vote.expect("a vote"));
+            started_at.elapsed()
+        };
+        let times: Vec<Duration> = (1..=10_000).map(decide).collect();
+        assert!(follower.core().acceptor().chosen(Slot(9_999)).is_some());
+        let [first, last] =
+            [&times[..100], &times[9_900..]].map(|part| *part.iter().min().expect("times"));
+        assert!(last < first * 5, "{mode:?}: from {first:?} to {last:?}");
+    }
+}

@@ -1,0 +1,99 @@
+//! Reads during a change of leader. In a group of five, one reply is only half of the confirmation.
+
+use super::*;
+
+/// Elects the node with promises from nodes 2 and 3, which report `accepted`.
+fn elect(node: &mut Harness, accepted: &[AcceptedValue]) -> Ballot {
+    let ballot = node.campaign();
+    for peer in [N2, N3] {
+        node.reply(peer, is_prepare, Promise { accepted: accepted.to_vec(), ..promise(ballot, 0) });
+    }
+    ballot
+}
+
+fn leader_of_five(accepted: &[AcceptedValue]) -> (Harness, Ballot) {
+    let mut node = Harness::recover(Config::new(N1, (1..=5).map(NodeId).collect()), Vec::new());
+    let ballot = elect(&mut node, accepted);
+    (node, ballot)
+}
+
+/// Starts a read and returns its request id.
+fn read(node: &mut Harness) -> u64 {
+    node.call(None, Request::ReadBarrier);
+    node.wake(Duration::ZERO);
+    node.last_request_id
+}
+
+fn confirm(node: &mut Harness, peers: &[u16], ballot: Ballot, read_seq: u64) {
+    for peer in peers {
+        node.reply(NodeId(*peer), is_heartbeat, heartbeat_reply(ballot, read_seq));
+        node.wake(Duration::ZERO);
+    }
+}
+
+fn ready(delivered: u64) -> Reply {
+    LocalReply::ReadReady(Slot(delivered)).into()
+}
+
+#[test]
+fn half_confirmed_read_fails_when_the_leader_is_deposed() {
+    let (mut node, old) = leader_of_five(&[]);
+    let request_id = read(&mut node);
+    confirm(&mut node, &[2, 2], old, 1);
+    assert_eq!(node.reply_to(request_id), None);
+    node.call(Some(N3), prepare(ballot(2, N3)));
+    confirm(&mut node, &[4], old, 1);
+    assert_eq!(node.reply_to(request_id), Some(error(RequestError::NotLeader(Some(N3)))));
+}
+
+#[test]
+fn read_does_not_join_a_round_that_has_started() {
+    let (mut node, ballot) = leader_of_five(&[]);
+    let first = read(&mut node);
+    confirm(&mut node, &[2], ballot, 1);
+    let second = read(&mut node);
+    confirm(&mut node, &[3, 4, 5], ballot, 1);
+    confirm(&mut node, &[2], ballot, 2);
+    assert_eq!((node.reply_to(first), node.reply_to(second)), (Some(ready(0)), None));
+    confirm(&mut node, &[5], ballot, 2);
+    assert_eq!(node.reply_to(second), Some(ready(0)));
+}
+
+/// Each ballot numbers its rounds from 1. Node 2's old reply arrives in time, and two others late.
+#[test]
+fn replies_to_an_earlier_ballot_do_not_confirm_a_read() {
+    let (mut node, old) = leader_of_five(&[]);
+    read(&mut node);
+    confirm(&mut node, &[2], old, 1);
+    node.call(Some(N3), prepare(ballot(2, N3)));
+    let new = elect(&mut node, &[]);
+    let request_id = read(&mut node);
+    confirm(&mut node, &[4, 5], old, 1);
+    confirm(&mut node, &[3], new, 1);
+    assert_eq!(node.reply_to(request_id), None);
+    confirm(&mut node, &[4], new, 1);
+    assert_eq!(node.reply_to(request_id), Some(ready(0)));
+}
+
+#[test]
+fn confirmed_read_waits_for_recovered_values() {
+    let (mut node, ballot) = leader_of_five(&[accepted_value(0, ballot(0, N3), "acknowledged")]);
+    let request_id = read(&mut node);
+    confirm(&mut node, &[2, 3], ballot, 1);
+    for peer in [N2, N3] {
+        assert_eq!(node.reply_to(request_id), None);
+        node.reply(peer, is_accept, vote(ballot, 0));
+    }
+    assert_eq!(node.reply_to(request_id), Some(ready(1)));
+}
+
+#[test]
+fn node_that_promised_a_higher_ballot_confirms_nothing() {
+    let mut node = Harness::new(Mode::Append);
+    node.call(Some(N3), accept(ballot(2, N3), 0, "v"));
+    assert_eq!(
+        expect_nack(node.call(Some(N2), heartbeat(ballot(1, N2), 1))).promised,
+        ballot(2, N3)
+    );
+    assert!(node.decided().is_empty(), "the watermark is not applied either");
+}

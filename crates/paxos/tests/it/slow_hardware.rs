@@ -1,0 +1,116 @@
+//! Groups on long or narrow links and on slow disks, with the production timeouts.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use paxos::{LocalReply, Mode, Request, Slot};
+use protocol::NodeId;
+use sim::{Fault, FaultPlan, Hardware, World};
+
+use crate::sim_cluster::SimCluster;
+
+type Group = World<SimCluster>;
+
+/// Starts three nodes and waits for their leader.
+fn start(seed: u64, round_trip_millis: u64, link_mbits: u64, sync_millis: u64) -> (Group, NodeId) {
+    let mut plan = FaultPlan::fault_free(seed, Duration::from_secs(3600));
+    plan.hardware = Some(Hardware {
+        round_trip: Duration::from_millis(round_trip_millis),
+        link_rate: link_mbits * 1_000_000 / 8,
+        sync_time: Duration::from_millis(sync_millis),
+        disk_rate: 200_000_000,
+        slowest_disk: None,
+        has_silent_crashes: true,
+    });
+    let mut group = SimCluster::new(3, Mode::Append).into_world(plan);
+    group.start();
+    let leader = wait_for_leader(&mut group, 5);
+    (group, leader)
+}
+
+#[track_caller]
+fn wait_until(group: &mut Group, seconds: u64, condition: &dyn Fn(&Group) -> bool) {
+    let deadline = group.now().plus(Duration::from_secs(seconds));
+    while !condition(group) {
+        assert!(
+            group.now() < deadline,
+            "no progress in {seconds} s: {:?}",
+            group.system.role_changes
+        );
+        group.run_until(group.now().plus(Duration::from_millis(2))).expect("every invariant holds");
+    }
+}
+
+/// Waits for a leader that all live nodes follow.
+#[track_caller]
+fn wait_for_leader(group: &mut Group, seconds: u64) -> NodeId {
+    let leader = |group: &Group| {
+        let view = group.view();
+        let (leader, _) = view.cores().find(|(_, core)| core.is_leader())?;
+        view.cores().all(|(_, core)| core.leader() == Some(leader)).then_some(leader)
+    };
+    wait_until(group, seconds, &|group| leader(group).is_some());
+    leader(group).expect("a leader")
+}
+
+fn large_command() -> Request {
+    Request::Append(Bytes::from(vec![0; 1 << 20]))
+}
+
+fn has_delivered(group: &Group, slots: u64) -> bool {
+    group.view().cores().all(|(_, core)| core.delivered() >= Slot(slots))
+}
+
+#[test]
+fn dead_leader_is_replaced_over_long_links_and_slow_disks() {
+    sim::seeds(10, |seed| {
+        for (round_trip, sync) in [(175, 1), (300, 1), (0, 300), (300, 300)] {
+            let (mut group, leader) = start(seed, round_trip, 1000, sync);
+            group.inject(&Fault::Crash(leader));
+            let leader = wait_for_leader(&mut group, 5);
+            group.submit(leader, 1, Request::Append(Bytes::new()));
+            wait_until(&mut group, 2, &|group| has_delivered(group, 1));
+        }
+    });
+}
+
+#[test]
+fn large_promise_arrives_over_a_narrow_link() {
+    sim::seeds(10, |seed| {
+        let (mut group, leader) = start(seed, 20, 8, 1);
+        group.submit(leader, 1, large_command());
+        wait_until(&mut group, 2, &|group| {
+            group.view().cores().all(|(_, core)| core.acceptor().entry(Slot(0)).is_some())
+        });
+        group.inject(&Fault::Crash(leader));
+        wait_until(&mut group, 10, &|group| has_delivered(group, 1));
+    });
+}
+
+#[test]
+fn large_values_on_a_narrow_link_do_not_depose_the_leader() {
+    sim::seeds(3, |seed| {
+        let (mut group, leader) = start(seed, 20, 8, 1);
+        let elections = group.system.elections;
+        (1..=10).for_each(|request_id| group.submit(leader, request_id, large_command()));
+        // Sending each value once takes 10.5 s.
+        wait_until(&mut group, 12, &|group| has_delivered(group, 10));
+        assert!(
+            group.system.replies.values().all(|reply| matches!(reply, LocalReply::Appended(_)))
+        );
+        assert_eq!(group.system.elections, elections);
+    });
+}
+
+#[test]
+fn lagging_node_fetches_a_large_value_over_a_narrow_link() {
+    sim::seeds(3, |seed| {
+        let (mut group, leader) = start(seed, 20, 3, 1);
+        let follower = NodeId(leader.0 % 3 + 1);
+        group.inject(&Fault::Crash(follower));
+        group.submit(leader, 1, large_command());
+        wait_until(&mut group, 4, &|group| has_delivered(group, 1));
+        group.inject(&Fault::Restart(follower));
+        wait_until(&mut group, 6, &|group| has_delivered(group, 1));
+    });
+}
