@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use protocol::mutants;
 use tokio::{
     sync::{Mutex, MutexGuard, Notify, watch},
     task::JoinSet,
@@ -15,7 +16,7 @@ use crate::{
     message::{Query, ServiceReply},
 };
 
-/// The timeout of a background renewal or cancellation.
+/// The timeout of a cancellation, and the shortest timeout of a background renewal.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before a failed background call is retried.
 const BACKGROUND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -123,7 +124,9 @@ impl Shared {
     fn on_reply(&self, sent_at: Instant, reply: &Result<ServiceReply, Error>) {
         self.status.send_modify(|status| match reply {
             Ok(ServiceReply::Renewed { revoked_up_to }) => {
-                status.valid_until = status.valid_until.max(sent_at + self.lease);
+                let is_from_reply = mutants::is_enabled("lease-counts-from-the-reply");
+                let start = if is_from_reply { Instant::now() } else { sent_at };
+                status.valid_until = status.valid_until.max(start + self.lease);
                 status.revoked_up_to = status.revoked_up_to.max(*revoked_up_to);
             }
             Ok(ServiceReply::Outcome(Reply::Granted(grants))) => {
@@ -154,10 +157,14 @@ impl Shared {
     /// Renews the lease each time a third of it has passed.
     async fn keep_alive(self: Arc<Self>) {
         let mut client = self.client();
+        // A slow reply is still useful for as long as the lease that it confirms.
+        let is_impatient = mutants::is_enabled("gives-up-slow-renewals");
+        let timeout =
+            if is_impatient { BACKGROUND_TIMEOUT } else { self.lease.max(BACKGROUND_TIMEOUT) };
         while !self.status.borrow().is_expired {
             let due = self.status.borrow().valid_until - self.lease * 2 / 3;
             sleep_until(due).await;
-            if self.renew(&mut client, BACKGROUND_TIMEOUT).await.is_err() {
+            if self.renew(&mut client, timeout).await.is_err() {
                 sleep(BACKGROUND_RETRY_INTERVAL).await;
             }
         }

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// The size of the length prefix in bytes.
-const PREFIX_LEN: usize = 4;
+pub(crate) const PREFIX_LEN: usize = 4;
 
 /// An error from reading or writing a frame. A read error closes the connection.
 #[derive(Debug, thiserror::Error)]

@@ -35,8 +35,10 @@ counters! {
     closed,
     /// Failed `accept` calls.
     accept_errors,
-    /// Dropped without a handshake, because too many connections were already being refused.
-    dropped,
+    /// Closed: a new connection took its place.
+    evicted,
+    /// Closed: the client sent no request for a long time.
+    idle,
     /// Refused: wrong cluster id.
     refused_cluster,
     /// Refused: wrong protocol version.

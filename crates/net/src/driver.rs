@@ -200,6 +200,7 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
             if let Some(is_healthy) =
                 self.sync_monitor.update(now, self.node.saved_lsn(), self.node.durable_lsn())
             {
+                log_disk_health(is_healthy);
                 self.node.on_disk_health(now, is_healthy);
                 has_input = true;
             }
@@ -215,6 +216,14 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
                 self.node.deadline().into_iter().chain(self.sync_monitor.deadline()).min();
             ready!(self.clock.poll(cx, deadline));
         }
+    }
+}
+
+fn log_disk_health(is_healthy: bool) {
+    if is_healthy {
+        tracing::info!("the disk has caught up");
+    } else {
+        tracing::warn!("the disk is slow: a sync is taking more than {DISK_STALL_TIMEOUT:?}");
     }
 }
 

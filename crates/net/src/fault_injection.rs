@@ -1,4 +1,4 @@
-//! Fault injection for any [`Network`]: partitions, delays and connection resets.
+//! Fault injection for any [`Network`]: partitions, delays, slow links and connection resets.
 //!
 //! The connecting end applies the faults of both directions, so each fault affects a connection
 //! exactly once.
@@ -51,6 +51,10 @@ struct FaultState {
 struct Link {
     is_cut: AtomicBool,
     delay_nanos: AtomicU64,
+    /// The bandwidth, or 0 if it is unlimited.
+    bytes_per_second: AtomicU64,
+    /// The time at which a throttled link has sent all earlier bytes.
+    busy_until: Mutex<Option<Instant>>,
     resets: AtomicU64,
     wakers: Mutex<Vec<Weak<StreamWakers>>>,
 }
@@ -115,13 +119,14 @@ impl FaultInjector {
         self.change(|state| state.isolated.remove(label));
     }
 
-    /// Ends every cut, isolation and delay.
+    /// Ends every cut, isolation, delay and bandwidth limit.
     pub fn clear(&self) {
         self.change(|state| {
             state.cuts.clear();
             state.isolated.clear();
             for link in state.links.values() {
                 link.delay_nanos.store(0, Ordering::Release);
+                link.bytes_per_second.store(0, Ordering::Release);
             }
         });
     }
@@ -130,6 +135,13 @@ impl FaultInjector {
     pub fn delay(&self, from: &str, to: &str, delay: Duration) {
         let nanos = u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX);
         self.change(|state| state.link(from, to).delay_nanos.store(nanos, Ordering::Release));
+    }
+
+    /// Limits the bandwidth that all connections from `from` to `to` share.
+    pub fn throttle(&self, from: &str, to: &str, bytes_per_second: u64) {
+        self.change(|state| {
+            state.link(from, to).bytes_per_second.store(bytes_per_second, Ordering::Release);
+        });
     }
 
     /// Resets all existing connections between `a` and `b`.
@@ -219,6 +231,22 @@ impl Link {
 
     fn delay(&self) -> Duration {
         Duration::from_nanos(self.delay_nanos.load(Ordering::Acquire))
+    }
+
+    fn is_instant(&self) -> bool {
+        self.delay().is_zero() && self.bytes_per_second.load(Ordering::Acquire) == 0
+    }
+
+    /// Occupies the link with `bytes`, and returns the time at which they arrive.
+    fn transmit(&self, bytes: usize) -> Instant {
+        let (now, rate) = (Instant::now(), self.bytes_per_second.load(Ordering::Acquire));
+        if rate == 0 {
+            return now + self.delay();
+        }
+        let mut busy_until = lock(&self.busy_until);
+        let start = busy_until.map_or(now, |until| until.max(now));
+        let duration = Duration::from_secs_f64(bytes as f64 / rate as f64);
+        *busy_until.insert(start + duration) + self.delay()
     }
 
     fn resets(&self) -> u64 {
@@ -388,7 +416,7 @@ impl FaultyStream {
             if bytes.is_empty() {
                 self.recv_queue.is_eof = true;
             } else {
-                self.recv_queue.push(Instant::now() + self.inbound.delay(), bytes);
+                self.recv_queue.push(self.inbound.transmit(bytes.len()), bytes);
             }
         }
         Ok(())
@@ -408,9 +436,7 @@ impl AsyncRead for FaultyStream {
         if self.inbound.is_cut() {
             return Poll::Pending;
         }
-        if self.recv_queue.chunks.is_empty()
-            && self.inbound.delay().is_zero()
-            && !self.recv_queue.is_eof
+        if self.recv_queue.chunks.is_empty() && self.inbound.is_instant() && !self.recv_queue.is_eof
         {
             return self.inner()?.poll_read(cx, buf);
         }
@@ -437,14 +463,14 @@ impl AsyncWrite for FaultyStream {
         if self.outbound.is_cut() {
             return Poll::Pending;
         }
-        let delay = self.outbound.delay();
-        if self.send_queue.chunks.is_empty() && delay.is_zero() {
+        if self.send_queue.chunks.is_empty() && self.outbound.is_instant() {
             return self.inner()?.poll_write(cx, bytes);
         }
         if self.send_queue.queued_bytes >= MAX_BYTES_IN_TRANSIT {
             ready!(self.poll_deliver(cx))?;
         }
-        self.send_queue.push(Instant::now() + delay, Bytes::copy_from_slice(bytes));
+        let due = self.outbound.transmit(bytes.len());
+        self.send_queue.push(due, Bytes::copy_from_slice(bytes));
         Poll::Ready(Ok(bytes.len()))
     }
 

@@ -65,7 +65,7 @@ pub enum ConnectionRefusal {
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
     /// The stream failed or ended.
-    #[error("connection failed: {0}")]
+    #[error("{0}")]
     Io(#[from] io::Error),
     /// The other side does not use this protocol, or is not the expected node.
     #[error("the other side is not the expected Synod node or client")]

@@ -52,9 +52,9 @@
 //!
 //! # Limits
 //!
-//! Idle connections stay open and count toward the connection limit, as do those whose client reads
-//! no replies. Calls may be reordered, and there are no one-way messages. Performance is measured
-//! with one current-thread runtime per node.
+//! A server closes idle clients, and evicts a connection when it is full; see [`admission`]. Unread
+//! replies are bounded only per connection. Calls may be reordered, and there are no one-way
+//! messages. Performance is measured with one current-thread runtime per node.
 //!
 //! # Where to start reading
 //!
@@ -65,6 +65,7 @@
 //! driver ─▶ Peers ─▶ Network ─▶ Server ─▶ RpcService ─▶ Inbox ─▶ driver ─▶ RawNode ─▶ Log
 //! ```
 
+pub mod admission;
 pub mod codec;
 pub mod conformance;
 pub mod counters;
@@ -90,6 +91,6 @@ pub use network::{Addr, ByteStream, Connection, Listener, MemoryNetwork, Network
 pub use peers::{
     ConnectionClass, ConnectionPool, PeerStatus, Peers, PeersConfig, PerClassTransport,
 };
-pub use rpc::{CallError, ClientError, Retries, context_until};
+pub use rpc::{CallError, ClientError, ConnectError, Retries, context_until, deadline_after};
 pub use server::{RpcService, Server};
 pub use shutdown::{RunningNode, Tasks};

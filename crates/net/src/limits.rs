@@ -30,12 +30,33 @@ pub const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 /// timers beyond about two years.
 pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
 
-/// The default connection limit of a server.
+/// The maximum number of connections to a server from clients. Nodes may have as many again.
 pub const MAX_CONNECTIONS: usize = 1024;
 
-/// The number of connections beyond the limit that a server accepts only to send them a refusal.
-/// Further ones are dropped silently.
-pub const MAX_EXCESS_CONNECTIONS: usize = 64;
+/// The maximum number of connections to a server whose handshake is not finished.
+pub const MAX_HANDSHAKES: usize = 256;
+
+/// The fewest file descriptors that a server leaves for its files and outgoing connections.
+pub const MIN_RESERVED_FILES: usize = 32;
+
+/// The time without a request after which a server closes a client's connection.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The size in bytes above which an incoming frame counts toward [`FRAME_BUDGET`].
+pub const LARGE_FRAME: usize = 64 * 1024;
+
+/// The total size in bytes of the large frames that a server receives from clients at one time.
+/// Nodes have a second budget of this size.
+pub const FRAME_BUDGET: usize = 64 * 1024 * 1024;
+
+/// The time that an attempt gains for every [`LARGE_FRAME`] bytes of its request: 2 s per MiB.
+pub const TIME_PER_LARGE_FRAME: Duration = Duration::from_millis(125);
+
+/// The longest timeout of one attempt of a client.
+pub const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(32);
+
+/// The longest timeout of a client's operation: 30 years. Longer ones could overflow the clock.
+pub const MAX_OPERATION_TIMEOUT: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 /// The maximum number of concurrent requests on a client connection.
 pub const MAX_CLIENT_IN_FLIGHT: usize = 64;

@@ -76,7 +76,8 @@ pub trait Network: Send + Sync + 'static {
     /// Starts listening on `addr`.
     fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
 
-    /// Connects to `addr`. Fails with `ConnectionRefused` if there is no listener.
+    /// Connects to `addr`. Fails with `ConnectionRefused` if there is no listener, and with
+    /// `NotFound` if the host is unknown.
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>>;
 }
 
@@ -95,7 +96,14 @@ impl Network for TcpNetwork {
     }
 
     fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>> {
-        Box::pin(async move { configure_socket(TcpStream::connect(addr.as_str()).await?) })
+        Box::pin(async move {
+            // Only a failed name lookup has no error number.
+            let describe = |error: io::Error| match error.raw_os_error() {
+                Some(_) => error,
+                None => io::Error::new(io::ErrorKind::NotFound, format!("unknown host ({error})")),
+            };
+            configure_socket(TcpStream::connect(addr.as_str()).await.map_err(describe)?)
+        })
     }
 }
 

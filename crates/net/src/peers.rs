@@ -22,7 +22,7 @@ use std::{
 };
 
 use futures_util::{TryFutureExt, future::BoxFuture};
-use protocol::{NodeId, Rng};
+use protocol::{NodeId, Rng, mutants};
 use serde::{Serialize, de::DeserializeOwned};
 use tarpc::client::{self, RpcError};
 use tokio::{
@@ -33,14 +33,16 @@ use tokio::{
 use tokio_util::{codec::Framed, task::AbortOnDropHandle};
 
 use crate::{
-    Addr, CallError, Connection, ConnectionLimits, Network, PeerTransport, RpcService, Server,
+    Addr, CallError, ConnectError, Connection, ConnectionLimits, Network, PeerTransport, Retries,
+    RpcService, Server,
     codec::{ClientCodec, Decode, Incoming, Outgoing},
     context_until,
-    handshake::{self, ConnectionRefusal, HandshakeError, Hello},
+    handshake::{self, HandshakeError, Hello},
     limits::{
         CONNECT_TIMEOUT, FLUSH_THRESHOLD, MAX_BACKOFF, MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF,
         MIN_STABLE_UPTIME, READ_BUFFER_SIZE,
     },
+    rpc::attempt_timeout,
 };
 
 /// The configuration of [`Peers`].
@@ -84,13 +86,24 @@ struct PeerTable {
     peers: BTreeMap<NodeId, Peer>,
     rng: Rng,
     is_closed: bool,
+    /// Whether any connection attempt has ever succeeded.
+    has_connected: bool,
 }
 
 /// The connection for a new call: open, being opened, or unavailable.
 enum Route {
     Up(Arc<ClientConnection>),
     Wait(oneshot::Receiver<Arc<ClientConnection>>),
-    Down(Option<ConnectionRefusal>),
+    Down(Option<Arc<ConnectError>>),
+}
+
+/// The time limits of one call.
+struct CallLimits {
+    timeout: Duration,
+    /// Whether the call got more than the usual time, because it is large or timed out before.
+    is_extended: bool,
+    /// The end of the caller's whole operation. Reaching it says nothing about the connection.
+    give_up_at: Option<Instant>,
 }
 
 impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
@@ -107,7 +120,7 @@ impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
 impl PeerTable {
     fn new(addrs: BTreeMap<NodeId, Addr>, seed: u64) -> Self {
         let peers = addrs.into_iter().map(|(node, addr)| (node, Peer::new(addr))).collect();
-        Self { peers, rng: Rng::new(seed), is_closed: false }
+        Self { peers, rng: Rng::new(seed), is_closed: false, has_connected: false }
     }
 }
 
@@ -131,12 +144,70 @@ impl<Q: Serialize + Send + 'static, R: 'static> PeerTransport<Q, R> for Peers<Q,
         to: NodeId,
         request: Q,
     ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
-        let call_timeout = (self.call_timeout)(&request);
-        self.pool.send(to, Outgoing::new(request), call_timeout).map_ok(Incoming::downcast)
+        let timeout = (self.call_timeout)(&request);
+        let limits = CallLimits { timeout, is_extended: false, give_up_at: None };
+        self.pool.send(to, Outgoing::new(request), limits).map_ok(Incoming::downcast)
+    }
+}
+
+impl<Q: Serialize + Send + 'static, R: 'static> Peers<Q, R> {
+    /// Makes one attempt of an operation, with the [`attempt_timeout`] for a request of `bytes`.
+    ///
+    /// # Errors
+    ///
+    /// If the call fails or the operation's time ends. The cause is also recorded in `retries`.
+    pub async fn attempt(
+        &self,
+        to: NodeId,
+        request: Q,
+        bytes: usize,
+        retries: &mut Retries,
+    ) -> Result<R, CallError> {
+        let base = (self.call_timeout)(&request);
+        let timeout = attempt_timeout(base, bytes, retries.timeouts);
+        let give_up_at = Some(retries.deadline());
+        let limits = CallLimits { timeout, is_extended: timeout > base, give_up_at };
+        let result = self.pool.send(to, Outgoing::new(request), limits).await;
+        self.pool.record_attempt(to, result.as_ref().err(), retries);
+        result.map(Incoming::downcast)
     }
 }
 
 impl ConnectionPool {
+    fn record_attempt(&self, to: NodeId, error: Option<&CallError>, retries: &mut Retries) {
+        let Some(error) = error else { return drop(retries.causes.remove(&to)) };
+        retries.timeouts += u32::from(matches!(error, CallError::TimedOut));
+        let cause = match (error, lock(&self.shared.table).peers.get(&to)) {
+            (CallError::NotConnected(Some(error)), _) => error.to_string(),
+            (_, Some(peer)) => format!("{}: {error}", peer.addr),
+            (_, None) => format!("{to}: {error}"),
+        };
+        retries.set_cause(to, cause);
+    }
+
+    /// Returns whether waiting cannot help: no address has ever worked, and each has failed
+    /// [permanently](ConnectError::is_permanent).
+    #[must_use]
+    pub fn is_misconfigured(&self) -> bool {
+        let table = lock(&self.shared.table);
+        let is_wrong = |peer: &Peer| {
+            matches!(peer.state, PeerState::Down { .. })
+                && peer.last_error.as_ref().is_some_and(|error| error.is_permanent())
+        };
+        !table.has_connected && !table.peers.is_empty() && table.peers.values().all(is_wrong)
+    }
+
+    /// Returns the address and cause for each peer whose last connection attempt failed.
+    #[must_use]
+    pub fn connect_errors(&self) -> Vec<String> {
+        let table = lock(&self.shared.table);
+        table
+            .peers
+            .values()
+            .filter_map(|peer| Some(peer.last_error.as_ref()?.to_string()))
+            .collect()
+    }
+
     /// Sets the address of `node`, and closes any connection to its old address.
     pub fn set_addr(&self, node: NodeId, addr: Addr) {
         let mut table = lock(&self.shared.table);
@@ -175,34 +246,57 @@ impl ConnectionPool {
         &self,
         to: NodeId,
         request: Outgoing,
-        call_timeout: Duration,
+        limits: CallLimits,
     ) -> BoxFuture<'static, Result<Incoming, CallError>> {
-        let deadline = Instant::now() + call_timeout;
+        let deadline = Instant::now() + limits.timeout;
+        let end = limits.give_up_at.map_or(deadline, |at| at.min(deadline));
         let shared = Arc::clone(&self.shared);
         let route = shared.route(to);
         Box::pin(async move {
             let connection = match route {
                 Route::Up(connection) => connection,
-                Route::Wait(connected) => match timeout_at(deadline, connected).await {
+                Route::Wait(connected) => match timeout_at(end, connected).await {
                     Ok(Ok(connection)) => connection,
-                    Ok(Err(_)) => return Err(CallError::NotConnected(shared.refusal(to))),
+                    Ok(Err(_)) => return Err(CallError::NotConnected(shared.last_error(to))),
                     Err(_) => return Err(CallError::NotConnected(None)),
                 },
-                Route::Down(refusal) => return Err(CallError::NotConnected(refusal)),
+                Route::Down(error) => return Err(CallError::NotConnected(error)),
             };
+            if limits.is_extended {
+                connection.keep_open_until(end);
+            }
             // tarpc enforces the deadline only after it has sent the request, which never happens
             // if the peer has stopped reading.
             let call = connection.client.call(context_until(deadline.into_std()), request);
-            let result =
-                timeout_at(deadline, call).await.unwrap_or(Err(RpcError::DeadlineExceeded));
+            let result = match timeout_at(end, call).await {
+                Ok(result) => result,
+                Err(_) if end == deadline => Err(RpcError::DeadlineExceeded),
+                Err(_) if mutants::is_enabled("last-attempt-counts-as-unsent") => {
+                    return Err(CallError::NotConnected(None));
+                }
+                Err(_) => return Err(CallError::TimedOut),
+            };
+            if limits.is_extended && matches!(result, Err(RpcError::DeadlineExceeded)) {
+                // Waiting for further, even longer timeouts would keep a dead connection too long.
+                connection.consecutive_timeouts.fetch_max(MAX_CONSECUTIVE_TIMEOUTS, Relaxed);
+            }
             shared.on_call_result(to, &connection, result)
         })
     }
 }
 
 impl Shared {
-    fn refusal(&self, node: NodeId) -> Option<ConnectionRefusal> {
-        lock(&self.table).peers.get(&node).and_then(Peer::refusal)
+    fn last_error(&self, node: NodeId) -> Option<Arc<ConnectError>> {
+        lock(&self.table).peers.get(&node)?.last_error.clone()
+    }
+
+    /// Logs a problem with a connection: as a warning in a node, and for debugging in a client.
+    fn log_problem(&self, peer: NodeId, problem: std::fmt::Arguments<'_>) {
+        let service = &self.hello.service;
+        match self.hello.node {
+            Some(_) => tracing::warn!(%peer, %service, "{problem}"),
+            None => tracing::debug!(%peer, %service, "{problem}"),
+        }
     }
 
     /// Converts the result of a call, and closes the connection if it appears to be dead.
@@ -228,6 +322,7 @@ impl Shared {
             CallError::TimedOut => {
                 connection.consecutive_timeouts.fetch_add(1, Relaxed) + 1
                     >= MAX_CONSECUTIVE_TIMEOUTS
+                    && Instant::now() >= *lock(&connection.open_until)
             }
             CallError::ConnectionLost => true,
             _ => false,
@@ -245,13 +340,14 @@ impl Shared {
         let PeerTable { peers, rng, .. } = &mut *table;
         let Some(peer) = peers.get_mut(&node) else { return };
         if matches!(&peer.state, PeerState::Up(current) if Arc::ptr_eq(current, connection)) {
+            self.log_problem(node, format_args!("lost the connection to {}", peer.addr));
             peer.on_disconnected(connection, rng);
         }
     }
 
     fn route(self: &Arc<Self>, to: NodeId) -> Route {
         let mut table = lock(&self.table);
-        let PeerTable { peers, rng, is_closed } = &mut *table;
+        let PeerTable { peers, rng, is_closed, .. } = &mut *table;
         let Some(peer) = peers.get_mut(&to).filter(|_| !*is_closed) else {
             return Route::Down(None);
         };
@@ -262,6 +358,7 @@ impl Shared {
             // Nothing has been sent yet, so this call can still use a new connection.
             let connection = Arc::clone(connection);
             connection.close();
+            self.log_problem(to, format_args!("lost the connection to {}", peer.addr));
             peer.on_disconnected(&connection, rng);
         }
         let is_first_attempt = peer.failures == 0;
@@ -276,7 +373,7 @@ impl Shared {
                 waiters.push(sender);
                 Route::Wait(receiver)
             }
-            _ => Route::Down(peer.refusal()),
+            _ => Route::Down(peer.last_error.clone()),
         }
     }
 
@@ -292,14 +389,23 @@ impl Shared {
         .unwrap_or_else(|_| Err(HandshakeError::Io(std::io::ErrorKind::TimedOut.into())));
 
         let mut table = lock(&self.table);
-        let PeerTable { peers, rng, .. } = &mut *table;
+        let PeerTable { peers, rng, has_connected, .. } = &mut *table;
         let Some(peer) = peers.get_mut(&node).filter(|peer| peer.addr == addr) else { return };
         match connected {
             Ok(stream) => {
+                *has_connected = true;
+                if self.hello.node.is_some() {
+                    let service = &self.hello.service;
+                    tracing::info!(peer = %node, %service, "connected to {addr}");
+                }
                 peer.on_connected(Arc::new(ClientConnection::new(stream, self.limits, self.decode)))
             }
-            Err(error) => {
-                tracing::debug!(%node, %addr, %error, "cannot connect to peer");
+            Err(cause) => {
+                let error = ConnectError { addr, cause };
+                // Attempts repeat every second, so log only a new cause.
+                if peer.last_error.as_ref().map(ToString::to_string) != Some(error.to_string()) {
+                    self.log_problem(node, format_args!("cannot connect to {error}"));
+                }
                 peer.on_connect_failed(error, rng);
             }
         }
@@ -332,7 +438,7 @@ struct Peer {
     addr: Addr,
     state: PeerState,
     failures: u32,
-    last_error: Option<HandshakeError>,
+    last_error: Option<Arc<ConnectError>>,
 }
 
 enum PeerState {
@@ -346,6 +452,8 @@ struct ClientConnection {
     client: client::Channel<Outgoing, Incoming>,
     connected_at: Instant,
     consecutive_timeouts: AtomicU32,
+    /// Timeouts do not close the connection before this time.
+    open_until: Mutex<Instant>,
     /// The task that owns the connection.
     dispatch: AbortOnDropHandle<()>,
 }
@@ -366,7 +474,19 @@ impl ClientConnection {
             client,
             connected_at: Instant::now(),
             consecutive_timeouts: AtomicU32::new(0),
+            open_until: Mutex::new(Instant::now()),
             dispatch,
+        }
+    }
+
+    /// Protects a long transfer from the timeouts of the calls queued behind it. A connection that
+    /// already appears to be dead gets no more time.
+    fn keep_open_until(&self, deadline: Instant) {
+        if self.consecutive_timeouts.load(Relaxed) < MAX_CONSECUTIVE_TIMEOUTS
+            && !mutants::is_enabled("queued-calls-end-a-long-transfer")
+        {
+            let mut open_until = lock(&self.open_until);
+            *open_until = deadline.max(*open_until);
         }
     }
 
@@ -381,7 +501,7 @@ impl ClientConnection {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // A panic cannot leave the state inconsistent, so poisoning is ignored.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -414,8 +534,8 @@ impl Peer {
         }
     }
 
-    fn on_connect_failed(&mut self, error: HandshakeError, rng: &mut Rng) {
-        self.last_error = Some(error);
+    fn on_connect_failed(&mut self, error: ConnectError, rng: &mut Rng) {
+        self.last_error = Some(Arc::new(error));
         self.back_off(rng);
     }
 
@@ -432,13 +552,6 @@ impl Peer {
             PeerState::Up(connection) => connection.close(),
             PeerState::Connecting { task, .. } => task.abort(),
             PeerState::Down { .. } => {}
-        }
-    }
-
-    fn refusal(&self) -> Option<ConnectionRefusal> {
-        match &self.last_error {
-            Some(HandshakeError::Refused(refusal)) => Some(refusal.clone()),
-            _ => None,
         }
     }
 

@@ -1,11 +1,37 @@
 //! Deadlines and errors of single calls, and of client operations that retry them.
 
-use std::{convert::Infallible, io, sync::OnceLock, time::Duration};
+use std::{
+    collections::BTreeMap,
+    convert::Infallible,
+    io,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
-use futures_util::FutureExt;
-use tokio::time::{Instant, sleep, timeout_at};
+use protocol::{NodeId, mutants};
+use tokio::time::{Instant, sleep};
 
-use crate::handshake::ConnectionRefusal;
+use crate::{
+    Addr,
+    handshake::{ConnectionRefusal, HandshakeError},
+    limits::{LARGE_FRAME, MAX_ATTEMPT_TIMEOUT, MAX_OPERATION_TIMEOUT, TIME_PER_LARGE_FRAME},
+};
+
+/// Returns the time `timeout` from now. Unlike `+`, this also accepts [`Duration::MAX`].
+#[must_use]
+pub fn deadline_after(timeout: Duration) -> Instant {
+    Instant::now() + timeout.min(MAX_OPERATION_TIMEOUT)
+}
+
+/// Returns the timeout of one attempt: `base` plus the time to send `request_bytes`, doubled for
+/// each earlier attempt that timed out. The doubling covers large replies and slow disks.
+#[must_use]
+pub fn attempt_timeout(base: Duration, request_bytes: usize, timeouts: u32) -> Duration {
+    let bytes = if mutants::is_enabled("attempt-timeout-ignores-size") { 0 } else { request_bytes };
+    let timeouts = if mutants::is_enabled("attempt-timeout-never-doubles") { 0 } else { timeouts };
+    let first = base + TIME_PER_LARGE_FRAME * (bytes / LARGE_FRAME) as u32;
+    first.saturating_mul(2_u32.saturating_pow(timeouts)).min(MAX_ATTEMPT_TIMEOUT)
+}
 
 /// Returns a tarpc context with the given deadline.
 ///
@@ -24,16 +50,45 @@ pub fn no_such_group() -> tarpc::ServerError {
     tarpc::ServerError::new(io::ErrorKind::NotFound, "this node does not host the group".to_owned())
 }
 
+/// A failed connection attempt.
+#[derive(Debug, thiserror::Error)]
+#[error("{addr}: {cause}")]
+pub struct ConnectError {
+    /// The address that was tried.
+    pub addr: Addr,
+    /// The reason for the failure.
+    pub cause: HandshakeError,
+}
+
+impl ConnectError {
+    /// Returns whether the address is wrong, so that waiting cannot help. A closed port is not such
+    /// a case, because its node may be starting.
+    #[must_use]
+    pub fn is_permanent(&self) -> bool {
+        use ConnectionRefusal::{NotAMember, UnknownService, WrongCluster, WrongVersion};
+        match &self.cause {
+            HandshakeError::Io(error) => error.kind() == io::ErrorKind::NotFound,
+            cause => matches!(
+                cause,
+                HandshakeError::UnexpectedPeer
+                    | HandshakeError::Refused(
+                        WrongCluster { .. } | WrongVersion { .. } | UnknownService | NotAMember
+                    )
+            ),
+        }
+    }
+}
+
 /// The error of a single call.
 ///
 /// The peer may have executed the request, except after [`NotConnected`](Self::NotConnected) and
 /// [`TooLarge`](Self::TooLarge).
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// There is no connection, so nothing was sent. Contains the server's refusal, if there was
-    /// one.
-    #[error("not connected{}", .0.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default())]
-    NotConnected(Option<ConnectionRefusal>),
+    /// There is no connection, so nothing was sent. Contains the error of the last attempt to
+    /// connect, if that failed.
+    #[error("not connected{}", .0.as_ref().map(|error| format!(" to {error}")).unwrap_or_default())]
+    NotConnected(Option<Arc<ConnectError>>),
     /// The request does not fit a frame. Nothing was sent.
     #[error("the request does not fit a frame")]
     TooLarge,
@@ -55,6 +110,15 @@ pub enum CallError {
     UnexpectedReply,
 }
 
+impl CallError {
+    /// Returns the server's reason if it refused the connection.
+    #[must_use]
+    pub fn refusal(&self) -> Option<&ConnectionRefusal> {
+        let Self::NotConnected(Some(error)) = self else { return None };
+        if let HandshakeError::Refused(refusal) = &error.cause { Some(refusal) } else { None }
+    }
+}
+
 /// The error of a client operation, after all retries. `R` is the service's own refusal type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError<R = Infallible> {
@@ -63,7 +127,7 @@ pub enum ClientError<R = Infallible> {
     OutcomeUnknown,
     /// Not applied: no responsible server replied. The string is appended to the message, so it is
     /// either empty or `": <cause>"`.
-    #[error("not applied: no responsible server was reachable before the timeout{0}")]
+    #[error("not applied: no responsible server was reachable{0}")]
     Unreachable(String),
     /// Not applied: the request, a part of it, or the resulting value exceeds a size limit.
     #[error("not applied: the request exceeds a size limit")]
@@ -93,17 +157,33 @@ impl ClientError {
     }
 }
 
-/// The deadline for all attempts of one operation, and the cause of the latest failure.
+/// The state that all attempts of one operation share. [`Peers::attempt`](crate::Peers::attempt)
+/// makes one attempt.
 pub struct Retries {
     deadline: Instant,
-    cause: String,
+    /// The number of attempts that timed out.
+    pub(crate) timeouts: u32,
+    /// The cause of the latest failure at each server.
+    pub(crate) causes: BTreeMap<NodeId, String>,
 }
 
 impl Retries {
     /// Starts an operation that may take up to `timeout`.
     #[must_use]
     pub fn new(timeout: Duration) -> Self {
-        Self { deadline: Instant::now() + timeout, cause: String::new() }
+        Self::until(deadline_after(timeout))
+    }
+
+    /// Starts an operation that ends at `deadline`.
+    #[must_use]
+    pub fn until(deadline: Instant) -> Self {
+        Self { deadline, timeouts: 0, causes: BTreeMap::new() }
+    }
+
+    /// Returns the end of the operation.
+    #[must_use]
+    pub fn deadline(&self) -> Instant {
+        self.deadline
     }
 
     /// Waits for `backoff`, and returns whether there is time for another attempt.
@@ -114,29 +194,18 @@ impl Retries {
         Instant::now() < self.deadline
     }
 
-    /// Runs one attempt and returns its result, or `None` if the deadline passes first.
-    ///
-    /// `call` may also yield a cause of failure, which is kept for [`ClientError::Unreachable`].
-    pub fn attempt<T>(
-        &mut self,
-        call: impl Future<Output = (T, Option<String>)>,
-    ) -> impl Future<Output = Option<T>> {
-        timeout_at(self.deadline, call).map(move |outcome| {
-            let (result, cause) = outcome.ok()?;
-            if let Some(cause) = cause {
-                self.cause = cause;
-            }
-            Some(result)
-        })
+    /// Records why `server` did not serve the request, for [`ClientError::Unreachable`].
+    pub fn set_cause(&mut self, server: NodeId, cause: String) {
+        self.causes.insert(server, cause);
     }
 
-    /// Returns the error for an operation whose deadline has passed.
+    /// Returns the error for an operation that makes no further attempt.
     #[must_use]
-    pub fn timed_out(self, may_have_applied: bool) -> ClientError {
+    pub fn give_up(self, may_have_applied: bool) -> ClientError {
         if may_have_applied {
-            ClientError::OutcomeUnknown
-        } else {
-            ClientError::Unreachable(self.cause)
+            return ClientError::OutcomeUnknown;
         }
+        let causes = Vec::from_iter(self.causes.into_values()).join("; ");
+        ClientError::Unreachable(if causes.is_empty() { causes } else { format!(": {causes}") })
     }
 }

@@ -1,39 +1,47 @@
 //! The RPC server: accepts connections, runs the handshake and dispatches requests to services.
 
+mod transport;
+
 use std::{
     collections::BTreeMap,
     io,
-    pin::{Pin, pin},
-    sync::{Arc, atomic::Ordering::Relaxed},
+    pin::pin,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
 use futures_util::{
-    Sink, Stream, StreamExt,
+    FutureExt, Stream, StreamExt,
+    future::{AbortHandle, Abortable},
     stream::{FusedStream, FuturesUnordered},
 };
-use protocol::NodeId;
+use protocol::{NodeId, mutants};
 use serde::{Serialize, de::DeserializeOwned};
 use tarpc::{
-    ChannelError, ClientMessage, Response, ServerError,
+    ChannelError, ServerError,
     server::{self, BaseChannel, Channel},
 };
 use tokio::{
+    sync::Semaphore,
     task::JoinSet,
-    time::{Instant, Sleep, timeout},
+    time::{interval, sleep, timeout},
 };
-use tokio_util::codec::Framed;
 
+use self::transport::ServerTransport;
 use crate::{
     Connection, ConnectionLimits, Counters, Inbox, Listener, RunningNode,
-    codec::{Decode, FrameError, Handler, Incoming, Outgoing, ServerCodec},
+    admission::{Admission, Permit, Pool, WarningLimiter},
+    codec::{Decode, FrameError, Handler, Incoming, ServerCodec},
     handshake::{self, ConnectionRefusal, HandshakeError, Hello},
     limits::{
-        FLUSH_THRESHOLD, FRAME_TIMEOUT, HANDSHAKE_TIMEOUT, MAX_ACCEPT_BACKOFF, MAX_CONNECTIONS,
-        MAX_EXCESS_CONNECTIONS, MIN_ACCEPT_BACKOFF, READ_BUFFER_SIZE,
+        FRAME_BUDGET, HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, MAX_ACCEPT_BACKOFF, MAX_CONNECTIONS,
+        MIN_ACCEPT_BACKOFF,
     },
 };
+
+/// The time that unfinished handshakes get before the next connection evicts one of them.
+const HANDSHAKE_GRACE: Duration = Duration::from_millis(1);
 
 /// A set of named services that share a listener.
 pub struct Server {
@@ -42,6 +50,9 @@ pub struct Server {
     max_connections: usize,
     services: BTreeMap<String, RpcService>,
     counters: Arc<Counters>,
+    client_frame_budget: Arc<Semaphore>,
+    node_frame_budget: Arc<Semaphore>,
+    refusal_warnings: WarningLimiter,
 }
 
 impl Server {
@@ -54,6 +65,9 @@ impl Server {
             max_connections: MAX_CONNECTIONS,
             services: BTreeMap::new(),
             counters: Arc::new(Counters::default()),
+            client_frame_budget: Arc::new(Semaphore::new(FRAME_BUDGET)),
+            node_frame_budget: Arc::new(Semaphore::new(FRAME_BUDGET)),
+            refusal_warnings: WarningLimiter::default(),
         }
     }
 
@@ -64,7 +78,7 @@ impl Server {
         self
     }
 
-    /// Sets the connection limit. The default is [`MAX_CONNECTIONS`].
+    /// Sets the connection limit for clients, and for nodes. The default is [`MAX_CONNECTIONS`].
     #[must_use]
     pub fn max_connections(mut self, limit: usize) -> Self {
         self.max_connections = limit;
@@ -97,9 +111,16 @@ impl Server {
 async fn accept_loop(server: &Arc<Server>, listener: &mut dyn Listener, tasks: &mut JoinSet<()>) {
     let counters = &server.counters;
     let mut backoff = MIN_ACCEPT_BACKOFF;
+    let admission = Arc::new(Admission::new(server.max_connections, server.counters()));
+    let mut idle_checks = interval(IDLE_TIMEOUT / 10);
     loop {
         let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
+            // An evicted connection keeps its file descriptor until its task has ended.
+            accepted = listener.accept(), if tasks.len() <= admission.capacity() => accepted,
+            _ = idle_checks.tick() => {
+                admission.close_idle_clients();
+                continue;
+            }
             Some(joined) = tasks.join_next() => {
                 if joined.is_err_and(|error| error.is_panic()) {
                     Counters::increment(&counters.panics);
@@ -110,12 +131,12 @@ async fn accept_loop(server: &Arc<Server>, listener: &mut dyn Listener, tasks: &
         match accepted {
             Ok(stream) => {
                 backoff = MIN_ACCEPT_BACKOFF;
-                Counters::increment(&counters.accepted);
-                if tasks.len() < server.max_connections + MAX_EXCESS_CONNECTIONS {
-                    tasks.spawn(serve_connection(Arc::clone(server), stream));
-                } else {
-                    Counters::increment(&counters.dropped);
+                if admission.is_full(Pool::Handshakes) {
+                    sleep(HANDSHAKE_GRACE).await;
                 }
+                let (task, registration) = AbortHandle::new_pair();
+                let serve = serve_connection(Arc::clone(server), stream, admission.admit(task));
+                tasks.spawn(Abortable::new(serve, registration).map(drop));
             }
             Err(error) => {
                 Counters::increment(&counters.accept_errors);
@@ -137,30 +158,35 @@ async fn on_accept_error(error: &io::Error, backoff: Duration) -> Duration {
         return MIN_ACCEPT_BACKOFF;
     }
     tracing::warn!(%error, ?backoff, "cannot accept connections");
-    tokio::time::sleep(backoff).await;
+    sleep(backoff).await;
     (backoff * 2).min(MAX_ACCEPT_BACKOFF)
 }
 
-/// Counts a connection as open until it is dropped.
-struct OpenGuard<'a>(&'a Counters);
-
-impl Drop for OpenGuard<'_> {
-    fn drop(&mut self) {
-        self.0.open.fetch_sub(1, Relaxed);
-    }
-}
-
-async fn serve_connection(server: Arc<Server>, mut stream: Connection) {
+async fn serve_connection(server: Arc<Server>, mut stream: Connection, mut permit: Permit) {
     let counters = &server.counters;
-    let is_within_limit = counters.open.fetch_add(1, Relaxed) < server.max_connections as u64;
-    let _open = OpenGuard(counters);
-    let handshake = server_handshake(&server, is_within_limit, &mut stream);
+    let handshake = server_handshake(&server, &mut stream);
     let (hello, service) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(accepted)) => accepted,
-        Ok(Err(error)) => return counters.record_handshake_error(&error),
+        Ok(Err(error)) => {
+            // Health checks connect and close without a handshake, which deserves no warning.
+            if !matches!(error, HandshakeError::Io(_))
+                && let Some(count) = server.refusal_warnings.on_event()
+            {
+                tracing::warn!(count, %error, "refused a connection");
+            }
+            return counters.record_handshake_error(&error);
+        }
         Err(_) => return Counters::increment(&counters.slow_hello),
     };
-    let outcome = serve_requests(service, hello.node, stream).await;
+    let (pool, budget) = if hello.node.is_some() && !mutants::is_enabled("nodes-count-as-clients") {
+        (Pool::Nodes, &server.node_frame_budget)
+    } else {
+        (Pool::Clients, &server.client_frame_budget)
+    };
+    permit.move_to(pool);
+    let codec = ServerCodec::new(service.limits.max_frame, service.decode);
+    let transport = ServerTransport::new(stream, codec, Arc::clone(budget));
+    let outcome = serve_requests(service, hello.node, transport, &permit).await;
     if let Err(error) = &outcome {
         tracing::debug!(node = ?hello.node, service = hello.service, %error, "connection closed");
     }
@@ -169,13 +195,10 @@ async fn serve_connection(server: Arc<Server>, mut stream: Connection) {
 
 async fn server_handshake(
     server: &Server,
-    is_within_limit: bool,
     stream: &mut Connection,
 ) -> Result<(Hello, RpcService), HandshakeError> {
     let received = handshake::read_hello(stream).await;
     let result = match received {
-        // An excess connection is refused only after its `Hello` has been read.
-        _ if !is_within_limit => Err(ConnectionRefusal::TooManyConnections),
         Ok(hello) => server.find_service(&hello).map(|service| (hello, service)),
         Err(HandshakeError::VersionMismatch { .. }) => {
             Err(ConnectionRefusal::WrongVersion { expected: handshake::VERSION })
@@ -276,18 +299,20 @@ impl RpcService {
 async fn serve_requests(
     service: RpcService,
     peer: Option<NodeId>,
-    stream: Connection,
+    transport: ServerTransport,
+    permit: &Permit,
 ) -> Result<(), FrameError> {
-    let RpcService { limits, decode, handler, .. } = service;
+    let RpcService { limits, handler, .. } = service;
     let handler = |_, request| handler(peer, request).reply();
     // One buffer slot per request, so that a finished handler never waits to queue its reply.
     let config = server::Config { pending_response_buffer: limits.max_in_flight };
-    let channel = BaseChannel::new(config, ServerTransport::new(stream, limits.max_frame, decode));
+    let channel = BaseChannel::new(config, transport);
     let mut requests = pin!(channel.max_concurrent_requests(limits.max_in_flight).requests());
     let mut handlers = FuturesUnordered::new();
     std::future::poll_fn(|cx| {
         // Poll the existing handlers first, so that their replies share one write.
         poll_all(&mut handlers, cx);
+        let running = handlers.len();
         loop {
             match requests.as_mut().poll_next(cx) {
                 Poll::Ready(Some(Ok(request))) => {
@@ -297,6 +322,9 @@ async fn serve_requests(
                 Poll::Ready(None) => return Poll::Ready(Ok(())),
                 Poll::Pending => break,
             }
+        }
+        if handlers.len() > running {
+            permit.on_request();
         }
         // Start the new handlers. One that finishes immediately wakes this task to send its reply.
         poll_all(&mut handlers, cx);
@@ -321,79 +349,4 @@ fn into_frame_error(error: ChannelError<FrameError>) -> FrameError {
     | ChannelError::Flush(error)
     | ChannelError::Close(error)) = error;
     Arc::into_inner(error).unwrap_or(FrameError::Io(io::ErrorKind::Other.into()))
-}
-
-/// A server's end of a connection, with a limit on the time a frame may take to arrive.
-struct ServerTransport {
-    framed: Framed<Connection, ServerCodec>,
-    /// The time at which the incomplete frame in the read buffer was first seen.
-    frame_start: Option<Instant>,
-    /// Not reset for each frame, because most reads on a busy connection end inside a frame.
-    timer: Option<Pin<Box<Sleep>>>,
-}
-
-impl ServerTransport {
-    fn new(stream: Connection, limit: usize, decode: Decode) -> Self {
-        let mut framed =
-            Framed::with_capacity(stream, ServerCodec::new(limit, decode), READ_BUFFER_SIZE);
-        framed.set_backpressure_boundary(FLUSH_THRESHOLD);
-        Self { framed, frame_start: None, timer: None }
-    }
-
-    /// Becomes ready when the incomplete frame has exceeded [`FRAME_TIMEOUT`].
-    fn poll_frame_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.framed.read_buffer().is_empty() {
-            self.frame_start = None;
-            return Poll::Pending;
-        }
-        let due = *self.frame_start.get_or_insert_with(Instant::now) + FRAME_TIMEOUT;
-        loop {
-            let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(due)));
-            if timer.as_mut().poll(cx).is_pending() {
-                return Poll::Pending;
-            }
-            if Instant::now() >= due {
-                return Poll::Ready(());
-            }
-            // The timer was set for an earlier frame.
-            self.timer = None;
-        }
-    }
-}
-
-impl Stream for ServerTransport {
-    type Item = Result<ClientMessage<Incoming>, FrameError>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        match self.framed.poll_next_unpin(cx) {
-            Poll::Ready(item) => {
-                self.frame_start = None;
-                Poll::Ready(item)
-            }
-            Poll::Pending => self.poll_frame_timeout(cx).map(|()| Some(Err(FrameError::TimedOut))),
-        }
-    }
-}
-
-impl Sink<Response<Outgoing>> for ServerTransport {
-    type Error = FrameError;
-
-    fn poll_ready(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
-        Pin::new(&mut self.framed).poll_ready(cx)
-    }
-
-    fn start_send(
-        mut self: Pin<&mut Self>,
-        response: Response<Outgoing>,
-    ) -> Result<(), FrameError> {
-        Pin::new(&mut self.framed).start_send(response)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
-        Pin::new(&mut self.framed).poll_flush(cx)
-    }
-
-    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
-        Pin::new(&mut self.framed).poll_close(cx)
-    }
 }

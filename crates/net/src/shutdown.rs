@@ -78,7 +78,7 @@ impl Tasks {
         let token = self.token.clone();
         self.set.spawn(async move {
             let Ok(result) = AssertUnwindSafe(task).catch_unwind().await else {
-                eprintln!(
+                tracing::error!(
                     "a task panicked; aborting the process because the node's state is unknown"
                 );
                 std::process::abort();

@@ -20,7 +20,7 @@ use crate::{
     state_machine::Codec,
 };
 
-/// The timeout of one attempt, after which the client tries another server.
+/// The time after which a client tries another server. [`net::rpc::attempt_timeout`] extends it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// A client that sends one request at a time, and retries it until it succeeds or times out.
@@ -78,10 +78,14 @@ impl RetryingClient {
 
     async fn run(&mut self, mut attempt: Attempt, timeout: Duration) -> Result<Bytes, ClientError> {
         let mut retries = Retries::new(timeout);
+        let mut is_retry = false;
         while retries.back_off(attempt.delay).await {
-            let result =
-                retries.attempt(self.connections.attempt(attempt.to, attempt.request)).await;
-            match self.clerk.on_result(result.unwrap_or(AttemptResult::NoReply)) {
+            if is_retry && self.connections.is_misconfigured() {
+                break;
+            }
+            is_retry = true;
+            let result = self.connections.attempt(attempt.to, attempt.request, &mut retries).await;
+            match self.clerk.on_result(result) {
                 NextStep::Retry(next) => attempt = next,
                 NextStep::Done(bytes) => return Ok(bytes),
                 NextStep::OutcomeUnknown => return Err(ClientError::OutcomeUnknown),
@@ -89,7 +93,7 @@ impl RetryingClient {
                 NextStep::Error(_) => return Err(ClientError::Malformed),
             }
         }
-        let error = retries.timed_out(self.clerk.may_have_applied());
+        let error = retries.give_up(self.clerk.may_have_applied());
         self.clerk.abandon();
         Err(error)
     }
@@ -231,21 +235,36 @@ impl<V> Connections<V> {
         self.request(server, Request::Chunk(request), extract).await
     }
 
-    /// Carries out one attempt of a clerk. If the server refused the handshake, also returns the
-    /// reason, formatted as the suffix of an error message.
+    /// Carries out one attempt of a clerk, and records the cause of a failure in `retries`.
     pub async fn attempt(
         &self,
         to: NodeId,
         request: ClientRequest,
-    ) -> (AttemptResult, Option<String>) {
-        match call(&self.peers, to, (self.group, Request::Client(request))).await {
-            Ok(reply) => (reply.into(), None),
-            Err(CallError::NotConnected(reason)) => {
-                (AttemptResult::Unreachable, reason.map(|refusal| format!(": {refusal}")))
+        retries: &mut Retries,
+    ) -> AttemptResult {
+        let bytes = request.bytes.len();
+        match self.peers.attempt(to, (self.group, Request::Client(request)), bytes, retries).await {
+            Ok(Reply::Error(error @ RequestError::NotLeader(None))) => {
+                retries.set_cause(to, format!("{to} cannot reach a leader"));
+                AttemptResult::Error(error)
             }
-            Err(CallError::TooLarge) => (AttemptResult::Error(RequestError::TooLarge), None),
-            Err(_) => (AttemptResult::NoReply, None),
+            Ok(reply) => reply.into(),
+            Err(CallError::NotConnected(_)) => AttemptResult::Unreachable,
+            Err(CallError::TooLarge) => AttemptResult::Error(RequestError::TooLarge),
+            Err(_) => AttemptResult::NoReply,
         }
+    }
+
+    /// Returns whether all addresses are wrong, so that waiting cannot help.
+    #[must_use]
+    pub fn is_misconfigured(&self) -> bool {
+        self.peers.is_misconfigured()
+    }
+
+    /// Returns the address and cause for each server whose last connection attempt failed.
+    #[must_use]
+    pub fn connect_errors(&self) -> Vec<String> {
+        self.peers.connect_errors()
     }
 
     /// Closes all connections, including those of clones.

@@ -206,7 +206,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 paxos::Output::NeedSnapshot { from, upto } => {
                     self.on_need_snapshot(now, from, upto, fx)
                 }
-                paxos::Output::RoleChanged { .. } | paxos::Output::Ignored(_) => {}
+                paxos::Output::RoleChanged { ballot, reason, .. } => {
+                    fx.output_immediately(Output::RoleChanged { ballot, reason })
+                }
+                paxos::Output::Ignored(_) => {}
             }
         }
     }

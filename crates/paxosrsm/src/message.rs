@@ -221,6 +221,13 @@ pub enum Output {
     /// An encoded message from the leader's scheduler to another task in this process. It may be
     /// dropped, so the scheduler must repeat it.
     Notification(Bytes),
+    /// The replica became leader, candidate or follower. Servers report this to the operator.
+    RoleChanged {
+        /// The ballot that the replica leads, campaigns for or follows, if any.
+        ballot: paxos::Ballot,
+        /// The cause of the change.
+        reason: paxos::RoleChangeReason,
+    },
 }
 impl Immediate for Output {
     const SAFE_BECAUSE: &'static str = "outputs report committed entries or start local work";

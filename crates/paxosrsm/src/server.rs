@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future::BoxFuture};
 use net::{
     Addr, CallError, ConnectionClass, ConnectionLimits, DriverConfig, Hello, Inbox, PeerTransport,
     PeersConfig, PerClassTransport, RpcService, RunningNode, Server, drive, inbox, limits,
 };
-use protocol::{Core, Gid, NodeId, record};
+use protocol::{Core, Gid, NodeId, mutants, record};
 use tokio::sync::mpsc;
 pub use wal::OpenError;
 use wal::{SnapshotStore, Storage, StreamId};
@@ -65,7 +65,15 @@ impl<E: ConsensusEngine> PeerTransport<Request<ConsensusRequest<E>>, Reply<Conse
         to: NodeId,
         request: Request<ConsensusRequest<E>>,
     ) -> impl Future<Output = Result<Reply<ConsensusReply<E>>, CallError>> + Send + use<E> {
-        self.connections.call(to, (self.group, request))
+        let is_forward = matches!(request, Request::Client(_))
+            && !mutants::is_enabled("unsent-forward-counts-as-unknown");
+        self.connections.call(to, (self.group, request)).map(move |result| match result {
+            // Nothing was sent, so the client can be told that its request was not applied.
+            Err(CallError::NotConnected(_)) if is_forward => {
+                Ok(Reply::Error(RequestError::NotLeader(None)))
+            }
+            result => result,
+        })
     }
 }
 
@@ -81,6 +89,9 @@ pub fn call_timeout<E: ConsensusEngine>(request: &Request<ConsensusRequest<E>>) 
     match request {
         Request::Consensus(request) => E::call_timeout(request),
         Request::Chunk(_) => Duration::from_secs(5),
+        Request::Client(request) => {
+            net::rpc::attempt_timeout(Duration::from_secs(2), request.bytes.len(), 0)
+        }
         _ => Duration::from_secs(2),
     }
 }
@@ -187,6 +198,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
         let on_output = move |output: Output| match output {
             // Dropping is safe: the scheduler repeats its notifications.
             Output::Notification(notification) => drop(notification_tx.try_send(notification)),
+            Output::RoleChanged { ballot, reason } => log_role(group, ballot, reason),
             Output::Job(job) => jobs.submit(job),
             Output::Applied { .. } | Output::SnapshotInstalled(_) => {}
         };
@@ -224,6 +236,16 @@ fn restore<M: StateMachine>(
     let reason = "the newest snapshot belongs to another version of this program or another type \
                   of state machine: run the version that wrote it";
     restored.ok_or_else(|| OpenError::Recovery(reason.to_owned()))
+}
+
+fn log_role(Gid(group): Gid, ballot: paxos::Ballot, reason: paxos::RoleChangeReason) {
+    use paxos::RoleChangeReason::{CampaignStarted, Elected};
+    match reason {
+        Elected => tracing::info!(group, %ballot, "became the leader"),
+        CampaignStarted => tracing::info!(group, %ballot, "started an election"),
+        _ if ballot == paxos::Ballot::NONE => tracing::warn!(group, ?reason, "knows no leader"),
+        _ => tracing::info!(group, %ballot, "follows {}", ballot.node),
+    }
 }
 
 fn peer_service<E: ConsensusEngine>(handles: ReplicaHandles<E>) -> RpcService {

@@ -24,8 +24,7 @@ use crate::{
     server::{AddressBook, SERVICE},
 };
 
-/// The timeout of one attempt. Equal to the view service's failure timeout, so a hung server delays
-/// clients no longer than a failover does.
+/// The timeout of a small request's first attempt; see [`net::rpc::attempt_timeout`].
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The time without a reply after which the client starts polling for a new primary.
@@ -239,9 +238,19 @@ impl Client {
     /// Retries until the operation completes or times out.
     async fn run(&mut self, mut attempt: Attempt) -> Result<ClientReply, Error> {
         let mut retries = Retries::new(self.timeout);
+        let mut is_retry = false;
         while retries.back_off(attempt.delay).await {
-            let result = retries.attempt(self.send(attempt.target)).await;
-            match self.clerk.on_result(result.unwrap_or(AttemptResult::NoReply)) {
+            if is_retry && self.connections.view_service.is_misconfigured() {
+                break;
+            }
+            is_retry = true;
+            let result = match attempt.target {
+                Target::ViewService => self.fetch_view(&mut retries).await,
+                Target::Server(server, request) => {
+                    self.call_server(&server, request, &mut retries).await
+                }
+            };
+            match self.clerk.on_result(result) {
                 NextStep::Retry(next) => attempt = next,
                 NextStep::Applied(response) => return Ok(ClientReply::Applied(response)),
                 NextStep::Value(value) => return Ok(ClientReply::Value(value)),
@@ -251,53 +260,51 @@ impl Client {
                 NextStep::OutcomeUnknown | NextStep::Error(_) => return Err(Error::OutcomeUnknown),
             }
         }
-        let error = retries.timed_out(self.clerk.may_have_applied());
+        let error = retries.give_up(self.clerk.may_have_applied());
         self.clerk.abandon();
         Err(error)
     }
 
-    /// Performs one attempt. After a failure, also returns `": <cause>"`, which is appended to the
-    /// error message if the operation times out.
-    async fn send(&self, target: Target) -> (AttemptResult, Option<String>) {
-        match target {
-            Target::ViewService => match self.connections.view().await {
-                Ok(view) if view.primary.is_none() => {
-                    (AttemptResult::View(view), Some(": there is no primary yet".to_owned()))
-                }
-                Ok(view) => (AttemptResult::View(view), None),
-                Err(error) => {
-                    (AttemptResult::Unreachable, Some(format!(": the view service: {error}")))
-                }
-            },
-            Target::Server(server, request) => self.call_server(&server, request).await,
+    /// Asks for the current view. The timeout does not grow, because the primary may be serving
+    /// while the view service hangs.
+    async fn fetch_view(&self, retries: &mut Retries) -> AttemptResult {
+        match tokio::time::timeout_at(retries.deadline(), self.connections.view()).await {
+            Ok(Ok(view)) => {
+                let cause = match &view.primary {
+                    Some(primary) => format!("the primary is {primary}"),
+                    None => "there is no primary yet".to_owned(),
+                };
+                retries.set_cause(SERVICE_NODE, cause);
+                return AttemptResult::View(view);
+            }
+            Ok(Err(error)) => retries.set_cause(SERVICE_NODE, format!("the view service: {error}")),
+            Err(_) => {}
         }
+        AttemptResult::Unreachable
     }
 
     async fn call_server(
         &self,
         server: &Server,
         request: Request,
-    ) -> (AttemptResult, Option<String>) {
-        let describe = |cause: &dyn std::fmt::Display| Some(format!(": {server}: {cause}"));
-        let call = pin!(self.connections.servers.call(server.member.node, request));
-        let reply = match select(call, pin!(self.wait_for_new_primary())).await {
+        retries: &mut Retries,
+    ) -> AttemptResult {
+        let node = server.member.node;
+        let bytes = if let Request::Submit(submit) = &request { submit.command.size() } else { 0 };
+        let call = self.connections.servers.attempt(node, request, bytes, retries);
+        let reply = match select(pin!(call), pin!(self.wait_for_new_primary())).await {
             Either::Left((reply, _)) => reply,
-            Either::Right((view, _)) => {
-                return (AttemptResult::PrimaryChanged(view), describe(&"no longer the primary"));
-            }
+            Either::Right((view, _)) => return AttemptResult::PrimaryChanged(view),
         };
         match reply {
-            Ok(Reply::Client(Ok(reply))) => (AttemptResult::Reply(reply), None),
+            Ok(Reply::Client(Ok(reply))) => AttemptResult::Reply(reply),
             Ok(Reply::Client(Err(error))) => {
-                let reason = describe(&error);
-                (AttemptResult::Error(error), reason)
+                retries.set_cause(node, format!("{}: {error}", server.addr));
+                AttemptResult::Error(error)
             }
-            Err(error @ CallError::NotConnected(_)) => {
-                (AttemptResult::Unreachable, describe(&error))
-            }
-            Err(CallError::TooLarge) => (AttemptResult::Error(RequestError::TooLarge), None),
-            Err(error) => (AttemptResult::NoReply, describe(&error)),
-            Ok(_) => (AttemptResult::NoReply, None),
+            Err(CallError::NotConnected(_)) => AttemptResult::Unreachable,
+            Err(CallError::TooLarge) => AttemptResult::Error(RequestError::TooLarge),
+            Ok(_) | Err(_) => AttemptResult::NoReply,
         }
     }
 

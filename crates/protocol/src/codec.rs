@@ -54,8 +54,12 @@ pub fn size<T: Serialize>(value: &T) -> u64 {
 ///
 /// # Errors
 ///
-/// If the input is invalid, is truncated or has trailing bytes.
+/// If the input exceeds `limit` bytes, is invalid, is truncated or has trailing bytes.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: u64) -> Result<T, Malformed> {
+    // bincode ignores its limit when it decodes a slice.
+    if bytes.len() as u64 > limit {
+        return Err(malformed::<T>(&bincode::ErrorKind::SizeLimit.into()));
+    }
     options(limit).deserialize(bytes).map_err(|e| malformed::<T>(&e))
 }
 

@@ -9,7 +9,8 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvpaxos::{Expect, Version};
-use net::{Addr, Network};
+pub use net::deadline_after;
+use net::{Addr, Network, Retries};
 use paxosrsm::{ClientId, clerk};
 use protocol::{Gid, NodeId};
 use shardmaster::{ConfigNum, ShardId, ShardMap, TICK_INTERVAL, client_registry::LIFETIME_TICKS};
@@ -359,7 +360,7 @@ impl Client {
                 }
             };
             let result = self.call_master(request, deadline).await;
-            if Instant::now() >= deadline {
+            if Instant::now() >= deadline || self.shared.connections.master.is_misconfigured() {
                 return Err(Error::Unreachable(result.err().unwrap_or_default()));
             }
         }
@@ -433,7 +434,7 @@ impl Client {
 
     /// Returns the deadline of an operation that starts now.
     fn deadline(&self) -> Instant {
-        Instant::now() + self.timeout
+        deadline_after(self.timeout)
     }
 
     async fn exec_single(&self, key: Bytes, op: Op) -> Result<OpResult, Error> {
@@ -461,7 +462,7 @@ impl Client {
         mut step: Step,
         deadline: Instant,
     ) -> Result<ShardReply, Error> {
-        let mut last_error = String::new();
+        let mut retries = Retries::until(deadline);
         loop {
             let request = match step {
                 Step::Done(reply) => return Ok(reply),
@@ -473,16 +474,10 @@ impl Client {
                 Step::Refused(RefusalReason::Malformed) => return Err(Error::Malformed),
                 // Checked after the final steps, so that a late reply is still returned.
                 _ if Instant::now() >= deadline => {
-                    let may_have_applied = guard.pending.may_have_applied();
-                    return Err(if may_have_applied {
-                        Error::OutcomeUnknown
-                    } else {
-                        Error::Unreachable(last_error)
-                    });
+                    return Err(retries.give_up(guard.pending.may_have_applied()).widen());
                 }
                 Step::Send(attempt) => {
-                    let (result, error) = self.send(attempt, deadline).await;
-                    last_error = error.unwrap_or(last_error);
+                    let result = self.send(attempt, &mut retries).await;
                     step = self.shared.clerk().on_result(&mut guard.pending, result);
                     continue;
                 }
@@ -492,38 +487,41 @@ impl Client {
                 }
                 Step::Register(old) => MasterRequest::Register(old),
             };
-            if let Err(error) = self.call_master(request, deadline).await
-                && !error.is_empty()
-            {
-                last_error = error;
+            if let Err(error) = self.call_master(request, deadline).await {
+                if self.shared.connections.master.is_misconfigured() {
+                    return Err(Error::Unreachable(error));
+                }
+                // The shardmaster as a whole has no node id, so its cause is listed last.
+                retries.set_cause(NodeId(u16::MAX), error.trim_start_matches(": ").to_owned());
             }
             step = self.shared.clerk().step(&mut guard.pending);
         }
     }
 
-    /// Sends one attempt. Returns its result and, if known, the cause of a failure.
-    async fn send(
-        &self,
-        attempt: Attempt,
-        deadline: Instant,
-    ) -> (clerk::AttemptResult, Option<String>) {
-        if !attempt.delay.is_zero() {
-            sleep(attempt.delay).await;
+    /// Returns the text for [`Error::Unreachable`] if the time ends in a call to the shardmaster.
+    fn master_timeout_cause(&self) -> String {
+        let mut causes = self.shared.connections.master.connect_errors();
+        causes.insert(0, ": the shardmaster did not answer".to_owned());
+        causes.join("; ")
+    }
+
+    /// Sends one attempt, unless the deadline passes during its delay.
+    async fn send(&self, attempt: Attempt, retries: &mut Retries) -> clerk::AttemptResult {
+        if !attempt.delay.is_zero() && !retries.back_off(attempt.delay).await {
+            // Unlike `Unreachable`, this keeps the clerk's leader hint.
+            return clerk::AttemptResult::Error(paxosrsm::RequestError::Busy);
         }
         let Attempt { gid, to, bytes, is_command, .. } = attempt;
         let group = {
             let clerk = self.shared.clerk();
             clerk.map().map(|map| self.shared.connections.group(gid, map))
         };
-        let Some(group) = group else { return (clerk::AttemptResult::Unreachable, None) };
-        let result =
-            timeout_at(deadline, group.attempt(to, paxosrsm::ClientRequest { is_command, bytes }))
-                .await;
-        result.unwrap_or((clerk::AttemptResult::NoReply, None))
+        let Some(group) = group else { return clerk::AttemptResult::Unreachable };
+        group.attempt(to, paxosrsm::ClientRequest { is_command, bytes }, retries).await
     }
 
     /// Fetches a map or client id, unless a concurrent request just did. The error is the text for
-    /// [`Error::Unreachable`]: empty after a timeout, otherwise `": <cause>"`.
+    /// [`Error::Unreachable`]: `": <cause>"`.
     #[inline(never)]
     fn call_master(
         &self,
@@ -549,7 +547,8 @@ impl Client {
             }
         };
         Box::pin(async move {
-            if let Err(error) = timeout_at(deadline, call).await.map_err(|_| String::new())? {
+            let result = timeout_at(deadline, call).await;
+            if let Err(error) = result.map_err(|_| self.master_timeout_cause())? {
                 sleep(MASTER_RETRY_DELAY).await;
                 return Err(format!(": shardmaster request failed: {error}"));
             }

@@ -231,6 +231,10 @@ impl StateMachine for Group {
         }
     }
 
+    fn cached_response(&self, command: &Bytes) -> Option<Response> {
+        self.recorded_outcome(command)
+    }
+
     fn query(&self, query: Query) -> QueryResult {
         match query {
             Query::Read(keys) => self.read(&keys, TxnId::NONE),

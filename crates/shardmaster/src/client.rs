@@ -75,7 +75,7 @@ impl Client {
         num: ConfigNum,
         timeout: Duration,
     ) -> Result<bool, Error> {
-        let deadline = tokio::time::Instant::now() + timeout;
+        let deadline = net::deadline_after(timeout);
         loop {
             match self.overview().await {
                 Ok(overview) if overview.is_installed(num) => return Ok(true),

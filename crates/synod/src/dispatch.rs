@@ -8,7 +8,6 @@ use std::{
 use clap::{ArgMatches, FromArgMatches, Id};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
-use tracing_subscriber::{filter::Targets, prelude::*};
 
 use crate::{
     cli::{self, Cli, CliCommand},
@@ -20,7 +19,7 @@ use crate::{
     config,
     error::CliError,
     flags::{StoreFlags, StoreKind, typed_store},
-    output,
+    logging, output,
     testbed::processes,
 };
 
@@ -31,20 +30,13 @@ const OPEN_FILE_LIMIT: u64 = 65_536;
 #[must_use]
 pub fn main() -> ExitCode {
     processes::exit_with_parent();
-    let Err(error) = run() else { return ExitCode::SUCCESS };
-    error.report();
-    ExitCode::from(error.exit as u8)
+    let result = run().inspect_err(CliError::report);
+    logging::flush();
+    result.map_or_else(|error| ExitCode::from(error.exit as u8), |()| ExitCode::SUCCESS)
 }
 
 fn run() -> Result<(), CliError> {
-    let filter = std::env::var("SYNOD_LOG").unwrap_or_else(|_| "warn,tarpc=off".to_owned());
-    let filter: Targets =
-        filter.parse().map_err(|error| CliError::usage(format!("SYNOD_LOG: {error}")))?;
-    let log = tracing_subscriber::fmt::layer()
-        .with_ansi(output::supports_color(&std::io::stderr()))
-        .with_writer(std::io::stderr)
-        .log_internal_errors(false);
-    tracing_subscriber::registry().with(log).with(filter).init();
+    logging::init()?;
 
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let limit = maximum.map_or(OPEN_FILE_LIMIT, |maximum| maximum.min(OPEN_FILE_LIMIT));
@@ -52,8 +44,15 @@ fn run() -> Result<(), CliError> {
         // A failure is harmless: the node just accepts fewer connections.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), maximum });
     }
+    if let Some(limit) = getrlimit(Resource::Nofile).current {
+        net::admission::set_open_file_limit(usize::try_from(limit).unwrap_or(usize::MAX));
+    }
 
     let (matches, typed) = config::parse(cli::command(), std::env::args_os().collect())?;
+    // These commands serve requests or renew a lease, so they must never wait for their log.
+    if let Some("kv" | "master" | "shard" | "view" | "pb" | "lock") = matches.subcommand_name() {
+        logging::write_in_background()?;
+    }
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let result = dispatch(&matches, &typed, &runtime);
     // A thread may still be blocked on standard input.

@@ -31,13 +31,12 @@
 //! [`commands::node`] runs servers, and [`store`] is the client for all kinds of store. [`testbed`]
 //! runs the local clusters of `demo`, `chaos` and `bench`. This crate contains no protocol logic.
 
-/// Replaces `std::eprintln!`, which panics if standard error is closed. This version ignores the
-/// error.
+/// Replaces `std::eprintln!`, which panics if standard error is closed, and blocks a node if it is
+/// not read.
 macro_rules! eprintln {
-    ($($arguments:tt)*) => {{
-        use std::io::Write as _;
-        let _ = writeln!(std::io::stderr(), $($arguments)*);
-    }};
+    ($($arguments:tt)*) => {
+        $crate::logging::write_line((format!($($arguments)*) + "\n").as_bytes())
+    };
 }
 
 pub mod cli;
@@ -47,6 +46,7 @@ mod dispatch;
 pub mod error;
 pub mod flags;
 mod line_editor;
+mod logging;
 pub mod membership;
 pub mod output;
 pub mod store;

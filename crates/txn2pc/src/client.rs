@@ -15,6 +15,7 @@ use shardkv::{
     AbortReason, Connections, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
     Query, QueryResult, ReadResult, ShardId, ShardMap, StartTimestamp, TxnId,
     clerk::{ShardReply, ShardRequest},
+    client::deadline_after,
 };
 use tokio::{
     sync::{oneshot, watch},
@@ -153,7 +154,7 @@ impl Client {
         body: MiniTransaction,
     ) -> BoxFuture<'_, Result<Vec<OpResult>, Error>> {
         Box::pin(async move {
-            let deadline = Instant::now() + self.timeout;
+            let deadline = deadline_after(self.timeout);
             let mut backoff = MIN_BACKOFF;
             loop {
                 match self.attempt(body.clone(), start_ts, deadline, None).await {
@@ -345,8 +346,7 @@ impl Client {
             if keys.len() > MAX_OPERATIONS {
                 return Err(Error::TooLarge);
             }
-            let (start_ts, deadline) =
-                (self.store.start_timestamp(), Instant::now() + self.timeout);
+            let (start_ts, deadline) = (self.store.start_timestamp(), deadline_after(self.timeout));
             let (mut backoff, mut fits_in_txn) =
                 (MIN_BACKOFF, self.fits_in_txn(keys.iter()).await?);
             let results = loop {

@@ -15,6 +15,7 @@ use shardkv::{
     AbortReason, Compare, MiniTransaction, Op, OpResult, Query, QueryResult, ReadResult, ShardId,
     StartTimestamp, TxnId, Version,
     clerk::{ShardReply, ShardRequest},
+    client::deadline_after,
     txn::plan,
 };
 use tokio::time::Instant;
@@ -104,7 +105,7 @@ impl Client {
     where
         Fut: Future<Output = Result<T, Error>>,
     {
-        let (start_ts, deadline) = (self.store.start_timestamp(), Instant::now() + self.timeout);
+        let (start_ts, deadline) = (self.store.start_timestamp(), deadline_after(self.timeout));
         let (mut attempts, mut backoff) = (0, MIN_BACKOFF);
         loop {
             let txn = self.begin_with(start_ts, Some(deadline), attempts >= OPTIMISTIC_ATTEMPTS);
@@ -347,7 +348,7 @@ impl OpenTxn {
             };
             let body =
                 MiniTransaction { compares: read_set.into_iter().map(to_compare).collect(), ops };
-            let deadline = inner.deadline.unwrap_or_else(|| Instant::now() + inner.client.timeout);
+            let deadline = inner.deadline.unwrap_or_else(|| deadline_after(inner.client.timeout));
             let result = inner.client.attempt(body, inner.start_ts, deadline, id).await;
             if result == Err(Error::TooLarge) {
                 // The decision normally releases the locks, but it may not have been sent.

@@ -174,7 +174,7 @@ impl ReplicaGroup {
                 probes.hit("snapshot installed from a peer");
                 return self.checker.on_installed(node, upto);
             }
-            Output::Notification(_) => return,
+            Output::Notification(_) | Output::RoleChanged { .. } => return,
         };
         self.timers.schedule(io, delay, queue);
     }

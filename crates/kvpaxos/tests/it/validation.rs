@@ -11,8 +11,9 @@ use crate::{b, cluster::in_memory};
 
 /// Sends a request without client-side validation, and returns the server's error.
 async fn expect_error(connections: &Connections, request: ClientRequest) -> RequestError {
-    match connections.attempt(NodeId(1), request).await {
-        (AttemptResult::Error(error), _) => error,
+    let mut retries = net::Retries::new(std::time::Duration::MAX);
+    match connections.attempt(NodeId(1), request, &mut retries).await {
+        AttemptResult::Error(error) => error,
         other => panic!("{other:?}"),
     }
 }

@@ -292,6 +292,29 @@ async fn lease_counts_from_send_time_of_renewal() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn holder_keeps_its_lock_while_replies_are_slower_than_one_attempt() {
+    let cluster = TestCluster::start(Policy::Detect).await;
+    let a = cluster.holder("a").await;
+    NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", SECOND * 5 / 4));
+    let loss = timeout(3 * LEASE, a.wait_for_loss()).await;
+    assert!(loss.is_err(), "{loss:?}");
+}
+
+/// The holder's requests stop arriving while a slow reply may still be on its way.
+#[tokio::test(start_paused = true)]
+async fn holder_with_slow_replies_doubts_its_lock_before_the_next_grant() {
+    for delay in [SECOND / 2, SECOND * 3 / 2, 3 * SECOND] {
+        let cluster = TestCluster::start(Policy::Detect).await;
+        let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
+        NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", delay));
+        sleep(LEASE).await;
+        NODES.iter().for_each(|node| cluster.faults.cut("a", &node.to_string()));
+        b.acquire(exclusive("a"), WAIT).await.expect("a grant");
+        assert_eq!(a.token(&"a".into()), None, "two holders with replies delayed by {delay:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn waiting_session_learns_of_wound_immediately() {
     let cluster = TestCluster::start(Policy::WoundWait).await;
     let (older, younger) = (cluster.holder("a").await, cluster.holder("b").await);

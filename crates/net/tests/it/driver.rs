@@ -31,7 +31,7 @@ async fn reply_waits_until_record_is_durable() {
     }
     node.log.sync();
     assert_eq!(saving.await, Ok(Reply::Saved(7)));
-    assert_eq!(reading.await, Ok(Reply::Last(7)));
+    assert_eq!(reading.await, Ok(Reply::Read(7)));
 }
 
 #[tokio::test]
@@ -185,7 +185,7 @@ async fn core_reads_durable_value_from_peer() {
         n2.log.sync();
     };
     let (_, received, ()) = tokio::join!(saving, relayed, sync);
-    assert_eq!(received, Ok(Reply::Last(9)));
+    assert_eq!(received, Ok(Reply::Read(9)));
     assert_eq!(n2.running.count("accepted"), 1, "only the control connection is opened");
 }
 
@@ -196,7 +196,7 @@ async fn call_to_stopped_or_partitioned_peer_fails() {
     let [local, remote] = networks;
     let (n1, n2) = start_pair(local, &*remote).await;
     let call_n2 = || n1.handle.request(None, Request::ReadFrom(N2));
-    assert_eq!(call_n2().await, Ok(Reply::Last(0)));
+    assert_eq!(call_n2().await, Ok(Reply::Read(0)));
     assert_eq!(
         n1.handle.request(None, Request::ReadFrom(NodeId(77))).await,
         Ok(Reply::Unreachable),
@@ -206,7 +206,7 @@ async fn call_to_stopped_or_partitioned_peer_fails() {
     faults.isolate("n2");
     assert_eq!(call_n2().await, Ok(Reply::Unreachable));
     faults.rejoin("n2");
-    assert_eq!(call_n2().await, Ok(Reply::Last(0)));
+    assert_eq!(call_n2().await, Ok(Reply::Read(0)));
 
     n2.running.shutdown().await.unwrap();
     assert_eq!(call_n2().await, Ok(Reply::Unreachable));

@@ -1,4 +1,4 @@
-//! Tests of the handshake: refusals, version mismatches, connection limit and timeout.
+//! Tests of the handshake: refusals, version mismatches and timeout.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,8 +19,7 @@ async fn start_server(network: &MemoryNetwork) -> net::RunningNode {
         .mount(
             "members",
             echo_service::service(ConnectionLimits::PEER).members([NodeId(1), NodeId(3)]),
-        )
-        .max_connections(2);
+        );
     echo_service::serve_with(network, &Addr::any(), server).await
 }
 
@@ -108,26 +107,6 @@ async fn client_reports_server_version_on_mismatch() {
 }
 
 #[tokio::test]
-async fn full_server_refuses_connections_until_one_closes() {
-    let network = MemoryNetwork::new();
-    let server = start_server(&network).await;
-    let mut connections: Vec<Connection> = Vec::new();
-    for _ in 0..2 {
-        let mut stream = network.connect(&server.addr).await.unwrap();
-        handshake::client_handshake(&mut stream, &echo_service::hello()).await.unwrap();
-        connections.push(stream);
-    }
-    assert_eq!(
-        expect_refusal(try_handshake(&network, &server, &echo_service::hello()).await),
-        ConnectionRefusal::TooManyConnections
-    );
-    server.wait_for_count("refused_too_many", 1).await;
-    connections.pop();
-    server.wait_for_count("open", 1).await;
-    assert_eq!(try_handshake(&network, &server, &echo_service::hello()).await.unwrap(), SERVER);
-}
-
-#[tokio::test]
 async fn invalid_handshake_gets_no_reply() {
     let network = MemoryNetwork::new();
     let server = start_server(&network).await;
@@ -180,10 +159,8 @@ async fn refusal_appears_in_call_error_and_peer_status() {
     let wrong_cluster = Hello { cluster: 7, ..echo_service::hello() };
     let peers = echo_service::peers_with(network, &server.addr, wrong_cluster);
     let refused = echo_service::call(&peers, Request::WhoAmI).await;
-    assert!(matches!(
-        refused,
-        Err(CallError::NotConnected(Some(ConnectionRefusal::WrongCluster { expected: CLUSTER })))
-    ));
+    let expected = ConnectionRefusal::WrongCluster { expected: CLUSTER };
+    assert_eq!(refused.unwrap_err().refusal(), Some(&expected));
     let PeerStatus::Down { failures: 1, last_error: Some(error) } = &peers.status()[&SERVER] else {
         panic!("{:?}", peers.status());
     };
@@ -203,6 +180,6 @@ async fn peer_with_wrong_node_id_is_rejected() {
     let peers = echo_service::peers(network, &server.addr);
     assert!(matches!(
         echo_service::call(&peers, Request::WhoAmI).await,
-        Err(CallError::NotConnected(None))
+        Err(CallError::NotConnected(Some(error))) if error.is_permanent()
     ));
 }

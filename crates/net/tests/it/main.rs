@@ -2,6 +2,7 @@
 
 #![allow(unreachable_pub, reason = "modules of one test binary; nothing is reachable from outside")]
 
+mod admission;
 mod broken_networks;
 mod codec;
 mod driver;
@@ -21,4 +22,9 @@ mod test_node;
 #[test]
 fn quickstart_runs() {
     quickstart::main().unwrap();
+}
+
+sim::mutants! {
+    "admission::idle_clients_displace_neither_nodes_nor_active_clients" => [nodes_count_as_clients],
+    "admission::unfinished_frames_share_one_budget" => [frames_have_no_budget],
 }

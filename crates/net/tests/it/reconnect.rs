@@ -36,7 +36,7 @@ async fn calls_fail_fast_while_reconnects_back_off() {
         let sent_at = Instant::now();
         assert!(matches!(
             echo_service::call(&peers, Request::WhoAmI).await,
-            Err(CallError::NotConnected(None))
+            Err(CallError::NotConnected(Some(error))) if error.addr == addr && !error.is_permanent()
         ));
         assert!(sent_at.elapsed() <= Duration::from_millis(1), "{:?}", sent_at.elapsed());
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -77,7 +77,7 @@ async fn stopped_node_leaks_no_tasks() {
     let (local, remote) = test_node::start_pair(Arc::new(TcpNetwork), &TcpNetwork).await;
     // Make the local node call the remote one, so that a connection is open at shutdown.
     let reply = local.handle.request(None, test_node::Request::ReadFrom(N2)).await;
-    assert_eq!(reply, Ok(test_node::Reply::Last(0)));
+    assert_eq!(reply, Ok(test_node::Reply::Read(0)));
     local.running.shutdown().await.unwrap();
     remote.running.shutdown().await.unwrap();
     wait_until("all tasks have ended", || alive_tasks() == before).await;

@@ -63,7 +63,7 @@ impl Core for Register {
                     fx.reply(responder, Reply::Saved(n));
                 }
                 Request::Batch(n) => self.batch.push((responder, n)),
-                Request::Read => fx.reply(responder, Reply::Last(self.last)),
+                Request::Read => fx.reply(responder, Reply::Read(self.last)),
                 Request::ReadFrom(node) => {
                     let call = fx.send(node, Request::Read);
                     self.relayed.insert(call, responder);

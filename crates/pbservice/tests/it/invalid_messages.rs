@@ -219,7 +219,8 @@ async fn forged_forward_is_rejected() {
     // The peer service rejects clients in the handshake, and other servers in the core.
     let anonymous = fixture.connect_as_peer(None).call(n2, forged.clone()).await;
     assert!(
-        matches!(anonymous, Err(CallError::NotConnected(Some(ConnectionRefusal::NotAMember)))),
+        anonymous.as_ref().err().and_then(CallError::refusal)
+            == Some(&ConnectionRefusal::NotAMember),
         "{anonymous:?}"
     );
     let as_n3 = fixture.connect_as_peer(Some(3));

@@ -53,8 +53,7 @@ async fn serve_through_view_changes(network: Arc<dyn Network>) {
     let error = early.put(b("k"), b("v")).await.expect_err("there is no server");
     assert_eq!(
         error.to_string(),
-        "not applied: no responsible server was reachable before the timeout: \
-         there is no primary yet"
+        "not applied: no responsible server was reachable: there is no primary yet"
     );
     cluster.start(1).await;
     cluster.wait_for_members(1, None).await;

@@ -245,3 +245,10 @@ mod quickstart;
 fn quickstart_runs() {
     quickstart::main();
 }
+
+#[test]
+fn decoding_refuses_input_above_its_limit() {
+    let bytes = protocol::codec::encode(&"text", 5).unwrap();
+    assert_eq!(protocol::codec::decode::<String>(&bytes, 5).unwrap(), "text");
+    assert!(protocol::codec::decode::<String>(&bytes, 4).is_err());
+}

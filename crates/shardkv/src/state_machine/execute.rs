@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use kvpaxos::Version;
 use lockmgr::StartTimestamp;
-use paxosrsm::SeqNum;
+use paxosrsm::{Codec, SeqNum};
 use protocol::codec;
 use shardmaster::ShardId;
 
 use super::{Group, OwnedShard};
 use crate::{
     AbortReason, Map, MiniTransaction, OpResult, TxnId,
-    command::{Decision, Response},
+    command::{Command, Decision, Response},
     session::{RequestOutcome, RequestRecord},
     shard::Intent,
     txn::{MAX_BYTES_PER_GROUP, MAX_PARTICIPANTS, Plan, StoredValue, plan},
@@ -65,6 +65,21 @@ impl Group {
             }
         }
         Response::Outcome(outcome)
+    }
+
+    /// Returns the outcome of a large `Exec` that was already applied, so that a retry does not
+    /// fill the log again. Logging a small retry costs less than decoding every request twice.
+    pub(super) fn recorded_outcome(&self, command: &Bytes) -> Option<Response> {
+        if command.len() <= net::limits::LARGE_FRAME || !Command::is_exec(command) {
+            return None;
+        }
+        let Command::Exec { id, body, .. } = Command::decode(command)? else { return None };
+        let shards = self.map.shards_of_keys(body.keys());
+        if self.wrong_group(&shards).is_some() || self.expired.contains(id.client) {
+            return None;
+        }
+        let response = self.recorded_response(id, &body, &shards)?;
+        matches!(response, Response::Outcome(_)).then_some(response)
     }
 
     /// Returns a prepared transaction whose locks conflict with `body`. `shards` are the shards of

@@ -66,6 +66,19 @@ fn txn_status(group: &Group, id: TxnId, shard: u16) -> TxnStatus {
 }
 
 #[test]
+fn retry_of_a_large_request_is_answered_without_the_log() {
+    let mut group = group_with_all_shards(4);
+    let command = exec_command(id(1, 1), 1, append("1k", &"v".repeat(MAX_VALUE)));
+    let bytes = paxosrsm::Codec::to_bytes(&command);
+    assert_eq!(group.cached_response(&bytes), None);
+    assert_eq!(group.apply(command), written(1));
+    assert_eq!(group.cached_response(&bytes), Some(written(1)));
+    for other in [group_with_even_shards(), Group::new(Gid(2))] {
+        assert_eq!(other.cached_response(&bytes), None);
+    }
+}
+
+#[test]
 fn duplicate_request_returns_stored_response() {
     let mut group = group_with_all_shards(4);
     assert_eq!(exec(&mut group, id(1, 1), append("1k", "a")), written(1));

@@ -177,18 +177,37 @@ fn lock_to_json(lock: &LockView) -> Value {
         "waiting": Value::from_iter(queue)})
 }
 
-/// Handlers for SIGTERM and SIGINT. Without them, a signal would leave the lock held until its
-/// lease expires.
+/// Handlers for SIGTERM, SIGINT and SIGHUP. Without them, a signal would leave the lock held or
+/// requested until its lease expires.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
+    /// `None` while SIGHUP is ignored.
+    hangup: Option<Signal>,
+}
+
+/// Returns whether this process was started with SIGHUP ignored, as by `nohup`. Needs Linux.
+fn is_hangup_ignored() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap_or_default();
+    // SIGHUP is the lowest bit.
+    u128::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & 1 != 0)
 }
 
 impl Signals {
+    fn new() -> std::io::Result<Self> {
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            hangup: if is_hangup_ignored() { None } else { Some(signal(SignalKind::hangup())?) },
+        })
+    }
+
     async fn next(&mut self) -> Exit {
         tokio::select! {
             _ = self.terminate.recv() => Exit::Terminated,
             _ = self.interrupt.recv() => Exit::Interrupted,
+            Some(()) = async { self.hangup.as_mut()?.recv().await } => Exit::HungUp,
         }
     }
 
@@ -208,9 +227,7 @@ impl Signals {
 
 /// Runs `synod lock with`: opens a session, runs the command under the lock, and cleans up.
 async fn run_with(flags: &WithFlags, format: Format) -> Result<(), CliError> {
-    let terminate = SignalKind::terminate();
-    let interrupt = SignalKind::interrupt();
-    let mut signals = Signals { terminate: signal(terminate)?, interrupt: signal(interrupt)? };
+    let mut signals = Signals::new()?;
     let options =
         OwnerOptions { lock_delay: flags.lock_delay, ..OwnerOptions::session(flags.lease) };
     let timeout = Duration::from_millis(flags.endpoints.timeout);
@@ -220,6 +237,8 @@ async fn run_with(flags: &WithFlags, format: Format) -> Result<(), CliError> {
         .await?;
     let name = &flags.name;
     let outcome = run_locked(&session, flags, &mut signals).await;
+    // A closing terminal may send SIGHUP twice, and the second must not stop the cleanup.
+    signals.hangup = None;
     if signals.interruptible(session.close()).await.is_err() {
         eprintln!(
             "synod: cannot close the session: `{name}` may be locked until its lease expires"
@@ -238,6 +257,7 @@ async fn run_with(flags: &WithFlags, format: Format) -> Result<(), CliError> {
         }
         eprintln!("synod: {message}");
     }
+    crate::logging::flush();
     if code == 0 { Ok(()) } else { std::process::exit(code) }
 }
 
@@ -255,8 +275,6 @@ async fn run_locked(
         wait => signals.interruptible(session.acquire(locks, wait)).await?,
     };
     let token = grants.first().and_then(|grant| grant.token).unwrap_or(Token(0));
-    // Ignore SIGHUP, so that the lease is renewed for as long as the command runs.
-    let _hangup = signal(SignalKind::hangup())?;
     let mut child = Command::new(program)
         .args(&flags.command[1..])
         .env("SYNOD_LOCK_NAME", name)
@@ -316,4 +334,4 @@ Example:
 The command gets SYNOD_LOCK_NAME, SYNOD_LOCK_SESSION and the fencing token SYNOD_LOCK_TOKEN. Its
 exit code is passed on. If the lock is lost, a warning is printed and the command keeps running;
 exit code 0 then becomes 5. While the command runs, SIGTERM, SIGHUP and Ctrl-C do not release
-the lock. Before that, SIGTERM and Ctrl-C cancel the request (exit codes 143 and 130).";
+the lock. Before that, they cancel the request (exit codes 143, 129 and 130).";

@@ -176,11 +176,14 @@ impl NodeFlags {
         };
         eprintln!("node {id} is listening on {}", server.addr);
         let serving = json!({"event": "serving", "node": id, "addr": server.addr.as_str()});
-        // A closed standard output does not stop a node.
-        let _ = output::print_if_json(format, &serving);
+        // A closed or unread standard output does not stop a node.
+        if format == Format::Json {
+            std::thread::Builder::new().spawn(move || output::print_json(&serving))?;
+        }
         let result = tokio::select! {
             result = server.wait() => result,
             _ = next_signal() => {
+                eprintln!("node {id} waits for its disk and then exits; signal again to exit now");
                 // Closing the log on a stalled disk blocks this thread, so another thread waits for
                 // the second signal. Shutdown proceeds even if that thread cannot be spawned.
                 let _ = std::thread::Builder::new().spawn(move || {

@@ -348,10 +348,12 @@ async fn choose_source(
     }
     let read = ClientRequest { is_command: false, bytes: Query::Get(Bytes::new()).to_bytes() };
     let deadline = Instant::now() + timeout;
+    let mut retries = net::Retries::new(timeout);
     for &server in connections.servers().iter().cycle().take_while(|_| Instant::now() < deadline) {
         // Only the node that has evaluated a linearizable read is known to have applied every
         // acknowledged write. If it no longer leads, it may have restarted since.
-        if let (AttemptResult::Done(_, hint), _) = connections.attempt(server, read.clone()).await {
+        let result = connections.attempt(server, read.clone(), &mut retries).await;
+        if let AttemptResult::Done(_, hint) = result {
             let leader = hint.unwrap_or(server);
             if is_unlisted(&leader) {
                 return Err(download_error(leader, "is the leader; add it to --peers"));

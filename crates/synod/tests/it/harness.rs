@@ -110,7 +110,9 @@ pub(crate) fn assert_fails(output: &Output, expected: i32, message: &str) {
     assert_eq!(exit_code(output), expected, "{errors}");
     assert!(errors.contains(message), "{errors:?} does not contain {message:?}");
     assert!(!errors.contains("panicked"), "{errors}");
-    assert!(expected == 2 || errors.lines().count() == 1, "more than one line: {errors}");
+    let is_log = |line: &str| matches!(line.split_whitespace().nth(1), Some("INFO" | "WARN"));
+    let line_count = errors.lines().filter(|line| !is_log(line)).count();
+    assert!(expected == 2 || line_count == 1, "more than one line: {errors}");
 }
 
 /// Polls a condition until it holds. Returns `false` after [`TIMEOUT`].

@@ -99,6 +99,25 @@ fn waiter_is_listed_until_timeout_or_signal() {
 }
 
 #[test]
+fn waiter_that_hangs_up_withdraws_its_request_unless_under_nohup() {
+    let service = TestCluster::launch(Topology::Locks);
+    let holder = start_holder(&service, "k");
+    let start_and_hang_up = |disposition: &str| {
+        let mut command = crate::harness::program("env");
+        command.args([disposition, crate::harness::SYNOD, "lock", "with", "k", "--wait", "1m"]);
+        command.args(["--locks", &service.endpoints().to_string(), "--", "true"]);
+        let waiter = BackgroundProcess::start(&mut command);
+        wait_until("the request waits", || service.run_ok("lock list").contains("waits"));
+        signal(waiter.child.id(), Signal::HUP);
+        waiter
+    };
+    assert_eq!(start_and_hang_up("--default-signal=HUP").wait_for_exit().0, 129);
+    assert!(!service.run_ok("lock list").contains("waits"));
+    let waiter = start_and_hang_up("--ignore-signal=HUP");
+    assert_eq!((finish_holder(holder, 0).0, waiter.wait_for_exit().0), (0, 0));
+}
+
+#[test]
 fn paused_holder_loses_lock_and_lock_delay_applies() {
     let service = TestCluster::launch(Topology::Locks);
     // After a lost lock, exit code 0 becomes 5 (outcome unknown); other codes are passed on.

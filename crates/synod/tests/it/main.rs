@@ -1,7 +1,9 @@
 //! End-to-end tests of the `synod` binary, with real processes, sockets and files.
 
 mod bench;
+mod client_retries;
 mod commands;
+mod connections;
 mod demo;
 mod docs;
 mod flags;
@@ -19,4 +21,13 @@ mod wal_and_snapshot;
 
 sim::mutants! {
     "keys::typed_address_selects_store" => [typed_address_is_ignored],
+    "client_retries::not_applied_is_true_whenever_the_time_ends" => [last_attempt_counts_as_unsent],
+    "client_retries::large_values_cross_a_slow_link" => [
+        attempt_timeout_ignores_size,
+        attempt_timeout_never_doubles,
+    ],
+    "client_retries::small_requests_do_not_end_a_large_one" => [queued_calls_end_a_long_transfer],
+    "client_retries::write_that_a_follower_cannot_forward_is_not_applied" => [
+        unsent_forward_counts_as_unknown,
+    ],
 }
