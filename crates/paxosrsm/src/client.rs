@@ -195,6 +195,12 @@ impl<V> Connections<V> {
         extract(reply).ok_or(CallError::UnexpectedReply)
     }
 
+    /// Sends a query to `server`, without retries.
+    pub async fn query_once(&self, server: NodeId, query: Bytes) -> Result<Bytes, CallError> {
+        let extract = |reply| if let Reply::Done(body) = reply { Some(body.bytes) } else { None };
+        self.request(server, Request::query(query), extract).await
+    }
+
     /// Returns the status of `server`.
     pub async fn status(&self, server: NodeId) -> Result<NodeStatus, CallError> {
         let extract = |reply| if let Reply::Status(body) = reply { Some(*body) } else { None };

@@ -276,7 +276,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         {
             return fx.reply_immediately(responder, ClientReply::local(response));
         }
-        if !request.is_command && mutants::is_enabled("deposed-leader-reads") {
+        if !request.is_command
+            && (self.application.allows_stale_read(&request.bytes)
+                || mutants::is_enabled("deposed-leader-reads"))
+        {
             return self.run_query(responder, &request.bytes, fx);
         }
         let to_request =

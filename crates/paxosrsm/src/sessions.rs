@@ -244,6 +244,10 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
         session.response.clone().map(Response::Done)
     }
 
+    fn allows_stale_read(query: &Bytes) -> bool {
+        M::allows_stale_read(query)
+    }
+
     fn query(&self, query: Self::Query) -> Self::QueryResult {
         self.machine.query(query)
     }

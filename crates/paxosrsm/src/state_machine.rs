@@ -99,6 +99,13 @@ pub trait StateMachine: Sized + Send + 'static {
         None
     }
 
+    /// Returns whether any replica may answer this encoded query from its own state, without a
+    /// leader. Such a query is not linearizable.
+    #[must_use]
+    fn allows_stale_read(_query: &Bytes) -> bool {
+        false
+    }
+
     /// Evaluates a query on the current state.
     fn query(&self, query: Self::Query) -> Self::QueryResult;
 

@@ -45,7 +45,7 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut nodes = BTreeMap::new();
     for gid in [1_u16, 2] {
         let storage = Storage { group: Gid(u32::from(gid)), ..Storage::in_memory(u64::from(gid)) };
-        let (network_config, master) = (network_config(10 * gid), connections.master().clone());
+        let (network_config, master) = (network_config(10 * gid), address(1));
         let options = NodeOptions {
             network_config,
             master,

@@ -23,7 +23,8 @@ const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// The backoff doubles up to this limit.
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How many times one request is redirected to the old owner of a migrating shard.
+/// How many times one request is redirected to the old owner of a migrating shard. After that,
+/// only one in this many attempts is.
 const MAX_REDIRECTS: u32 = 8;
 
 /// The next thing that the caller must do for a request.
@@ -104,7 +105,7 @@ pub struct PendingRequest {
     backoff: Duration,
     /// Attempts that ended without a result or a usable leader hint.
     failed_attempts: usize,
-    /// How many times the request was redirected to an old owner.
+    /// How many times the new owner did not have the shard yet.
     redirects: u32,
     /// The group of the last attempt.
     gid: Gid,
@@ -470,28 +471,32 @@ impl Clerk {
         let was_redirected =
             shards.iter().any(|shard| self.redirects.get(shard) == Some(&pending.gid));
         if was_redirected {
-            // The old owner has frozen the shard, so the new owner serves it now or soon.
-            self.clear_redirects(&shards);
+            // This old owner has frozen the shard, or never received it.
+            let is_split = self.redirect_to_next_source(pending);
             // Two-phase commit commands are answered shard by shard.
             let is_per_shard = match &pending.request {
                 ShardRequest::Command(_, command) => !matches!(command, Command::Exec { .. }),
                 _ => false,
             };
-            if shards.len() > 1 && !is_per_shard && !pending.may_have_applied {
+            let can_refuse = !(pending.may_have_applied && pending.is_id_assigned_by_clerk);
+            if is_split || shards.len() > 1 && !is_per_shard && can_refuse {
                 // Some shards may have migrated and others not, so that no group serves them all.
                 // Let the caller split the request.
                 return self.finish(pending, Step::Refused(RefusalReason::MultipleGroups));
             }
             let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
+            if wrong_group.config > cached_config && pending.redirects >= MAX_REDIRECTS {
+                return Step::FetchMap(cached_config, jitter);
+            }
             return self.attempt(pending, jitter);
         }
-        let is_known_group =
-            self.map.as_ref().is_some_and(|map| map.members(wrong_group.previous_owner).is_some());
-        if is_known_group && pending.redirects < MAX_REDIRECTS {
+        if let Some(old_owner) = self.old_owner(&shards, wrong_group) {
             pending.redirects += 1;
-            self.redirects
-                .extend(shards.into_iter().map(|shard| (shard, wrong_group.previous_owner)));
-            return self.attempt(pending, Duration::ZERO);
+            if pending.redirects <= MAX_REDIRECTS || pending.redirects.is_multiple_of(MAX_REDIRECTS)
+            {
+                self.redirects.extend(shards.into_iter().map(|shard| (shard, old_owner)));
+                return self.attempt(pending, Duration::ZERO);
+            }
         }
         if wrong_group.config > cached_config
             || (wrong_group.config == cached_config && wrong_group.previous_owner == Gid::NONE)
@@ -502,8 +507,21 @@ impl Clerk {
         self.retry(pending)
     }
 
-    /// Tries the hinted leader or the next replica. Refreshes the map after all replicas have
-    /// failed twice.
+    /// Returns the group that may still serve a shard which has not reached its new owner.
+    fn old_owner(&self, shards: &[ShardId], wrong_group: WrongGroup) -> Option<Gid> {
+        let map = self.map.as_ref()?;
+        // A new owner that is stuck in an earlier configuration cannot name the old one.
+        let is_unknown = |shard: &&ShardId| {
+            map.assignment(**shard).is_some_and(|assignment| assignment.since > wrong_group.config)
+        };
+        match shards.iter().find(is_unknown) {
+            Some(shard) => map.sources(*shard).next(),
+            None => Some(wrong_group.previous_owner).filter(|gid| map.members(*gid).is_some()),
+        }
+    }
+
+    /// Tries the hinted leader or the next replica. Turns to an old owner after all replicas have
+    /// failed, and refreshes the map after they have failed twice.
     fn try_other_replica(&mut self, pending: &mut PendingRequest, leader: Option<NodeId>) -> Step {
         let Some(map) = &self.map else { return self.retry(pending) };
         let Some(members) = map.members(pending.gid) else { return self.retry(pending) };
@@ -524,24 +542,31 @@ impl Clerk {
         let is_redirected = self.redirects.values().any(|gid| *gid == pending.gid);
         // Give up sooner on an old owner: it may have been shut down for good.
         let max_attempts = if is_redirected { members.len() } else { 2 * members.len() };
+        let should_refresh = pending.failed_attempts.is_multiple_of(max_attempts);
+        // If each attempt runs into its timeout, a second round would outlast the request.
+        let should_redirect = should_refresh || pending.failed_attempts == members.len();
         let delay = self.next_backoff(pending);
-        if pending.failed_attempts.is_multiple_of(max_attempts) {
-            self.redirect_to_old_owners(pending);
+        if should_redirect && self.redirect_to_next_source(pending) {
+            return Step::Refused(RefusalReason::MultipleGroups);
+        }
+        if should_refresh {
             return Step::FetchMap(cached_config, delay);
         }
         self.attempt(pending, delay)
     }
 
-    /// Falls back to the previous owners when a group is unreachable. They still serve any shard
-    /// that the group has not pulled yet.
-    fn redirect_to_old_owners(&mut self, pending: &PendingRequest) {
-        for shard in self.shards_of(pending) {
-            let assignment = self.map.as_ref().and_then(|map| map.assignment(shard));
-            let old = assignment.filter(|assignment| {
-                assignment.previous_owner.is_some() && assignment.gid == pending.gid
-            });
+    /// Routes each shard to the next group that may serve it: from the owner back through the
+    /// earlier owners, and then to the owner again.
+    ///
+    /// Returns whether the shards now go to different groups, and the caller can split the request.
+    fn redirect_to_next_source(&mut self, pending: &PendingRequest) -> bool {
+        let (Some(map), shards) = (&self.map, self.shards_of(pending)) else { return false };
+        for &shard in &shards {
+            let candidates = std::iter::once(map.owner(shard)).chain(map.sources(shard));
+            let next = candidates.skip_while(|gid| *gid != pending.gid).nth(1);
             self.redirects.swap_remove(&shard);
-            self.redirects.extend(old.map(|assignment| (shard, assignment.previous_owner)));
+            self.redirects.extend(next.map(|gid| (shard, gid)));
         }
+        !pending.is_id_assigned_by_clerk && self.group_by_owner(&shards).len() > 1
     }
 }

@@ -420,7 +420,7 @@ impl Client {
         *renew_at = (*renew_at).max(now + RENEW_RETRY_INTERVAL);
     }
 
-    /// Fetches the latest shard map.
+    /// Fetches the latest shard map. It may be outdated while the shardmaster has no majority.
     ///
     /// # Errors
     ///
@@ -535,7 +535,12 @@ impl Client {
                 MasterRequest::FetchMap(known)
                     if shared.clerk().map().is_none_or(|map| map.num <= known) =>
                 {
-                    master.map(None).await.map(|map| shared.clerk().update_map(map))
+                    // An outdated map is safe, because groups refuse shards that they do not serve.
+                    let map = match master.map(None).await {
+                        Err(error) => master.newest_known_map().await.ok_or(error),
+                        latest => latest,
+                    };
+                    map.map(|map| shared.clerk().update_map(map))
                 }
                 MasterRequest::Register(old) if shared.clerk().client_id() == old => {
                     master.register().await.map(|id| {

@@ -5,7 +5,7 @@ use kvpaxos::Version;
 use lockmgr::StartTimestamp;
 use paxosrsm::{SeqNum, impl_codec};
 use serde::{Deserialize, Serialize};
-use shardmaster::{ConfigNum, ExpiredClients, Gid, Members, ShardId, ShardMap};
+use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupIdentity, Members, ShardId, ShardMap};
 
 use crate::{
     MiniTransaction, ReadResult, TxnId,
@@ -23,7 +23,7 @@ const READ_FOR_UPDATE_TAG: u8 = 6;
 /// A change to a group's state.
 ///
 /// `Exec` is a client request. `Prepare`, `Decide`, `Fence` and `Forget` implement two-phase
-/// commit. The rest come from [migrators](crate::migrator).
+/// commit. `Identify` precedes a join. The rest come from [migrators](crate::migrator).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Executes a transaction whose keys are all in this group.
@@ -69,6 +69,7 @@ pub enum Command {
     /// These client ids have expired: the group refuses them and forgets their responses.
     ExpireClients(ExpiredClients),
     /// Stops serving an outgoing shard. The new owner sends this when its copy is nearly complete.
+    /// It is refused once the group has adopted a later configuration that reassigns the shard.
     Freeze {
         /// The migrating shard.
         shard: ShardId,
@@ -101,6 +102,16 @@ pub enum Command {
         /// The configuration that reassigned the shard.
         config: ConfigNum,
     },
+    /// Stops waiting for an incoming shard and drops the partial copy. Sent after
+    /// [`QueryResult::Superseded`].
+    Abandon {
+        /// The incoming shard.
+        shard: ShardId,
+        /// The configuration that assigned the shard to this group.
+        config: ConfigNum,
+    },
+    /// Gives the group this identity, unless it has one.
+    Identify(GroupIdentity),
 }
 
 /// A transaction's commit or abort decision, addressed to one shard.
@@ -181,6 +192,8 @@ pub enum Response {
     TxnStatus(Vec<TxnStatus>),
     /// The command was applied, or had nothing left to do.
     Ok,
+    /// The group's identity after an `Identify`.
+    Identity(GroupIdentity),
     /// Not applied: the group has not reached the command's configuration yet.
     ConfigNotReached,
     /// Not applied: the command is invalid or outdated.
@@ -256,6 +269,9 @@ pub enum QueryResult {
     ConfigNotReached,
     /// The group has dropped the requested shard, or never had it.
     NoSuchShard,
+    /// The group has held the shard under a later assignment. If the owner in the requested
+    /// configuration has not received the shard, it never will.
+    Superseded,
     /// The migrator's outstanding work.
     PendingMigrations(Box<PendingMigrations>),
     /// The served shards.
@@ -291,13 +307,15 @@ pub struct PreparedTxn {
 /// A group's migration state, as polled by its migrator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingMigrations {
+    /// The group's identity, if it has one.
+    pub identity: Option<GroupIdentity>,
     /// The group's current configuration.
     pub config: ConfigNum,
     /// The client ids that the group knows to have expired.
     pub expired: ExpiredClients,
-    /// Whether the group may advance to the next configuration.
+    /// Whether no shard is incoming, so that the group may advance to the next configuration.
     pub can_reconfigure: bool,
-    /// The shards to pull.
+    /// The shards to pull, once for each group that may have them.
     pub incoming: Vec<IncomingShard>,
     /// Frozen shards that await dropping, each with the configuration that reassigned it and its
     /// new owner.
@@ -315,7 +333,7 @@ pub struct IncomingShard {
     pub shard: ShardId,
     /// The configuration that reassigned the shard.
     pub config: ConfigNum,
-    /// The old owner.
+    /// An old owner that may have the shard.
     pub from: Gid,
     /// The old owner's replicas, known even if it has left the cluster.
     pub members: Members,

@@ -21,6 +21,8 @@
 //!   have installed all its shards.
 //! - **Complete migration.** Sessions, locks and prepared transactions move with their shard. Other
 //!   shards stay available meanwhile.
+//! - **A dead new owner is skipped.** Until the freeze, the old owner serves the shard and follows
+//!   later configurations.
 //!
 //! # Assumptions
 //!

@@ -13,13 +13,18 @@
 //! ```
 //!
 //! `Chunk` and `Freeze` go to the old owner. The other commands go to the migrator's own group.
+//!
+//! A shard that was reassigned before it had arrived is pulled from all its recent owners at once.
+//! At most one of them offers it. If the shard has skipped this group, the pull ends in `Abandon`.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use paxosrsm::Codec;
 use protocol::{Time, mutants};
-use shardmaster::{ConfigNum, ExpiredClients, Gid, Members, Report, ShardId, ShardMap};
+use shardmaster::{
+    ConfigNum, ExpiredClients, Gid, GroupIdentity, Members, Report, ShardId, ShardMap,
+};
 
 use crate::{
     Map,
@@ -52,7 +57,7 @@ pub enum MigratorRequest {
     /// A command to another group.
     RemoteCommand(Gid, Members, Command),
     /// Asks the shardmaster for this group's next configuration after the given one.
-    NextConfig(Gid, ConfigNum),
+    NextConfig(Gid, ConfigNum, Option<GroupIdentity>),
     /// Asks the shardmaster whether each group has installed the given configuration.
     Installed(Vec<(Gid, ConfigNum)>),
     /// Asks the shardmaster for the latest configuration, to refresh addresses.
@@ -92,13 +97,21 @@ struct MigrationId {
     config: ConfigNum,
 }
 
+/// A migration, and an old owner that may have its shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Source {
+    shard: ShardId,
+    config: ConfigNum,
+    gid: Gid,
+}
+
 /// Identifies one attempt to pull a shard.
 ///
 /// Replies to an abandoned attempt must be ignored. Deletions reorder the old owner's keys, so
 /// mixing chunks of two attempts could lose a key.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct PullId {
-    migration: MigrationId,
+    source: Source,
     attempt: u64,
 }
 
@@ -106,7 +119,6 @@ struct PullId {
 #[derive(Clone, Debug)]
 struct ShardPull {
     attempt: u64,
-    from: Gid,
     members: Members,
     /// The start of the most recently requested chunk.
     cursor: Cursor,
@@ -116,20 +128,26 @@ struct ShardPull {
     catch_up_rounds: u32,
 }
 
+/// A request of a pull.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum PullStep {
+    Fetch,
+    /// Carries the cursor after the chunk, and whether to freeze the old owner next.
+    Install(Cursor, bool),
+    Freeze,
+}
+
 /// The context needed to handle the reply to a request in flight.
 #[derive(Clone, Debug, PartialEq)]
 enum Purpose {
     Poll,
-    /// Carries the expired client ids that the group already knows.
-    NextConfig(ExpiredClients),
+    /// Carries the expired client ids that the group already knows, and whether it can advance.
+    NextConfig(ExpiredClients, bool),
     LatestConfig,
     Installed(Vec<MigrationId>),
     /// A `Reconfigure` or `ExpireClients` command.
     Reconfigure,
-    Fetch(PullId),
-    /// Carries the cursor after the chunk, and whether to freeze the old owner next.
-    Install(PullId, Cursor, bool),
-    Freeze(PullId),
+    Pull(PullId, PullStep),
     Report,
     Drop,
     FreeDropped(MigrationId),
@@ -142,7 +160,7 @@ pub struct Migrator {
     last_id: u64,
     in_flight: Map<RequestId, Purpose>,
     next_poll: Time,
-    pulls: Map<MigrationId, ShardPull>,
+    pulls: Map<Source, ShardPull>,
     /// Fetched when a group does not answer: its addresses may have changed.
     latest_map: ShardMap,
     /// The configuration last reported to the shardmaster as installed.
@@ -196,12 +214,6 @@ impl Migrator {
     pub fn on_reply(&mut self, now: Time, id: RequestId, reply: MigratorReply) -> Requests {
         let mut requests = Requests::new();
         let Some(purpose) = self.in_flight.swap_remove(&id) else { return requests };
-        if let Purpose::Fetch(pull_id) | Purpose::Install(pull_id, ..) | Purpose::Freeze(pull_id) =
-            &purpose
-            && self.pulls.get(&pull_id.migration).is_none_or(|pull| pull.attempt != pull_id.attempt)
-        {
-            return requests;
-        }
         match (purpose, reply) {
             (
                 Purpose::Poll,
@@ -209,12 +221,18 @@ impl Migrator {
             ) => {
                 self.on_pending_migrations(now, *migrations, &mut requests);
             }
-            (Purpose::NextConfig(known), MigratorReply::NextConfig(map, expired)) => {
+            (
+                Purpose::NextConfig(known, can_reconfigure),
+                MigratorReply::NextConfig(map, expired),
+            ) => {
                 if expired > known {
                     let expire = MigratorRequest::LocalCommand(Command::ExpireClients(expired));
                     self.send(Purpose::Reconfigure, expire, &mut requests);
                 }
-                if let Some(map) = map {
+                // A group that joins anew no longer waits for the shards of its earlier membership.
+                if let Some(map) = map
+                    && (can_reconfigure || map.since(self.gid) == Some(map.num))
+                {
                     let reconfigure =
                         MigratorRequest::LocalCommand(Command::Reconfigure(Box::new(map)));
                     self.send(Purpose::Reconfigure, reconfigure, &mut requests);
@@ -232,30 +250,8 @@ impl Migrator {
             }
             (Purpose::LatestConfig, MigratorReply::LatestConfig(map)) => self.latest_map = map,
             (Purpose::Reconfigure | Purpose::FreeDropped(_), _) => self.poll_now(now),
-            (
-                Purpose::Fetch(PullId { migration, .. }),
-                MigratorReply::QueryResult(QueryResult::Chunk(chunk)),
-            ) => {
-                self.on_fetched(migration, chunk, &mut requests);
-            }
-            (
-                Purpose::Install(PullId { migration, .. }, next, should_freeze),
-                MigratorReply::Response(Response::Ok),
-            ) => {
-                self.on_installed(now, migration, next, should_freeze, &mut requests);
-            }
-            (Purpose::Freeze(PullId { migration, .. }), MigratorReply::Response(Response::Ok)) => {
-                self.fetch(migration, &mut requests);
-            }
-            // A step failed. Abandon the pull; a later poll restarts it.
-            (
-                Purpose::Fetch(pull_id) | Purpose::Install(pull_id, ..) | Purpose::Freeze(pull_id),
-                reply,
-            ) => {
-                self.pulls.swap_remove(&pull_id.migration);
-                if reply == MigratorReply::Timeout && !self.is_in_flight(&Purpose::LatestConfig) {
-                    self.send(Purpose::LatestConfig, MigratorRequest::LatestConfig, &mut requests);
-                }
+            (Purpose::Pull(pull_id, step), reply) => {
+                self.on_pull_reply(now, pull_id, step, reply, &mut requests)
             }
             // Report again soon: old owners and operators wait for this.
             (Purpose::Report, MigratorReply::Timeout) => self.reported = None,
@@ -270,10 +266,10 @@ impl Migrator {
     pub fn decode_reply(&self, id: RequestId, bytes: &Bytes) -> MigratorReply {
         use shardmaster::QueryResult as MasterResult;
         let reply = match self.in_flight.get(&id) {
-            Some(Purpose::Poll | Purpose::Fetch(..)) => {
+            Some(Purpose::Poll | Purpose::Pull(_, PullStep::Fetch)) => {
                 QueryResult::decode(bytes).map(MigratorReply::QueryResult)
             }
-            Some(Purpose::NextConfig(_) | Purpose::Installed(_) | Purpose::LatestConfig) => {
+            Some(Purpose::NextConfig(..) | Purpose::Installed(_) | Purpose::LatestConfig) => {
                 match MasterResult::decode(bytes) {
                     Some(MasterResult::NextConfig(map, expired)) => {
                         Some(MigratorReply::NextConfig(map, expired))
@@ -311,8 +307,8 @@ impl Migrator {
         migrations: PendingMigrations,
         requests: &mut Requests,
     ) {
-        // A configuration counts as installed once all its incoming shards have arrived.
-        let installed = match migrations.incoming.is_empty() {
+        // A configuration counts as installed once the group waits for none of its shards.
+        let installed = match migrations.can_reconfigure {
             true => migrations.config,
             false => ConfigNum(migrations.config.0.saturating_sub(1)),
         };
@@ -339,17 +335,15 @@ impl Migrator {
             }
         }
         let is_reconfiguring =
-            |purpose: &Purpose| matches!(purpose, Purpose::NextConfig(_) | Purpose::Reconfigure);
+            |purpose: &Purpose| matches!(purpose, Purpose::NextConfig(..) | Purpose::Reconfigure);
         if !self.in_flight.values().any(is_reconfiguring) {
-            // A group that cannot advance still needs the expired client ids from the reply. No
-            // configuration follows `u64::MAX`, so it gets only those.
-            let from =
-                if migrations.can_reconfigure { migrations.config } else { ConfigNum(u64::MAX) };
+            // A group that cannot advance still needs the expired client ids from the reply.
+            let from = migrations.config;
             let from =
                 if mutants::is_enabled("skips-a-configuration") { from.next() } else { from };
             self.send(
-                Purpose::NextConfig(migrations.expired),
-                MigratorRequest::NextConfig(self.gid, from),
+                Purpose::NextConfig(migrations.expired, migrations.can_reconfigure),
+                MigratorRequest::NextConfig(self.gid, from, migrations.identity),
                 requests,
             );
         }
@@ -357,7 +351,7 @@ impl Migrator {
             self.reported = Some(installed);
             self.next_report = now.plus(REPORT_INTERVAL);
             let load = self.update_rates(now, migrations.op_counts);
-            let report = Report { gid: self.gid, installed, load };
+            let report = Report { gid: self.gid, identity: migrations.identity, installed, load };
             self.send(Purpose::Report, MigratorRequest::Report(report), requests);
         }
     }
@@ -393,96 +387,126 @@ impl Migrator {
 impl Migrator {
     fn start_pull(&mut self, incoming: IncomingShard, requests: &mut Requests) {
         let IncomingShard { shard, config, from, members, cursor } = incoming;
-        let migration = MigrationId { shard, config };
-        let active = self.pulls.values().filter(|pull| pull.from == from).count();
-        if active < MAX_PULLS_PER_GROUP && !self.pulls.contains_key(&migration) {
+        let source = Source { shard, config, gid: from };
+        let active = self.pulls.keys().filter(|source| source.gid == from).count();
+        if active < MAX_PULLS_PER_GROUP && !self.pulls.contains_key(&source) {
             let members = self.latest_map.members(from).cloned().unwrap_or(members);
             // `last_id` is unique per attempt, because every attempt sends a request.
             let pull = ShardPull {
                 attempt: self.last_id,
-                from,
                 members,
                 cursor,
                 prefetched: None,
                 is_installing: false,
                 catch_up_rounds: 0,
             };
-            self.pulls.insert(migration, pull);
-            self.fetch(migration, requests);
+            self.pulls.insert(source, pull);
+            self.fetch(source, requests);
         }
     }
 
-    fn fetch(&mut self, migration: MigrationId, requests: &mut Requests) {
-        let Some(pull) = self.pulls.get(&migration) else { return };
-        let (pull_id, from) = (PullId { migration, attempt: pull.attempt }, pull.cursor);
-        let query = Query::Chunk { shard: migration.shard, config: migration.config, from };
-        let request = MigratorRequest::RemoteQuery(pull.from, pull.members.clone(), query);
-        self.send(Purpose::Fetch(pull_id), request, requests);
-    }
-
-    fn on_fetched(
+    fn on_pull_reply(
         &mut self,
-        migration: MigrationId,
-        chunk: TransferChunk,
+        now: Time,
+        pull_id: PullId,
+        step: PullStep,
+        reply: MigratorReply,
         requests: &mut Requests,
     ) {
-        let Some(pull) = self.pulls.get_mut(&migration) else { return };
+        let PullId { source, attempt } = pull_id;
+        if self.pulls.get(&source).is_none_or(|pull| pull.attempt != attempt) {
+            return;
+        }
+        match (step, reply) {
+            (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Chunk(chunk))) => {
+                self.on_fetched(source, chunk, requests);
+            }
+            (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Superseded)) => {
+                let abandon = Command::Abandon { shard: source.shard, config: source.config };
+                // Like the last chunk, this ends the pull.
+                let purpose = Purpose::Pull(pull_id, PullStep::Install(Cursor::End, false));
+                self.send(purpose, MigratorRequest::LocalCommand(abandon), requests);
+            }
+            (PullStep::Install(next, should_freeze), MigratorReply::Response(Response::Ok)) => {
+                self.on_installed(now, source, next, should_freeze, requests);
+            }
+            (PullStep::Freeze, MigratorReply::Response(Response::Ok)) => {
+                self.fetch(source, requests)
+            }
+            // A step failed. End the pull; a later poll restarts it.
+            (_, reply) => {
+                self.pulls.swap_remove(&source);
+                if reply == MigratorReply::Timeout && !self.is_in_flight(&Purpose::LatestConfig) {
+                    self.send(Purpose::LatestConfig, MigratorRequest::LatestConfig, requests);
+                }
+            }
+        }
+    }
+
+    fn fetch(&mut self, source: Source, requests: &mut Requests) {
+        let Some(pull) = self.pulls.get(&source) else { return };
+        let (pull_id, from) = (PullId { source, attempt: pull.attempt }, pull.cursor);
+        let query = Query::Chunk { shard: source.shard, config: source.config, from };
+        let request = MigratorRequest::RemoteQuery(source.gid, pull.members.clone(), query);
+        self.send(Purpose::Pull(pull_id, PullStep::Fetch), request, requests);
+    }
+
+    fn on_fetched(&mut self, source: Source, chunk: TransferChunk, requests: &mut Requests) {
+        let Some(pull) = self.pulls.get_mut(&source) else { return };
         pull.prefetched = Some(chunk);
         if !pull.is_installing {
-            self.install_next(migration, requests);
+            self.install_next(source, requests);
         }
     }
 
     /// Installs the fetched chunk and prefetches the next one.
-    fn install_next(&mut self, migration: MigrationId, requests: &mut Requests) {
-        let Some(pull) = self.pulls.get_mut(&migration) else { return };
+    fn install_next(&mut self, source: Source, requests: &mut Requests) {
+        let Some(pull) = self.pulls.get_mut(&source) else { return };
         let Some(chunk) = pull.prefetched.take() else { return };
         let (from, next) = (pull.cursor, chunk.next);
         if chunk.items.is_empty() && next == from {
-            return self.freeze_old_owner(migration, requests);
+            return self.freeze_old_owner(source, requests);
         }
         pull.catch_up_rounds += u32::from(matches!(next, Cursor::Changes(_)));
         let should_freeze = chunk.is_caught_up || pull.catch_up_rounds == MAX_CATCH_UP_ROUNDS;
         (pull.cursor, pull.is_installing) = (next, true);
-        let pull_id = PullId { migration, attempt: pull.attempt };
-        let install =
-            Command::Install { shard: migration.shard, config: migration.config, from, chunk };
+        let pull_id = PullId { source, attempt: pull.attempt };
+        let install = Command::Install { shard: source.shard, config: source.config, from, chunk };
         self.send(
-            Purpose::Install(pull_id, next, should_freeze),
+            Purpose::Pull(pull_id, PullStep::Install(next, should_freeze)),
             MigratorRequest::LocalCommand(install),
             requests,
         );
         if !should_freeze && next != Cursor::End {
-            self.fetch(migration, requests);
+            self.fetch(source, requests);
         }
     }
 
     fn on_installed(
         &mut self,
         now: Time,
-        migration: MigrationId,
+        source: Source,
         next: Cursor,
         should_freeze: bool,
         requests: &mut Requests,
     ) {
-        let Some(pull) = self.pulls.get_mut(&migration) else { return };
+        let Some(pull) = self.pulls.get_mut(&source) else { return };
         pull.is_installing = false;
         if next == Cursor::End {
-            self.pulls.swap_remove(&migration);
+            self.pulls.swap_remove(&source);
             self.poll_now(now);
         } else if should_freeze {
-            self.freeze_old_owner(migration, requests);
+            self.freeze_old_owner(source, requests);
         } else {
-            self.install_next(migration, requests);
+            self.install_next(source, requests);
         }
     }
 
-    fn freeze_old_owner(&mut self, migration: MigrationId, requests: &mut Requests) {
-        let Some(pull) = self.pulls.get(&migration) else { return };
-        let freeze = Command::Freeze { shard: migration.shard, config: migration.config };
-        let (pull_id, members) =
-            (PullId { migration, attempt: pull.attempt }, pull.members.clone());
-        let request = MigratorRequest::RemoteCommand(pull.from, members, freeze);
-        self.send(Purpose::Freeze(pull_id), request, requests);
+    fn freeze_old_owner(&mut self, source: Source, requests: &mut Requests) {
+        let Some(pull) = self.pulls.get(&source) else { return };
+        let freeze = Command::Freeze { shard: source.shard, config: source.config };
+        let (pull_id, members) = (PullId { source, attempt: pull.attempt }, pull.members.clone());
+        let request = MigratorRequest::RemoteCommand(source.gid, members, freeze);
+        self.send(Purpose::Pull(pull_id, PullStep::Freeze), request, requests);
     }
 }

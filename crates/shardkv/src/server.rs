@@ -36,15 +36,15 @@ use crate::{
     txn_scheduler::StuckTxn,
 };
 
-/// The timeout of one migrator request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of one migrator request with its retries: enough for large chunks on a slow link.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The options of a node, shared by all groups that it hosts.
 pub struct NodeOptions {
     /// The network, and the addresses of this node and its peers.
     pub network_config: NetworkConfig,
-    /// Connections to the shardmaster.
-    pub master: shardmaster::Connections,
+    /// The addresses of the shardmaster's replicas.
+    pub master: BTreeMap<NodeId, Addr>,
     /// The bytes of applied commands after which a group takes a snapshot.
     pub snapshot_bytes: u64,
     /// The resolver for stuck transactions.
@@ -75,6 +75,13 @@ pub async fn open<E: ConsensusEngine>(
         BTreeMap::new(),
         seed,
     );
+    let master = shardmaster::Connections::for_node(
+        Arc::clone(&network_config.network),
+        network_config.cluster,
+        Some(me),
+        master,
+        seed,
+    );
     let config = Config { me, snapshot_bytes };
     let (mut node, replicas) =
         open_all(groups, config, network_config, |server, handles: &ReplicaHandles<E>| {
@@ -102,8 +109,8 @@ pub async fn open<E: ConsensusEngine>(
     Ok(node)
 }
 
-/// Clients may send transaction commands, and other nodes may also copy and freeze a shard. All
-/// other commands come from the local migrator, which bypasses this service.
+/// Clients may send transaction commands and `Identify`. Other nodes may also copy and freeze a
+/// shard. All other commands come from the local migrator, which bypasses this service.
 impl RequestValidator for Group {
     const SERVICE: &'static str = "shards";
 
@@ -114,6 +121,7 @@ impl RequestValidator for Group {
             | Command::Prepare { .. }
             | Command::Decide(_)
             | Command::Fence { .. }
+            | Command::Identify(_)
             | Command::Forget(_) => true,
             Command::Freeze { .. } => node.is_some(),
             _ => false,
@@ -266,9 +274,9 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
                     RetryingClient::new(self.other_groups.to_group(gid, &addrs(&members)), seed);
                 client.submit_without_session(command.to_bytes(), REQUEST_TIMEOUT).await.ok()
             }
-            MigratorRequest::NextConfig(gid, current) => {
-                let reply =
-                    self.query_master(&shardmaster::Query::NextConfig { gid, current }, seed).await;
+            MigratorRequest::NextConfig(gid, current, identity) => {
+                let query = shardmaster::Query::NextConfig { gid, current, identity };
+                let reply = self.query_master(&query, seed).await;
                 reply.filter(|reply| self.is_for_this_replica(reply))
             }
             MigratorRequest::Installed(groups) => {
@@ -287,7 +295,8 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
     }
 
     /// Returns `false` if the reply holds a configuration that lists this group without this node.
-    /// That happens if the group was removed and other nodes have joined under its id.
+    /// That happens if the group was removed and other nodes have joined under its id, without
+    /// an identity.
     fn is_for_this_replica(&self, reply: &Bytes) -> bool {
         match shardmaster::QueryResult::decode(reply) {
             Some(shardmaster::QueryResult::NextConfig(Some(map), _)) => {

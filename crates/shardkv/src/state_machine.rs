@@ -18,7 +18,7 @@ use paxosrsm::{
 };
 use protocol::mutants;
 use serde::{Deserialize, Serialize};
-use shardmaster::{ConfigNum, ExpiredClients, Gid, Scheme, ShardId, ShardMap};
+use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupIdentity, Scheme, ShardId, ShardMap};
 
 use crate::{
     Map, MiniTransaction, ReadResult, TxnId,
@@ -59,8 +59,6 @@ pub enum Phase {
     },
     /// The shard is being copied from its old owner and is not served here yet.
     Incoming {
-        /// The old owner.
-        from: Gid,
         /// The configuration that reassigned the shard.
         config: ConfigNum,
         /// The position that the copy has reached.
@@ -103,12 +101,15 @@ pub struct RetiredShard {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     gid: Gid,
+    identity: Option<GroupIdentity>,
     map: ShardMap,
     expired: ExpiredClients,
     owned: BTreeMap<ShardId, OwnedShard>,
     /// Also keyed by configuration, because a shard can return and leave again before its old copy
     /// is freed.
     retired: BTreeMap<(ShardId, ConfigNum), RetiredShard>,
+    /// For each shard, the last configuration that reassigned it while this group held it unfrozen.
+    last_held: Map<ShardId, ConfigNum>,
     /// Bytes freed from dropped shards since the last call of `take_freed_bytes`.
     #[serde(skip)]
     freed_bytes: u64,
@@ -120,10 +121,12 @@ impl Group {
     pub fn new(gid: Gid) -> Self {
         Self {
             gid,
+            identity: None,
             map: ShardMap::initial(Scheme::default(), 1),
             expired: ExpiredClients::default(),
             owned: BTreeMap::new(),
             retired: BTreeMap::new(),
+            last_held: Map::default(),
             freed_bytes: 0,
         }
     }
@@ -179,7 +182,7 @@ impl Group {
     fn wrong_group(&self, shards: &[ShardId]) -> Option<WrongGroup> {
         let missing = shards.iter().find(|shard| !self.is_serving(**shard))?;
         let previous_owner = match self.owned.get(missing).map(|owned| owned.phase) {
-            Some(Phase::Incoming { from, .. }) => from,
+            Some(Phase::Incoming { .. }) => self.map.sources(*missing).next().unwrap_or(Gid::NONE),
             _ => Gid::NONE,
         };
         Some(WrongGroup { config: self.map.num, previous_owner })
@@ -228,6 +231,10 @@ impl StateMachine for Group {
             }
             Command::Drop { shard, config } => self.drop_shard(shard, config),
             Command::FreeDropped { shard, config } => self.free_dropped(shard, config),
+            Command::Abandon { shard, config } => self.abandon(shard, config),
+            Command::Identify(identity) => {
+                Response::Identity(*self.identity.get_or_insert(identity))
+            }
         }
     }
 
@@ -479,33 +486,34 @@ impl Group {
             {
                 QueryResult::Chunk(shard.chunk(from, false, self.expired))
             }
+            _ if self.is_superseded(shard, config) => QueryResult::Superseded,
             _ => QueryResult::NoSuchShard,
         }
     }
 
     fn pending_migrations(&self) -> PendingMigrations {
         let mut listed: Map<Gid, usize> = Map::default();
-        let incoming = self.owned.iter().filter_map(|(shard, owned)| {
-            let Phase::Incoming { from, config, cursor, .. } = owned.phase else { return None };
-            // Limit per old owner, so that one unreachable group cannot stall the other pulls.
-            let count = listed.entry(from).or_default();
-            *count += 1;
-            let members = self.map.members(from).cloned().unwrap_or_default();
-            (*count <= MAX_LISTED).then_some(IncomingShard {
-                shard: *shard,
-                config,
-                from,
-                members,
-                cursor,
-            })
-        });
+        let mut incoming = Vec::new();
+        for (shard, owned) in self.owned() {
+            let Phase::Incoming { config, cursor, .. } = owned.phase else { continue };
+            for from in self.map.sources(shard) {
+                // Limit per old owner, so that one unreachable group cannot stall the other pulls.
+                let count = listed.entry(from).or_default();
+                *count += 1;
+                if *count <= MAX_LISTED {
+                    let members = self.map.members(from).cloned().unwrap_or_default();
+                    incoming.push(IncomingShard { shard, config, from, members, cursor });
+                }
+            }
+        }
         let dropped = self.retired.iter().filter(|(_, copy)| copy.is_dropped);
         let frozen = self.retired.iter().filter(|(_, copy)| !copy.is_dropped && copy.to.is_some());
         PendingMigrations {
+            identity: self.identity,
             config: self.map.num,
             expired: self.expired,
             can_reconfigure: self.can_reconfigure(),
-            incoming: incoming.collect(),
+            incoming,
             frozen: frozen
                 .map(|((shard, config), retired)| (*shard, *config, retired.to))
                 .collect(),

@@ -2,11 +2,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use futures_util::future::join_all;
 use net::ClientError;
 use paxosrsm::{ClientId, Codec, RetryingClient};
+use protocol::NodeId;
 
 use crate::{
-    Change, Command, ConfigNum, Gid, Members, Overview, Query, QueryResult, Refusal, Response,
+    Change, Command, ConfigNum, Gid, JoiningGroup, Overview, Query, QueryResult, Refusal, Response,
     ShardId, ShardMap,
 };
 
@@ -22,6 +24,7 @@ pub type Error = ClientError<Refusal>;
 /// A shardmaster client with one request in flight.
 pub struct Client {
     inner: RetryingClient,
+    connections: Connections,
     /// The time limit of an operation, including all retries. Default: 5 seconds.
     pub timeout: Duration,
 }
@@ -30,7 +33,8 @@ impl Client {
     /// Creates a client. `seed` randomizes its retries, and should differ between clients.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
-        Self { inner: RetryingClient::new(connections, seed), timeout: Duration::from_secs(5) }
+        let inner = RetryingClient::new(connections.clone(), seed);
+        Self { inner, connections, timeout: Duration::from_secs(5) }
     }
 
     /// Applies a change at most once, and returns the number of the new configuration.
@@ -46,8 +50,12 @@ impl Client {
     }
 
     /// Adds a group and assigns it its share of the shards.
-    pub async fn join(&mut self, gid: Gid, members: Members) -> Result<ConfigNum, Error> {
-        self.change(Change::Join(BTreeMap::from([(gid, members)]))).await
+    pub async fn join(
+        &mut self,
+        gid: Gid,
+        group: impl Into<JoiningGroup>,
+    ) -> Result<ConfigNum, Error> {
+        self.change(Change::Join(BTreeMap::from([(gid, group.into())]))).await
     }
 
     /// Removes a group. It must keep running until
@@ -102,6 +110,20 @@ impl Client {
         }
     }
 
+    /// Asks each replica once, and returns the newest configuration that has groups. This needs no
+    /// majority, but the configuration may be outdated.
+    pub async fn newest_known_map(&mut self) -> Option<ShardMap> {
+        let connections = &self.connections;
+        let ask = |server: &NodeId| connections.query_once(*server, Query::LocalMap.to_bytes());
+        let results = join_all(connections.servers().iter().map(ask)).await;
+        let maps = results.iter().flatten().filter_map(|bytes| match QueryResult::decode(bytes)? {
+            // Before the first join, even the number of shards may be outdated.
+            QueryResult::Map(map) if !map.groups.is_empty() => Some(map),
+            _ => None,
+        });
+        maps.max_by_key(|map| map.num)
+    }
+
     /// Returns the latest configuration with the progress and load of each group.
     pub async fn overview(&mut self) -> Result<Overview, Error> {
         match self.query(&Query::Overview).await? {
@@ -112,21 +134,18 @@ impl Client {
 
     /// Returns a new, unique id for a client of the sharded store.
     pub async fn register(&mut self) -> Result<ClientId, Error> {
-        match self.submit_idempotent(&Command::Register).await? {
-            Response::Registered(client) => Ok(client),
+        let response =
+            self.inner.submit_idempotent(Command::Register.to_bytes(), self.timeout).await;
+        match Response::decode(&response.map_err(ClientError::widen)?) {
+            Some(Response::Registered(client)) => Ok(client),
             _ => Err(Error::Malformed),
         }
     }
 
     /// Turns automatic load-based rebalancing on or off.
     pub async fn set_auto_rebalance(&mut self, is_enabled: bool) -> Result<(), Error> {
-        self.submit_idempotent(&Command::SetAutoRebalance(is_enabled)).await.map(drop)
-    }
-
-    /// Submits a command that is safe to apply twice, without a session.
-    async fn submit_idempotent(&mut self, command: &Command) -> Result<Response, Error> {
-        let response = self.inner.submit_idempotent(command.to_bytes(), self.timeout).await;
-        Response::decode(&response.map_err(ClientError::widen)?).ok_or(Error::Malformed)
+        let command = Command::SetAutoRebalance(is_enabled).to_bytes();
+        self.inner.submit(command, self.timeout).await.map(drop).map_err(ClientError::widen)
     }
 
     async fn query(&mut self, query: &Query) -> Result<QueryResult, Error> {

@@ -9,13 +9,16 @@ use paxosrsm::{ClientId, impl_codec};
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{ConfigNum, ExpiredClients, Gid, Members, Scheme, ShardAssignment, ShardId, ShardMap};
+use crate::{
+    ConfigNum, ExpiredClients, Gid, GroupIdentity, Members, Scheme, ShardAssignment, ShardId,
+    ShardMap,
+};
 
 /// A change to the assignment of shards. Each accepted change creates one configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// Adds these groups and evens out the shard counts.
-    Join(BTreeMap<Gid, Members>),
+    Join(BTreeMap<Gid, JoiningGroup>),
     /// Removes these groups and assigns their shards to the others.
     Leave(BTreeSet<Gid>),
     /// Assigns a shard to a group. A later change may move it again.
@@ -24,6 +27,22 @@ pub enum Change {
     SetSharding(Scheme, u16),
     /// Moves up to four shards from busy groups to idle ones; see [`rebalance`](crate::rebalance).
     Rebalance,
+}
+
+/// A group in a [`Change::Join`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoiningGroup {
+    /// The group's replicas.
+    pub members: Members,
+    /// The identity in the group's log. Without it, an earlier group with the same group id and
+    /// node ids must be shut down before the join.
+    pub identity: Option<GroupIdentity>,
+}
+
+impl From<Members> for JoiningGroup {
+    fn from(members: Members) -> Self {
+        Self { members, identity: None }
+    }
 }
 
 /// A command in the shardmaster's log.
@@ -46,6 +65,8 @@ pub enum Command {
 pub struct Report {
     /// The reporting group.
     pub gid: Gid,
+    /// The identity in the group's log.
+    pub identity: Option<GroupIdentity>,
     /// The latest configuration for which the group has received all its shards.
     pub installed: ConfigNum,
     /// The recent operations per second on each of the group's shards.
@@ -80,14 +101,14 @@ pub enum Refusal {
     /// The target of a move already owns the shard.
     #[error("{0} already belongs to {1}")]
     AlreadyOwned(ShardId, Gid),
-    /// [`Change::SetSharding`] came after the first join, or its shard count is out of range.
-    #[error("the number of shards (1 to 4096) can only be set before the first group joins")]
+    /// [`Change::SetSharding`] came after the first join.
+    #[error("the number of shards can only be set before the first group joins")]
     ShardingFixed,
     /// A joining group has an invalid id, replica count or address.
-    #[error("{0} is invalid: a group needs an id of at least 1 and 1 to 9 replicas with addresses")]
+    #[error("{0} is invalid: a group needs an id of 1 to 255, and 1 to 9 replicas with addresses")]
     InvalidGroup(Gid),
-    /// The change names no group or too many, or the configuration would become too large.
-    #[error("a change must name 1 to 64 groups, and a cluster can have at most 1024")]
+    /// The change names no group, or too many.
+    #[error("a change must name 1 to 64 groups")]
     InvalidGroupCount,
     /// The configuration history is full, and this group still needs its oldest entry.
     #[error("{0} is too many configurations behind: check that it is running")]
@@ -101,9 +122,17 @@ pub enum Refusal {
          has moved, let all its groups leave and join again together", .0.0
     )]
     DuplicateNodeId(NodeId),
-    /// A group that is still draining tried to rejoin with different nodes.
-    #[error("{0} is still draining: rejoin with the same nodes, or wait until it has finished")]
+    /// A group that is still draining tried to rejoin with other nodes or another identity.
+    #[error(
+        "{0} is still draining: rejoin with the same nodes and disks, or wait until it is done"
+    )]
     MembersChanged(Gid),
+    /// The shard count of a [`Change::SetSharding`] is out of range.
+    #[error("the number of shards must be 1 to 4096")]
+    InvalidShardCount,
+    /// The configuration would not fit in a log entry.
+    #[error("the configuration would exceed 512 KiB: wait for migrations, or shorten addresses")]
+    ConfigTooLarge,
     /// The requested configuration was discarded. Contains the oldest retained one.
     #[error("the requested configuration was discarded: the oldest available is {0}")]
     ConfigDiscarded(ConfigNum),
@@ -140,11 +169,16 @@ pub enum Query {
         gid: Gid,
         /// The group's current configuration.
         current: ConfigNum,
+        /// The identity in the group's log.
+        identity: Option<GroupIdentity>,
     },
     /// Returns for each pair whether the group has installed the configuration.
     Installed(Vec<(Gid, ConfigNum)>),
     /// Returns an [`Overview`].
     Overview,
+    /// Returns the newest configuration at the replica that is asked. It needs no leader, and may
+    /// be outdated.
+    LocalMap,
 }
 
 /// The result of a [`Query`].

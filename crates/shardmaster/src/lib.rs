@@ -57,14 +57,16 @@ pub mod state_machine;
 pub use client::{Client, Connections, Error};
 pub use client_registry::ExpiredClients;
 pub use command::{
-    Change, Command, NoRebalance, Overview, Query, QueryResult, Refusal, Report, Response,
+    Change, Command, JoiningGroup, NoRebalance, Overview, Query, QueryResult, Refusal, Report,
+    Response,
 };
 pub use partition::{Partitioner, Scheme};
 pub use protocol::Gid;
 pub use rebalance::balance;
 pub use server::TICK_INTERVAL;
 pub use shard_map::{
-    ConfigNum, DEFAULT_SHARDS, GroupInfo, MAX_ADDRESS_LEN, MAX_GROUPS, MAX_GROUPS_PER_CHANGE,
-    MAX_MEMBERS, MAX_SHARDS, Members, RemovedGroup, ShardAssignment, ShardId, ShardMap,
+    ConfigNum, DEFAULT_SHARDS, GroupIdentity, GroupInfo, MAX_ADDRESS_LEN, MAX_GID,
+    MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Members, RemovedGroup, ShardAssignment,
+    ShardId, ShardMap,
 };
 pub use state_machine::ShardMaster;

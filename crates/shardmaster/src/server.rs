@@ -68,24 +68,27 @@ pub const MAX_COMMAND: usize = 256 << 10;
 impl RequestValidator for ShardMaster {
     const SERVICE: &'static str = "master";
 
-    fn validate_command(_: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
+    fn validate_command(node: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
         if bytes.len() > MAX_COMMAND {
             return Err(RequestError::TooLarge);
         }
         let command = match sessions::Command::<Command>::decode(bytes) {
             Some(sessions::Command::Register) => return Ok(()),
             Some(sessions::Command::Execute { command, .. }) => command,
-            // Only changes need deduplication. A repeated `Register` merely wastes an id, and the
-            // other commands are idempotent.
-            Some(sessions::Command::Idempotent(command))
-                if !matches!(command, Command::Change(_)) =>
-            {
-                command
-            }
+            // These need no deduplication: a repeated `Register` merely wastes an id, and a late
+            // report cannot undo a newer one's progress.
+            Some(sessions::Command::Idempotent(
+                command @ (Command::Register | Command::Report(_)),
+            )) => command,
             _ => return Err(RequestError::Malformed),
         };
-        // Clients must not advance the clock.
-        if command == Command::Tick { Err(RequestError::Malformed) } else { Ok(()) }
+        match command {
+            // Only the leader advances the clock.
+            Command::Tick => Err(RequestError::Malformed),
+            // Old owners delete their copies because of reports.
+            Command::Report(_) if node.is_none() => Err(RequestError::Malformed),
+            _ => Ok(()),
+        }
     }
 
     fn validate_query(_: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use protocol::NodeId;
+use protocol::{NodeId, mutants};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -41,12 +41,16 @@ protocol::display_newtype!(ConfigNum, "configuration {}");
 /// The replicas of a group and their addresses as `HOST:PORT`.
 pub type Members = BTreeMap<NodeId, String>;
 
+/// A random number in a group's log, which tells it from an earlier group with the same ids.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct GroupIdentity(pub u64);
+
 /// The maximum number of replicas in a group.
 pub const MAX_MEMBERS: usize = 9;
 /// The maximum length of an address in bytes.
 pub const MAX_ADDRESS_LEN: usize = 255;
-/// The maximum number of groups in a configuration.
-pub const MAX_GROUPS: usize = 1024;
+/// The highest group id. A node's log has one stream for each id.
+pub const MAX_GID: Gid = Gid(255);
 /// The maximum number of groups in one join or leave.
 pub const MAX_GROUPS_PER_CHANGE: usize = 64;
 /// The maximum number of shards.
@@ -61,7 +65,7 @@ pub struct ShardAssignment {
     pub gid: Gid,
     /// The configuration in which the owner last changed.
     pub since: ConfigNum,
-    /// The group from which the owner must fetch the shard, or [`Gid::NONE`] for the first owner.
+    /// The group that owned the shard before, or [`Gid::NONE`] for the first owner.
     ///
     /// It equals `gid` if the group regained the shard after a period without any groups.
     pub previous_owner: Gid,
@@ -77,6 +81,8 @@ pub struct GroupInfo {
     pub joined_at: ConfigNum,
     /// The group's replicas.
     pub members: Members,
+    /// The group's identity, if its join named one.
+    pub identity: Option<GroupIdentity>,
 }
 
 /// A group that has left but may still be draining.
@@ -86,6 +92,8 @@ pub struct RemovedGroup {
     pub info: GroupInfo,
     /// The configuration in which the group left.
     pub left_at: ConfigNum,
+    /// The last configuration in which a new owner may have to ask this group for a shard.
+    pub needed_until: ConfigNum,
 }
 
 /// A configuration: an immutable, numbered assignment of shards to groups.
@@ -97,6 +105,9 @@ pub struct ShardMap {
     pub scheme: Scheme,
     /// The assignment of each shard, indexed by shard id.
     pub assignments: Vec<ShardAssignment>,
+    /// For shards that were reassigned before they had arrived: the owners before the previous one,
+    /// newest first. See [`sources`](Self::sources).
+    pub earlier_owners: BTreeMap<ShardId, Vec<Gid>>,
     /// The current groups.
     pub groups: BTreeMap<Gid, GroupInfo>,
     /// The groups that have left but may still have to hand over shards.
@@ -150,8 +161,25 @@ impl ShardMap {
         self.shards().filter(move |(_, assignment)| assignment.gid == gid).map(|(shard, _)| shard)
     }
 
+    /// Iterates over the other groups that may have `shard` until its owner has received it, newest
+    /// first.
+    pub fn sources(&self, shard: ShardId) -> impl Iterator<Item = Gid> {
+        let ShardAssignment { gid: owner, previous_owner, .. } =
+            self.assignment(shard).unwrap_or_default();
+        let earlier = self.earlier_owners.get(&shard).into_iter().flatten().copied();
+        let owners = std::iter::once(previous_owner).chain(earlier);
+        owners.filter(move |gid| *gid != owner && self.group_info(*gid).is_some())
+    }
+
+    /// Iterates over the shards whose owner has not reported that it has them.
+    fn moving_shards(&self, installed: &BTreeMap<Gid, ConfigNum>) -> impl Iterator<Item = ShardId> {
+        self.shards().filter_map(|(shard, ShardAssignment { gid, since, .. })| {
+            installed.get(&gid).is_none_or(|num| *num < since).then_some(shard)
+        })
+    }
+
     /// Looks up a current or draining group.
-    fn group_info(&self, gid: Gid) -> Option<&GroupInfo> {
+    pub(crate) fn group_info(&self, gid: Gid) -> Option<&GroupInfo> {
         let removed = || self.removed.get(&gid).map(|removed| &removed.info);
         self.groups.get(&gid).or_else(removed)
     }
@@ -169,13 +197,13 @@ impl ShardMap {
     }
 
     /// Returns the next configuration, with these owners and groups. Groups that left earlier stay
-    /// listed only if they are in `draining`.
+    /// listed only if they are draining.
     #[must_use]
     pub(crate) fn next(
         &self,
         owners: &[Gid],
         groups: BTreeMap<Gid, GroupInfo>,
-        draining: &BTreeSet<Gid>,
+        installed: &BTreeMap<Gid, ConfigNum>,
     ) -> Self {
         let num = self.num.next();
         let reassign = |(old, gid): (&ShardAssignment, &Gid)| {
@@ -185,47 +213,59 @@ impl ShardMap {
             let previous_owner = if old.gid.is_some() { old.gid } else { old.previous_owner };
             ShardAssignment { gid: *gid, since: num, previous_owner }
         };
-        let assignments = self.assignments.iter().zip(owners).map(reassign).collect();
-        let leaving = self
-            .groups
-            .iter()
-            .map(|(gid, info)| (*gid, RemovedGroup { info: info.clone(), left_at: num }));
+        let assignments: Vec<_> = self.assignments.iter().zip(owners).map(reassign).collect();
+        let earlier_owners = self.moving_shards(installed).filter_map(|shard| {
+            let previous_owner = assignments[usize::from(shard.0)].previous_owner;
+            let earlier: Vec<Gid> =
+                self.sources(shard).filter(|gid| *gid != previous_owner).collect();
+            let is_listed = !earlier.is_empty() && !mutants::is_enabled("forgets-earlier-owners");
+            is_listed.then_some((shard, earlier))
+        });
+        let earlier_owners = earlier_owners.collect();
+        let leaving = self.groups.iter().map(|(gid, info)| {
+            (*gid, RemovedGroup { info: info.clone(), left_at: num, needed_until: num })
+        });
+        let draining = self.draining_groups(installed);
         let still_draining = self.removed.iter().filter(|(gid, _)| draining.contains(gid));
         let still_draining = still_draining.map(|(gid, removed)| (*gid, removed.clone()));
         let removed =
             leaving.chain(still_draining).filter(|(gid, _)| !groups.contains_key(gid)).collect();
-        Self { num, scheme: self.scheme, assignments, groups, removed }
+        let mut next =
+            Self { num, scheme: self.scheme, assignments, earlier_owners, groups, removed };
+        let reassigned = next.shards().filter(|(_, assignment)| assignment.since == num);
+        let sources: BTreeSet<Gid> =
+            reassigned.flat_map(|(shard, _)| next.sources(shard)).collect();
+        for (_, group) in next.removed.iter_mut().filter(|(gid, _)| sources.contains(gid)) {
+            group.needed_until = num;
+        }
+        next
     }
 
     /// Returns the groups that have left but may still have to hand over shards.
     ///
     /// A removed group G is draining in two cases:
     ///
-    /// - G is the previous owner of a shard that the new owner has not yet received.
-    /// - Another current or draining group has not installed the configuration in which G left, and
-    ///   so may still fetch from G.
+    /// - G is a [source](Self::sources) of a shard that the new owner has not yet received.
+    /// - Another current or draining group has not installed G's
+    ///   [`needed_until`](RemovedGroup::needed_until), and so may still ask G for a shard.
     #[must_use]
     pub(crate) fn draining_groups(&self, installed: &BTreeMap<Gid, ConfigNum>) -> BTreeSet<Gid> {
         let has_installed = |gid: Gid, num: ConfigNum| {
             installed.get(&gid).is_some_and(|installed| *installed >= num)
         };
-        // Whether `gid` may still fetch from a group that left at `left_at`. Joining later does not
-        // rule this out: a group that joins an empty cluster inherits the shards.
-        let may_need = |gid: Gid, joined_at: ConfigNum, left_at: ConfigNum| {
-            !has_installed(gid, left_at.max(joined_at))
+        // Whether `gid` may still ask a group that is needed until `until`.
+        let may_need = |gid: Gid, joined_at: ConfigNum, until: ConfigNum| {
+            !has_installed(gid, until.max(joined_at))
         };
-        let is_needed_directly = |removed_gid: &Gid, left_at: ConfigNum| {
-            let is_untransferred = |assignment: &ShardAssignment| {
-                assignment.previous_owner == *removed_gid
-                    && !has_installed(assignment.gid, assignment.since)
-            };
+        let is_needed_directly = |removed_gid: &Gid, until: ConfigNum| {
+            let is_source = |shard| self.sources(shard).any(|gid| gid == *removed_gid);
             let is_lagging =
-                |(gid, group): (&Gid, &GroupInfo)| may_need(*gid, group.joined_at, left_at);
-            self.assignments.iter().any(is_untransferred) || self.groups.iter().any(is_lagging)
+                |(gid, group): (&Gid, &GroupInfo)| may_need(*gid, group.joined_at, until);
+            self.moving_shards(installed).any(is_source) || self.groups.iter().any(is_lagging)
         };
         let removed = || self.removed.iter().map(|(gid, removed)| (*gid, removed));
         let mut draining: BTreeSet<Gid> = removed()
-            .filter(|(gid, group)| is_needed_directly(gid, group.left_at))
+            .filter(|(gid, group)| is_needed_directly(gid, group.needed_until))
             .map(|(gid, _)| gid)
             .collect();
         // Draining groups can depend on each other, so iterate to a fixed point.
@@ -233,9 +273,9 @@ impl ShardMap {
             let count = draining.len();
             for (removed_gid, group) in removed() {
                 let is_needed_by = |other: &Gid| {
-                    let RemovedGroup { info, left_at } = &self.removed[other];
+                    let RemovedGroup { info, left_at, .. } = &self.removed[other];
                     *other != removed_gid
-                        && may_need(*other, info.joined_at, group.left_at.min(*left_at))
+                        && may_need(*other, info.joined_at, group.needed_until.min(*left_at))
                 };
                 if draining.iter().any(is_needed_by) {
                     draining.insert(removed_gid);

@@ -7,15 +7,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use paxosrsm::state_machine::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
-use protocol::{NodeId, codec};
+use bytes::Bytes;
+use paxosrsm::state_machine::{LazySnapshot, SnapshotReader, StateMachine, decode, read_serde};
+use protocol::{NodeId, codec, mutants};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Change, Command, ConfigNum, Gid, GroupInfo, MAX_ADDRESS_LEN, MAX_GROUPS, MAX_GROUPS_PER_CHANGE,
-    MAX_MEMBERS, MAX_SHARDS, Members, Overview, Query, QueryResult, Refusal, Report, Response,
-    Scheme, ShardAssignment, ShardId, ShardMap, balance, client_registry::ClientRegistry,
-    rebalance::LoadBalancer,
+    Change, Command, ConfigNum, Gid, GroupIdentity, GroupInfo, JoiningGroup, MAX_ADDRESS_LEN,
+    MAX_GID, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Overview, Query, QueryResult, Refusal,
+    Report, Response, Scheme, ShardAssignment, ShardId, ShardMap, balance,
+    client_registry::ClientRegistry, rebalance::LoadBalancer,
 };
 
 /// The maximum number of configurations retained for a lagging group. At this limit, only
@@ -28,7 +29,7 @@ pub const MIN_RETAINED_CONFIGS: usize = 100;
 const MAX_CONFIG_BYTES: u64 = 512 << 10;
 
 /// The first byte of a snapshot.
-const FORMAT_VERSION: u8 = 2;
+const FORMAT_VERSION: u8 = 3;
 
 /// The history of configurations, the progress of the groups, and the issued client ids.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,18 +93,7 @@ impl ShardMaster {
         let mut groups = latest.groups.clone();
         match change {
             Change::Join(joining) => {
-                // A group that rejoins while draining keeps its nodes and its first configuration.
-                let draining = latest.draining_groups(&self.installed);
-                let since = |gid| latest.since(gid).filter(|_| draining.contains(&gid));
-                let joined_at = latest.num.next();
-                let has_changed_members = |(gid, members): (&Gid, &Members)| {
-                    let before = latest.members(*gid).filter(|_| draining.contains(gid));
-                    before.is_some_and(|before| !before.keys().eq(members.keys()))
-                };
-                if let Some((gid, _)) = joining.iter().find(|group| has_changed_members(*group)) {
-                    return Err(Refusal::MembersChanged(*gid));
-                }
-                join(&mut groups, joining, |gid| (since(gid).unwrap_or(joined_at), joined_at))?;
+                self.join(&mut groups, joining)?;
                 balance(&mut owners, &groups.keys().copied().collect());
             }
             Change::Leave(leaving) => {
@@ -131,7 +121,10 @@ impl ShardMaster {
                     .assignments
                     .iter()
                     .all(|assignment| *assignment == ShardAssignment::default());
-                if !is_unused || !groups.is_empty() || !(1..=MAX_SHARDS).contains(&shards) {
+                if !(1..=MAX_SHARDS).contains(&shards) {
+                    return Err(Refusal::InvalidShardCount);
+                }
+                if !is_unused || !groups.is_empty() {
                     return Err(Refusal::ShardingFixed);
                 }
                 let num = latest.num.next();
@@ -148,6 +141,59 @@ impl ShardMaster {
         self.append_config(&owners, groups)
     }
 
+    /// Validates the `joining` groups and adds them to `groups`.
+    fn join(
+        &self,
+        groups: &mut BTreeMap<Gid, GroupInfo>,
+        joining: BTreeMap<Gid, JoiningGroup>,
+    ) -> Result<(), Refusal> {
+        if !(1..=MAX_GROUPS_PER_CHANGE).contains(&joining.len()) {
+            return Err(Refusal::InvalidGroupCount);
+        }
+        let latest = self.latest();
+        let draining = latest.draining_groups(&self.installed);
+        let still_draining = draining.iter().filter(|gid| !joining.contains_key(gid));
+        let still_draining: Vec<_> = still_draining.map(|gid| &latest.removed[gid].info).collect();
+        for (gid, JoiningGroup { members, identity }) in joining {
+            let is_valid = (Gid(1)..=MAX_GID).contains(&gid)
+                && (1..=MAX_MEMBERS).contains(&members.len())
+                && members.values().all(|addr| (1..=MAX_ADDRESS_LEN).contains(&addr.len()));
+            if !is_valid {
+                return Err(Refusal::InvalidGroup(gid));
+            }
+            let has_conflict = |(node, addr): &(&NodeId, &String)| {
+                let mut in_use = groups.values().chain(still_draining.iter().copied());
+                in_use.any(|group| group.members.get(node).is_some_and(|known| known != *addr))
+            };
+            if let Some((node, _)) = members.iter().find(has_conflict) {
+                return Err(Refusal::DuplicateNodeId(*node));
+            }
+            let joined_at = latest.num.next();
+            let mut info = GroupInfo { since: joined_at, joined_at, members, identity };
+            // A group that rejoins while draining must be the same one, and continues where it was.
+            if let Some(before) = latest.group_info(gid).filter(|_| draining.contains(&gid)) {
+                (info.since, info.identity) = (before.since, identity.or(before.identity));
+                let has_same_nodes = before.members.keys().eq(info.members.keys());
+                if !has_same_nodes || !self.is_listed(gid, info.identity) {
+                    return Err(Refusal::MembersChanged(gid));
+                }
+            }
+            if groups.insert(gid, info).is_some() {
+                return Err(Refusal::GroupExists(gid));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the latest configuration lists this group, and not another with its id.
+    fn is_listed(&self, gid: Gid, identity: Option<GroupIdentity>) -> bool {
+        self.latest().group_info(gid).is_some_and(|group| {
+            group.identity.is_none()
+                || group.identity == identity
+                || mutants::is_enabled("ignores-group-identity")
+        })
+    }
+
     /// Appends the configuration with these owners and groups.
     fn append_config(
         &mut self,
@@ -155,7 +201,7 @@ impl ShardMaster {
         groups: BTreeMap<Gid, GroupInfo>,
     ) -> Result<ConfigNum, Refusal> {
         let latest = self.latest();
-        let next = latest.next(owners, groups, &latest.draining_groups(&self.installed));
+        let next = latest.next(owners, groups, &self.installed);
         // A new group starts without progress, even if an earlier group had the same id.
         let keep_known = |(gid, num): (&Gid, &ConfigNum)| {
             let is_known = next.since(*gid).is_some_and(|since| since < next.num);
@@ -163,7 +209,7 @@ impl ShardMaster {
         };
         let installed = self.installed.iter().filter_map(keep_known).collect();
         if codec::size(&next) > MAX_CONFIG_BYTES {
-            return Err(Refusal::InvalidGroupCount);
+            return Err(Refusal::ConfigTooLarge);
         }
         self.installed = installed;
         let num = next.num;
@@ -190,9 +236,9 @@ impl ShardMaster {
     }
 
     fn on_report(&mut self, report: &Report) {
-        let Report { gid, installed, load } = report;
+        let Report { gid, identity, installed, load } = report;
         let latest = self.latest();
-        if latest.members(*gid).is_none() || *installed > latest.num {
+        if !self.is_listed(*gid, *identity) || *installed > latest.num {
             return; // The group or the configuration is unknown.
         }
         let map = self.maps.back().expect("the history is never empty");
@@ -247,43 +293,6 @@ impl ShardMaster {
     }
 }
 
-/// Validates the `joining` groups and adds them to `groups`.
-///
-/// `join_configs` returns a group's [`GroupInfo::since`] and [`GroupInfo::joined_at`]. They differ
-/// if the group rejoins while it is draining.
-fn join(
-    groups: &mut BTreeMap<Gid, GroupInfo>,
-    joining: BTreeMap<Gid, Members>,
-    join_configs: impl Fn(Gid) -> (ConfigNum, ConfigNum),
-) -> Result<(), Refusal> {
-    if !(1..=MAX_GROUPS_PER_CHANGE).contains(&joining.len())
-        || groups.len() + joining.len() > MAX_GROUPS
-    {
-        return Err(Refusal::InvalidGroupCount);
-    }
-    for (gid, members) in joining {
-        let is_valid = gid.is_some()
-            && (1..=MAX_MEMBERS).contains(&members.len())
-            && members.values().all(|addr| (1..=MAX_ADDRESS_LEN).contains(&addr.len()));
-        if !is_valid {
-            return Err(Refusal::InvalidGroup(gid));
-        }
-        let has_conflict = |(node, addr): &(&NodeId, &String)| {
-            let has_other_addr =
-                |group: &GroupInfo| group.members.get(node).is_some_and(|known| known != *addr);
-            groups.values().any(has_other_addr)
-        };
-        if let Some((node, _)) = members.iter().find(has_conflict) {
-            return Err(Refusal::DuplicateNodeId(*node));
-        }
-        let (since, joined_at) = join_configs(gid);
-        if groups.insert(gid, GroupInfo { since, joined_at, members }).is_some() {
-            return Err(Refusal::GroupExists(gid));
-        }
-    }
-    Ok(())
-}
-
 impl StateMachine for ShardMaster {
     type Command = Command;
     type Response = Response;
@@ -324,15 +333,20 @@ impl StateMachine for ShardMaster {
                     |map| QueryResult::Map(map.clone()),
                 )
             }
-            Query::NextConfig { gid, current } => QueryResult::NextConfig(
-                self.next_config(gid, current).cloned(),
+            Query::NextConfig { gid, current, identity } => QueryResult::NextConfig(
+                self.next_config(gid, current).filter(|_| self.is_listed(gid, identity)).cloned(),
                 self.clients.expired(),
             ),
             Query::Installed(groups) => QueryResult::Installed(
                 groups.into_iter().map(|(gid, num)| self.has_installed(gid, num)).collect(),
             ),
             Query::Overview => QueryResult::Overview(self.overview()),
+            Query::LocalMap => QueryResult::Map(self.latest().clone()),
         }
+    }
+
+    fn allows_stale_read(query: &Bytes) -> bool {
+        decode(query) == Some(Query::LocalMap)
     }
 
     fn snapshot(&self) -> LazySnapshot {

@@ -39,12 +39,12 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (mut nodes, mut groups) = (Vec::new(), BTreeMap::new());
     for gid in [1_u16, 2] {
         let storage = Storage { group: Gid(u32::from(gid)), ..Storage::in_memory(u64::from(gid)) };
-        let (network_config, master) = (network_config(10 * gid), connections.master().clone());
+        let (network_config, master) = (network_config(10 * gid), address(1));
         let resolver = Arc::new(RecoveryRunner);
         let options = NodeOptions { network_config, master, snapshot_bytes: 1 << 20, resolver };
         nodes.push(shardkv::server::open(options, vec![(single_node(10 * gid), storage)]).await?);
         let members = Members::from([(NodeId(10 * gid), format!("node {}", 10 * gid))]);
-        groups.insert(Gid(u32::from(gid)), members);
+        groups.insert(Gid(u32::from(gid)), members.into());
     }
     let mut admin = shardmaster::Client::new(connections.master().clone(), SEED);
     admin.change(Change::Join(groups)).await?;

@@ -20,6 +20,7 @@ pub(super) type Completion = (Responder, Option<Bytes>);
 /// not documented here.
 pub trait Application {
     fn cached_response(&self, command: &Bytes) -> Option<Bytes>;
+    fn allows_stale_read(&self, query: &Bytes) -> bool;
     /// Returns the request if it can enter consensus now, or `None` if the scheduler queued it.
     fn admit(&mut self, responder: Responder, request: ClientRequest)
     -> Option<(Responder, Bytes)>;
@@ -64,6 +65,10 @@ impl<M: StateMachine> TypedApplication<M> {
 impl<M: StateMachine> Application for TypedApplication<M> {
     fn cached_response(&self, command: &Bytes) -> Option<Bytes> {
         Some(self.machine.cached_response(command)?.to_bytes())
+    }
+
+    fn allows_stale_read(&self, query: &Bytes) -> bool {
+        M::allows_stale_read(query)
     }
 
     fn admit(

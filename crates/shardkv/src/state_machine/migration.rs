@@ -1,7 +1,10 @@
-//! Ownership changes: reconfigure, freeze, install and drop.
+//! Ownership changes: reconfigure, freeze, install, abandon and drop.
 //!
 //! A group starts and stops serving a shard only through entries in its log, so safety does not
 //! depend on clocks.
+//!
+//! The old owner's log decides who gets a shard. If the freeze comes first, only that new owner can
+//! have it. If the next reassignment comes first, that new owner is skipped.
 
 use kvpaxos::Version;
 use protocol::mutants;
@@ -18,31 +21,39 @@ use crate::{
 const KEYS_FREED_PER_STEP: usize = 1000;
 
 impl Group {
-    /// Returns whether all incoming shards are installed and all outgoing shards are frozen.
+    /// Returns whether no shard is incoming. Outgoing shards do not hold the group back, because
+    /// their new owner may be dead.
     pub(super) fn can_reconfigure(&self) -> bool {
-        self.owned.values().all(|owned| owned.phase == Phase::Serving)
+        self.owned.values().all(|owned| match owned.phase {
+            Phase::Outgoing { .. } => !mutants::is_enabled("waits-for-dead-new-owner"),
+            phase => phase.is_serving(),
+        })
     }
 
-    /// Advances to the next configuration. A group without shards may skip ahead to the
+    /// Advances to the next configuration. A group that serves no shard may skip ahead to the
     /// configuration in which it joined.
     pub(super) fn reconfigure(&mut self, map: ShardMap) -> Response {
         if map.num <= self.map.num {
             return Response::Ok;
         }
-        let is_next = map.num == self.map.num.next();
-        let is_joining = map.since(self.gid) == Some(map.num) && self.owned.is_empty();
-        let mutant_skips_config = mutants::is_enabled("skips-a-configuration");
-        if !(is_next || is_joining || mutant_skips_config) || !self.can_reconfigure() {
+        let is_next =
+            map.num == self.map.num.next() || mutants::is_enabled("skips-a-configuration");
+        let is_joining =
+            map.since(self.gid) == Some(map.num) && self.served_shards().next().is_none();
+        if !(is_joining || is_next && self.can_reconfigure()) {
             return Response::Refused;
         }
-        if !is_next {
+        if is_joining {
             // If the group is rejoining, the copies from its earlier membership are no longer
             // needed.
+            while let Some((&shard, _)) = self.owned.first_key_value() {
+                self.retire(shard, Gid::NONE, self.map.num, true);
+            }
             self.retired.values_mut().for_each(|retired| retired.is_dropped = true);
         }
         self.map = map;
         for (shard, assignment) in self.map.clone().shards() {
-            if assignment.since == self.map.num || mutant_skips_config {
+            if assignment.since == self.map.num {
                 self.on_reassigned(shard, assignment);
             }
         }
@@ -52,53 +63,53 @@ impl Group {
     /// Handles a shard whose owner changes in the new configuration.
     fn on_reassigned(&mut self, shard: ShardId, assignment: ShardAssignment) {
         let ShardAssignment { gid: to, since: config, previous_owner } = assignment;
-        if to == self.gid {
-            if self.owned.contains_key(&shard) {
-                return;
+        if let Some(retired) = self.take_unassigned(shard) {
+            self.owned.insert(shard, OwnedShard { phase: Phase::Serving, shard: retired.shard });
+        }
+        if let Some(owned) = self.owned.get_mut(&shard) {
+            // If the shard was outgoing, this skips the group that it was meant for.
+            self.last_held.insert(shard, config);
+            (owned.phase, owned.shard.changes) = (Phase::Serving, None);
+            if to == Gid::NONE {
+                self.retire(shard, to, config, false);
+            } else if to != self.gid {
+                owned.shard.track_changes();
+                owned.phase = Phase::Outgoing { to, config };
             }
-            let owned = match self.take_unassigned(shard) {
-                // No other group has owned the shard since this group froze it.
-                Some(retired) if previous_owner == self.gid => {
-                    OwnedShard { phase: Phase::Serving, shard: retired.shard }
-                }
-                _ if previous_owner.is_some() => {
-                    let phase = Phase::Incoming {
-                        from: previous_owner,
-                        config,
-                        cursor: Cursor::Start,
-                        as_of: Version(0),
-                    };
-                    OwnedShard { phase, shard: Shard::default() }
-                }
-                _ => OwnedShard { phase: Phase::Serving, shard: Shard::default() },
+        } else if to == self.gid {
+            let phase = match previous_owner.is_some() {
+                true => Phase::Incoming { config, cursor: Cursor::Start, as_of: Version(0) },
+                false => Phase::Serving,
             };
-            self.owned.insert(shard, owned);
-        } else if previous_owner == self.gid {
-            // If the shard had no owner until now, this group holds a frozen copy. The new owner
-            // will ask for it by the new configuration number.
-            if let Some(retired) = self.take_unassigned(shard) {
-                self.retired.insert((shard, config), RetiredShard { to, ..retired });
-            } else if let Some(owned) = self.owned.get_mut(&shard) {
-                if to.is_some() {
-                    owned.shard.track_changes();
-                    owned.phase = Phase::Outgoing { to, config };
-                } else {
-                    self.stop_serving(shard, to, config);
-                }
-            }
+            self.owned.insert(shard, OwnedShard { phase, shard: Shard::default() });
         }
     }
 
-    /// Removes and returns the copy of `shard` that was frozen without a new owner.
+    /// Returns whether this group has held `shard` under a later assignment than that of `config`.
+    pub(super) fn is_superseded(&self, shard: ShardId, config: ConfigNum) -> bool {
+        self.last_held.get(&shard).is_some_and(|held| *held > config)
+            || mutants::is_enabled("abandons-shard-without-proof") && self.map.num > config
+    }
+
+    /// Stops waiting for a shard that has skipped this group.
+    pub(super) fn abandon(&mut self, shard: ShardId, config: ConfigNum) -> Response {
+        // Incoming shards always belong to the current configuration.
+        if config == self.map.num && !self.is_serving(shard) {
+            self.retire(shard, Gid::NONE, config, true);
+        }
+        Response::Ok
+    }
+
+    /// Removes and returns the copy of `shard` that was kept while it had no owner.
     fn take_unassigned(&mut self, shard: ShardId) -> Option<RetiredShard> {
         let mut copies = self.retired.range((shard, ConfigNum(0))..=(shard, ConfigNum(u64::MAX)));
-        let key = *copies.find(|(_, retired)| retired.to == Gid::NONE && !retired.is_dropped)?.0;
+        let is_unassigned = |to| to == Gid::NONE || mutants::is_enabled("takes-back-frozen-shard");
+        let key = *copies.find(|(_, retired)| is_unassigned(retired.to) && !retired.is_dropped)?.0;
         self.retired.remove(&key)
     }
 
-    fn stop_serving(&mut self, shard: ShardId, to: Gid, config: ConfigNum) {
+    fn retire(&mut self, shard: ShardId, to: Gid, config: ConfigNum, is_dropped: bool) {
         if let Some(owned) = self.owned.remove(&shard) {
-            let is_dropped = mutants::is_enabled("drops-shard-on-freeze");
             self.retired
                 .insert((shard, config), RetiredShard { to, shard: owned.shard, is_dropped });
         }
@@ -110,7 +121,9 @@ impl Group {
             return Response::ConfigNotReached;
         }
         match self.owned.get(&shard).map(|owned| owned.phase) {
-            Some(Phase::Outgoing { to, config: expected_config }) if expected_config == config => {
+            Some(Phase::Outgoing { to, config: expected_config })
+                if expected_config == config || mutants::is_enabled("accepts-outdated-freeze") =>
+            {
                 if mutants::is_enabled("serves-after-freeze") {
                     let copy = self.owned[&shard].shard.clone();
                     self.retired.insert(
@@ -119,11 +132,14 @@ impl Group {
                     );
                     return Response::Ok;
                 }
-                self.stop_serving(shard, to, config);
+                self.retire(shard, to, config, mutants::is_enabled("drops-shard-on-freeze"));
                 Response::Ok
             }
-            // A duplicate: the shard is already frozen or dropped.
-            _ => Response::Ok,
+            // A duplicate.
+            _ if self.retired.get(&(shard, config)).is_some_and(|copy| copy.to.is_some()) => {
+                Response::Ok
+            }
+            _ => Response::Refused,
         }
     }
 
@@ -138,9 +154,7 @@ impl Group {
         let map = &self.map;
         // After a refusal, the migrator reads the cursor again and resumes from there.
         let Some(owned) = self.owned.get_mut(&shard) else { return Response::Refused };
-        let Phase::Incoming { from: old_owner, config: expected_config, cursor, as_of } =
-            owned.phase
-        else {
+        let Phase::Incoming { config: expected_config, cursor, as_of } = owned.phase else {
             return Response::Refused;
         };
         if expected_config != config {
@@ -163,8 +177,7 @@ impl Group {
         if !owned.shard.install_chunk(chunk, |key| map.shard_of(key) == shard) {
             return Response::Refused;
         }
-        owned.phase =
-            Phase::Incoming { from: old_owner, config, cursor: chunk.next, as_of: chunk.as_of };
+        owned.phase = Phase::Incoming { config, cursor: chunk.next, as_of: chunk.as_of };
         let mutant_serves_early = mutants::is_enabled("serves-before-last-chunk")
             && matches!(chunk.next, Cursor::Changes(_) | Cursor::Sessions(..));
         // The old owner has forgotten the responses to expired clients. Without refusing the same

@@ -131,7 +131,7 @@ fn leader_hint_is_followed_only_if_plausible() {
 }
 
 #[test]
-fn stale_map_is_refreshed_and_lagging_group_retried() {
+fn stale_map_is_refreshed_and_lagging_group_bypassed() {
     let mut clerk = clerk(first_map());
     let (mut pending, step) = clerk.exec(put("0a"), StartTimestamp(1));
     let attempt = expect_send(step);
@@ -141,8 +141,7 @@ fn stale_map_is_refreshed_and_lagging_group_retried() {
     let next = expect_send(clerk.step(&mut pending));
     assert_eq!((next.gid, &next.bytes), (Gid(2), &attempt.bytes));
     let retry = expect_send(clerk.on_result(&mut pending, wrong_group(1, 0)));
-    assert_eq!((retry.gid, &retry.bytes), (Gid(2), &attempt.bytes));
-    assert!(!retry.delay.is_zero());
+    assert_eq!((retry.gid, &retry.bytes), (Gid(1), &attempt.bytes), "the old owner still serves");
 }
 
 #[test]
@@ -221,9 +220,9 @@ fn request_over_too_many_shards_is_too_large() {
 
 /// The clerk first tries each of the three replicas twice.
 #[test]
-fn unreachable_group_causes_fallback_to_old_owner() {
+fn unreachable_group_causes_refresh_of_map() {
     let mut clerk = clerk(second_map());
-    let (mut pending, step) = clerk.exec(put("0a"), StartTimestamp(1));
+    let (mut pending, step) = clerk.exec(put("1a"), StartTimestamp(1));
     let mut tried = vec![expect_send(step).to];
     for _ in 0..5 {
         tried.push(expect_send(clerk.on_result(&mut pending, AttemptResult::Unreachable)).to);
@@ -233,8 +232,33 @@ fn unreachable_group_causes_fallback_to_old_owner() {
     }
     let step = clerk.on_result(&mut pending, AttemptResult::Unreachable);
     assert!(matches!(step, Step::FetchMap(ConfigNum(2), _)), "{step:?}");
-    assert_eq!(expect_send(clerk.step(&mut pending)).gid, Gid(1));
     assert!(!pending.may_have_applied());
+}
+
+/// The shard was assigned to the groups 1, 2 and 3 in turn. Group 3 is dead.
+#[test]
+fn request_goes_back_through_earlier_owners() {
+    let mut harness = Harness::new(1, &[1, 2, 3]);
+    (2..=3).for_each(|gid| harness.assign(0, gid));
+    let mut clerk = clerk(harness.master.latest().clone());
+    let (mut pending, _) = clerk.exec(put("0a"), StartTimestamp(1));
+    let mut next = |result| expect_send(clerk.on_result(&mut pending, result)).gid.0;
+    assert_eq!([(); 3].map(|()| next(AttemptResult::Unreachable)), [3, 3, 2]);
+    assert_eq!([(); 2].map(|()| next(wrong_group(3, 0))), [1, 3]);
+}
+
+#[test]
+fn request_to_dead_group_is_split_between_old_owners() {
+    let mut harness = Harness::new(2, &[1, 2, 3]);
+    (0..2).for_each(|shard| harness.assign(shard, 3));
+    let mut clerk = clerk(harness.master.latest().clone());
+    let (mut pending, mut step) = clerk.read(vec![b("0a"), b("1a")]);
+    for _ in 0..3 {
+        assert_eq!(expect_send(clerk.step(&mut pending)).gid, Gid(3));
+        step = clerk.on_result(&mut pending, AttemptResult::Unreachable);
+    }
+    assert_eq!(step, Step::Refused(RefusalReason::MultipleGroups));
+    assert_eq!(["0a", "1a"].map(|key| expect_send(clerk.read(vec![b(key)]).1).gid.0), [1, 2]);
 }
 
 #[test]

@@ -8,12 +8,13 @@ use shardkv::{
     Command, Gid, Group, MiniTransaction, Op, OpResult, Query, QueryResult, Response, ShardId,
     StartTimestamp, TxnId, Version,
     command::{IncomingShard, PendingMigrations},
+    migrator::{Migrator, MigratorReply, MigratorRequest},
     session::RequestOutcome,
     shard::Shard,
     transfer::{Cursor, TransferChunk},
 };
 
-use crate::harness::Harness;
+use crate::harness::{Harness, drive};
 pub use crate::test_cluster::b;
 
 pub fn id(client: u64, seq: u64) -> TxnId {
@@ -106,8 +107,9 @@ impl Harness {
     /// Advances a group to its next configuration, if possible. Returns whether it advanced.
     pub fn reconfigure(&mut self, gid: Gid) -> bool {
         let group = self.groups.get_mut(&gid).expect("the group exists");
-        let PendingMigrations { config: current, can_reconfigure, .. } = pending_migrations(group);
-        let next = self.master.query(shardmaster::Query::NextConfig { gid, current });
+        let PendingMigrations { config: current, can_reconfigure, identity, .. } =
+            pending_migrations(group);
+        let next = self.master.query(shardmaster::Query::NextConfig { gid, current, identity });
         let shardmaster::QueryResult::NextConfig(map, _) = next else {
             panic!("expected NextConfig")
         };
@@ -117,17 +119,16 @@ impl Harness {
     }
 
     /// Reads the next chunk of the first incoming shard of group `to`. Returns `None` if there is
-    /// no such shard or its old owner has not reconfigured yet.
+    /// no such shard or no old owner offers it.
     pub fn fetch(&self, to: Gid) -> Option<(IncomingShard, TransferChunk)> {
         let migrations = pending_migrations(&self.groups[&to]);
-        let incoming = migrations.incoming.into_iter().next()?;
-        let IncomingShard { shard, config, cursor, .. } = incoming;
-        let query = Query::Chunk { shard, config, from: cursor };
-        match self.groups[&incoming.from].query(query) {
-            QueryResult::Chunk(chunk) => Some((incoming, chunk)),
-            QueryResult::ConfigNotReached => None,
-            other => panic!("the old owner lacks {shard}: {other:?}"),
-        }
+        migrations.incoming.into_iter().find_map(|incoming| {
+            let IncomingShard { shard, config, cursor, .. } = incoming;
+            match self.groups[&incoming.from].query(Query::Chunk { shard, config, from: cursor }) {
+                QueryResult::Chunk(chunk) => Some((incoming, chunk)),
+                _ => None,
+            }
+        })
     }
 
     pub fn install(
@@ -178,6 +179,37 @@ impl Harness {
             for gid in &gids {
                 made_progress |= self.reconfigure(*gid);
                 made_progress |= self.step_migration(*gid);
+            }
+        }
+    }
+}
+
+impl Harness {
+    pub fn overview(&self) -> shardmaster::Overview {
+        match self.master.query(shardmaster::Query::Overview) {
+            shardmaster::QueryResult::Overview(overview) => overview,
+            other => panic!("expected an overview: {other:?}"),
+        }
+    }
+
+    /// Runs the migrators until nothing changes. The `dead` groups neither act nor answer, and
+    /// neither do groups that have left and are no longer draining.
+    pub fn migrate_without(&mut self, dead: &[u32]) {
+        loop {
+            let (before, overview) = (self.clone(), self.overview());
+            let mut running = overview.draining_groups();
+            running.extend(overview.map.groups.keys());
+            running.retain(|gid| !dead.contains(&gid.0));
+            for gid in &running {
+                drive(&mut Migrator::new(*gid), |request| match request {
+                    MigratorRequest::RemoteQuery(to, ..) if !running.contains(&to) => {
+                        MigratorReply::Timeout
+                    }
+                    request => self.run(*gid, request),
+                });
+            }
+            if self.master == before.master && self.groups == before.groups {
+                return;
             }
         }
     }

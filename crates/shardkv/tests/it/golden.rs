@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use lockmgr::{StartTimestamp, Token};
 use paxosrsm::{ClientId, SeqNum, StateMachine, conformance};
+use shardmaster::GroupIdentity;
 use sim::golden::Golden;
 
 use shardkv::{
@@ -156,6 +157,8 @@ fn commands() -> Vec<Command> {
         Command::Install { shard, config, from: Cursor::Start, chunk: chunk() },
         Command::Drop { shard, config },
         Command::FreeDropped { shard, config },
+        Command::Abandon { shard, config },
+        Command::Identify(GroupIdentity(300)),
     ]
 }
 
@@ -176,6 +179,7 @@ fn responses() -> Vec<Response> {
         Response::Votes((1..).map(ShardId).zip(votes()).collect()),
         Response::TxnStatus(statuses()),
         Response::Ok,
+        Response::Identity(GroupIdentity(300)),
         Response::ConfigNotReached,
         Response::Refused,
     ]
@@ -202,6 +206,7 @@ fn all_queries() -> Vec<Query> {
 fn query_results() -> Vec<QueryResult> {
     let (shard, config, from, members) = (ShardId(1), ConfigNum(300), Gid(1), members(1));
     let migrations = PendingMigrations {
+        identity: Some(GroupIdentity(300)),
         config,
         expired: expired(7),
         can_reconfigure: true,
@@ -227,6 +232,7 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::Chunk(chunk()),
         QueryResult::ConfigNotReached,
         QueryResult::NoSuchShard,
+        QueryResult::Superseded,
         QueryResult::PendingMigrations(Box::new(migrations)),
         QueryResult::Overview(overview),
         QueryResult::Unchanged,
@@ -249,6 +255,8 @@ fn check_messages(golden: &mut Golden) {
         "expire clients" => Command::ExpireClients(_),
         "freeze" => Command::Freeze { .. },
         "install" => Command::Install { .. },
+        "abandon" => Command::Abandon { .. },
+        "identify" => Command::Identify(_),
         "drop" => Command::Drop { .. },
         "free dropped" => Command::FreeDropped { .. },
     );
@@ -264,6 +272,7 @@ fn check_messages(golden: &mut Golden) {
         "session full" => Response::SessionFull,
         "votes" => Response::Votes(_),
         "txn status" => Response::TxnStatus(_),
+        "identity" => Response::Identity(_),
         "ok" => Response::Ok,
         "config not reached" => Response::ConfigNotReached,
         "refused" => Response::Refused,
@@ -296,6 +305,7 @@ fn check_messages(golden: &mut Golden) {
         "result config not reached" => QueryResult::ConfigNotReached,
         "result no such shard" => QueryResult::NoSuchShard,
         "result pending migrations" => QueryResult::PendingMigrations(_),
+        "result superseded" => QueryResult::Superseded,
         "result overview" => QueryResult::Overview(_),
         "result unchanged" => QueryResult::Unchanged,
         "result participants" => QueryResult::Participants(_),

@@ -23,7 +23,7 @@ pub fn members(gid: u32) -> Members {
 }
 
 pub fn joining(gids: &[u32]) -> Change {
-    Change::Join(gids.iter().map(|gid| (Gid(*gid), members(*gid))).collect())
+    Change::Join(gids.iter().map(|gid| (Gid(*gid), members(*gid).into())).collect())
 }
 
 impl Harness {
@@ -83,8 +83,8 @@ impl Harness {
             MigratorRequest::RemoteCommand(gid, _, command) => {
                 MigratorReply::Response(self.group(gid.0).apply(command))
             }
-            MigratorRequest::NextConfig(gid, current) => {
-                query_master(Query::NextConfig { gid, current })
+            MigratorRequest::NextConfig(gid, current, identity) => {
+                query_master(Query::NextConfig { gid, current, identity })
             }
             MigratorRequest::Installed(groups) => query_master(Query::Installed(groups)),
             MigratorRequest::LatestConfig => {

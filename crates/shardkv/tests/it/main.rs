@@ -5,6 +5,7 @@ mod clerk;
 mod end_to_end;
 mod fixture;
 mod golden;
+mod handover;
 mod harness;
 mod migrator;
 mod model_check;

@@ -120,17 +120,17 @@ fn migrator_polls_group_then_requests_next_configuration() {
         ..PendingMigrations::default()
     };
     let (ids, requests): (Vec<_>, Vec<_>) = poll(&mut migrator, &migrations).into_iter().unzip();
-    let report = Report { gid: Gid(2), installed: ConfigNum(3), load: Vec::new() };
+    let report = Report { gid: Gid(2), identity: None, installed: ConfigNum(3), load: Vec::new() };
     assert_eq!(
         requests,
-        [MigratorRequest::NextConfig(Gid(2), ConfigNum(3)), MigratorRequest::Report(report)]
+        [MigratorRequest::NextConfig(Gid(2), ConfigNum(3), None), MigratorRequest::Report(report)]
     );
     let map = ShardMap { num: ConfigNum(4), ..ShardMap::default() };
     let expired = expired(5);
     let reply = MigratorReply::NextConfig(Some(map.clone()), expired);
     let (ids, requests): (Vec<_>, Vec<_>) =
         migrator.on_reply(NOW, ids[0], reply).into_iter().unzip();
-    let expected = [Command::ExpireClients(expired), Command::Reconfigure(Box::new(map))]
+    let expected = [Command::ExpireClients(expired), Command::Reconfigure(Box::new(map.clone()))]
         .map(MigratorRequest::LocalCommand);
     assert_eq!(requests, expected);
     assert!(poll(&mut migrator, &migrations).is_empty(), "a reconfiguration is in flight");
@@ -138,13 +138,14 @@ fn migrator_polls_group_then_requests_next_configuration() {
         assert!(migrator.on_reply(NOW, id, ok()).is_empty());
     }
     assert_eq!(migrator.deadline(), NOW, "the next poll is due at once");
-    // During a migration the group needs only the expired client ids from the reply, so it asks for
-    // a configuration that cannot exist.
+    // During a migration the group needs only the expired client ids from the reply.
     let migrations = PendingMigrations { can_reconfigure: false, ..migrations };
     let (id, request) = only(poll(&mut migrator, &migrations));
-    assert_eq!(request, MigratorRequest::NextConfig(Gid(2), ConfigNum(u64::MAX)));
+    assert_eq!(request, MigratorRequest::NextConfig(Gid(2), ConfigNum(3), None));
     assert!(
-        migrator.on_reply(NOW, id, MigratorReply::NextConfig(None, migrations.expired)).is_empty(),
+        migrator
+            .on_reply(NOW, id, MigratorReply::NextConfig(Some(map), migrations.expired))
+            .is_empty(),
         "nothing new"
     );
 }

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Codec, SeqNum,
+    ClientId, Codec, SeqNum, StateMachine,
     state_machine::{encode, fingerprint},
 };
 use protocol::Rng;
@@ -188,6 +188,31 @@ impl<'a> State<'a> {
         Ok(())
     }
 
+    /// Checks that all shards reach their owners from here, although each group is shut down as
+    /// soon as it has drained.
+    fn check_progress(&self) -> Result<(), String> {
+        let mut state = self.clone();
+        state.harness.migrate_without(&[]);
+        let overview = state.harness.overview();
+        let map = &overview.map;
+        let is_served = |(shard, _): (ShardId, _)| {
+            state.harness.groups[&map.owner(shard)].shard_for_key(&[b'0' + shard.0 as u8]).is_some()
+        };
+        if map.groups.is_empty() || overview.is_installed(map.num) && map.shards().all(is_served) {
+            return state.check();
+        }
+        Err(format!("progress: the migrations never finish: {overview:?}"))
+    }
+
+    /// Returns a message to deliver. Half of them were just sent, so that migrations make progress.
+    fn random_message(&self, rng: &mut Rng) -> Message {
+        let messages: Vec<_> = match rng.chance(500) && !self.latest.is_empty() {
+            true => self.latest.iter().collect(),
+            false => self.sent.values().collect(),
+        };
+        Rc::clone(messages[rng.below(messages.len() as u64) as usize])
+    }
+
     fn is_complete(&self) -> bool {
         let total = usize::from(self.scenario.clients * self.scenario.requests);
         let latest = self.harness.master.latest();
@@ -235,7 +260,7 @@ fn search(scenario: Scenario<'_>, depth: usize) {
     let mut complete = false;
     let states = explore(State::new(scenario), depth, |state| {
         complete |= state.is_complete();
-        state.check()
+        state.check().and_then(|()| state.check_progress())
     });
     assert!(states.unwrap_or_else(|path| panic!("{path}")) >= 1000);
     assert!(complete, "no path completes all migrations");
@@ -264,18 +289,69 @@ fn invariants_hold_on_long_random_walks() {
     let walks = sim::seeds(2, |seed| {
         let (mut rng, mut state) = (Rng::new(seed), State::new(scenario));
         for _ in 0..1000 {
-            // Half of the steps pick a message that a migrator has just sent, so that migrations
-            // make progress. One step in a hundred changes the configuration instead.
-            let messages: Vec<_> = match rng.chance(500) && !state.latest.is_empty() {
-                true => state.latest.iter().collect(),
-                false => state.sent.values().collect(),
-            };
-            let message = messages[rng.below(messages.len() as u64) as usize];
-            state = state.successor(&(!rng.chance(10)).then(|| Rc::clone(message)));
+            // One step in a hundred changes the configuration.
+            let message = state.random_message(&mut rng);
+            state = state.successor(&(!rng.chance(10)).then_some(message));
             assert_eq!(state.check(), Ok(()));
         }
         usize::from(state.is_complete())
     });
     let complete: usize = walks.iter().sum();
     assert!(sim::is_replay() || 4 * complete >= walks.len(), "{complete} walks finished all moves");
+}
+
+#[test]
+#[ignore = "runs in soak"]
+fn invariants_hold_when_new_owner_leaves_early() {
+    let (reassign, leave) = (Change::Move(ShardId(0), Gid(2)), Change::Leave([Gid(2)].into()));
+    let changes = [joining(&[2]), reassign, leave];
+    search(Scenario { groups: 2, shards: 1, clients: 1, requests: 1, changes: &changes }, 22);
+}
+
+#[test]
+#[ignore = "runs in soak"]
+fn invariants_hold_when_shard_skips_a_group() {
+    let leave = |gid| Change::Leave([Gid(gid)].into());
+    let changes = [joining(&[2, 3]), leave(1), leave(2)];
+    search(Scenario { groups: 3, shards: 1, clients: 0, requests: 0, changes: &changes }, 18);
+}
+
+/// Configurations change faster than shards move, and one group at a time stands still.
+#[test]
+fn invariants_hold_while_changes_overtake_migrations() {
+    let scenario = Scenario { groups: 4, shards: 2, clients: 2, requests: 3, changes: &[] };
+    sim::seeds(20, |seed| {
+        let (mut rng, mut state, mut stalled) = (Rng::new(seed), State::new(scenario), Gid::NONE);
+        for step in 0..1000 {
+            let gid = Gid(1 + rng.below(4) as u32);
+            if rng.chance(25) {
+                let change = match state.harness.master.latest().groups.contains_key(&gid) {
+                    true if rng.chance(500) => Change::Leave([gid].into()),
+                    true => Change::Move(ShardId(rng.below(2) as u16), gid),
+                    false => joining(&[gid.0]),
+                };
+                state.harness.master.apply(shardmaster::Command::Change(change));
+            } else if rng.chance(15) {
+                stalled = gid;
+            }
+            let message = state.random_message(&mut rng);
+            if message.0 != stalled {
+                state.deliver(&message);
+                state.run_migrators();
+            }
+            assert_eq!(state.check(), Ok(()));
+            if step % 20 == 0 {
+                assert_eq!(state.check_progress(), Ok(()));
+            }
+        }
+    });
+}
+
+sim::mutants! {
+    "model_check::invariants_hold_while_changes_overtake_migrations" => [
+        takes_back_frozen_shard,
+        abandons_shard_without_proof,
+        accepts_outdated_freeze,
+        forgets_earlier_owners,
+    ],
 }

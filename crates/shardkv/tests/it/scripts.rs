@@ -46,10 +46,12 @@ impl ScriptRunner {
             // Idle: the poll led only to a request for the next configuration, and there is none.
             if let (
                 MigratorRequest::LocalQuery(_),
-                &[(_, MigratorRequest::NextConfig(gid, current))],
+                &[(_, MigratorRequest::NextConfig(gid, current, identity))],
             ) = (request, &pending[..])
-                && let shardmaster::QueryResult::NextConfig(None, _) =
-                    self.harness.master.query(shardmaster::Query::NextConfig { gid, current })
+                && let shardmaster::QueryResult::NextConfig(None, _) = self
+                    .harness
+                    .master
+                    .query(shardmaster::Query::NextConfig { gid, current, identity })
             {
                 break;
             }

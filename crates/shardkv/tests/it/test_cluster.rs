@@ -108,7 +108,7 @@ impl TestCluster {
         let groups = storages.expect("the log opens").into_iter();
         let groups = groups.map(|storage| (engine(me, members.clone()), storage)).collect();
         let network_config = self.network_config(me, &addrs);
-        let master = self.connections(u64::from(me.0)).master().clone();
+        let master = self.masters.clone();
         let resolver = Arc::clone(&self.resolver);
         let options = NodeOptions { network_config, master, snapshot_bytes: 1 << 20, resolver };
         let node = shardkv::server::open(options, groups).await;

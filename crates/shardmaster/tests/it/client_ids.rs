@@ -11,7 +11,7 @@ fn advance_clock(master: &mut ShardMaster, ticks: u32) -> ExpiredClients {
     for _ in 0..ticks {
         master.apply(Command::Tick);
     }
-    match master.query(Query::NextConfig { gid: Gid(1), current: ConfigNum(0) }) {
+    match master.query(Query::NextConfig { gid: Gid(1), current: ConfigNum(0), identity: None }) {
         QueryResult::NextConfig(_, expired) => expired,
         other => panic!("{other:?}"),
     }

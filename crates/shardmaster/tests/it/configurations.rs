@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use paxosrsm::StateMachine;
-use protocol::Gid;
+use paxosrsm::{Codec, StateMachine, client_service::RequestValidator, sessions};
+use protocol::{Gid, NodeId};
 
 use crate::fixture::{assert_applied, assert_refused, join, leave, members, report};
 use shardmaster::{
-    Change, ConfigNum, Members, Query, QueryResult, Refusal, Scheme, ShardId, ShardMap,
-    ShardMaster,
+    Change, Command, ConfigNum, GroupIdentity, JoiningGroup, Members, Query, QueryResult, Refusal,
+    Report, Scheme, ShardId, ShardMap, ShardMaster,
     state_machine::{MAX_CONFIGS, MIN_RETAINED_CONFIGS},
 };
 
@@ -22,6 +22,7 @@ fn invalid_change_creates_no_configuration() {
     assert_refused(&mut master, join(&[2]), Refusal::GroupExists(Gid(2)));
     assert_refused(&mut master, join(&[3, 2]), Refusal::GroupExists(Gid(2)));
     assert_refused(&mut master, join(&[0]), Refusal::InvalidGroup(Gid(0)));
+    assert_refused(&mut master, join(&[256]), Refusal::InvalidGroup(Gid(256)));
     assert_refused(&mut master, join(&[]), Refusal::InvalidGroupCount);
     let too_many: Vec<u32> = (3..).take(shardmaster::MAX_GROUPS_PER_CHANGE + 1).collect();
     assert_refused(&mut master, join(&too_many), Refusal::InvalidGroupCount);
@@ -41,7 +42,7 @@ fn invalid_change_creates_no_configuration() {
         Change::Move(ShardId(10), Gid(1)),
         Refusal::NoSuchShard(ShardId(10)),
     );
-    let no_members = Change::Join(BTreeMap::from([(Gid(3), Members::new())]));
+    let no_members = Change::Join(BTreeMap::from([(Gid(3), Members::new().into())]));
     assert_refused(&mut master, no_members, Refusal::InvalidGroup(Gid(3)));
 }
 
@@ -89,7 +90,7 @@ fn configuration_records_previous_owners() {
 
 /// Returns the number of the configuration that group `gid` must adopt after `current`.
 fn next_config(master: &ShardMaster, gid: u32, current: u64) -> Option<u64> {
-    let query = Query::NextConfig { gid: Gid(gid), current: ConfigNum(current) };
+    let query = Query::NextConfig { gid: Gid(gid), current: ConfigNum(current), identity: None };
     let QueryResult::NextConfig(map, _) = master.query(query) else {
         panic!("expected NextConfig")
     };
@@ -166,7 +167,7 @@ fn conflicting_node_or_group_identity_is_refused() {
     (1..=2).for_each(|gid| report(&mut master, gid, 1, &[]));
     let (node, _) = members(1).pop_first().expect("the group has members");
     let join_with =
-        |gid: u32, members: Members| Change::Join(BTreeMap::from([(Gid(gid), members)]));
+        |gid: u32, members: Members| Change::Join(BTreeMap::from([(Gid(gid), members.into())]));
     let duplicate = Members::from([(node, "another:1".to_owned())]);
     assert_refused(&mut master, join_with(3, duplicate), Refusal::DuplicateNodeId(node));
     assert_applied(&mut master, leave(&[1]));
@@ -219,7 +220,7 @@ fn old_configuration_is_dropped_once_no_group_needs_it() {
     assert_applied(&mut master, leave(&[3]));
     move_until(&mut master, MIN_RETAINED_CONFIGS + 9);
     assert_eq!(master.oldest(), ConfigNum(1), "group 3 has left, but has the only copy");
-    for (gid, installed, oldest) in [(3, 3, 2), (1, 50, 2), (2, 5, 5), (2, 50, 10)] {
+    for (gid, installed, oldest) in [(3, 50, 2), (1, 50, 2), (2, 5, 5), (2, 50, 10)] {
         report(&mut master, gid, installed, &[]);
         assert_eq!(master.oldest(), ConfigNum(oldest), "after group {gid} reached {installed}");
     }
@@ -277,11 +278,50 @@ fn configuration_history_is_bounded() {
 #[test]
 fn sharding_is_fixed_after_first_join() {
     let mut master = ShardMaster::new(Scheme::HashTag, 256);
-    assert_refused(&mut master, Change::SetSharding(Scheme::FirstByte, 0), Refusal::ShardingFixed);
+    assert_refused(
+        &mut master,
+        Change::SetSharding(Scheme::FirstByte, 0),
+        Refusal::InvalidShardCount,
+    );
     let map = assert_applied(&mut master, Change::SetSharding(Scheme::FirstByte, 10));
     assert_eq!((map.assignments.len(), map.scheme), (10, Scheme::FirstByte));
     assert_applied(&mut master, join(&[1]));
     assert_refused(&mut master, Change::SetSharding(Scheme::HashTag, 16), Refusal::ShardingFixed);
     assert_applied(&mut master, leave(&[1]));
     assert_refused(&mut master, Change::SetSharding(Scheme::HashTag, 16), Refusal::ShardingFixed);
+}
+
+#[test]
+fn draining_group_keeps_its_node_ids_and_identity() {
+    let join_at = |gid, addr: &str, identity| {
+        let members = Members::from([(NodeId(1), addr.to_owned())]);
+        let identity = Some(GroupIdentity(identity));
+        Change::Join([(Gid(gid), JoiningGroup { members, identity })].into())
+    };
+    let mut master = ShardMaster::new(Scheme::HashTag, 1);
+    assert_applied(&mut master, join_at(1, "old:1", 7));
+    assert_applied(&mut master, leave(&[1]));
+    assert_refused(&mut master, join_at(2, "new:1", 8), Refusal::DuplicateNodeId(NodeId(1)));
+    assert_refused(&mut master, join_at(1, "old:1", 8), Refusal::MembersChanged(Gid(1)));
+    assert_applied(&mut master, join_at(1, "new:1", 7));
+}
+
+/// Returns whether a server accepts the command without a session.
+fn is_accepted(sender: Option<NodeId>, command: Command) -> bool {
+    let bytes = sessions::Command::Idempotent(command).to_bytes();
+    ShardMaster::validate_command(sender, &bytes).is_ok()
+}
+
+/// Without a session, a delayed `on` could undo a later `off`.
+#[test]
+fn switching_automatic_rebalancing_needs_a_session() {
+    assert!(is_accepted(None, Command::Register));
+    assert!(!is_accepted(None, Command::SetAutoRebalance(true)));
+}
+
+#[test]
+fn only_nodes_may_report() {
+    let report = Report { gid: Gid(1), identity: None, installed: ConfigNum(1), load: Vec::new() };
+    assert!(is_accepted(Some(NodeId(11)), Command::Report(report.clone())));
+    assert!(!is_accepted(None, Command::Report(report)));
 }

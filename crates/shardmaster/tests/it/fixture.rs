@@ -14,7 +14,7 @@ pub fn members(gid: u32) -> Members {
 }
 
 pub fn join(gids: &[u32]) -> Change {
-    Change::Join(gids.iter().map(|gid| (Gid(*gid), members(*gid))).collect())
+    Change::Join(gids.iter().map(|gid| (Gid(*gid), members(*gid).into())).collect())
 }
 
 pub fn leave(gids: &[u32]) -> Change {
@@ -42,6 +42,6 @@ pub fn assert_refused(master: &mut ShardMaster, change: Change, reason: Refusal)
 /// shard id and operations per second.
 pub fn report(master: &mut ShardMaster, gid: u32, installed: u64, load: &[(u16, u32)]) {
     let load = load.iter().map(|(shard, load)| (ShardId(*shard), *load)).collect();
-    let report = Report { gid: Gid(gid), installed: ConfigNum(installed), load };
+    let report = Report { gid: Gid(gid), identity: None, installed: ConfigNum(installed), load };
     assert_eq!(master.apply(Command::Report(report)), Response::Ok);
 }

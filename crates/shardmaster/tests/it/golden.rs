@@ -7,8 +7,8 @@ use sim::golden::Golden;
 
 use crate::fixture::{assert_applied, join, leave, report};
 use shardmaster::{
-    Change, Command, ConfigNum, ExpiredClients, NoRebalance, Overview, Query, QueryResult, Refusal,
-    Report, Response, Scheme, ShardId, ShardMaster,
+    Change, Command, ConfigNum, ExpiredClients, GroupIdentity, NoRebalance, Overview, Query,
+    QueryResult, Refusal, Report, Response, Scheme, ShardId, ShardMaster,
 };
 
 fn commands() -> Vec<Command> {
@@ -22,7 +22,12 @@ fn commands() -> Vec<Command> {
         change(Change::SetSharding(Scheme::FirstByte, 10)),
         change(Change::Rebalance),
         Command::SetAutoRebalance(true),
-        Command::Report(Report { gid, installed, load: vec![(ShardId(3), 300)] }),
+        Command::Report(Report {
+            gid,
+            identity: Some(GroupIdentity(300)),
+            installed,
+            load: vec![(ShardId(3), 300)],
+        }),
         Command::Register,
         Command::Tick,
     ]
@@ -36,6 +41,8 @@ fn responses() -> Vec<Response> {
         Refusal::NoSuchShard(ShardId(300)),
         Refusal::AlreadyOwned(ShardId(300), gid),
         Refusal::ShardingFixed,
+        Refusal::InvalidShardCount,
+        Refusal::ConfigTooLarge,
         Refusal::InvalidGroup(gid),
         Refusal::InvalidGroupCount,
         Refusal::DuplicateNodeId(NodeId(3)),
@@ -57,9 +64,10 @@ fn queries() -> Vec<Query> {
     vec![
         Query::Map(None),
         Query::Map(Some(ConfigNum(300))),
-        Query::NextConfig { gid: Gid(1), current: ConfigNum(300) },
+        Query::NextConfig { gid: Gid(1), current: ConfigNum(300), identity: None },
         Query::Installed(vec![(Gid(1), ConfigNum(300)), (Gid(2), ConfigNum(3))]),
         Query::Overview,
+        Query::LocalMap,
     ]
 }
 
@@ -127,6 +135,8 @@ fn encodings_match_golden_bytes() {
         "no such shard" => Response::Refused(Refusal::NoSuchShard(_)),
         "already owned" => Response::Refused(Refusal::AlreadyOwned(..)),
         "sharding fixed" => Response::Refused(Refusal::ShardingFixed),
+        "invalid shard count" => Response::Refused(Refusal::InvalidShardCount),
+        "config too large" => Response::Refused(Refusal::ConfigTooLarge),
         "invalid group" => Response::Refused(Refusal::InvalidGroup(_)),
         "invalid group count" => Response::Refused(Refusal::InvalidGroupCount),
         "history full" => Response::Refused(Refusal::HistoryFull(_)),
@@ -148,6 +158,7 @@ fn encodings_match_golden_bytes() {
         "map" => Query::Map(_),
         "next config" => Query::NextConfig { .. },
         "installed" => Query::Installed(_),
+        "local map" => Query::LocalMap,
         "overview" => Query::Overview,
     );
     golden.add_messages(&queries(), variants);

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    hash::{BuildHasher, RandomState},
     sync::Arc,
     time::Duration,
 };
@@ -14,9 +15,10 @@ use clap::{
     builder::{BoolishValueParser, FalseyValueParser},
 };
 use paxosrsm::{Codec, RetryingClient};
+use protocol::mutants;
 use serde_json::json;
-use shardkv::{ConfigNum, Gid, Query, QueryResult, ShardId};
-use shardmaster::{Change, Client, Refusal};
+use shardkv::{Command, ConfigNum, Gid, Query, QueryResult, Response, ShardId};
+use shardmaster::{Change, Client, GroupIdentity, JoiningGroup, Refusal};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -29,6 +31,8 @@ use crate::{
 
 /// The time limit for `--wait` and `--drain`, unless `--timeout` is longer.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often `--wait` and `--drain` print their progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The arguments of `synod cluster`.
 #[derive(Args, Clone, Debug)]
@@ -71,8 +75,7 @@ pub(crate) enum ClusterCommand {
         /// Allow removing the last group. No key is served until another group joins.
         #[arg(long, env = "SYNOD_ALLOW_EMPTY", value_parser = FalseyValueParser::new())]
         allow_empty: bool,
-        /// Wait until the group's shards have migrated, so that its nodes can be shut down. Do not
-        /// reuse their ids while they are running.
+        /// Wait until the group's shards have migrated, so that its nodes can be shut down.
         #[arg(long, env = "SYNOD_DRAIN", value_parser = FalseyValueParser::new())]
         drain: bool,
     },
@@ -149,21 +152,7 @@ pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliEr
         ClusterCommand::Members => admin.print_members().await,
         ClusterCommand::Config { number } => admin.print_config(number.map(ConfigNum)).await,
         ClusterCommand::Join { group, peers, wait } => {
-            if group.len() != peers.len() {
-                return Err(CliError::usage(
-                    "each --group needs its own --peers, in the same order",
-                ));
-            }
-            let mut joining = BTreeMap::new();
-            for (gid, peers) in group.into_iter().map(Gid).zip(peers) {
-                admin.check_can_join(gid, &peers).await.map_err(|CliError { exit, message }| {
-                    CliError::new(exit, format!("not applied: {gid} cannot join: {message}"))
-                })?;
-                let members = peers.0.iter().map(|(node, addr)| (*node, addr.to_string()));
-                if joining.insert(gid, members.collect()).is_some() {
-                    return Err(CliError::usage(format!("{gid} is listed twice")));
-                }
-            }
+            let joining = admin.prepare_join(group, peers).await?;
             admin.reconfigure(Change::Join(joining), wait).await
         }
         ClusterCommand::Leave { group, allow_empty, drain } => {
@@ -222,20 +211,20 @@ impl Admin {
             Change::Leave(gids) if wait => gids.clone(),
             _ => BTreeSet::new(),
         };
-        let num = match self.master.change(change).await {
+        let num = match self.master.change(change.clone()).await {
             Err(shardmaster::Error::Refused(Refusal::NoSuchGroup(gid))) if !draining.is_empty() => {
                 self.find_leave_config(&draining, gid).await?
             }
+            Err(error @ shardmaster::Error::Refused(_)) if wait => {
+                self.find_earlier_change(&change).await?.ok_or(error)?
+            }
             result => result?,
         };
-        let timeout = self.master.timeout.max(INSTALL_TIMEOUT);
-        if wait && !self.master.wait_until_installed(num, timeout).await? {
-            let message =
-                format!("{num} is committed but not yet installed: see synod cluster members");
-            return Err(CliError::new(Exit::Unknown, message));
+        if wait {
+            self.wait_until_installed(num).await?;
         }
         if !draining.is_empty() {
-            let overview = self.master.overview().await?;
+            let overview = self.master.overview().await.map_err(|error| wait_failed(num, error))?;
             let mut needed = overview.map.groups.keys().copied().chain(overview.draining_groups());
             if let Some(gid) = needed.find(|gid| draining.contains(gid)) {
                 let message = format!("{gid} has rejoined in the meantime: keep its nodes running");
@@ -245,6 +234,109 @@ impl Admin {
         let text = format!("ok, {num} is {}", if wait { "installed" } else { "being installed" });
         let object = json!({"config": num.0, "installed": wait});
         output::print_result(self.format, &object, &num.0.to_string(), &text)
+    }
+
+    /// Waits until every group has installed configuration `num`, and prints the progress.
+    async fn wait_until_installed(&mut self, num: ConfigNum) -> Result<(), CliError> {
+        let deadline = Instant::now() + self.master.timeout.max(INSTALL_TIMEOUT);
+        while !self
+            .master
+            .wait_until_installed(num, PROGRESS_INTERVAL)
+            .await
+            .map_err(|error| wait_failed(num, error))?
+        {
+            let progress = self.describe_progress().await;
+            if Instant::now() >= deadline {
+                return Err(wait_failed(num, progress));
+            }
+            eprintln!("{progress}");
+        }
+        Ok(())
+    }
+
+    /// Counts the shards that have not reached their owner, and names the groups that are behind.
+    async fn describe_progress(&mut self) -> String {
+        let Ok(overview) = self.master.overview().await else {
+            return "the shardmaster does not answer".to_owned();
+        };
+        let draining = overview.draining_groups();
+        let shardmaster::Overview { map, installed, .. } = overview;
+        let (mut moving, mut behind) = (map.shards_of(Gid::NONE).count(), String::new());
+        for &gid in
+            map.groups.keys().chain(&draining).filter(|gid| installed.get(gid) < Some(&map.num))
+        {
+            let overview = group_overview(self.store.group(gid, &map), PROBE_TIMEOUT).await;
+            let state =
+                if overview.is_some() { "is not done" } else { "does not answer but is needed" };
+            behind += &format!("; {gid} {state}");
+            let serving = overview.unwrap_or_default().serving;
+            let missing = map.shards().filter(|(shard, assignment)| {
+                assignment.gid == gid
+                    && installed.get(&gid) < Some(&assignment.since)
+                    && !serving.iter().any(|(served, _)| served == shard)
+            });
+            moving += missing.count();
+        }
+        format!("shards still moving: {moving}{behind}")
+    }
+
+    /// Returns the configuration that already made exactly this join or move, so that a repeated
+    /// `--wait` can wait for it.
+    async fn find_earlier_change(
+        &mut self,
+        change: &Change,
+    ) -> Result<Option<ConfigNum>, CliError> {
+        let map = self.master.map(None).await?;
+        Ok(match change {
+            Change::Move(shard, to) if to.is_some() && map.owner(*shard) == *to => {
+                map.assignment(*shard).map(|assignment| assignment.since)
+            }
+            Change::Join(joining) => joining.iter().try_fold(ConfigNum(0), |num, (gid, group)| {
+                let joined = map.groups.get(gid)?;
+                let is_same = joined.members == group.members && joined.identity == group.identity;
+                is_same.then_some(num.max(joined.joined_at))
+            }),
+            _ => None,
+        })
+    }
+
+    /// Checks that the groups can join, and learns their identities.
+    async fn prepare_join(
+        &mut self,
+        group: Vec<u32>,
+        peers: Vec<Addresses>,
+    ) -> Result<BTreeMap<Gid, JoiningGroup>, CliError> {
+        if group.len() != peers.len() {
+            return Err(CliError::usage("each --group needs its own --peers, in the same order"));
+        }
+        let mut joining = BTreeMap::new();
+        for (gid, peers) in group.into_iter().map(Gid).zip(peers) {
+            self.check_can_join(gid, &peers).await.map_err(|CliError { exit, message }| {
+                CliError::new(exit, format!("not applied: {gid} cannot join: {message}"))
+            })?;
+            let members = peers.0.iter().map(|(node, addr)| (*node, addr.to_string()));
+            let identity = Some(self.identify(gid, &peers).await?);
+            if joining.insert(gid, JoiningGroup { members: members.collect(), identity }).is_some()
+            {
+                return Err(CliError::usage(format!("{gid} is listed twice")));
+            }
+        }
+        Ok(joining)
+    }
+
+    /// Gives a group a random identity unless it has one, and returns its identity.
+    async fn identify(&mut self, gid: Gid, peers: &Addresses) -> Result<GroupIdentity, CliError> {
+        let random = RandomState::new().hash_one(gid);
+        let mut client = RetryingClient::new(self.store.group_at(gid, peers.0.clone()), random);
+        let command = Command::Identify(GroupIdentity(random)).to_bytes();
+        let reply = client.submit_without_session(command, self.master.timeout).await;
+        let Some(Response::Identity(identity)) =
+            reply.ok().and_then(|bytes| Response::decode(&bytes))
+        else {
+            let message = format!("not applied: {gid} cannot write to its log: check its nodes");
+            return Err(CliError::new(Exit::Environment, message));
+        };
+        Ok(identity)
     }
 
     /// Returns the configuration in which the last of `gids` left, so that a repeated `leave
@@ -298,11 +390,7 @@ impl Admin {
                 format!("--peers must list nodes {voters}"),
             ));
         }
-        let mut client = RetryingClient::new(group, u64::from(gid.0));
-        let reply = client.query(Query::Overview.to_bytes(), timeout).await;
-        let Some(QueryResult::Overview(overview)) =
-            reply.ok().and_then(|bytes| QueryResult::decode(&bytes))
-        else {
+        let Some(overview) = group_overview(group, timeout).await else {
             return Err(CliError::new(Exit::Environment, "it did not report its configuration"));
         };
         if overview.config > self.master.map(None).await?.num {
@@ -334,7 +422,9 @@ impl Admin {
                 "ops_per_second": ops_per_second,
                 "nodes": nodes,
             });
-            output::print_if_json(self.format, &object)?;
+            if !(has_left && mutants::is_enabled("json-hides-draining-groups")) {
+                output::print_if_json(self.format, &object)?;
+            }
             rows.push(row![gid.0, shards, has_left, installed, ops_per_second, nodes]);
         }
         if self.format != Format::Json {
@@ -372,6 +462,25 @@ impl Admin {
     }
 }
 
+/// Returns the error for a change that is committed, but not known to be installed.
+fn wait_failed(num: ConfigNum, reason: impl std::fmt::Display) -> CliError {
+    let advice = "repeat the command to keep waiting";
+    let message = format!("{num} is committed, but waiting for it failed ({reason}): {advice}");
+    CliError::new(Exit::Unknown, message)
+}
+
+/// Asks a group for its configuration and the shards that it serves.
+async fn group_overview(
+    group: paxosrsm::Connections<shardkv::Group>,
+    timeout: Duration,
+) -> Option<shardkv::command::Overview> {
+    let mut client = RetryingClient::new(group, u64::from(std::process::id()));
+    match QueryResult::decode(&client.query(Query::Overview.to_bytes(), timeout).await.ok()?)? {
+        QueryResult::Overview(overview) => Some(overview),
+        _ => None,
+    }
+}
+
 const MEMBERS_HELP: &str = "\
 Examples:
   synod cluster members --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
@@ -384,7 +493,8 @@ const JOIN_HELP: &str = "\
 Example:
   synod cluster join --group 1 --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 --wait
 
-The group must be running and have a leader.";
+The group must be running and have a leader. --wait gives up after a minute, or after --timeout
+if that is longer. Repeat the command to keep waiting.";
 
 const LEAVE_HELP: &str = "\
 Example:
@@ -399,7 +509,7 @@ Examples:
   synod cluster move --shard 7 --group 2 --wait
   synod cluster move --key user/ada --group 2
 
-A later join or leave may move the shard again.";
+A later join or leave may move the shard again. An interrupted --wait can be repeated.";
 
 const CONFIG_HELP: &str = "\
 Examples:

@@ -269,12 +269,7 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
     let seed = storages.first().map_or(0, |storage| storage.seed);
     let options = shardkv::server::NodeOptions {
         network_config: replica.network_config(seed),
-        master: shardmaster::Connections::new(
-            Arc::new(TcpNetwork),
-            cluster,
-            master.0.clone(),
-            seed,
-        ),
+        master: master.0.clone(),
         snapshot_bytes: replica.snapshot_bytes.unwrap_or(SHARD_SNAPSHOT_BYTES),
         resolver: Arc::new(txn2pc::RecoveryRunner),
     };
@@ -398,7 +393,8 @@ Examples:
       --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
 The shardmaster assigns shards to groups. While it is down, the groups keep serving their
-shards, but the configuration cannot change.
+shards, but the configuration cannot change. New clients can read while one of its replicas is
+up. To write, they need a majority.
 
 The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 

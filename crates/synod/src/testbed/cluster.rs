@@ -178,7 +178,11 @@ pub(crate) fn describe_shard_counts(map: &ShardMap) -> String {
 /// Returns the configuration change that adds these groups.
 pub(crate) fn join_change(nodes: &Processes, groups: RangeInclusive<u32>) -> Change {
     let members = |gid| nodes.members(gid).0.into_iter().map(|(id, addr)| (id, addr.to_string()));
-    Change::Join(groups.map(|gid| (Gid(gid), members(Gid(gid)).collect())).collect())
+    Change::Join(
+        groups
+            .map(|gid| (Gid(gid), shardmaster::Members::from_iter(members(Gid(gid))).into()))
+            .collect(),
+    )
 }
 
 /// Changes the configuration and waits until all groups have installed it.

@@ -13,6 +13,7 @@ mod load;
 mod locks;
 mod nodes;
 mod primary_backup;
+mod reconfiguration;
 mod sharded;
 mod shell;
 mod snapshots;
@@ -20,6 +21,7 @@ mod status;
 mod wal_and_snapshot;
 
 sim::mutants! {
+    "reconfiguration::members_lists_group_that_left_with_only_copy" => [json_hides_draining_groups],
     "keys::typed_address_selects_store" => [typed_address_is_ignored],
     "client_retries::not_applied_is_true_whenever_the_time_ends" => [last_attempt_counts_as_unsent],
     "client_retries::large_values_cross_a_slow_link" => [

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Returns the flags of `cluster join` for a group.
-fn join_flags(store: &TestCluster, gid: u32) -> String {
+pub(crate) fn join_flags(store: &TestCluster, gid: u32) -> String {
     format!("--group {gid} --peers {}", store.members(Gid(gid)))
 }
 

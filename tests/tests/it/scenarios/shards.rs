@@ -252,7 +252,12 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
             shards.rotate_left(first);
             let rates = rates.into_iter().chain(std::iter::repeat(0));
             let load: Vec<(ShardId, u32)> = shards.into_iter().zip(rates).collect();
-            reports.push(Command::Report(Report { gid, installed: before.num, load }));
+            reports.push(Command::Report(Report {
+                gid,
+                identity: None,
+                installed: before.num,
+                load,
+            }));
         }
         for _ in 0..3 {
             for report in &reports {

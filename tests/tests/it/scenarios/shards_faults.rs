@@ -167,6 +167,24 @@ fn shards_independent_of_stopped_group_are_served() {
 }
 
 #[test]
+fn dead_new_group_blocks_neither_keys_nor_configurations() {
+    scenario_on(5, unjoined_groups(3, NO_LOSS), |cluster, _| {
+        cluster.join(&[1]);
+        let clients = cluster.populate(10);
+        cluster.stop_group(2);
+        for gid in [2, 3] {
+            cluster.join(&[gid]);
+            let new_clients = cluster.add_clients(10);
+            cluster.execute_per_key(&new_clients, &keys(10), |key| append(key, gid.to_string()));
+        }
+        cluster.leave(&[1]);
+        cluster.drain(&[2]);
+        cluster.stop_group(1);
+        cluster.assert_values(&clients, &keys(10), |key| format!("{key}23"));
+    });
+}
+
+#[test]
 fn unmoved_shards_are_served_during_migration() {
     scenario_on(2, unjoined_groups(3, NO_LOSS), |cluster, _| {
         cluster.join(&[1, 2]);

@@ -103,5 +103,5 @@ pub fn members(params: &Params, gid: Gid) -> Members {
 
 /// Returns the change that adds these groups.
 pub fn join_change(params: &Params, gids: &[Gid]) -> Change {
-    Change::Join(gids.iter().map(|gid| (*gid, members(params, *gid))).collect())
+    Change::Join(gids.iter().map(|gid| (*gid, members(params, *gid).into())).collect())
 }

@@ -119,8 +119,8 @@ impl ShardedStore {
                 MigratorRequest::LocalCommand(inner) => (gid_of(node), command(inner.to_bytes())),
                 MigratorRequest::RemoteQuery(gid, _, inner) => (gid, query(inner.to_bytes())),
                 MigratorRequest::RemoteCommand(gid, _, inner) => (gid, command(inner.to_bytes())),
-                MigratorRequest::NextConfig(gid, current) => {
-                    query_master(Query::NextConfig { gid, current })
+                MigratorRequest::NextConfig(gid, current, identity) => {
+                    query_master(Query::NextConfig { gid, current, identity })
                 }
                 MigratorRequest::Installed(inner) => query_master(Query::Installed(inner)),
                 MigratorRequest::LatestConfig => query_master(Query::Map(None)),

@@ -43,6 +43,8 @@ struct GroupShards {
     serving: BTreeSet<ShardId>,
     /// The shards that the group no longer serves but still stores.
     retired: BTreeSet<ShardId>,
+    /// The retired shards that have no new owner.
+    unassigned: BTreeSet<ShardId>,
     incoming: BTreeSet<ShardId>,
 }
 
@@ -86,7 +88,10 @@ impl MigrationChecker {
             ));
         }
         for shard in after.serving.difference(&before.serving) {
-            self.check_new_owner((gid, *shard), group, map, probes)?;
+            // The last owner of an unassigned shard serves it again until the next one takes over.
+            if !before.unassigned.contains(shard) {
+                self.check_new_owner((gid, *shard), group, map, probes)?;
+            }
         }
         for shard in before.serving.difference(&after.serving) {
             let assignment = group.map().assignment(*shard).unwrap_or_default();
@@ -209,8 +214,10 @@ fn group_shards(upto: Index, group: &Group) -> GroupShards {
             _ => shards.serving.insert(shard),
         };
     }
-    let retired = group.retired().filter(|(_, _, retired)| !retired.is_dropped);
-    shards.retired = retired.map(|(shard, ..)| shard).collect();
+    for (shard, _, retired) in group.retired().filter(|(_, _, retired)| !retired.is_dropped) {
+        shards.retired.insert(shard);
+        shards.unassigned.extend((retired.to == Gid::NONE).then_some(shard));
+    }
     shards
 }
 

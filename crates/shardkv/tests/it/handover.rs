@@ -1,0 +1,96 @@
+//! Handing a shard over when its new owner dies, or when a group is replaced.
+
+use paxosrsm::StateMachine;
+use shardkv::{Command, ConfigNum, Gid, Group, Response, ShardId};
+use shardmaster::{Change, GroupIdentity, JoiningGroup};
+
+use crate::{
+    fixture::{append, b, exec, id, value, written},
+    harness::{Harness, joining, members},
+};
+
+/// The freeze that group 2 would send next in [`half_migrated`].
+const FREEZE: Command = Command::Freeze { shard: ShardId(0), config: ConfigNum(2) };
+
+/// Returns three groups and one shard, which group 2 has copied from group 1 but not frozen.
+fn half_migrated() -> Harness {
+    let mut harness = Harness::new(1, &[1, 2, 3]);
+    exec(harness.group(1), id(1, 1), append("0k", "a"));
+    harness.begin_migration(0);
+    harness.copy_chunk();
+    harness
+}
+
+fn leaving(gids: &[u32]) -> Change {
+    Change::Leave(gids.iter().copied().map(Gid).collect())
+}
+
+#[test]
+fn old_owner_keeps_shard_when_dead_group_leaves() {
+    let mut harness = half_migrated();
+    harness.change(leaving(&[2]));
+    harness.migrate_without(&[2]);
+    assert!(harness.overview().is_installed(ConfigNum(3)));
+    assert_eq!(harness.group(1).apply(FREEZE), Response::Refused);
+    assert_eq!(exec(harness.group(1), id(1, 2), append("0k", "b")), written(2));
+    // Group 2 comes back and drops its copy.
+    harness.migrate();
+    assert_eq!((harness.group(2).owned().count(), harness.group(2).retired().count()), (0, 0));
+}
+
+#[test]
+fn shard_skips_dead_group_which_can_join_again() {
+    let mut harness = half_migrated();
+    harness.change(leaving(&[1, 2]));
+    assert!(harness.reconfigure(Gid(1)));
+    assert_eq!(harness.group(1).apply(FREEZE), Response::Refused);
+    assert_eq!(exec(harness.group(1), id(1, 2), append("0k", "b")), written(2));
+    harness.migrate_without(&[2]);
+    assert!(harness.overview().is_installed(ConfigNum(3)));
+    assert_eq!(value(harness.group(3), "0k"), Some(b("ab")));
+    // Group 2 still waits for group 1, which is gone for good.
+    harness.change(joining(&[2]));
+    harness.assign(0, 2);
+    harness.migrate_without(&[1]);
+    assert_eq!(value(harness.group(2), "0k"), Some(b("ab")));
+}
+
+#[test]
+fn frozen_shard_waits_for_its_new_owner() {
+    let mut harness = half_migrated();
+    assert_eq!(harness.group(1).apply(FREEZE), Response::Ok);
+    harness.change(leaving(&[2]));
+    harness.migrate_without(&[2]);
+    assert!(harness.groups.values().all(|group| group.shard_for_key(b"0k").is_none()));
+    assert_eq!(harness.overview().draining_groups(), [Gid(2)].into());
+    harness.migrate();
+    assert_eq!(value(harness.group(1), "0k"), Some(b("a")));
+}
+
+/// The old group 1 keeps running after a new one has joined with the same node ids.
+#[test]
+fn replaced_group_gets_no_configuration_and_cannot_report() {
+    let mut harness = Harness::new(1, &[1, 2]);
+    exec(harness.group(1), id(1, 1), append("0k", "a"));
+    let [old, new] = [7, 8].map(GroupIdentity);
+    for identity in [old, new] {
+        assert_eq!(harness.group(1).apply(Command::Identify(identity)), Response::Identity(old));
+    }
+    harness.change(leaving(&[1]));
+    harness.migrate();
+    let replacement = JoiningGroup { members: members(1), identity: Some(new) };
+    harness.change(Change::Join([(Gid(1), replacement)].into()));
+    harness.assign(0, 1);
+    harness.migrate();
+    assert_eq!(harness.group(1).map().num, ConfigNum(2));
+    assert_eq!(harness.overview().installed.get(&Gid(1)), None);
+    *harness.group(1) = Group::new(Gid(1));
+    harness.group(1).apply(Command::Identify(new));
+    harness.migrate();
+    assert_eq!(value(harness.group(1), "0k"), Some(b("a")));
+}
+
+sim::mutants! {
+    "handover::old_owner_keeps_shard_when_dead_group_leaves" => [waits_for_dead_new_owner],
+    "handover::replaced_group_gets_no_configuration_and_cannot_report" => [ignores_group_identity],
+}

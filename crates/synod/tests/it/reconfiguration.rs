@@ -1,0 +1,67 @@
+//! Joins and leaves of groups of three, while other groups or the shardmaster are down.
+
+use protocol::{Gid, NodeId};
+use synod::testbed::processes::Topology;
+
+use crate::{
+    harness::{BackgroundProcess, EXIT_REFUSED, TestCluster, assert_fails, json_lines},
+    sharded::join_flags,
+};
+
+/// Starts three nodes for each of `groups`. Group 1 joins, and stores the key `k`.
+fn start(groups: &[u32]) -> TestCluster {
+    let placement = groups.iter().map(|gid| vec![*gid]).collect();
+    let store = TestCluster::launch(Topology::Sharded(placement));
+    store.run_ok("cluster init --shards 1");
+    store.run_ok(&format!("cluster join --wait {}", join_flags(&store, 1)));
+    store.run_ok("put k v");
+    store
+}
+
+#[test]
+fn group_of_three_joins_and_wait_can_be_repeated() {
+    let store = start(&[1]);
+    let join = format!("cluster join {}", join_flags(&store, 1));
+    for line in [&join[..], "cluster move --shard 0 --group 1"] {
+        assert_fails(&store.run(line), EXIT_REFUSED, "already");
+        assert_eq!(store.run_json(&format!("{line} --wait"))["config"], 2);
+    }
+}
+
+#[test]
+fn members_lists_group_that_left_with_only_copy() {
+    let store = start(&[1]);
+    store.run_ok("cluster leave --group 1 --allow-empty");
+    let lines = json_lines(&store.run_ok("cluster members -o json"));
+    assert!(lines[0]["group"] == 1 && lines[0]["left"] == true, "{lines:?}");
+}
+
+#[test]
+fn group_that_dies_before_taking_over_can_be_removed() {
+    let mut store = start(&[1, 2]);
+    store.run_ok(&format!("cluster join --wait {}", join_flags(&store, 2)));
+    for node in store.members(Gid(2)).0.into_keys() {
+        store.kill(node).unwrap();
+    }
+    let line = "cluster move --shard 0 --group 2";
+    store.run_ok(line);
+    store.run_ok("append k w");
+    // The first progress line takes ten seconds.
+    if sim::is_soak() {
+        let mut waiting = BackgroundProcess::start(&mut store.command(&format!("{line} --wait")));
+        waiting.wait_for_output("shards still moving: 1; group 2 does not answer");
+    }
+    store.run_ok("cluster leave --group 2 --drain");
+    assert_eq!(store.run_ok("get k"), "vw");
+}
+
+#[test]
+fn new_client_reads_while_shardmaster_has_no_majority() {
+    let mut store = start(&[1]);
+    // Without node 3, a write's client id proves that node 1 has the join in its log.
+    store.kill(NodeId(3)).unwrap();
+    store.run_ok("put k w");
+    store.kill(NodeId(2)).unwrap();
+    assert_eq!(store.run_ok("get k"), "w");
+    assert_eq!(store.run_ok("scan"), "k\tw");
+}
