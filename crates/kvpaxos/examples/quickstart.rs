@@ -16,7 +16,6 @@ use paxosrsm::{
 };
 use protocol::NodeId;
 
-const CLUSTER: u64 = 1;
 const CLIENT_SEED: u64 = 1;
 
 #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -28,11 +27,11 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut servers = BTreeMap::new();
     for me in ids.clone() {
         let engine = MultiPaxos::new(me, ids.clone().collect());
-        let network_config = NetworkConfig::new(&network, CLUSTER, me, addrs.clone());
+        let network_config = NetworkConfig::new(&network, me, addrs.clone());
         let storage = Storage::in_memory(network_config.seed);
         servers.insert(me, server::open(engine, Config::new(me), storage, network_config).await?);
     }
-    let connections = Connections::new(network, CLUSTER, addrs, CLIENT_SEED);
+    let connections = Connections::new(network, addrs, CLIENT_SEED);
     let mut client = Client::new(connections.clone(), CLIENT_SEED);
 
     let key = Bytes::from("greeting");

@@ -28,14 +28,15 @@ impl Connections {
     /// Creates connections to the replicas at `addrs`, which must not be empty. Connects on first
     /// use. `cluster` is the cluster id, and `seed` randomizes the backoff.
     #[must_use]
-    pub fn new(
-        network: Arc<dyn Network>,
-        cluster: u64,
-        addrs: BTreeMap<NodeId, Addr>,
-        seed: u64,
-    ) -> Self {
-        let calls = paxosrsm::Connections::new(Arc::clone(&network), cluster, addrs.clone(), seed);
-        Self { calls, polls: paxosrsm::Connections::new(network, cluster, addrs, !seed) }
+    pub fn new(network: Arc<dyn Network>, addrs: BTreeMap<NodeId, Addr>, seed: u64) -> Self {
+        let identity = net::Identity::client();
+        let calls = paxosrsm::Connections::with_identity(
+            Arc::clone(&network),
+            identity.clone(),
+            addrs.clone(),
+            seed,
+        );
+        Self { calls, polls: paxosrsm::Connections::with_identity(network, identity, addrs, !seed) }
     }
 
     /// Returns the holders and waiters of a lock, or `None` if it has neither.

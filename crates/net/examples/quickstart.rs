@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{
-    Addr, ConnectionLimits, FaultInjector, Hello, MemoryNetwork, Network, PeerTransport, Peers,
+    Addr, ConnectionLimits, FaultInjector, MemoryNetwork, Network, PeerTransport, Peers,
     PeersConfig, RpcService, Server,
 };
 use protocol::NodeId;
@@ -23,10 +23,13 @@ pub(crate) async fn main() -> std::io::Result<()> {
     });
     let listener = faults.wrap(memory.clone(), "n1").listen(&Addr::any()).await?;
     let addrs = BTreeMap::from([(n1, listener.addr())]);
-    let server = Server::new(CLUSTER_ID, n1).mount("greeter", service).start(listener);
+    let server = Server::new(net::Identity::fixed(protocol::ClusterId(CLUSTER_ID), n1))
+        .mount("greeter", service)
+        .start(listener);
 
     let config = PeersConfig {
-        hello: Hello { cluster: CLUSTER_ID, node: Some(n2), service: "greeter".into() },
+        identity: net::Identity::caller(Some(n2)),
+        service: "greeter".into(),
         addrs,
         limits: ConnectionLimits::PEER,
         call_timeout: |_: &String| Duration::from_millis(300),

@@ -78,7 +78,9 @@ impl Counters {
 
     pub(crate) fn record_refusal(&self, refusal: &ConnectionRefusal) {
         Self::increment(match refusal {
-            ConnectionRefusal::WrongCluster { .. } => &self.refused_cluster,
+            ConnectionRefusal::WrongCluster { .. } | ConnectionRefusal::NotFounded { .. } => {
+                &self.refused_cluster
+            }
             ConnectionRefusal::WrongVersion { .. } => &self.refused_version,
             ConnectionRefusal::UnknownService => &self.refused_service,
             ConnectionRefusal::TooManyConnections => &self.refused_too_many,

@@ -7,19 +7,26 @@
 //! The header is the same in all versions, so incompatible versions can report the mismatch. A
 //! connection that does not start with the magic bytes is closed without a reply.
 
-use std::io;
+use std::{collections::BTreeMap, io};
 
-use protocol::NodeId;
+use protocol::{ClusterId, DiskId, NodeId, Roster};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::limits::{MAX_HELLO_FRAME, MAX_SERVICE_NAME};
+use crate::{
+    Addr, Network,
+    limits::{CONNECT_TIMEOUT, MAX_HELLO_FRAME, MAX_SERVICE_NAME},
+};
 
 /// The first bytes of every connection.
 pub const MAGIC: [u8; 8] = *b"SYNODnet";
 
 /// The version of the wire protocol.
-pub const VERSION: u16 = 2;
+pub const VERSION: u16 = 3;
+
+/// The service name that asks only for a node's [`NodeInfo`]. Every caller gets it, and the node
+/// then closes the connection.
+pub const INFO_SERVICE: &str = "info";
 
 /// The size of magic, version and length in bytes.
 const HEADER_LEN: usize = 12;
@@ -27,22 +34,33 @@ const HEADER_LEN: usize = 12;
 /// The first message from the connecting side.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The cluster id, which keeps the nodes of different installations apart.
-    pub cluster: u64,
+    /// The caller's cluster, or `None` if it has not learned one yet.
+    pub cluster: Option<ClusterId>,
     /// The connecting node, or `None` for a client.
     pub node: Option<NodeId>,
+    /// The disk of the connecting node.
+    pub disk: Option<DiskId>,
     /// The name of the requested service.
     pub service: String,
+}
+
+/// What a server tells a caller that it accepts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeInfo {
+    /// The server's durable roster, with its node id, disk and cluster.
+    pub roster: Roster,
+    /// The addresses at which the server reaches the other members.
+    pub addrs: BTreeMap<NodeId, Addr>,
 }
 
 /// The reason why a server refused a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ConnectionRefusal {
     /// The server belongs to another cluster.
-    #[error("the server belongs to cluster {expected}")]
+    #[error("the server belongs to another cluster ({expected})")]
     WrongCluster {
         /// The server's cluster id.
-        expected: u64,
+        expected: ClusterId,
     },
     /// The server uses another protocol version.
     #[error("the server uses protocol version {expected}")]
@@ -59,6 +77,12 @@ pub enum ConnectionRefusal {
     /// The service accepts only member nodes, and the caller is not one.
     #[error("not a member")]
     NotAMember,
+    /// The server's group is not founded yet. See [`Founding`](crate::Founding).
+    #[error("the server is new and waits for {missing}")]
+    NotFounded {
+        /// A node that the server waits for, and why.
+        missing: String,
+    },
 }
 
 /// An error from the handshake.
@@ -87,28 +111,42 @@ pub enum HandshakeError {
 /// The server's reply to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum HelloReply {
-    Accepted(NodeId),
+    Accepted(NodeInfo),
     Refused(ConnectionRefusal),
 }
 
-/// Sends `hello` and returns the server's node id. The caller must apply a timeout.
+/// Sends `hello` and returns the server's reply. The caller must apply a timeout.
 ///
 /// # Errors
 ///
 /// If the stream fails, the reply is invalid, or the server refuses the connection.
-pub async fn client_handshake<S>(stream: &mut S, hello: &Hello) -> Result<NodeId, HandshakeError>
+pub async fn client_handshake<S>(stream: &mut S, hello: &Hello) -> Result<NodeInfo, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin + ?Sized,
 {
     write_frame(stream, hello).await?;
     match read_frame(stream).await {
-        Ok(HelloReply::Accepted(node)) => Ok(node),
+        Ok(HelloReply::Accepted(info)) => Ok(info),
         Ok(HelloReply::Refused(refusal)) => Err(HandshakeError::Refused(refusal)),
         Err(HandshakeError::VersionMismatch { version }) => {
             Err(HandshakeError::Refused(ConnectionRefusal::WrongVersion { expected: version }))
         }
         Err(error) => Err(error),
     }
+}
+
+/// Connects to `addr` only to run the handshake.
+///
+/// # Errors
+///
+/// If there is no reply within [`CONNECT_TIMEOUT`], or as [`client_handshake`].
+pub async fn fetch_info(
+    network: &dyn Network,
+    addr: &Addr,
+    hello: &Hello,
+) -> Result<NodeInfo, HandshakeError> {
+    let fetch = async { client_handshake(&mut network.connect(addr).await?, hello).await };
+    tokio::time::timeout(CONNECT_TIMEOUT, fetch).await.map_err(io::Error::from)?
 }
 
 /// Reads the client's [`Hello`]. The caller must apply a timeout.
@@ -123,20 +161,20 @@ pub async fn read_hello<S: AsyncRead + Unpin + ?Sized>(
     if hello.service.len() > MAX_SERVICE_NAME { Err(HandshakeError::Malformed) } else { Ok(hello) }
 }
 
-/// Completes the server's side of the handshake by sending its node id or a refusal.
+/// Completes the server's side of the handshake by sending its [`NodeInfo`] or a refusal.
 ///
 /// # Errors
 ///
 /// If the stream fails.
 pub async fn write_reply<S>(
     stream: &mut S,
-    result: Result<NodeId, ConnectionRefusal>,
+    result: Result<NodeInfo, ConnectionRefusal>,
 ) -> Result<(), HandshakeError>
 where
     S: AsyncWrite + Unpin + ?Sized,
 {
     let reply = match result {
-        Ok(me) => HelloReply::Accepted(me),
+        Ok(info) => HelloReply::Accepted(info),
         Err(refusal) => HelloReply::Refused(refusal),
     };
     write_frame(stream, &reply).await

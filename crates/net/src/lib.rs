@@ -7,18 +7,19 @@
 //! use std::{sync::Arc, time::Duration};
 //!
 //! use net::*;
-//! use protocol::NodeId;
+//! use protocol::{ClusterId, NodeId};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let (network, limits) = (Arc::new(MemoryNetwork::new()), ConnectionLimits::CLIENT);
 //! let service = RpcService::from_fn(limits, |_peer, n: u32| async move { Ok(2 * n) });
 //! let listener = network.listen(&Addr::any()).await?;
-//! let cluster = 7;
-//! let server = Server::new(cluster, NodeId(1)).mount("double", service).start(listener);
+//! let identity = Identity::fixed(ClusterId(7), NodeId(1));
+//! let server = Server::new(identity).mount("double", service).start(listener);
 //!
 //! let client = Peers::<u32, u32>::new(network, PeersConfig {
-//!     hello: Hello { cluster, node: None, service: "double".into() },
+//!     identity: Identity::client(),
+//!     service: "double".into(),
 //!     addrs: [(NodeId(1), server.addr.clone())].into(),
 //!     limits,
 //!     call_timeout: |_| Duration::from_secs(10),
@@ -71,7 +72,9 @@ pub mod conformance;
 pub mod counters;
 pub mod driver;
 pub mod fault_injection;
+pub mod founding;
 pub mod handshake;
+pub mod identity;
 pub mod limits;
 pub mod network;
 pub mod peers;
@@ -85,7 +88,9 @@ pub use driver::{
     DriverConfig, Inbox, InboxClosed, InboxReceiver, NoPeers, PeerTransport, drive, inbox,
 };
 pub use fault_injection::{FaultInjector, FaultyNetwork};
+pub use founding::{Founding, IdentityError, Parent};
 pub use handshake::{ConnectionRefusal, Hello};
+pub use identity::Identity;
 pub use limits::ConnectionLimits;
 pub use network::{Addr, ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork};
 pub use peers::{

@@ -113,3 +113,15 @@ impl ConnectionLimits {
     /// The limits for connections between nodes.
     pub const PEER: Self = Self { max_frame: MAX_PEER_FRAME, max_in_flight: MAX_PEER_IN_FLIGHT };
 }
+
+/// The time that a new node holds a handshake back, in case its group is about to be founded.
+pub const FOUNDING_WAIT: Duration = Duration::from_millis(200);
+
+/// The initial interval at which a starting node asks for the rosters of its peers.
+pub const MIN_FOUNDING_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The maximum interval at which a starting node asks for the rosters of its peers.
+pub const MAX_FOUNDING_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The time after which a new node logs what it is waiting for.
+pub const FOUNDING_REPORT_DELAY: Duration = Duration::from_secs(1);

@@ -18,7 +18,9 @@ use tokio::{
 /// A listening address, such as `host:port`. Each [`Network`] defines its own syntax.
 ///
 /// An address that ends in `:0` requests a free port, which [`Listener::addr`] then reports.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
 pub struct Addr(String);
 
 impl Addr {

@@ -33,11 +33,11 @@ use tokio::{
 use tokio_util::{codec::Framed, task::AbortOnDropHandle};
 
 use crate::{
-    Addr, CallError, ConnectError, Connection, ConnectionLimits, Network, PeerTransport, Retries,
-    RpcService, Server,
+    Addr, CallError, ConnectError, Connection, ConnectionLimits, Identity, Network, PeerTransport,
+    Retries, RpcService, Server,
     codec::{ClientCodec, Decode, Incoming, Outgoing},
     context_until,
-    handshake::{self, HandshakeError, Hello},
+    handshake::HandshakeError,
     limits::{
         CONNECT_TIMEOUT, FLUSH_THRESHOLD, MAX_BACKOFF, MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF,
         MIN_STABLE_UPTIME, READ_BUFFER_SIZE,
@@ -47,8 +47,10 @@ use crate::{
 
 /// The configuration of [`Peers`].
 pub struct PeersConfig<Q> {
-    /// The handshake message, which names the caller and the service.
-    pub hello: Hello,
+    /// The identity of the caller.
+    pub identity: Identity,
+    /// The name of the service.
+    pub service: String,
     /// The initial addresses. [`ConnectionPool::set_addr`] adds or changes one.
     pub addrs: BTreeMap<NodeId, Addr>,
     /// The connection limits, which should match those of the service.
@@ -76,7 +78,8 @@ pub struct ConnectionPool {
 
 struct Shared {
     network: Arc<dyn Network>,
-    hello: Hello,
+    identity: Identity,
+    service: String,
     limits: ConnectionLimits,
     decode: Decode,
     table: Mutex<PeerTable>,
@@ -109,10 +112,10 @@ struct CallLimits {
 impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
     /// Creates the set of peers. Each connection is opened by its first call.
     pub fn new(network: Arc<dyn Network>, config: PeersConfig<Q>) -> Self {
-        let PeersConfig { hello, addrs, limits, call_timeout, seed } = config;
+        let PeersConfig { identity, service, addrs, limits, call_timeout, seed } = config;
         let table = Mutex::new(PeerTable::new(addrs, seed));
         let decode = Incoming::decode::<R>;
-        let shared = Arc::new(Shared { network, hello, limits, decode, table });
+        let shared = Arc::new(Shared { network, identity, service, limits, decode, table });
         Self { pool: Arc::new(ConnectionPool { shared }), call_timeout, reply: PhantomData }
     }
 }
@@ -219,6 +222,12 @@ impl ConnectionPool {
         }
     }
 
+    /// Returns the identity of the caller.
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        &self.shared.identity
+    }
+
     /// Removes `node` and closes its connection.
     pub fn remove(&self, node: NodeId) {
         if let Some(old) = lock(&self.shared.table).peers.remove(&node) {
@@ -292,8 +301,8 @@ impl Shared {
 
     /// Logs a problem with a connection: as a warning in a node, and for debugging in a client.
     fn log_problem(&self, peer: NodeId, problem: std::fmt::Arguments<'_>) {
-        let service = &self.hello.service;
-        match self.hello.node {
+        let service = &self.service;
+        match self.identity.node() {
             Some(_) => tracing::warn!(%peer, %service, "{problem}"),
             None => tracing::debug!(%peer, %service, "{problem}"),
         }
@@ -369,6 +378,10 @@ impl Shared {
         }
         match &mut peer.state {
             PeerState::Connecting { waiters, .. } if is_first_attempt => {
+                // The attempt of a new node lasts until its group is founded.
+                if self.identity.cluster().is_none() {
+                    waiters.retain(|waiter| !waiter.is_closed());
+                }
                 let (sender, receiver) = oneshot::channel();
                 waiters.push(sender);
                 Route::Wait(receiver)
@@ -379,11 +392,11 @@ impl Shared {
 
     /// Makes one attempt to connect to `node`.
     async fn connect(self: Arc<Self>, node: NodeId, addr: Addr) {
+        self.identity.wait_until_founded().await;
         let connected = timeout(CONNECT_TIMEOUT, async {
             let mut stream = self.network.connect(&addr).await?;
-            let remote = handshake::client_handshake(&mut stream, &self.hello).await?;
-            // Another node may have taken over the address.
-            if remote == node { Ok(stream) } else { Err(HandshakeError::UnexpectedPeer) }
+            self.identity.handshake(&mut stream, node, &self.service).await?;
+            Ok(stream)
         })
         .await
         .unwrap_or_else(|_| Err(HandshakeError::Io(std::io::ErrorKind::TimedOut.into())));
@@ -394,8 +407,8 @@ impl Shared {
         match connected {
             Ok(stream) => {
                 *has_connected = true;
-                if self.hello.node.is_some() {
-                    let service = &self.hello.service;
+                if self.identity.node().is_some() {
+                    let service = &self.service;
                     tracing::info!(peer = %node, %service, "connected to {addr}");
                 }
                 peer.on_connected(Arc::new(ClientConnection::new(stream, self.limits, self.decode)))
@@ -600,16 +613,16 @@ impl<Q, R: DeserializeOwned + Send + 'static> PerClassTransport<Q, R> {
         config: PeersConfig<Q>,
         classify: fn(&Q) -> ConnectionClass,
     ) -> Self {
-        let PeersConfig { hello, addrs, limits, call_timeout, seed } = config;
+        let PeersConfig { identity, service, addrs, limits, call_timeout, seed } = config;
         let peers = |service, seed| {
-            let (hello, addrs) = (Hello { service, ..hello.clone() }, addrs.clone());
-            let config = PeersConfig { hello, addrs, limits, call_timeout, seed };
+            let (identity, addrs) = (identity.clone(), addrs.clone());
+            let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
             Peers::new(Arc::clone(network), config)
         };
         // Each class gets its own seed, so that their backoff jitter differs.
-        let control = peers(control_service_name(&hello.service), seed);
-        let slow = peers(hello.service.clone(), seed ^ 2);
-        Self { control, slow, bulk: peers(hello.service.clone(), seed ^ 1), classify }
+        let control = peers(control_service_name(&service), seed);
+        let slow = peers(service.clone(), seed ^ 2);
+        Self { control, slow, bulk: peers(service.clone(), seed ^ 1), classify }
     }
 }
 

@@ -30,7 +30,7 @@ use tokio::{
 
 use self::transport::ServerTransport;
 use crate::{
-    Connection, ConnectionLimits, Counters, Inbox, Listener, RunningNode,
+    Connection, ConnectionLimits, Counters, Identity, Inbox, Listener, RunningNode,
     admission::{Admission, Permit, Pool, WarningLimiter},
     codec::{Decode, FrameError, Handler, Incoming, ServerCodec},
     handshake::{self, ConnectionRefusal, HandshakeError, Hello},
@@ -45,8 +45,7 @@ const HANDSHAKE_GRACE: Duration = Duration::from_millis(1);
 
 /// A set of named services that share a listener.
 pub struct Server {
-    cluster: u64,
-    me: NodeId,
+    identity: Identity,
     max_connections: usize,
     services: BTreeMap<String, RpcService>,
     counters: Arc<Counters>,
@@ -56,12 +55,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// Creates a server without services for node `me` of `cluster`.
+    /// Creates a server without services for the node with this identity.
     #[must_use]
-    pub fn new(cluster: u64, me: NodeId) -> Self {
+    pub fn new(identity: Identity) -> Self {
         Self {
-            cluster,
-            me,
+            identity,
             max_connections: MAX_CONNECTIONS,
             services: BTreeMap::new(),
             counters: Arc::new(Counters::default()),
@@ -166,7 +164,8 @@ async fn serve_connection(server: Arc<Server>, mut stream: Connection, mut permi
     let counters = &server.counters;
     let handshake = server_handshake(&server, &mut stream);
     let (hello, service) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
-        Ok(Ok(accepted)) => accepted,
+        Ok(Ok(Some(accepted))) => accepted,
+        Ok(Ok(None)) => return counters.record_close(Ok(&())),
         Ok(Err(error)) => {
             // Health checks connect and close without a handshake, which deserves no warning.
             if !matches!(error, HandshakeError::Io(_))
@@ -193,13 +192,15 @@ async fn serve_connection(server: Arc<Server>, mut stream: Connection, mut permi
     counters.record_close(outcome.as_ref());
 }
 
+/// Returns `None` if the caller asked only for [`handshake::INFO_SERVICE`].
 async fn server_handshake(
     server: &Server,
     stream: &mut Connection,
-) -> Result<(Hello, RpcService), HandshakeError> {
+) -> Result<Option<(Hello, RpcService)>, HandshakeError> {
     let received = handshake::read_hello(stream).await;
     let result = match received {
-        Ok(hello) => server.find_service(&hello).map(|service| (hello, service)),
+        Ok(hello) if hello.service == handshake::INFO_SERVICE => Ok(None),
+        Ok(hello) => server.find_service(&hello).await.map(|service| Some((hello, service))),
         Err(HandshakeError::VersionMismatch { .. }) => {
             Err(ConnectionRefusal::WrongVersion { expected: handshake::VERSION })
         }
@@ -207,7 +208,8 @@ async fn server_handshake(
     };
     match result {
         Ok(accepted) => {
-            handshake::write_reply(stream, Ok(server.me)).await?;
+            let info = server.identity.info().clone();
+            handshake::write_reply(stream, Ok(info)).await?;
             Ok(accepted)
         }
         Err(refusal) => {
@@ -218,10 +220,8 @@ async fn server_handshake(
 }
 
 impl Server {
-    fn find_service(&self, hello: &Hello) -> Result<RpcService, ConnectionRefusal> {
-        if hello.cluster != self.cluster {
-            return Err(ConnectionRefusal::WrongCluster { expected: self.cluster });
-        }
+    async fn find_service(&self, hello: &Hello) -> Result<RpcService, ConnectionRefusal> {
+        self.identity.check_caller(hello).await?;
         let service = self.services.get(&hello.service).ok_or(ConnectionRefusal::UnknownService)?;
         service.check_admission(hello)?;
         Ok(service.clone())
@@ -277,12 +277,11 @@ impl RpcService {
         self
     }
 
-    /// Restricts the service to these nodes.
+    /// Restricts the service to the members of this node's group, each on its noted disk.
     #[must_use]
-    pub fn members(self, members: impl IntoIterator<Item = NodeId>) -> Self {
-        let members: std::collections::BTreeSet<NodeId> = members.into_iter().collect();
-        self.admit(move |hello| match hello.node {
-            Some(node) if members.contains(&node) => Ok(()),
+    pub fn members(self, identity: Identity) -> Self {
+        self.admit(move |hello| match hello.node.zip(hello.disk) {
+            Some((node, disk)) if identity.info().roster.admits(node, disk) => Ok(()),
             _ => Err(ConnectionRefusal::NotAMember),
         })
     }

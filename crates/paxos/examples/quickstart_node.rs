@@ -52,7 +52,6 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     for me in &members {
         let options = NodeOptions {
             network: Arc::clone(&network),
-            cluster: 1,
             addrs: addrs.clone(),
             storage: Storage::in_memory(u64::from(me.0)),
         };

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use net::{
-    Addr, ConnectionClass, ConnectionLimits, DriverConfig, Inbox, Network, PeersConfig,
-    PerClassTransport, RpcService, RunningNode, Server, drive, handshake::Hello, inbox, limits,
+    Addr, ConnectionClass, ConnectionLimits, DriverConfig, Founding, Inbox, Network, PeersConfig,
+    PerClassTransport, RpcService, RunningNode, Server, drive, inbox, limits,
 };
 use protocol::{NodeId, record};
 use wal::{OpenError, Storage};
@@ -28,8 +28,6 @@ pub fn connection_class(request: &Request) -> ConnectionClass {
 pub struct NodeOptions {
     /// The network that connects the members.
     pub network: Arc<dyn Network>,
-    /// The cluster id, which all members must share.
-    pub cluster: u64,
     /// The listen address of each member.
     pub addrs: BTreeMap<NodeId, Addr>,
     /// The node's log and recovered records.
@@ -53,9 +51,9 @@ pub async fn open(
     applied: Slot,
     on_output: impl FnMut(Output) + Send + 'static,
 ) -> Result<PaxosServer, OpenError> {
-    let NodeOptions { network, cluster, addrs, storage: Storage { log, recovered, seed, .. } } =
+    let NodeOptions { network, addrs, storage: Storage { log, recovered, seed, roster, .. } } =
         options;
-    let (me, members) = (config.me, config.members.clone());
+    let me = config.me;
     let (core, saved) =
         record::replay(recovered, |records| Paxos::recover(config, seed, applied, records))?;
     let core = core.map_err(|error| match error {
@@ -64,12 +62,23 @@ pub async fn open(
     })?;
     let addr = addrs.get(&me).cloned().unwrap_or_else(Addr::any);
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
+    let founding = Founding::open(&network, me, &addrs, None, roster);
+    let founding = founding.await.map_err(OpenError::Roster)?;
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
-    let service = RpcService::from_inbox(ConnectionLimits::PEER, handle.clone()).members(members);
-    let mut node = Server::new(cluster, me).mount_per_class(SERVICE, service).start(listener);
-    let hello = Hello { cluster, node: Some(me), service: SERVICE.to_owned() };
-    let call_timeout = Request::timeout;
-    let config = PeersConfig { hello, addrs, limits: ConnectionLimits::PEER, call_timeout, seed };
+    let service =
+        RpcService::from_inbox(ConnectionLimits::PEER, handle.clone()).members(founding.identity());
+    let mut node =
+        Server::new(founding.identity()).mount_per_class(SERVICE, service).start(listener);
+    let (identity, service) = (founding.identity(), SERVICE.to_owned());
+    node.tasks.spawn_fallible(founding.run());
+    let config = PeersConfig {
+        identity,
+        service,
+        addrs,
+        limits: ConnectionLimits::PEER,
+        call_timeout: Request::timeout,
+        seed,
+    };
     let transport = PerClassTransport::new(&network, config, connection_class);
     let driver = DriverConfig { me, core, saved, log, transport, inbox_rx, on_output };
     node.tasks.spawn_fallible(Box::pin(drive(driver)));

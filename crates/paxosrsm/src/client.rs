@@ -5,8 +5,7 @@ use std::{collections::BTreeMap, marker::PhantomData, sync::Arc, time::Duration}
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use net::{
-    Addr, CallError, ClientError, Network, PeerTransport, Peers, PeersConfig, Retries,
-    handshake::Hello,
+    Addr, CallError, ClientError, Identity, Network, PeerTransport, Peers, PeersConfig, Retries,
 };
 use protocol::{Gid, NodeId};
 
@@ -134,29 +133,24 @@ impl<V> Clone for Connections<V> {
 impl<V: RequestValidator> Connections<V> {
     /// Creates connections to `addrs`, each of which is established on first use.
     #[must_use]
-    pub fn new(
-        network: Arc<dyn Network>,
-        cluster: u64,
-        addrs: BTreeMap<NodeId, Addr>,
-        seed: u64,
-    ) -> Self {
-        Self::for_node(network, cluster, None, addrs, seed)
+    pub fn new(network: Arc<dyn Network>, addrs: BTreeMap<NodeId, Addr>, seed: u64) -> Self {
+        Self::with_identity(network, Identity::client(), addrs, seed)
     }
 
-    /// Like [`new`](Self::new), but sends a node id in the handshake. Some services accept certain
-    /// requests only from nodes.
+    /// Like [`new`](Self::new), but shares `identity` with other connections. Some services
+    /// accept certain requests only from nodes.
     #[must_use]
-    pub fn for_node(
+    pub fn with_identity(
         network: Arc<dyn Network>,
-        cluster: u64,
-        node: Option<NodeId>,
+        identity: Identity,
         addrs: BTreeMap<NodeId, Addr>,
         seed: u64,
     ) -> Self {
         let servers = addrs.keys().copied().collect();
-        let hello = Hello { cluster, node, service: V::SERVICE.to_owned() };
+        let service = V::SERVICE.to_owned();
         let call_timeout = |_: &ServiceRequest| ATTEMPT_TIMEOUT;
-        let config = PeersConfig { hello, addrs, limits: V::LIMITS, call_timeout, seed };
+        let config =
+            PeersConfig { identity, service, addrs, limits: V::LIMITS, call_timeout, seed };
         let peers = Peers::new(network, config);
         Self { peers, group: Gid::NONE, servers, service: PhantomData }
     }
@@ -177,6 +171,12 @@ impl<V> Connections<V> {
     fn untyped(self) -> Connections<()> {
         let Self { peers, group, servers, .. } = self;
         Connections { peers, group, servers, service: PhantomData }
+    }
+
+    /// Returns the cluster id, once a server has accepted a connection.
+    #[must_use]
+    pub fn cluster(&self) -> Option<protocol::ClusterId> {
+        self.peers.identity().cluster()
     }
 
     /// Returns the ids of the servers in ascending order.

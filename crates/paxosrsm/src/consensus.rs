@@ -132,11 +132,12 @@ pub trait ConsensusEngine: Sized + Send + 'static {
 pub struct NetworkConfig {
     /// The network to listen on and connect through.
     pub network: Arc<dyn Network>,
-    /// The cluster id, which all nodes of a deployment share.
-    pub cluster: u64,
+    /// The service whose cluster this node joins, or `None` if its group is a cluster of its own.
+    pub parent: Option<net::Parent>,
     /// This node's id.
     pub me: NodeId,
-    /// The listen addresses of this node and of every node that shares a group with it.
+    /// The listen address of this node, and the addresses of its peers. All of them must list the
+    /// same nodes, and must be up together once to [found](net::Founding) the group.
     pub addrs: BTreeMap<NodeId, Addr>,
     /// The seed for the jitter of the reconnect backoff.
     pub seed: u64,
@@ -145,13 +146,8 @@ pub struct NetworkConfig {
 impl NetworkConfig {
     /// Creates the settings of node `me`, using its id as the seed.
     #[must_use]
-    pub fn new(
-        network: &Arc<dyn Network>,
-        cluster: u64,
-        me: NodeId,
-        addrs: BTreeMap<NodeId, Addr>,
-    ) -> Self {
-        Self { network: Arc::clone(network), cluster, me, addrs, seed: u64::from(me.0) }
+    pub fn new(network: &Arc<dyn Network>, me: NodeId, addrs: BTreeMap<NodeId, Addr>) -> Self {
+        Self { network: Arc::clone(network), parent: None, me, addrs, seed: u64::from(me.0) }
     }
 }
 

@@ -5,8 +5,9 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use net::{
-    Addr, CallError, ConnectionClass, ConnectionLimits, DriverConfig, Hello, Inbox, PeerTransport,
-    PeersConfig, PerClassTransport, RpcService, RunningNode, Server, drive, inbox, limits,
+    Addr, CallError, ConnectionClass, ConnectionLimits, DriverConfig, Founding, Identity, Inbox,
+    PeerTransport, PeersConfig, PerClassTransport, RpcService, RunningNode, Server, drive, inbox,
+    limits,
 };
 use protocol::{Core, Gid, NodeId, mutants, record};
 use tokio::sync::mpsc;
@@ -107,6 +108,8 @@ pub struct RunningReplica<E: ConsensusEngine> {
     pub handle: ReplicaHandle<E>,
     /// The scheduler's notifications; see [`Output::Notification`].
     pub notifications: mpsc::Receiver<Bytes>,
+    /// The node's identity, for connections to other services.
+    pub identity: Identity,
 }
 
 /// Recovers and starts a node with one replica.
@@ -168,12 +171,14 @@ pub(crate) async fn start<E: ConsensusEngine>(
     NodeSetup { groups, config, network_config }: NodeSetup<E>,
     mount_services: MountServices<'_, E>,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
-    let NetworkConfig { network, cluster, me, addrs, seed } = network_config;
+    let NetworkConfig { network, parent, me, addrs, seed } = network_config;
     let addr = addrs.get(&me).cloned().unwrap_or_else(Addr::any);
-    let nodes: Vec<NodeId> = addrs.keys().copied().collect();
-    let hello = Hello { cluster, node: Some(me), service: SERVICE.to_owned() };
+    let (_, first, _) = groups.first().ok_or(OpenError::Config("no group to host".to_owned()))?;
+    let founding = Founding::open(&network, me, &addrs, parent, first.roster.clone());
+    let founding = founding.await.map_err(OpenError::Roster)?;
     let peers = PeersConfig {
-        hello,
+        identity: founding.identity(),
+        service: SERVICE.to_owned(),
         addrs,
         limits: ConnectionLimits::PEER,
         call_timeout: |(_, request): &GroupRequest<E>| call_timeout::<E>(request),
@@ -205,15 +210,21 @@ pub(crate) async fn start<E: ConsensusEngine>(
         let transport = ReplicaTransport::<E> { group, connections: connections.clone() };
         let driver = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
         tasks.push((Box::pin(driver), worker));
-        replicas.push(RunningReplica { group, handle, notifications });
+        replicas.push(RunningReplica {
+            group,
+            handle,
+            notifications,
+            identity: founding.identity(),
+        });
     }
 
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
     let handles: ReplicaHandles<E> =
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
-    let peer_service = peer_service::<E>(handles.clone()).members(nodes);
-    let server = Server::new(cluster, me).mount_per_class(SERVICE, peer_service);
+    let peer_service = peer_service::<E>(handles.clone()).members(founding.identity());
+    let server = Server::new(founding.identity()).mount_per_class(SERVICE, peer_service);
     let mut node = mount_services(server, &handles).start(listener);
+    node.tasks.spawn_fallible(founding.run());
     for (driver, worker) in tasks {
         node.tasks.spawn_fallible(driver);
         // Shutdown waits for the worker, which uses the data directory until its write ends.

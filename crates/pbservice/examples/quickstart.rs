@@ -13,9 +13,6 @@ use pbservice::{Client, Config, Connections, Node, NodeOptions, Storage};
 use protocol::NodeId;
 use viewservice::{SERVICE_NODE, server};
 
-/// The cluster id, shared by all nodes.
-const CLUSTER: u64 = 1;
-
 /// Starts a server without a disk.
 async fn start_server(
     network: Arc<dyn Network>,
@@ -23,7 +20,7 @@ async fn start_server(
     me: NodeId,
 ) -> Result<Node, Box<dyn Error>> {
     let storage = Storage::in_memory(u64::from(me.0));
-    let options = NodeOptions { network, cluster: CLUSTER, addr: Addr::any(), view_addr, storage };
+    let options = NodeOptions { network, addr: Addr::any(), view_addr, storage };
     // An empty address makes the server advertise its listen address.
     Ok(pbservice::server::open(Config::new(me, ""), options).await?)
 }
@@ -33,7 +30,6 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let view_service = server::open(server::NodeOptions {
         network: Arc::clone(&network),
-        cluster: CLUSTER,
         me: SERVICE_NODE,
         addr: Addr::any(),
         storage: Storage::in_memory(0),
@@ -45,7 +41,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
             .insert(me, start_server(Arc::clone(&network), view_service.addr.clone(), me).await?);
     }
     let seed = 1;
-    let connections = Connections::new(network, CLUSTER, view_service.addr.clone(), seed);
+    let connections = Connections::new(network, view_service.addr.clone(), seed);
     let mut client = Client::new(connections.clone(), seed);
 
     let key = Bytes::from("greeting");

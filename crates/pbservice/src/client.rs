@@ -10,8 +10,8 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use net::{
-    Addr, CallError, ConnectionLimits, Network, PeerTransport, Peers, PeersConfig, Retries,
-    handshake::Hello,
+    Addr, CallError, ConnectionLimits, Identity, Network, PeerTransport, Peers, PeersConfig,
+    Retries,
 };
 use protocol::NodeId;
 use viewservice::{SERVICE_NODE, Server, View, ViewNum};
@@ -53,17 +53,19 @@ impl Connections {
     /// Creates connections to the store whose view service is at `view_addr`. They are established
     /// on first use.
     #[must_use]
-    pub fn new(network: Arc<dyn Network>, cluster: u64, view_addr: Addr, seed: u64) -> Self {
-        let hello = |service: &str| Hello { cluster, node: None, service: service.to_owned() };
+    pub fn new(network: Arc<dyn Network>, view_addr: Addr, seed: u64) -> Self {
+        let identity = Identity::client();
         let service = PeersConfig {
-            hello: hello(viewservice::server::SERVICE),
+            identity: identity.clone(),
+            service: viewservice::server::SERVICE.to_owned(),
             addrs: BTreeMap::from([(SERVICE_NODE, view_addr)]),
             limits: viewservice::server::LIMITS,
             call_timeout: |_| ATTEMPT_TIMEOUT,
             seed,
         };
         let servers = PeersConfig {
-            hello: hello(SERVICE),
+            identity: identity.clone(),
+            service: SERVICE.to_owned(),
             addrs: BTreeMap::new(),
             limits: ConnectionLimits::CLIENT,
             call_timeout: |_| ATTEMPT_TIMEOUT,

@@ -9,8 +9,8 @@
 //! use pbservice::{Client, Connections};
 //!
 //! # async fn example(network: Arc<dyn net::Network>) -> Result<(), pbservice::Error> {
-//! let (cluster, seed) = (1, 42);
-//! let connections = Connections::new(network, cluster, "127.0.0.1:4000".into(), seed);
+//! let seed = 42;
+//! let connections = Connections::new(network, "127.0.0.1:4000".into(), seed);
 //! let mut client = Client::new(connections, seed);
 //! client.put("greeting".into(), "hello".into()).await?;
 //! assert_eq!(client.get("greeting".into()).await?, Some("hello".into()));

@@ -10,8 +10,8 @@ use std::{
 use futures_util::future::Either;
 use net::{
     Addr, CallError, ConnectionLimits, ConnectionPool, ConnectionRefusal, Counters, DriverConfig,
-    Inbox, Network, PeerTransport, Peers, PeersConfig, RpcService, RunningNode, drive,
-    handshake::Hello, inbox, limits,
+    Founding, Identity, Inbox, Network, Parent, PeerTransport, Peers, PeersConfig, RpcService,
+    RunningNode, drive, handshake::Hello, inbox, limits,
 };
 use protocol::{NodeId, record};
 use tokio::sync::mpsc;
@@ -37,8 +37,6 @@ pub type ReplicaHandle = Inbox<Request, Reply>;
 pub struct NodeOptions {
     /// The network for incoming and outgoing connections.
     pub network: Arc<dyn Network>,
-    /// The cluster id, shared by all nodes.
-    pub cluster: u64,
     /// The address to listen on.
     pub addr: Addr,
     /// The address of the view service.
@@ -67,10 +65,9 @@ pub type Node = RunningNode<ReplicaHandle>;
 pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, OpenError> {
     let NodeOptions {
         network,
-        cluster,
         addr,
         view_addr,
-        storage: Storage { log, recovered, seed, wal, .. },
+        storage: Storage { log, recovered, seed, wal, roster, .. },
     } = options;
     let me = config.me;
     if me == config.view_service {
@@ -90,11 +87,16 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, Open
     let (core, saved) = record::replay(recovered, |records| Replica::recover(config, records))?;
 
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
-    let server = net::Server::new(cluster, me);
+    let addrs = BTreeMap::from([(viewservice::SERVICE_NODE, view_addr.clone())]);
+    let parent = Parent { service: viewservice::server::SERVICE, addrs };
+    let founding = Founding::open(&network, me, &BTreeMap::new(), Some(parent), roster);
+    let founding = founding.await.map_err(OpenError::Roster)?;
+    let server = net::Server::new(founding.identity());
     let clients = client_service(&handle, StatusSources { wal, counters: server.counters() });
     let server = server.mount(SERVICE, clients).mount(PEER_SERVICE, peer_service(&handle));
     let mut node = server.start(listener);
-    let transport = ReplicaTransport::new(network, cluster, me, view_addr, seed);
+    let transport = ReplicaTransport::new(network, founding.identity(), view_addr, seed);
+    node.tasks.spawn_fallible(founding.run());
     let (superseded_tx, mut superseded_rx) = mpsc::channel(1);
     let on_output = output_handler(transport.backup.clone(), superseded_tx);
     node.tasks.spawn_fallible(Box::pin(drive(DriverConfig {
@@ -206,18 +208,15 @@ struct ReplicaTransport {
 }
 
 impl ReplicaTransport {
-    fn new(
-        network: Arc<dyn Network>,
-        cluster: u64,
-        me: NodeId,
-        view_addr: Addr,
-        seed: u64,
-    ) -> Self {
+    fn new(network: Arc<dyn Network>, identity: Identity, view_addr: Addr, seed: u64) -> Self {
         let view_service =
-            viewservice::client::connect(Arc::clone(&network), cluster, Some(me), view_addr, seed);
-        let hello = Hello { cluster, node: Some(me), service: PEER_SERVICE.to_owned() };
+            viewservice::client::connect(Arc::clone(&network), identity.clone(), view_addr, seed);
+        let service = PEER_SERVICE.to_owned();
         let (addrs, limits) = (BTreeMap::new(), ConnectionLimits::PEER);
-        let backup = Peers::new(network, PeersConfig { hello, addrs, limits, call_timeout, seed });
+        let backup = Peers::new(
+            network,
+            PeersConfig { identity, service, addrs, limits, call_timeout, seed },
+        );
         Self { view_service, backup }
     }
 }

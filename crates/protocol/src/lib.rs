@@ -70,6 +70,7 @@ pub mod mutants;
 pub mod raw_node;
 pub mod record;
 pub mod rng;
+pub mod roster;
 
 #[cfg(test)]
 extern crate self as protocol;
@@ -83,3 +84,4 @@ pub use ids::{CallId, Gid, Lsn, NodeId, Time};
 pub use log::Log;
 pub use raw_node::{Fork, ForkToken, RawNode};
 pub use rng::Rng;
+pub use roster::{ClusterId, DiskId, Roster, RosterStore};

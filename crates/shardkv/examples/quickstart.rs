@@ -18,7 +18,6 @@ use protocol::{Gid, NodeId};
 use shardkv::{Client, Connections, server::NodeOptions};
 use shardmaster::{Members, Scheme, ShardMaster};
 
-const CLUSTER_ID: u64 = 1;
 const SHARDS: u16 = 8;
 const SEED: u64 = 1;
 
@@ -27,8 +26,7 @@ const SEED: u64 = 1;
 pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let address = |node: u16| BTreeMap::from([(NodeId(node), Addr::from(format!("node {node}")))]);
-    let network_config =
-        |node: u16| NetworkConfig::new(&network, CLUSTER_ID, NodeId(node), address(node));
+    let network_config = |node: u16| NetworkConfig::new(&network, NodeId(node), address(node));
     let single_node = |node: u16| MultiPaxos::new(NodeId(node), vec![NodeId(node)]);
     // Node 1 runs the shardmaster, and nodes 10 and 20 run groups 1 and 2.
     let config = Config::new(NodeId(1));
@@ -41,7 +39,7 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
         initial,
     )
     .await?;
-    let connections = Connections::new(Arc::clone(&network), CLUSTER_ID, address(1), SEED);
+    let connections = Connections::new(Arc::clone(&network), address(1), SEED);
     let mut nodes = BTreeMap::new();
     for gid in [1_u16, 2] {
         let storage = Storage { group: Gid(u32::from(gid)), ..Storage::in_memory(u64::from(gid)) };

@@ -59,15 +59,15 @@ impl Connections {
     /// Creates connections to the store whose shardmaster replicas are `master`. The groups'
     /// addresses come from the shard map.
     #[must_use]
-    pub fn new(
-        network: Arc<dyn Network>,
-        cluster: u64,
-        master: BTreeMap<NodeId, Addr>,
-        seed: u64,
-    ) -> Self {
-        let groups =
-            paxosrsm::Connections::new(Arc::clone(&network), cluster, BTreeMap::new(), seed);
-        let master = shardmaster::Connections::new(network, cluster, master, seed ^ 1);
+    pub fn new(network: Arc<dyn Network>, master: BTreeMap<NodeId, Addr>, seed: u64) -> Self {
+        let identity = net::Identity::client();
+        let groups = paxosrsm::Connections::with_identity(
+            Arc::clone(&network),
+            identity.clone(),
+            BTreeMap::new(),
+            seed,
+        );
+        let master = shardmaster::Connections::with_identity(network, identity, master, seed ^ 1);
         Self { groups, master }
     }
 

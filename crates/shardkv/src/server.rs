@@ -43,7 +43,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct NodeOptions {
     /// The network, and the addresses of this node and its peers.
     pub network_config: NetworkConfig,
-    /// The addresses of the shardmaster's replicas.
+    /// The shardmaster's replicas. A new node waits for one of them, and joins its cluster.
     pub master: BTreeMap<NodeId, Addr>,
     /// The bytes of applied commands after which a group takes a snapshot.
     pub snapshot_bytes: u64,
@@ -60,7 +60,7 @@ pub async fn open<E: ConsensusEngine>(
     options: NodeOptions,
     groups: Vec<(E, Storage)>,
 ) -> Result<RunningNode, OpenError> {
-    let NodeOptions { network_config, master, snapshot_bytes, resolver } = options;
+    let NodeOptions { mut network_config, master, snapshot_bytes, resolver } = options;
     let log = groups.first().and_then(|(_, storage)| storage.wal.clone());
     let (me, seed) = (network_config.me, network_config.seed);
     let with_state = |(engine, storage): (E, Storage)| {
@@ -68,27 +68,25 @@ pub async fn open<E: ConsensusEngine>(
         (engine, storage, initial)
     };
     let groups = groups.into_iter().map(with_state).collect();
-    let other_groups = paxosrsm::Connections::<Group>::for_node(
-        Arc::clone(&network_config.network),
-        network_config.cluster,
-        Some(me),
-        BTreeMap::new(),
-        seed,
-    );
-    let master = shardmaster::Connections::for_node(
-        Arc::clone(&network_config.network),
-        network_config.cluster,
-        Some(me),
-        master,
-        seed,
-    );
+    let network = Arc::clone(&network_config.network);
+    let service = shardmaster::ShardMaster::SERVICE;
+    network_config.parent = Some(net::Parent { service, addrs: master.clone() });
     let config = Config { me, snapshot_bytes };
     let (mut node, replicas) =
         open_all(groups, config, network_config, |server, handles: &ReplicaHandles<E>| {
             client_service::mount::<E, Group>(server, handles, log)
         })
         .await?;
-    for RunningReplica { group: gid, handle, notifications } in replicas {
+    let identity = replicas[0].identity.clone();
+    let master = shardmaster::Connections::with_identity(
+        Arc::clone(&network),
+        identity.clone(),
+        master,
+        seed,
+    );
+    let other_groups =
+        paxosrsm::Connections::<Group>::with_identity(network, identity, BTreeMap::new(), seed);
+    for RunningReplica { group: gid, handle, notifications, .. } in replicas {
         let seed = seed ^ u64::from(gid.0);
         let is_leader = Arc::new(AtomicBool::new(false));
         let transport = MigratorTransport {

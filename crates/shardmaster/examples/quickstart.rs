@@ -17,7 +17,6 @@ use shardmaster::{
     Client, Connections, Members, Scheme, ShardId, ShardMaster, state_machine::shards_by_group,
 };
 
-const CLUSTER: u64 = 1;
 const SHARDS: u16 = 12;
 const CLIENT_SEED: u64 = 1;
 
@@ -36,7 +35,7 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
             probe_timeout: Duration::from_millis(30),
             ..MultiPaxos::new(me, ids.clone().collect())
         };
-        let network_config = NetworkConfig::new(&network, CLUSTER, me, addrs.clone());
+        let network_config = NetworkConfig::new(&network, me, addrs.clone());
         let storage = Storage::in_memory(network_config.seed);
         let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
         let server =
@@ -44,7 +43,7 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 .await?;
         servers.insert(me, server);
     }
-    let connections = Connections::new(network, CLUSTER, addrs, CLIENT_SEED);
+    let connections = Connections::new(network, addrs, CLIENT_SEED);
     let mut client = Client::new(connections, CLIENT_SEED);
 
     for gid in 1..=3 {

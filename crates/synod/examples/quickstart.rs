@@ -27,9 +27,8 @@ pub(crate) async fn quickstart(synod: &Path) -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let groups = 1;
     let replicas = 3;
-    let cluster_id = 1;
     let seed = 1;
-    let mut nodes = Processes::new(dir.path(), replicas, cluster_id)?.with_program(synod);
+    let mut nodes = Processes::new(dir.path(), replicas)?.with_program(synod);
     println!("{}", cluster::start(&mut nodes, groups, None).await?);
     let connections = cluster::connect(&nodes, seed);
     let recorder = Recorder::new();

@@ -1,7 +1,12 @@
 //! Parses settings and addresses. Flags override environment variables, which override the TOML
-//! file.
+//! file, which overrides the settings noted in a node's data directory.
 
-use std::{collections::BTreeMap, ffi::OsString, path::PathBuf, str::FromStr};
+use std::{
+    collections::BTreeMap,
+    ffi::OsString,
+    path::{Path, PathBuf},
+    str::FromStr,
+};
 
 use anyhow::Context;
 use clap::{Arg, ArgMatches, Command, Id, parser::ValueSource};
@@ -9,7 +14,7 @@ use net::Addr;
 use protocol::NodeId;
 use toml::{Table, Value};
 
-use crate::error::CliError;
+use crate::{error::CliError, membership};
 
 /// The address of one node: `127.0.0.1:7100`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +85,7 @@ pub(crate) fn parse(
     let mut lenient = root.clone().ignore_errors(true);
     let mut parse_leniently =
         |args: &[OsString]| lenient.try_get_matches_from_mut(args).unwrap_or_default();
-    let matches = parse_leniently(&args);
+    let mut matches = parse_leniently(&args);
     let (_, flags) = leaf_subcommand(&root, &matches);
     let is_typed = |id: &&Id| flags.value_source(id.as_str()) == Some(ValueSource::CommandLine);
     let typed = flags.ids().filter(is_typed).cloned().collect();
@@ -89,32 +94,61 @@ pub(crate) fn parse(
         let text = std::fs::read_to_string(path).context(format!("cannot read {name}"))?;
         let file: Table =
             text.parse().map_err(|error| CliError::usage(format!("{name}: {error}")))?;
-        root.build();
-        let (command, matches) = leaf_subcommand(&root, &matches);
-        // Insert settings right after the command name, where they cannot become another flag's
-        // value. The name ends the shortest prefix of `args` that selects the command.
-        let insert_at = (1..args.len())
-            .find(|end| {
-                std::ptr::eq(leaf_subcommand(&root, &parse_leniently(&args[..*end])).0, command)
-            })
-            .unwrap_or(args.len());
-        for (key, value) in &file {
-            let Some(value) = flag_value(value).filter(|_| is_setting(&root, key)) else {
-                return Err(CliError::usage(format!("{name}: `{key}` is not a valid setting")));
-            };
-            let Some(flag) = find_setting(command, key) else { continue };
-            // Skip a flag that the command line or the environment has set.
-            if matches.value_source(flag.get_id().as_str()) > Some(ValueSource::DefaultValue) {
-                continue;
-            }
-            match (flag.get_action().takes_values(), &value[..]) {
-                (false, "false") => {}
-                (false, "true") => args.insert(insert_at, format!("--{key}").into()),
-                _ => args.insert(insert_at, format!("--{key}={value}").into()),
-            }
-        }
+        insert_settings(&mut root, &mut parse_leniently, &mut args, &file, path)?;
+        matches = parse_leniently(&args);
+    }
+    if let Some((service, dir)) = node_directory(&matches) {
+        let noted = membership::noted_flags(dir, &service)?;
+        insert_settings(&mut root, &mut parse_leniently, &mut args, &noted, dir)?;
     }
     Ok((root.get_matches_from(args), typed))
+}
+
+/// Returns the command and its `--data`, if the command runs a node.
+fn node_directory(mut matches: &ArgMatches) -> Option<(String, &PathBuf)> {
+    let mut names = Vec::new();
+    while let Some((name, flags)) = matches.subcommand() {
+        names.push(name);
+        matches = flags;
+    }
+    let service = Some(names.join(" ")).filter(|name| membership::SERVICES.contains(&&name[..]))?;
+    Some((service, matches.try_get_one("data").ok()??))
+}
+
+/// Adds the settings in `file`, which was read from `path`, that `args` and the environment lack.
+fn insert_settings(
+    root: &mut Command,
+    parse_leniently: &mut dyn FnMut(&[OsString]) -> ArgMatches,
+    args: &mut Vec<OsString>,
+    file: &Table,
+    path: &Path,
+) -> Result<(), CliError> {
+    let name = path.display();
+    root.build();
+    let root = &*root;
+    let matches = parse_leniently(args);
+    let (command, matches) = leaf_subcommand(root, &matches);
+    // Insert settings right after the command name, where they cannot become another flag's
+    // value. The name ends the shortest prefix of `args` that selects the command.
+    let insert_at = (1..args.len())
+        .find(|end| std::ptr::eq(leaf_subcommand(root, &parse_leniently(&args[..*end])).0, command))
+        .unwrap_or(args.len());
+    for (key, value) in file {
+        let Some(value) = flag_value(value).filter(|_| is_setting(root, key)) else {
+            return Err(CliError::usage(format!("{name}: `{key}` is not a valid setting")));
+        };
+        let Some(flag) = find_setting(command, key) else { continue };
+        // Skip a flag that the command line or the environment has set.
+        if matches.value_source(flag.get_id().as_str()) > Some(ValueSource::DefaultValue) {
+            continue;
+        }
+        match (flag.get_action().takes_values(), &value[..]) {
+            (false, "false") => {}
+            (false, "true") => args.insert(insert_at, format!("--{key}").into()),
+            _ => args.insert(insert_at, format!("--{key}={value}").into()),
+        }
+    }
+    Ok(())
 }
 
 /// Returns the last subcommand of a command line, and its flags.

@@ -86,7 +86,9 @@ impl From<wal::OpenError> for CliError {
             E::Record(_) | E::Recovery(_) => return undecodable_log(&error),
             E::Listen { addr, reason } => return cannot_listen(addr, reason),
             E::Config(_) => Exit::Usage,
-            E::Io { source, .. } if is_disk_full(source.kind()) => Exit::Storage,
+            E::Io { source, .. } | E::Roster(source) if is_disk_full(source.kind()) => {
+                Exit::Storage
+            }
             _ => Exit::Environment,
         };
         Self::new(exit, error)

@@ -72,9 +72,6 @@ pub(crate) struct StoreFlags {
 /// The flags that every client of a store has.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ClientFlags {
-    /// Use this cluster id, which all nodes and clients must share.
-    #[arg(long, global = true, env = "SYNOD_CLUSTER", default_value_t = 1)]
-    pub(crate) cluster: u64,
     /// Retry a request for this many milliseconds.
     #[arg(long, global = true, env = "SYNOD_TIMEOUT", default_value_t = 5000, value_name = "MS")]
     pub(crate) timeout: u64,

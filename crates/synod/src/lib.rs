@@ -47,7 +47,7 @@ pub mod error;
 pub mod flags;
 mod line_editor;
 mod logging;
-pub mod membership;
+mod membership;
 pub mod output;
 pub mod store;
 pub mod testbed;

@@ -31,38 +31,27 @@ pub enum StoreAddr {
     Kv {
         /// The replicas.
         peers: Addresses,
-        /// The cluster id.
-        cluster: u64,
     },
     /// A primary/backup store.
     Pb {
         /// The address of the view service.
         view: Addr,
-        /// The cluster id.
-        cluster: u64,
     },
     /// A sharded store.
     Shard {
         /// The shardmaster's replicas.
         master: Addresses,
-        /// The cluster id.
-        cluster: u64,
     },
 }
 
 impl StoreAddr {
     /// Reads the address from the flags. Fails if the flag for this kind of store is missing.
     pub(crate) fn from_flags(kind: StoreKind, flags: &StoreFlags) -> Result<Self, CliError> {
-        let StoreFlags { peers, view, master, client } = flags.clone();
-        let cluster = client.cluster;
+        let StoreFlags { peers, view, master, .. } = flags.clone();
         let store_addr = match kind {
-            StoreKind::Kv => peers.map(|peers| Self::Kv { peers, cluster }).ok_or(MISSING_PEERS),
-            StoreKind::Pb => {
-                view.map(|view| Self::Pb { view: view.0, cluster }).ok_or(MISSING_VIEW)
-            }
-            StoreKind::Shard => {
-                master.map(|master| Self::Shard { master, cluster }).ok_or(MISSING_MASTER)
-            }
+            StoreKind::Kv => peers.map(|peers| Self::Kv { peers }).ok_or(MISSING_PEERS),
+            StoreKind::Pb => view.map(|view| Self::Pb { view: view.0 }).ok_or(MISSING_VIEW),
+            StoreKind::Shard => master.map(|master| Self::Shard { master }).ok_or(MISSING_MASTER),
         };
         store_addr.map_err(CliError::usage)
     }
@@ -72,14 +61,10 @@ impl StoreAddr {
     pub fn connect(&self, seed: u64) -> Connections {
         let tcp = Arc::new(TcpNetwork);
         match self.clone() {
-            Self::Kv { peers, cluster } => {
-                Connections::Kv(kvpaxos::Connections::new(tcp, cluster, peers.0, seed))
-            }
-            Self::Pb { view, cluster } => {
-                Connections::Pb(pbservice::Connections::new(tcp, cluster, view, seed))
-            }
-            Self::Shard { master, cluster } => {
-                Connections::Shard(shardkv::Connections::new(tcp, cluster, master.0, seed))
+            Self::Kv { peers } => Connections::Kv(kvpaxos::Connections::new(tcp, peers.0, seed)),
+            Self::Pb { view } => Connections::Pb(pbservice::Connections::new(tcp, view, seed)),
+            Self::Shard { master } => {
+                Connections::Shard(shardkv::Connections::new(tcp, master.0, seed))
             }
         }
     }

@@ -123,8 +123,7 @@ impl Testbed {
         let seed = flags.seed.unwrap_or(clock.subsec_micros().into());
         let recorder = Recorder::new();
         recorder.log(&format!("seed {seed}, {roles}, each a process, data in {}", dir.display()));
-        let cluster_id = 1;
-        let mut nodes = Processes::with_topology(topology, dir, REPLICAS, cluster_id)?;
+        let mut nodes = Processes::with_topology(topology, dir, REPLICAS)?;
         if can_partition {
             nodes.use_proxy(Duration::ZERO)?;
         }

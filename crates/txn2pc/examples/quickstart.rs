@@ -18,7 +18,6 @@ use shardkv::{Connections, server::NodeOptions};
 use shardmaster::{Change, Members, Scheme, ShardMaster};
 use txn2pc::{Client, MiniTransaction, Op, RecoveryRunner, Txn};
 
-const CLUSTER_ID: u64 = 1;
 const SHARDS: u16 = 8;
 const SEED: u64 = 1;
 
@@ -26,8 +25,7 @@ const SEED: u64 = 1;
 pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let address = |node: u16| BTreeMap::from([(NodeId(node), Addr::from(format!("node {node}")))]);
-    let network_config =
-        |node: u16| NetworkConfig::new(&network, CLUSTER_ID, NodeId(node), address(node));
+    let network_config = |node: u16| NetworkConfig::new(&network, NodeId(node), address(node));
     let single_node = |node: u16| MultiPaxos::new(NodeId(node), vec![NodeId(node)]);
     // Node 1 runs the shardmaster, and nodes 10 and 20 run groups 1 and 2.
     let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
@@ -35,7 +33,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let _master =
         shardmaster::server::open(single_node(1), config, storage, network_config(1), initial)
             .await?;
-    let connections = Connections::new(Arc::clone(&network), CLUSTER_ID, address(1), SEED);
+    let connections = Connections::new(Arc::clone(&network), address(1), SEED);
     let (mut nodes, mut groups) = (Vec::new(), BTreeMap::new());
     for gid in [1_u16, 2] {
         let storage = Storage { group: Gid(u32::from(gid)), ..Storage::in_memory(u64::from(gid)) };

@@ -2,8 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use net::{Addr, CallError, Network, PeerTransport, Peers, PeersConfig, handshake::Hello};
-use protocol::NodeId;
+use net::{Addr, CallError, Identity, Network, PeerTransport, Peers, PeersConfig};
 
 use crate::{
     message::{Reply, Request, Status},
@@ -25,19 +24,20 @@ pub fn call_timeout(request: &Request) -> Duration {
 
 /// Returns a connection to the view service at `addr`, established on first use.
 ///
-/// `node` is the calling server, or `None` for a client. The service must identify itself as
-/// [`SERVICE_NODE`].
+/// The service must identify itself as [`SERVICE_NODE`].
 #[must_use]
 pub fn connect(
     network: Arc<dyn Network>,
-    cluster: u64,
-    node: Option<NodeId>,
+    identity: Identity,
     addr: Addr,
     seed: u64,
 ) -> Peers<Request, Reply> {
-    let hello = Hello { cluster, node, service: SERVICE.to_owned() };
+    let service = SERVICE.to_owned();
     let addrs = BTreeMap::from([(SERVICE_NODE, addr)]);
-    Peers::new(network, PeersConfig { hello, addrs, limits: LIMITS, call_timeout, seed })
+    Peers::new(
+        network,
+        PeersConfig { identity, service, addrs, limits: LIMITS, call_timeout, seed },
+    )
 }
 
 /// A read-only client of the view service. Cheap to clone.
@@ -49,8 +49,8 @@ pub struct ViewClient {
 impl ViewClient {
     /// Creates a client of the view service at `addr`.
     #[must_use]
-    pub fn new(network: Arc<dyn Network>, cluster: u64, addr: Addr) -> Self {
-        Self { peers: connect(network, cluster, None, addr, 0) }
+    pub fn new(network: Arc<dyn Network>, addr: Addr) -> Self {
+        Self { peers: connect(network, Identity::client(), addr, 0) }
     }
 
     /// Returns the current view.

@@ -13,13 +13,12 @@
 //! let network = Arc::new(net::MemoryNetwork::new());
 //! let service = server::open(NodeOptions {
 //!     network: network.clone(),
-//!     cluster: 1,
 //!     me: SERVICE_NODE,
 //!     addr: net::Addr::any(),
 //!     storage: Storage::in_memory(0),
 //! })
 //! .await?;
-//! let client = ViewClient::new(network, 1, service.addr.clone());
+//! let client = ViewClient::new(network, service.addr.clone());
 //! assert_eq!(client.get().await?.primary, None); // No server has pinged yet.
 //! # Ok(())
 //! # }

@@ -1,10 +1,10 @@
 //! Runs the view service's core with a log and an RPC listener.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use net::{
-    Addr, ConnectionLimits, DriverConfig, Inbox, Network, NoPeers, RpcService, RunningNode, Server,
-    drive, inbox, limits,
+    Addr, ConnectionLimits, DriverConfig, Founding, Identity, IdentityError, Inbox, Network,
+    NoPeers, RpcService, RunningNode, Server, drive, inbox, limits,
 };
 use protocol::{NodeId, record};
 use wal::OpenError;
@@ -27,8 +27,6 @@ pub const LIMITS: ConnectionLimits =
 pub struct NodeOptions {
     /// The network to listen on.
     pub network: Arc<dyn Network>,
-    /// The cluster id, shared by all nodes.
-    pub cluster: u64,
     /// The service's node id; [`SERVICE_NODE`](crate::SERVICE_NODE) by convention.
     pub me: NodeId,
     /// The address to listen on.
@@ -46,16 +44,31 @@ pub type Service = RunningNode<Inbox<Request, Reply>>;
 ///
 /// Fails if the log is not that of a view service, or the address is not available.
 pub async fn open(options: NodeOptions) -> Result<Service, OpenError> {
-    let NodeOptions { network, cluster, me, addr, storage: Storage { log, recovered, .. } } =
+    let NodeOptions { network, me, addr, storage: Storage { log, recovered, roster, .. } } =
         options;
     let (core, saved) = record::replay(recovered, |records| ViewService::recover(records))?;
     let core = core.map_err(|error| OpenError::Recovery(error.to_string()))?;
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
+    let founding = Founding::open(&network, me, &BTreeMap::new(), None, roster);
+    let founding = founding.await.map_err(OpenError::Roster)?;
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
     let rpc_service = RpcService::from_inbox(LIMITS, handle.clone());
-    let mut service = Server::new(cluster, me).mount(SERVICE, rpc_service).start(listener);
+    let mut service = Server::new(founding.identity()).mount(SERVICE, rpc_service).start(listener);
     let on_output = |view: View| tracing::info!(%view, "view changed");
     let driver = DriverConfig { me, core, saved, log, transport: NoPeers, inbox_rx, on_output };
     service.tasks.spawn_fallible(Box::pin(drive(driver)));
+    service.tasks.spawn_fallible(Box::pin(stop_if_replaced(founding.identity(), handle.clone())));
     Ok(service.with_handle(handle))
+}
+
+/// Fails if a server of another cluster calls before any server has registered. The service has then
+/// probably lost its disk, and would show the clients of the old store an empty one.
+async fn stop_if_replaced(identity: Identity, handle: Inbox<Request, Reply>) -> io::Result<()> {
+    identity.wait_for_foreign_node().await;
+    match handle.request(None, Request::Status).await {
+        Ok(Reply::Status(status)) if status.last_incarnation.0 == 0 => {
+            Err(io::Error::other(IdentityError::AddressInUse))
+        }
+        _ => Ok(()),
+    }
 }

@@ -6,21 +6,21 @@ use std::error::Error;
 
 use protocol::{Log, Lsn, NodeId};
 use wal::conformance::await_durable;
-use wal::{ClusterId, Config, StreamId, Wal, init_dir, verify_dir};
+use wal::{Config, StreamId, Wal, init_dir, verify_dir};
 
 pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     let dir = std::env::temp_dir().join(format!("wal-quickstart-{}", std::process::id()));
-    let (cluster, node) = (ClusterId(0x5EED), NodeId(1));
+    let node = NodeId(1);
 
     // A directory must be initialized explicitly, so a lost disk is not mistaken for a new node.
     std::fs::create_dir_all(&dir)?;
-    if let Err(error) = Wal::open_dir(&dir, cluster, node, Config::small()) {
+    if let Err(error) = Wal::open_dir(&dir, node, Config::small()) {
         println!("before init:   {error}");
     }
-    init_dir(&dir, cluster, node, &Config::small())?;
+    init_dir(&dir, wal::random_disk_id(), node, &Config::small())?;
 
     {
-        let (wal, _) = Wal::open_dir(&dir, cluster, node, Config::small())?;
+        let (wal, _) = Wal::open_dir(&dir, node, Config::small())?;
         let (mut votes, mut orders) = (wal.stream(StreamId(0)), wal.stream(StreamId(1)));
         for number in 1..=1000u32 {
             votes.append(format!("vote {number}").as_bytes());
@@ -40,13 +40,13 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     }
 
     println!("on disk:       {:?}", verify_dir(&dir)?.verdict);
-    let (wal, recovered) = Wal::open_dir(&dir, cluster, node, Config::small())?;
+    let (wal, recovered) = Wal::open_dir(&dir, node, Config::small())?;
     for stream in &recovered {
         let (first, last) = (stream.first_lsn.0, stream.last_lsn().0);
         let text = stream.records.last().map(|record| String::from_utf8_lossy(record));
         println!("recovered:     {} has {first} to {last}, the last is {text:?}", stream.stream);
     }
-    if let Err(error) = Wal::open_dir(&dir, cluster, node, Config::small()) {
+    if let Err(error) = Wal::open_dir(&dir, node, Config::small()) {
         println!("second open:   {error}");
     }
     drop(wal);

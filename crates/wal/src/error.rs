@@ -36,7 +36,7 @@ pub enum OpenError {
         /// Name of the existing file.
         file: String,
     },
-    /// A file belongs to another node or cluster.
+    /// A file belongs to another node or disk.
     #[error(
         "{file} in {dir} belongs to {found}, not to {expected}: start the node that owns it, or choose another directory"
     )]
@@ -52,7 +52,7 @@ pub enum OpenError {
     },
     /// The identity file is malformed or fails its checksum.
     #[error(
-        "the identity file in {dir} is corrupt ({reason}): restore it from a backup, or replace \
+        "the identity in {dir} is corrupt ({reason}): restore it from a backup, or replace \
          the node; until then it must not vote"
     )]
     CorruptIdentity {
@@ -111,6 +111,9 @@ pub enum OpenError {
     /// The disk failed while the snapshots were read.
     #[error("the snapshots cannot be read: {0}")]
     Snapshots(io::Error),
+    /// The roster cannot be saved, or names other members.
+    #[error("the roster cannot be updated: {0}")]
+    Roster(io::Error),
     /// The server's address is in use or is not local.
     #[error("cannot listen on {addr}: {reason}")]
     Listen {

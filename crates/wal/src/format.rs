@@ -8,9 +8,7 @@
 //! record    header (56 bytes) | payload, padded with zeros to a multiple of 8 bytes
 //! ```
 
-use protocol::NodeId;
-
-use crate::identity::ClusterId;
+use protocol::{DiskId, NodeId};
 
 /// Format version of segments and records.
 pub const VERSION: u32 = 1;
@@ -166,12 +164,12 @@ pub(crate) struct StreamBounds {
 ///  0 "SYNODWAL"                  40 u64 segment             80 u64 incarnation
 ///  8 u32 version                 48 u64 previous_segment    88 u64 len
 /// 12 u32 checksum of the rest    56 u64 oldest_segment     128 for each of 256 streams:
-/// 16 u128 cluster                64 u64 first_position         u64 first_needed
+/// 16 u64 disk                    64 u64 first_position         u64 first_needed
 /// 32 u16 node                    72 u32 prev_checksum          u64 next_lsn
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
-    pub(crate) cluster: ClusterId,
+    pub(crate) disk: DiskId,
     pub(crate) node: NodeId,
     pub(crate) segment: u64,
     /// Zero if this segment has no predecessor.
@@ -205,7 +203,7 @@ impl SegmentHeader {
         let mut bytes = vec![0; SEGMENT_HEADER_LEN];
         write_field(&mut bytes, 0, &MAGIC);
         write_field(&mut bytes, 8, &VERSION.to_le_bytes());
-        write_field(&mut bytes, 16, &self.cluster.0.to_le_bytes());
+        write_field(&mut bytes, 16, &self.disk.0.to_le_bytes());
         write_field(&mut bytes, 32, &self.node.0.to_le_bytes());
         write_field(&mut bytes, 40, &self.segment.to_le_bytes());
         write_field(&mut bytes, 48, &self.previous_segment.to_le_bytes());
@@ -241,7 +239,7 @@ impl SegmentHeader {
             next_lsn: u64_at(bytes, offset + 8),
         };
         DecodedHeader::Valid(Box::new(Self {
-            cluster: ClusterId(u128::from_le_bytes(bytes[16..32].try_into().expect("16 bytes"))),
+            disk: DiskId(u64::from_le_bytes(bytes[16..24].try_into().expect("8 bytes"))),
             node: NodeId(u16::from_le_bytes([bytes[32], bytes[33]])),
             segment: u64_at(bytes, 40),
             previous_segment: u64_at(bytes, 48),

@@ -1,38 +1,38 @@
-//! The identity file, which binds a data directory to one node of one cluster.
+//! The identity file, which binds a data directory to one node and gives it a random disk id.
 //!
 //! Only [`init`] creates it. A node whose disk was wiped therefore fails to start, instead of
 //! voting without its earlier promises.
 
-use std::path::Path;
+use std::{
+    hash::{BuildHasher, RandomState},
+    path::Path,
+};
 
-use protocol::NodeId;
+use protocol::{DiskId, NodeId};
 
 use crate::disk::{read_file, write_atomically};
 use crate::format::segment_number;
+use crate::roster_file::ROSTER_FILE;
 use crate::{Config, Disk, OpenError, RealDisk, recovery};
 
 /// Name of the identity file.
 pub const IDENTITY_FILE: &str = "identity";
 
 const MAGIC: [u8; 8] = *b"SYNODIDN";
-const VERSION: u32 = 1;
-const ENCODED_LEN: usize = 48;
+const VERSION: u32 = 2;
+const ENCODED_LEN: usize = 40;
 
-/// Identifies a cluster. Chosen once, when the cluster is created.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ClusterId(pub u128);
-
-impl std::fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
+/// Draws the id for a new data directory from the operating system's randomness.
+#[must_use]
+pub fn random_disk_id() -> DiskId {
+    DiskId(RandomState::new().hash_one(()))
 }
 
 /// The owner of a data directory and its current incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Cluster that the node belongs to.
-    pub cluster: ClusterId,
+    /// The directory's random id.
+    pub disk: DiskId,
     /// Node that owns the directory.
     pub node: NodeId,
     /// Number of times the directory was opened. Each open increments it durably.
@@ -41,21 +41,21 @@ pub struct Identity {
 
 impl Identity {
     pub(crate) fn describe_owner(&self) -> String {
-        format!("node {} of cluster {}", self.node, self.cluster)
+        format!("node {} on disk {}", self.node, self.disk)
     }
 
     /// Encodes the identity, with these byte offsets:
     ///
     /// ```text
-    /// 0 "SYNODIDN"    12 u32 checksum   32 u64 node
-    /// 8 u32 version   16 u128 cluster   40 u64 incarnation
+    /// 0 "SYNODIDN"    12 u32 checksum   24 u64 node
+    /// 8 u32 version   16 u64 disk       32 u64 incarnation
     /// ```
     fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(ENCODED_LEN);
         bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&VERSION.to_le_bytes());
         bytes.extend_from_slice(&[0; 4]);
-        bytes.extend_from_slice(&self.cluster.0.to_le_bytes());
+        bytes.extend_from_slice(&self.disk.0.to_le_bytes());
         bytes.extend_from_slice(&u64::from(self.node.0).to_le_bytes());
         bytes.extend_from_slice(&self.incarnation.to_le_bytes());
         let crc = crc32c::crc32c(&bytes);
@@ -92,12 +92,8 @@ impl Identity {
         if crc32c::crc32c(&without_checksum).to_le_bytes() != bytes[12..16] {
             return Err(corrupt("checksum mismatch"));
         }
-        let node = u16::try_from(u64_at(32)).map_err(|_| corrupt("node id out of range"))?;
-        Ok(Self {
-            cluster: ClusterId(u128::from_le_bytes(bytes[16..32].try_into().expect("16 bytes"))),
-            node: NodeId(node),
-            incarnation: u64_at(40),
-        })
+        let node = u16::try_from(u64_at(24)).map_err(|_| corrupt("node id out of range"))?;
+        Ok(Self { disk: DiskId(u64_at(16)), node: NodeId(node), incarnation: u64_at(32) })
     }
 
     /// Reads the identity without modifying the disk.
@@ -111,8 +107,12 @@ impl Identity {
         let names = disk.list().map_err(OpenError::io(&dir, "list the files"))?;
         let has_log = names.iter().any(|name| segment_number(name).is_some());
         if !names.iter().any(|name| name == IDENTITY_FILE) {
-            if has_log {
-                let reason = "it has a log but no identity".to_owned();
+            // A new node must not take up anything that an earlier one has left.
+            let is_node_file = |name: &&String| {
+                segment_number(name).is_some() || name.starts_with("snap-") || *name == ROSTER_FILE
+            };
+            if let Some(name) = names.iter().find(is_node_file) {
+                let reason = format!("it has the file {name} but no identity");
                 return Err(OpenError::PartiallyInitialized { dir, reason });
             }
             return Err(OpenError::Empty { dir });
@@ -126,16 +126,16 @@ impl Identity {
         Self::decode(&bytes, dir)
     }
 
-    /// Checks that the disk belongs to `node` of `cluster`, and durably increments the incarnation.
+    /// Checks that the disk belongs to `node`, and durably increments the incarnation.
     ///
     /// # Errors
     ///
     /// [`OpenError::WrongOwner`], or any error of [`peek`](Self::peek).
-    pub fn open(disk: &dyn Disk, cluster: ClusterId, node: NodeId) -> Result<Self, OpenError> {
+    pub fn open(disk: &dyn Disk, node: NodeId) -> Result<Self, OpenError> {
         let dir = disk.location();
         let found = Self::peek(disk)?;
-        if (found.cluster, found.node) != (cluster, node) {
-            let expected = Self { cluster, node, incarnation: 0 }.describe_owner();
+        if found.node != node {
+            let expected = format!("node {node}");
             let file = IDENTITY_FILE.to_owned();
             return Err(OpenError::WrongOwner {
                 dir,
@@ -151,7 +151,7 @@ impl Identity {
     }
 }
 
-/// Initializes an empty disk for a new node.
+/// Initializes an empty disk for a new node. Take `id` from [`random_disk_id`].
 ///
 /// The identity is written last, so a crash never leaves an identity without a log.
 ///
@@ -161,7 +161,7 @@ impl Identity {
 /// or an identity.
 pub fn init(
     disk: &dyn Disk,
-    cluster: ClusterId,
+    id: DiskId,
     node: NodeId,
     config: &Config,
 ) -> Result<Identity, OpenError> {
@@ -176,7 +176,7 @@ pub fn init(
             return Err(OpenError::AlreadyInitialized { dir, file: IDENTITY_FILE.to_owned() });
         }
     }
-    let identity = Identity { cluster, node, incarnation: 0 };
+    let identity = Identity { disk: id, node, incarnation: 0 };
     recovery::create_first_segment(disk, &identity, config)
         .and_then(|()| write_atomically(disk, IDENTITY_FILE, &identity.encode()))
         .map_err(OpenError::io(&dir, "create the node"))?;
@@ -186,9 +186,9 @@ pub fn init(
 /// Creates `dir` if it is missing, locks it, and calls [`init`] on it.
 pub fn init_dir(
     dir: &Path,
-    cluster: ClusterId,
+    id: DiskId,
     node: NodeId,
     config: &Config,
 ) -> Result<Identity, OpenError> {
-    init(&RealDisk::create(dir)?, cluster, node, config)
+    init(&RealDisk::create(dir)?, id, node, config)
 }

@@ -5,19 +5,19 @@
 //!
 //! ```
 //! use protocol::{Log, Lsn, NodeId};
-//! use wal::{ClusterId, Config, StreamId, Wal, conformance::await_durable};
+//! use wal::{Config, StreamId, Wal, conformance::await_durable};
 //!
-//! let (dir, cluster, node) = (tempfile::tempdir()?, ClusterId(1), NodeId(1));
-//! wal::init_dir(dir.path(), cluster, node, &Config::small())?;
+//! let (dir, node) = (tempfile::tempdir()?, NodeId(1));
+//! wal::init_dir(dir.path(), wal::random_disk_id(), node, &Config::small())?;
 //!
-//! let (wal, _) = Wal::open_dir(dir.path(), cluster, node, Config::small())?;
+//! let (wal, _) = Wal::open_dir(dir.path(), node, Config::small())?;
 //! let mut log = wal.stream(StreamId(0));
 //! log.append(b"vote");
 //! log.submit();
 //! await_durable(&mut log, Lsn(1))?; // Blocks. Async code calls `poll_durable`.
 //! drop((log, wal));
 //!
-//! let (_wal, recovered) = Wal::open_dir(dir.path(), cluster, node, Config::small())?;
+//! let (_wal, recovered) = Wal::open_dir(dir.path(), node, Config::small())?;
 //! assert_eq!(recovered[0].records, [b"vote"]);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
@@ -67,6 +67,7 @@ pub mod inspect;
 pub mod log;
 pub mod memory_log;
 mod recovery;
+pub mod roster_file;
 mod scan;
 mod segment_pool;
 pub mod sim_disk;
@@ -85,10 +86,12 @@ pub use config::{Config, IDLE_MARK_DELAY_MS};
 pub use disk::{Disk, DiskFile, RealDisk};
 pub use error::OpenError;
 pub use format::{MAX_RECORD_LEN, MAX_STREAMS, StreamId};
-pub use identity::{ClusterId, Identity, init, init_dir};
+pub use identity::{Identity, init, init_dir, random_disk_id};
 pub use inspect::{Report, Verdict, inspect, inspect_dir, verify, verify_dir};
 pub use log::{FileLog, RecoveredStream, Stats, Wal};
 pub use memory_log::MemoryLog;
+pub use protocol::ClusterId;
+pub use roster_file::RosterFile;
 pub use sim_disk::SimDisk;
 pub use snapshots::{SnapshotId, SnapshotStore};
 pub use storage::Storage;

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS};
 use crate::format::{MAX_RECORD_LEN, MAX_STREAMS, RECORD_HEADER_LEN, padded_len};
 use crate::writer::Writer;
-use crate::{ClusterId, Config, Disk, Identity, OpenError, RealDisk, StreamId, recovery};
+use crate::{Config, Disk, Identity, OpenError, RealDisk, StreamId, recovery};
 
 /// Maximum capacity, in bytes, of a buffer that is returned to its stream for reuse.
 const MAX_RETAINED_BUFFER: usize = 1 << 20;
@@ -85,12 +85,12 @@ impl Wal {
     /// Any error of [`RealDisk::open`], [`Identity::open`] or [`open`](Self::open).
     pub fn open_dir(
         dir: &Path,
-        cluster: ClusterId,
+
         node: NodeId,
         config: Config,
     ) -> Result<(Self, Vec<RecoveredStream>), OpenError> {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(dir)?);
-        let identity = Identity::open(&*disk, cluster, node)?;
+        let identity = Identity::open(&*disk, node)?;
         Self::open(disk, &identity, config)
     }
 

@@ -30,7 +30,7 @@ pub(crate) fn create_first_segment(
 ) -> io::Result<()> {
     let FreeSegment { number, len, file } = create_segment(disk, 1, config.segment_bytes)?;
     let header = SegmentHeader {
-        cluster: identity.cluster,
+        disk: identity.disk,
         node: identity.node,
         segment: number,
         previous_segment: 0,

@@ -411,8 +411,8 @@ fn read_segment_header(
         }
         DecodedHeader::Valid(header) => header,
     };
-    if (header.cluster, header.node) != (identity.cluster, identity.node) {
-        let foreign = Identity { cluster: header.cluster, node: header.node, incarnation: 0 };
+    if (header.disk, header.node) != (identity.disk, identity.node) {
+        let foreign = Identity { disk: header.disk, node: header.node, incarnation: 0 };
         let (found, expected) = (foreign.describe_owner(), identity.describe_owner());
         return Err(OpenError::WrongOwner { dir, file, found, expected });
     }

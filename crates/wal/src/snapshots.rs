@@ -57,7 +57,7 @@ impl Header {
         let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, Checksummed::new(output));
         let (is_export, origin) = match self.origin {
             Origin::Stream(stream) => (0, u128::from(stream.0)),
-            Origin::Export(cluster) => (1, cluster.0),
+            Origin::Export(cluster) => (1, cluster.0.into()),
         };
         let (version, index) = (VERSION.to_le_bytes(), self.index.to_le_bytes());
         let fields = [&MAGIC[..], &version, &index, &[is_export], &origin.to_le_bytes()];
@@ -103,7 +103,7 @@ impl Header {
         let origin = u128::from_le_bytes(bytes[21..].try_into().expect("16 bytes"));
         let origin = match bytes[20] {
             0 => Origin::Stream(StreamId(origin as u32)),
-            _ => Origin::Export(ClusterId(origin)),
+            _ => Origin::Export(ClusterId(origin as u64)),
         };
         let header = Self { index, origin };
         on_payload(header, &mut Read::take(&mut body as &mut dyn Read, payload_len));

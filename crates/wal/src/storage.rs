@@ -7,12 +7,13 @@ use std::{
     sync::Arc,
 };
 
-use protocol::{Gid, Log, Lsn, NodeId};
+use protocol::{Gid, Log, Lsn, NodeId, RosterStore};
 
-use crate::{
-    ClusterId, Identity, MemoryLog, OpenError, RealDisk, SimDisk, SnapshotStore, StreamId,
-};
 pub use crate::{Config as LogConfig, Disk, Wal};
+use crate::{
+    Identity, MemoryLog, OpenError, RealDisk, RosterFile, SimDisk, SnapshotStore, StreamId,
+    random_disk_id, roster_file::ROSTER_FILE,
+};
 
 /// The executor for a server's snapshot I/O.
 #[derive(Clone)]
@@ -37,6 +38,8 @@ pub struct Storage {
     pub recovered: (Lsn, Vec<Vec<u8>>),
     /// Snapshot store, shared by the node's replicas.
     pub snapshots: Arc<SnapshotStore>,
+    /// The disks of this node and its peers, shared by the node's replicas.
+    pub roster: Arc<dyn RosterStore>,
     /// Executor for snapshot I/O.
     pub snapshot_executor: SnapshotExecutor,
     /// Random seed that differs for each incarnation.
@@ -51,13 +54,8 @@ impl Storage {
     /// # Errors
     ///
     /// Fails if the directory already holds a node or cannot be created.
-    pub fn init(
-        path: &Path,
-        cluster: u64,
-        node: NodeId,
-        config: &LogConfig,
-    ) -> Result<(), OpenError> {
-        crate::init_dir(path, ClusterId(u128::from(cluster)), node, config).map(|_| ())
+    pub fn init(path: &Path, node: NodeId, config: &LogConfig) -> Result<(), OpenError> {
+        crate::init_dir(path, random_disk_id(), node, config).map(|_| ())
     }
 
     /// Opens the data directory of a node that hosts a single group.
@@ -65,25 +63,19 @@ impl Storage {
     /// # Errors
     ///
     /// Fails if the directory is uninitialized, locked, corrupt or owned by another node.
-    pub fn open(
-        path: &Path,
-        cluster: u64,
-        node: NodeId,
-        config: LogConfig,
-    ) -> Result<Self, OpenError> {
-        Self::open_on(Arc::new(RealDisk::open(path)?), cluster, node, config)
+    pub fn open(path: &Path, node: NodeId, config: LogConfig) -> Result<Self, OpenError> {
+        Self::open_on(Arc::new(RealDisk::open(path)?), node, config)
     }
 
     /// Opens the storage of a single group on an initialized `disk`. Fails like
     /// [`open`](Self::open).
     pub fn open_on(
         disk: Arc<dyn Disk>,
-        cluster: u64,
+
         node: NodeId,
         config: LogConfig,
     ) -> Result<Self, OpenError> {
-        let mut storages =
-            Self::open_shared_on(disk, cluster, node, config, &BTreeSet::from([Gid::NONE]))?;
+        let mut storages = Self::open_shared_on(disk, node, config, &BTreeSet::from([Gid::NONE]))?;
         Ok(storages.remove(0))
     }
 
@@ -91,12 +83,12 @@ impl Storage {
     /// [`open_shared_on`](Self::open_shared_on).
     pub fn open_shared(
         path: &Path,
-        cluster: u64,
+
         node: NodeId,
         config: LogConfig,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
-        Self::open_shared_on(Arc::new(RealDisk::open(path)?), cluster, node, config, groups)
+        Self::open_shared_on(Arc::new(RealDisk::open(path)?), node, config, groups)
     }
 
     /// Opens one storage for each group, in order. They share one log, so one sync serves all of
@@ -112,14 +104,23 @@ impl Storage {
     /// If a group id exceeds [`MAX_GROUP`].
     pub fn open_shared_on(
         disk: Arc<dyn Disk>,
-        cluster: u64,
+
         node: NodeId,
         config: LogConfig,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
         // The log may need the space that an unfinished snapshot takes.
         SnapshotStore::new(Arc::clone(&disk)).discard_all().map_err(OpenError::Snapshots)?;
-        let identity = Identity::open(&*disk, ClusterId(u128::from(cluster)), node)?;
+        let identity = Identity::open(&*disk, node)?;
+        let roster = Arc::new(RosterFile::open(Arc::clone(&disk), identity.disk)?);
+        if roster.load().disk != identity.disk {
+            return Err(OpenError::WrongOwner {
+                dir: disk.location(),
+                file: ROSTER_FILE.to_owned(),
+                found: format!("disk {}", roster.load().disk),
+                expected: identity.describe_owner(),
+            });
+        }
         let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, config)?;
         let (wal, snapshots) = (Arc::new(wal), Arc::new(SnapshotStore::new(disk)));
         let mut by_group: BTreeMap<Gid, (Lsn, Vec<Vec<u8>>)> = recovered
@@ -135,7 +136,8 @@ impl Storage {
             seed: identity.incarnation
                 ^ (u64::from(node.0) << 48)
                 ^ (u64::from(group.0) << 24)
-                ^ cluster.rotate_left(17),
+                ^ identity.disk.0,
+            roster: roster.clone(),
             wal: Some(Arc::clone(&wal)),
         };
         let storages = groups.iter().map(storage).collect();
@@ -145,9 +147,11 @@ impl Storage {
         }
     }
 
-    /// Creates storage that is lost when the process exits, for tests and demos.
+    /// Creates storage that is lost when the process exits, for tests and demos. It counts as a
+    /// new disk, so a group refuses a replica that restarts with it.
     #[must_use]
     pub fn in_memory(seed: u64) -> Self {
+        let roster = RosterFile::open(Arc::new(SimDisk::new()), random_disk_id());
         Self {
             group: Gid::NONE,
             log: Box::new(MemoryLog::default()),
@@ -155,6 +159,7 @@ impl Storage {
             snapshots: Arc::new(SnapshotStore::new(Arc::new(SimDisk::new()))),
             snapshot_executor: SnapshotExecutor::Thread,
             seed,
+            roster: Arc::new(roster.expect("an empty disk has no corrupt roster")),
             wal: None,
         }
     }

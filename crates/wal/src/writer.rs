@@ -333,7 +333,7 @@ impl Writer {
         prev_checksum: u32,
     ) -> SegmentHeader {
         SegmentHeader {
-            cluster: self.identity.cluster,
+            disk: self.identity.disk,
             node: self.identity.node,
             segment,
             previous_segment: self.segments.back().map_or(0, |live| live.number),

@@ -26,7 +26,7 @@ use paxosrsm::{
 };
 use protocol::{NodeId, Rng};
 use tempfile::TempDir;
-use wal::{ClusterId, RealDisk, SimDisk, SnapshotStore};
+use wal::{RealDisk, SimDisk, SnapshotStore};
 
 /// The custom log from the examples of `wal`.
 #[allow(dead_code, reason = "an example has a `main` of its own")]
@@ -40,7 +40,6 @@ use crate::{
     kv_client::perform,
 };
 
-const CLUSTER: u64 = 11;
 const CLIENTS: u64 = 4;
 /// The number of operations that each client performs in one round.
 const OPERATIONS_PER_ROUND: u64 = 30;
@@ -71,7 +70,7 @@ fn in_files(members: &[NodeId]) -> StorageBackend {
     let root = TempDir::new().expect("a directory");
     for id in members {
         let dir = root.path().join(id.to_string());
-        Storage::init(&dir, CLUSTER, *id, &LogConfig::small()).expect("a new directory");
+        Storage::init(&dir, *id, &LogConfig::small()).expect("a new directory");
     }
     StorageBackend::Files(root)
 }
@@ -85,10 +84,9 @@ fn in_plain_logs(members: &[NodeId]) -> StorageBackend {
 }
 
 fn on_simulated_disks(members: &[NodeId]) -> StorageBackend {
-    let cluster = ClusterId(u128::from(CLUSTER));
     let disk = |id: &NodeId| {
         let disk = SimDisk::new();
-        wal::init(&disk, cluster, *id, &LogConfig::small()).expect("a new disk");
+        wal::init(&disk, wal::random_disk_id(), *id, &LogConfig::small()).expect("a new disk");
         (*id, disk)
     };
     StorageBackend::SimDisks(members.iter().map(disk).collect())
@@ -100,13 +98,15 @@ impl StorageBackend {
             Self::Memory => return Storage::in_memory(u64::from(id.0)),
             Self::Files(root) => {
                 let dir = root.path().join(id.to_string());
-                Storage::open(&dir, CLUSTER, id, LogConfig::small())
+                Storage::open(&dir, id, LogConfig::small())
             }
             Self::PlainLogs(root) => {
                 let dir = root.path().join(id.to_string());
                 let disk = Arc::new(RealDisk::open(&dir).expect("the directory is not locked"));
                 let (log, first, records) = PlainLog::open(disk.clone()).expect("a valid log");
+                let roster = wal::RosterFile::open(disk.clone(), wal::random_disk_id());
                 return Storage {
+                    roster: Arc::new(roster.expect("a valid roster")),
                     log: Box::new(log),
                     recovered: (first, records),
                     snapshots: Arc::new(SnapshotStore::new(disk)),
@@ -114,7 +114,7 @@ impl StorageBackend {
                 };
             }
             Self::SimDisks(disks) => {
-                Storage::open_on(Arc::new(disks[&id].clone()), CLUSTER, id, LogConfig::small())
+                Storage::open_on(Arc::new(disks[&id].clone()), id, LogConfig::small())
             }
         };
         opened.unwrap_or_else(|error| panic!("{id}: {error}"))
@@ -185,7 +185,7 @@ impl<E: ConsensusEngine> TestCluster<E> {
             let storage = self.backend.storage(me, self.starts);
             let network_config = NetworkConfig {
                 network: Arc::clone(&self.network),
-                cluster: CLUSTER,
+                parent: None,
                 me,
                 addrs: self.addrs.clone(),
                 seed: storage.seed,
@@ -225,7 +225,7 @@ impl<E: ConsensusEngine> TestCluster<E> {
     }
 
     fn connections(&self) -> Connections {
-        Connections::new(Arc::clone(&self.network), CLUSTER, self.addrs.clone(), 1)
+        Connections::new(Arc::clone(&self.network), self.addrs.clone(), 1)
     }
 
     async fn wait_for_equal_digests(&self) {

@@ -48,14 +48,9 @@ pub struct Clients {
 
 impl Clients {
     /// Runs the clients of one host. The host that finishes last checks the final state.
-    pub async fn run_host(
-        self: Rc<Self>,
-        number: u64,
-        cluster: u64,
-        mut rng: Rng,
-    ) -> Result<(), Box<dyn Error>> {
+    pub async fn run_host(self: Rc<Self>, number: u64, mut rng: Rng) -> Result<(), Box<dyn Error>> {
         let network = Arc::new(VirtualNetwork(host_name(number)));
-        let connections = Connections::new(network, cluster, addrs(), rng.next_u64());
+        let connections = Connections::new(network, addrs(), rng.next_u64());
         join_all((0..CLIENTS_PER_HOST).map(|n| self.run_client(&connections, rng.fork(n)))).await;
         self.finished_hosts.update(|count| count + 1);
         if self.finished_hosts.get() == HOSTS {

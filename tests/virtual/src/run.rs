@@ -92,12 +92,12 @@ impl World {
             .tcp_capacity(TCP_CAPACITY)
             .build();
         sim.client("check", check_overrides());
-        let cluster = rng.fork(1).next_u64();
+        let mut disk_ids = rng.fork(1);
         let mut servers = Vec::new();
         for me in server::nodes() {
             let host = server::host_name(me);
             let disk = VirtualDisk::new(&host, rng.fork(0x100 + u64::from(me.0)));
-            let server = ServerHost { me, cluster, disk };
+            let server = ServerHost { me, disk_id: protocol::DiskId(disk_ids.next_u64()), disk };
             server.init()?;
             servers.push(server.clone());
             sim.host(host, move || server.clone().run());
@@ -105,10 +105,7 @@ impl World {
         let clients = Rc::<Clients>::default();
         for number in 0..client::HOSTS {
             let rng = rng.fork(0x200 + number);
-            sim.client(
-                client::host_name(number),
-                Rc::clone(&clients).run_host(number, cluster, rng),
-            );
+            sim.client(client::host_name(number), Rc::clone(&clients).run_host(number, rng));
         }
         let plan = fault_plan::random_plan(&mut rng.fork(2)).into_iter();
         Ok(Self { sim, clients, servers, down: BTreeSet::new(), plan })

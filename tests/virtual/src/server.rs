@@ -1,6 +1,6 @@
 //! A simulated host that runs the real server.
 
-use std::{collections::BTreeMap, error::Error, sync::Arc};
+use std::{collections::BTreeMap, error::Error, io, pin::Pin, sync::Arc};
 
 use net::{Addr, Network};
 use paxosrsm::{
@@ -8,8 +8,8 @@ use paxosrsm::{
     core::Config,
     storage::{LogConfig, SnapshotExecutor, Storage},
 };
-use protocol::{Lsn, NodeId};
-use wal::{ClusterId, Identity, SnapshotStore, StreamId, Wal};
+use protocol::{DiskId, Lsn, NodeId, Roster, RosterStore};
+use wal::{Identity, RosterFile, SnapshotStore, StreamId, Wal};
 
 use crate::{disk::VirtualDisk, log::VirtualLog, network::VirtualNetwork};
 
@@ -45,22 +45,20 @@ fn log_config() -> LogConfig {
 #[derive(Clone)]
 pub(crate) struct ServerHost {
     pub(crate) me: NodeId,
-    pub(crate) cluster: u64,
+    pub(crate) disk_id: DiskId,
     pub(crate) disk: VirtualDisk,
 }
 
 impl ServerHost {
     /// Writes the node's identity to its disk, which must be empty.
     pub(crate) fn init(&self) -> Result<(), wal::OpenError> {
-        let cluster = ClusterId(u128::from(self.cluster));
-        wal::init(&self.disk, cluster, self.me, &log_config()).map(|_| ())
+        wal::init(&self.disk, self.disk_id, self.me, &log_config()).map(|_| ())
     }
 
     /// Recovers the log and opens the snapshot store.
     async fn open_storage(&self) -> Result<Storage, Box<dyn Error>> {
         let disk: Arc<dyn wal::Disk> = Arc::new(self.disk.clone());
-        let cluster = ClusterId(u128::from(self.cluster));
-        let identity = Identity::open(&*disk, cluster, self.me)?;
+        let identity = Identity::open(&*disk, self.me)?;
         let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, log_config())?;
         // Opening has incremented the node's incarnation, which must be durable before the node
         // sends anything.
@@ -73,7 +71,9 @@ impl ServerHost {
         let stream = wal.stream(STREAM);
         let log = Box::new(VirtualLog::new(&wal, stream, &self.disk));
         let snapshot_disk = self.disk.clone();
+        let file = RosterFile::open(Arc::clone(&disk), identity.disk)?;
         Ok(Storage {
+            roster: Arc::new(VirtualRoster { file, disk: self.disk.clone() }),
             group: protocol::Gid::NONE,
             log,
             recovered,
@@ -81,7 +81,7 @@ impl ServerHost {
             snapshot_executor: SnapshotExecutor::Task(Arc::new(move || {
                 snapshot_disk.wait_until_idle()
             })),
-            seed: identity.incarnation ^ (u64::from(self.me.0) << 48) ^ self.cluster,
+            seed: identity.incarnation ^ (u64::from(self.me.0) << 48) ^ self.disk_id.0,
             wal: Some(wal),
         })
     }
@@ -92,7 +92,7 @@ impl ServerHost {
         let network: Arc<dyn Network> = Arc::new(VirtualNetwork(host_name(self.me)));
         let network_config = NetworkConfig {
             network,
-            cluster: self.cluster,
+            parent: None,
             me: self.me,
             addrs: addrs(),
             seed: storage.seed,
@@ -105,5 +105,25 @@ impl ServerHost {
         let mut group = kvpaxos::server::open(engine, config, storage, network_config).await?;
         group.wait().await?;
         Err(format!("{} stopped unexpectedly", self.me).into())
+    }
+}
+
+/// A roster file whose writes take virtual time.
+struct VirtualRoster {
+    file: RosterFile,
+    disk: VirtualDisk,
+}
+
+impl RosterStore for VirtualRoster {
+    fn load(&self) -> Roster {
+        self.file.load()
+    }
+
+    fn save(&self, roster: &Roster) -> io::Result<()> {
+        self.file.save(roster)
+    }
+
+    fn wait_until_durable(&self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        self.disk.wait_until_idle()
     }
 }

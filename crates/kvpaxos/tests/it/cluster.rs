@@ -17,8 +17,6 @@ use tempfile::TempDir;
 
 use crate::b;
 
-const CLUSTER: u64 = 7;
-
 /// Three servers on an in-memory network, which tests can stop and restart.
 pub(crate) struct TestCluster {
     network: Arc<dyn Network>,
@@ -53,9 +51,9 @@ impl TestCluster {
         let Some(data_dir) = &self.data_dir else { return Storage::in_memory(u64::from(id.0)) };
         let dir = data_dir.path().join(id.to_string());
         if !dir.exists() {
-            Storage::init(&dir, CLUSTER, id, &LogConfig::small()).expect("a new directory");
+            Storage::init(&dir, id, &LogConfig::small()).expect("a new directory");
         }
-        Storage::open(&dir, CLUSTER, id, LogConfig::small()).expect("the directory opens")
+        Storage::open(&dir, id, LogConfig::small()).expect("the directory opens")
     }
 
     async fn start(&mut self, me: NodeId) {
@@ -65,8 +63,7 @@ impl TestCluster {
             ..MultiPaxos::new(me, addrs.keys().copied().collect())
         };
         let network = Arc::clone(&self.network);
-        let network_config =
-            NetworkConfig { network, cluster: CLUSTER, me, addrs, seed: storage.seed };
+        let network_config = NetworkConfig { network, parent: None, me, addrs, seed: storage.seed };
         let config = Config { me, snapshot_bytes: self.snapshot_bytes };
         let node = server::open(engine, config, storage, network_config).await;
         self.running.insert(me, node.expect("the replica starts"));
@@ -90,7 +87,7 @@ impl TestCluster {
     }
 
     pub(crate) fn connections(&self) -> Connections {
-        Connections::new(Arc::clone(&self.network), CLUSTER, self.addrs.clone(), 1)
+        Connections::new(Arc::clone(&self.network), self.addrs.clone(), 1)
     }
 
     pub(crate) fn client(&self, seed: u64) -> Client {

@@ -26,7 +26,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::commands::{acquire, exclusive};
 
-const CLUSTER_ID: u64 = 1;
 const SECOND: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(9);
 const WAIT: Duration = Duration::from_secs(60);
@@ -49,7 +48,7 @@ impl TestCluster {
             let network = Arc::new(faults.wrap(Arc::clone(&network), &me.to_string()));
             let (engine, seed) = (MultiPaxos::new(me, NODES.to_vec()), me.0.into());
             let network_config =
-                NetworkConfig { network, cluster: CLUSTER_ID, me, addrs: addrs.clone(), seed };
+                NetworkConfig { network, parent: None, me, addrs: addrs.clone(), seed };
             let node = lockmgr::server::open(
                 engine,
                 Config::new(me),
@@ -64,7 +63,7 @@ impl TestCluster {
 
     fn connect(&self, label: &str) -> Connections {
         let network = Arc::new(self.faults.wrap(Arc::clone(&self.network), label));
-        Connections::new(network, CLUSTER_ID, self.addrs.clone(), 0)
+        Connections::new(network, self.addrs.clone(), 0)
     }
 
     async fn session(&self, label: &str, options: OwnerOptions) -> Session {

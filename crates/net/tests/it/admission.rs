@@ -28,7 +28,7 @@ fn client_hello() -> Hello {
 impl Fixture {
     async fn new(max_connections: usize) -> Self {
         let network = Arc::new(MemoryNetwork::new());
-        let server = Server::new(CLUSTER, SERVER)
+        let server = Server::new(net::Identity::fixed(protocol::ClusterId(CLUSTER), SERVER))
             .mount("echo", echo_service::service(ConnectionLimits::CLIENT))
             .max_connections(max_connections);
         Self { server: echo_service::serve_with(&*network, &Addr::any(), server).await, network }
@@ -39,7 +39,7 @@ impl Fixture {
     }
 
     fn client(&self) -> EchoClient {
-        echo_service::peers_with(self.network.clone(), &self.server.addr, client_hello())
+        echo_service::peers_with(self.network.clone(), &self.server.addr, net::Identity::client())
     }
 
     async fn idle_client(&self) -> Connection {

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{
-    Addr, CallError, ConnectionLimits, FaultInjector, Hello, Network, PeerTransport, Peers,
-    PeersConfig, RpcService, RunningNode, Server,
+    Addr, CallError, ConnectionLimits, FaultInjector, Hello, Identity, Network, PeerTransport,
+    Peers, PeersConfig, RpcService, RunningNode, Server,
 };
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
@@ -63,7 +63,8 @@ pub async fn serve_with(network: &dyn Network, addr: &Addr, server: Server) -> R
 }
 
 pub async fn serve_at(network: &dyn Network, addr: &Addr) -> RunningNode {
-    let server = Server::new(CLUSTER, SERVER).mount("echo", service(ConnectionLimits::CLIENT));
+    let server = Server::new(Identity::fixed(protocol::ClusterId(CLUSTER), SERVER))
+        .mount("echo", service(ConnectionLimits::CLIENT));
     serve_with(network, addr, server).await
 }
 
@@ -81,14 +82,19 @@ pub async fn connected(network: impl Network) -> (FaultInjector, RunningNode, Ec
 }
 
 pub fn hello() -> Hello {
-    Hello { cluster: CLUSTER, node: Some(CLIENT), service: "echo".into() }
+    identity().hello("echo")
 }
 
-pub fn peers_with(network: Arc<dyn Network>, addr: &Addr, hello: Hello) -> EchoClient {
+fn identity() -> Identity {
+    Identity::fixed(protocol::ClusterId(CLUSTER), CLIENT)
+}
+
+pub fn peers_with(network: Arc<dyn Network>, addr: &Addr, identity: Identity) -> EchoClient {
     Peers::new(
         network,
         PeersConfig {
-            hello,
+            identity,
+            service: "echo".into(),
             addrs: BTreeMap::from([(SERVER, addr.clone())]),
             limits: ConnectionLimits::CLIENT,
             call_timeout: |request| match request {
@@ -101,7 +107,7 @@ pub fn peers_with(network: Arc<dyn Network>, addr: &Addr, hello: Hello) -> EchoC
 }
 
 pub fn peers(network: Arc<dyn Network>, addr: &Addr) -> EchoClient {
-    peers_with(network, addr, hello())
+    peers_with(network, addr, identity())
 }
 
 pub async fn call(peers: &EchoClient, request: Request) -> Result<Reply, CallError> {

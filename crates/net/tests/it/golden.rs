@@ -3,10 +3,11 @@
 use net::{
     codec::Outgoing,
     handshake::{
-        ConnectionRefusal, HandshakeError, Hello, client_handshake, read_hello, write_reply,
+        ConnectionRefusal, HandshakeError, Hello, NodeInfo, client_handshake, read_hello,
+        write_reply,
     },
 };
-use protocol::NodeId;
+use protocol::{ClusterId, DiskId, NodeId, Roster};
 use sim::golden::Golden;
 use tarpc::{ClientMessage, Response, trace};
 use tokio_util::codec::{Decoder, Encoder};
@@ -16,18 +17,23 @@ use crate::codec::{self, request, server};
 #[tokio::test]
 async fn handshakes_and_frames_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/wire.txt");
-    golden.section("Hello: magic, version, length, cluster, node, service");
-    let client = Hello { cluster: 7, node: None, service: "kv".to_owned() };
-    let node = Hello { cluster: u64::MAX, node: Some(NodeId(3)), service: "paxos".to_owned() };
-    let accepted = encode_reply(Ok(NodeId(2))).await;
+    golden.section("Hello: magic, version, length, cluster, node, disk, service");
+    let client = net::Identity::client().hello("kv");
+    let node = Hello {
+        cluster: Some(ClusterId(u64::MAX)),
+        node: Some(NodeId(3)),
+        disk: Some(DiskId(9)),
+        service: "paxos".to_owned(),
+    };
+    let accepted = encode_reply(Ok(node_info())).await;
     for (name, hello) in [("hello of a client", client), ("hello of a node", node)] {
         let mut stream = tokio::io::join(&accepted[..], Vec::new());
-        assert_eq!(client_handshake(&mut stream, &hello).await.expect("accepted"), NodeId(2));
+        assert_eq!(client_handshake(&mut stream, &hello).await.expect("accepted"), node_info());
         let (_, bytes) = stream.into_inner();
         assert_eq!(read_hello(&mut &bytes[..]).await.expect("a valid hello"), hello);
         golden.add(name, &bytes);
     }
-    golden.section("Handshake replies: the server's node id or a refusal");
+    golden.section("Handshake replies: the server's roster and peers, or a refusal");
     golden.add("accepted", &accepted);
     let (name_of, all_names) = sim::variants!(ConnectionRefusal:
         "wrong cluster" => ConnectionRefusal::WrongCluster { .. },
@@ -35,18 +41,20 @@ async fn handshakes_and_frames_match_golden_bytes() {
         "unknown service" => ConnectionRefusal::UnknownService,
         "too many" => ConnectionRefusal::TooManyConnections,
         "not a member" => ConnectionRefusal::NotAMember,
+        "not founded" => ConnectionRefusal::NotFounded { .. },
     );
     let refusals = [
-        ConnectionRefusal::WrongCluster { expected: 300 },
+        ConnectionRefusal::WrongCluster { expected: ClusterId(300) },
         ConnectionRefusal::WrongVersion { expected: 1 },
         ConnectionRefusal::UnknownService,
         ConnectionRefusal::TooManyConnections,
         ConnectionRefusal::NotAMember,
+        ConnectionRefusal::NotFounded { missing: "h:3".to_owned() },
     ];
     assert_eq!(refusals.iter().map(name_of).collect::<Vec<_>>(), all_names);
     for refusal in refusals {
         let bytes = encode_reply(Err(refusal.clone())).await;
-        let hello = Hello { cluster: 1, node: None, service: "kv".to_owned() };
+        let hello = net::Identity::client().hello("kv");
         let received = client_handshake(&mut tokio::io::join(&bytes[..], Vec::new()), &hello).await;
         assert!(matches!(received, Err(HandshakeError::Refused(reason)) if reason == refusal));
         golden.add(name_of(&refusal), &bytes);
@@ -68,8 +76,21 @@ async fn handshakes_and_frames_match_golden_bytes() {
     golden.finish();
 }
 
-async fn encode_reply(result: Result<NodeId, ConnectionRefusal>) -> Vec<u8> {
+async fn encode_reply(result: Result<NodeInfo, ConnectionRefusal>) -> Vec<u8> {
     let mut bytes = Vec::new();
     write_reply(&mut bytes, result).await.expect("writing to memory");
     bytes
+}
+
+fn node_info() -> NodeInfo {
+    let roster = Roster {
+        node: NodeId(2),
+        disk: DiskId(8),
+        members: [NodeId(2), NodeId(3)].into(),
+        origin: "kv".to_owned(),
+        parent: Some(ClusterId(7)),
+        disks: [(NodeId(2), DiskId(8)), (NodeId(3), DiskId(9))].into(),
+        is_founded: true,
+    };
+    NodeInfo { roster, addrs: [(NodeId(3), "h:3".into())].into() }
 }

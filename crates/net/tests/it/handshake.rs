@@ -8,17 +8,19 @@ use net::{
     handshake::{self, HandshakeError},
     limits::{HANDSHAKE_TIMEOUT, MAX_SERVICE_NAME},
 };
-use protocol::NodeId;
+use protocol::{ClusterId, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::echo_service::{self, CLUSTER, CountersExt, Request, SERVER};
 
 async fn start_server(network: &MemoryNetwork) -> net::RunningNode {
-    let server = Server::new(CLUSTER, SERVER)
+    let server = Server::new(net::Identity::fixed(ClusterId(CLUSTER), SERVER))
         .mount("echo", echo_service::service(ConnectionLimits::CLIENT))
         .mount(
             "members",
-            echo_service::service(ConnectionLimits::PEER).members([NodeId(1), NodeId(3)]),
+            echo_service::service(ConnectionLimits::PEER).admit(|hello| {
+                (hello.node == Some(NodeId(3))).then_some(()).ok_or(ConnectionRefusal::NotAMember)
+            }),
         );
     echo_service::serve_with(network, &Addr::any(), server).await
 }
@@ -29,7 +31,7 @@ async fn try_handshake(
     hello: &Hello,
 ) -> Result<NodeId, HandshakeError> {
     let mut stream = network.connect(&server.addr).await.unwrap();
-    handshake::client_handshake(&mut stream, hello).await
+    handshake::client_handshake(&mut stream, hello).await.map(|info| info.roster.node)
 }
 
 /// Connects and sends `bytes` instead of a handshake.
@@ -40,7 +42,7 @@ async fn send_raw(network: &MemoryNetwork, server: &net::RunningNode, bytes: &[u
 }
 
 #[track_caller]
-fn expect_refusal(result: Result<NodeId, HandshakeError>) -> ConnectionRefusal {
+fn expect_refusal(result: Result<impl std::fmt::Debug, HandshakeError>) -> ConnectionRefusal {
     match result {
         Err(HandshakeError::Refused(refusal)) => refusal,
         other => panic!("{other:?}"),
@@ -53,9 +55,9 @@ async fn refusals_carry_reason_and_are_counted() {
     let server = start_server(&network).await;
     let valid = echo_service::hello();
 
-    let wrong = Hello { cluster: 7, ..valid.clone() };
+    let wrong = Hello { cluster: Some(ClusterId(7)), ..valid.clone() };
     let refusal = expect_refusal(try_handshake(&network, &server, &wrong).await);
-    assert_eq!(refusal, ConnectionRefusal::WrongCluster { expected: CLUSTER });
+    assert_eq!(refusal, ConnectionRefusal::WrongCluster { expected: ClusterId(CLUSTER) });
 
     let wrong = Hello { service: "nothing".into(), ..valid.clone() };
     assert_eq!(
@@ -89,7 +91,7 @@ async fn server_reports_its_version_on_mismatch() {
     let mut stream = send_raw(&network, &server, b"SYNODnet\x00\x09\x00\x03abc").await;
     let mut header = [0; 12];
     stream.read_exact(&mut header).await.unwrap();
-    assert_eq!(&header[..10], b"SYNODnet\x00\x02");
+    assert_eq!(&header[..10], b"SYNODnet\x00\x03");
     server.wait_for_count("refused_version", 1).await;
 }
 
@@ -117,7 +119,7 @@ async fn invalid_handshake_gets_no_reply() {
     server.wait_for_count("bad_magic", 1).await;
 
     // A length above the limit, and a payload that cannot be decoded.
-    for bad in [&b"SYNODnet\x00\x02\x10\x01"[..], b"SYNODnet\x00\x02\x00\x02\xff\xff"] {
+    for bad in [&b"SYNODnet\x00\x03\x10\x01"[..], b"SYNODnet\x00\x03\x00\x02\xff\xff"] {
         let mut stream = send_raw(&network, &server, bad).await;
         stream.read_to_end(&mut received).await.unwrap();
         assert!(received.is_empty());
@@ -156,15 +158,15 @@ async fn incomplete_handshake_times_out() {
 async fn refusal_appears_in_call_error_and_peer_status() {
     let network = Arc::new(MemoryNetwork::new());
     let server = start_server(&network).await;
-    let wrong_cluster = Hello { cluster: 7, ..echo_service::hello() };
+    let wrong_cluster = net::Identity::fixed(ClusterId(7), NodeId(2));
     let peers = echo_service::peers_with(network, &server.addr, wrong_cluster);
     let refused = echo_service::call(&peers, Request::WhoAmI).await;
-    let expected = ConnectionRefusal::WrongCluster { expected: CLUSTER };
+    let expected = ConnectionRefusal::WrongCluster { expected: ClusterId(CLUSTER) };
     assert_eq!(refused.unwrap_err().refusal(), Some(&expected));
     let PeerStatus::Down { failures: 1, last_error: Some(error) } = &peers.status()[&SERVER] else {
         panic!("{:?}", peers.status());
     };
-    assert!(error.contains("cluster 42"), "{error}");
+    assert!(error.contains("cluster (000000000000002a)"), "{error}");
 }
 
 #[tokio::test]
@@ -173,7 +175,7 @@ async fn peer_with_wrong_node_id_is_rejected() {
     let server = echo_service::serve_with(
         &*network,
         &Addr::any(),
-        Server::new(CLUSTER, NodeId(9))
+        Server::new(net::Identity::fixed(ClusterId(CLUSTER), NodeId(9)))
             .mount("echo", echo_service::service(ConnectionLimits::CLIENT)),
     )
     .await;

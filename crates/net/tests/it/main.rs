@@ -7,6 +7,7 @@ mod broken_networks;
 mod codec;
 mod driver;
 mod echo_service;
+mod founding;
 mod golden;
 mod handshake;
 mod malformed_input;

@@ -25,7 +25,8 @@ struct Fixture {
 impl Fixture {
     async fn new(limits: ConnectionLimits) -> Self {
         let network = Arc::new(MemoryNetwork::new());
-        let builder = Server::new(CLUSTER, SERVER).mount("echo", echo_service::service(limits));
+        let builder = Server::new(net::Identity::fixed(protocol::ClusterId(CLUSTER), SERVER))
+            .mount("echo", echo_service::service(limits));
         let server = echo_service::serve_with(&*network, &Addr::any(), builder).await;
         let healthy_client = echo_service::peers(network.clone(), &server.addr);
         echo_service::echo(&healthy_client, "before").await;

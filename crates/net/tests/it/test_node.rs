@@ -9,8 +9,8 @@ use std::{
 };
 
 use net::{
-    Addr, ConnectionClass, ConnectionLimits, DriverConfig, Hello, Inbox, Network, NoPeers,
-    PeerTransport, PeersConfig, PerClassTransport, RpcService, RunningNode, Server, drive, inbox,
+    Addr, ConnectionClass, ConnectionLimits, DriverConfig, Inbox, Network, NoPeers, PeerTransport,
+    PeersConfig, PerClassTransport, RpcService, RunningNode, Server, drive, inbox,
     limits::INBOX_CAPACITY,
 };
 use protocol::{CallId, Core, Effects, Input, Log, Lsn, NodeId, Responder, Time};
@@ -197,11 +197,17 @@ pub const N2: NodeId = NodeId(2);
 /// Starts two nodes, of which the first can call the second.
 pub async fn start_pair(local: Arc<dyn Network>, remote: &dyn Network) -> (Node, Node) {
     let n2 = Node::start(remote, N2, NoPeers).await;
-    let hello = Hello { cluster: CLUSTER, node: Some(N1), service: "register".into() };
+    let identity = net::Identity::caller(Some(N1));
     let addrs = BTreeMap::from([(N2, n2.running.addr.clone())]);
     let call_timeout = |_: &Request| Duration::from_secs(1);
-    let config =
-        PeersConfig { hello, addrs, limits: ConnectionLimits::PEER, call_timeout, seed: 7 };
+    let config = PeersConfig {
+        identity,
+        service: "register".into(),
+        addrs,
+        limits: ConnectionLimits::PEER,
+        call_timeout,
+        seed: 7,
+    };
     let transport = PerClassTransport::new(&local, config, |_| ConnectionClass::Control);
     (Node::start(&*local, N1, transport).await, n2)
 }
@@ -222,8 +228,9 @@ impl Node {
         let (handle, inbox_rx) = inbox(INBOX_CAPACITY);
         let service = RpcService::from_inbox(ConnectionLimits::PEER, handle.clone());
         let listener = network.listen(&Addr::any()).await.unwrap();
-        let mut running =
-            Server::new(CLUSTER, me).mount_per_class("register", service).start(listener);
+        let mut running = Server::new(net::Identity::fixed(protocol::ClusterId(CLUSTER), me))
+            .mount_per_class("register", service)
+            .start(listener);
         let (core, log) = (Register::default(), ManualLog::default());
         let outputs = Arc::new(Mutex::new(Vec::new()));
         let sink = Arc::clone(&outputs);

@@ -22,7 +22,6 @@ use protocol::NodeId;
 use tempfile::TempDir;
 use wal::{OpenError, Storage};
 
-const CLUSTER_ID: u64 = 3;
 /// The limit for each wait, generous enough for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -46,10 +45,9 @@ fn config(me: NodeId) -> Config {
 /// Opens the log of a node, creating it if necessary.
 fn storage(dir: &Path, me: NodeId) -> Storage {
     if !dir.exists() {
-        Storage::init(dir, CLUSTER_ID, me, &wal::Config::small())
-            .expect("the directory is initialized");
+        Storage::init(dir, me, &wal::Config::small()).expect("the directory is initialized");
     }
-    Storage::open(dir, CLUSTER_ID, me, wal::Config::small()).expect("the log opens")
+    Storage::open(dir, me, wal::Config::small()).expect("the log opens")
 }
 
 impl TestCluster {
@@ -63,7 +61,6 @@ impl TestCluster {
         let open = || {
             let options = NodeOptions {
                 network: Arc::clone(&self.network),
-                cluster: CLUSTER_ID,
                 addrs: self.addrs.clone(),
                 storage: storage(&self.dir.path().join(me.to_string()), me),
             };

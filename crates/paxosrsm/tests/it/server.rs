@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{
-    Addr, ConnectionLimits, Hello, MemoryNetwork, Network, PeerTransport, Peers, PeersConfig,
-    RpcService, Server,
+    Addr, ConnectionLimits, MemoryNetwork, Network, PeerTransport, Peers, PeersConfig, RpcService,
+    Server,
 };
 use paxos::{Ballot, Fetch, Heartbeat, Watermark};
 use paxosrsm::{
@@ -44,8 +44,16 @@ impl RequestValidator for AcceptAll {
 async fn open(network: Arc<dyn Network>, leader: Addr) -> ReplicaNode<MultiPaxos> {
     let engine = MultiPaxos::new(ME, vec![ME, LEADER, NodeId(3)]);
     let addrs = BTreeMap::from([(LEADER, leader)]);
-    let network_config = NetworkConfig { network, cluster: CLUSTER, me: ME, addrs, seed: 1 };
+    let network_config = NetworkConfig { network, parent: None, me: ME, addrs, seed: 1 };
     let (config, storage) = (Config::new(ME), Storage::in_memory(1));
+    let roster = protocol::Roster {
+        node: ME,
+        members: [ME, LEADER].into(),
+        parent: Some(protocol::ClusterId(CLUSTER)),
+        is_founded: true,
+        ..storage.roster.load()
+    };
+    storage.roster.save(&roster).expect("the roster is saved");
     let opened = server::open(
         engine,
         config,
@@ -61,11 +69,17 @@ async fn open(network: Arc<dyn Network>, leader: Addr) -> ReplicaNode<MultiPaxos
 async fn client_service_refuses_consensus_requests() {
     let network = Arc::new(MemoryNetwork::new());
     let node = open(network.clone(), Addr::any()).await;
-    let hello = Hello { cluster: CLUSTER, node: Some(LEADER), service: AcceptAll::SERVICE.into() };
+    let identity = net::Identity::caller(Some(LEADER));
     let addrs = [(ME, node.addr.clone())].into();
     let call_timeout = |_: &GroupRequest<MultiPaxos>| Duration::from_secs(30);
-    let config =
-        PeersConfig { hello, addrs, limits: ConnectionLimits::CLIENT, call_timeout, seed: 1 };
+    let config = PeersConfig {
+        identity,
+        service: AcceptAll::SERVICE.into(),
+        addrs,
+        limits: ConnectionLimits::CLIENT,
+        call_timeout,
+        seed: 1,
+    };
     let client: Peers<_, ServiceReply> = Peers::new(network, config);
     let fetch = Request::Consensus(Fetch { from: Index(0), failures: 0 }.into());
     let reply = client.call(ME, (Gid::NONE, fetch)).await.expect("a reply");
@@ -95,7 +109,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
             pending::<Result<(), _>>()
         },
     );
-    let leader = Server::new(CLUSTER, LEADER)
+    let leader = Server::new(net::Identity::fixed(protocol::ClusterId(CLUSTER), LEADER))
         .mount_per_class(server::SERVICE, never_replies)
         .start(listener);
     let node = open(network, leader.addr.clone()).await;

@@ -38,7 +38,7 @@ async fn snapshot_is_reported_only_when_durable() {
     let storage = Storage { snapshot_executor: executor, ..Storage::in_memory(1) };
     let network_config = NetworkConfig {
         network: Arc::new(MemoryNetwork::new()),
-        cluster: 7,
+        parent: None,
         me,
         addrs: BTreeMap::from([(me, Addr::any())]),
         seed: 1,

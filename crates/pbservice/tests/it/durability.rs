@@ -10,11 +10,11 @@ use protocol::{NodeId, Rng};
 use tempfile::TempDir;
 use tokio::{task::JoinSet, time::Instant};
 use viewservice::{SERVICE_NODE, View};
-use wal::{ClusterId, Config as LogConfig, Disk, RealDisk, SimDisk};
+use wal::{Config as LogConfig, Disk, RealDisk, SimDisk};
 
 use super::{
     recorder::{Recorder, RecordingClient},
-    test_cluster::{CLUSTER, TestCluster, b, wait_until},
+    test_cluster::{TestCluster, b, wait_until},
 };
 
 /// The servers that restart after a power cut, in order.
@@ -24,16 +24,15 @@ type RestartOrder = &'static [u16];
 const RESTART_ORDERS: [RestartOrder; 4] = [&[1, 2], &[2, 1], &[1], &[2]];
 
 fn init(disk: &dyn Disk, node: NodeId) {
-    wal::init(disk, ClusterId(u128::from(CLUSTER)), node, &LogConfig::small())
-        .expect("an empty disk");
+    wal::init(disk, wal::random_disk_id(), node, &LogConfig::small()).expect("an empty disk");
 }
 
 fn view_storage(disk: Arc<dyn Disk>) -> Storage {
-    Storage::open_on(disk, CLUSTER, SERVICE_NODE, LogConfig::small()).expect("open storage")
+    Storage::open_on(disk, SERVICE_NODE, LogConfig::small()).expect("open storage")
 }
 
 fn server_storage(disk: Arc<dyn Disk>, id: u16) -> Storage {
-    Storage::open_on(disk, CLUSTER, NodeId(id), LogConfig::small()).expect("open storage")
+    Storage::open_on(disk, NodeId(id), LogConfig::small()).expect("open storage")
 }
 
 /// A view service and servers 1 and 2, each on a simulated disk, on one network.
@@ -155,7 +154,7 @@ async fn pair_recovers_from_directories_in_either_order() {
         let root = TempDir::new().expect("a directory");
         for id in 0..3 {
             let path = root.path().join(id.to_string());
-            wal::init_dir(&path, ClusterId(u128::from(CLUSTER)), NodeId(id), &LogConfig::small())
+            wal::init_dir(&path, wal::random_disk_id(), NodeId(id), &LogConfig::small())
                 .expect("a new directory");
         }
         let storage = view_storage(directory(root.path(), 0));

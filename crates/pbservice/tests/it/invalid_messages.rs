@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{
-    CallError, Connection, ConnectionLimits, ConnectionRefusal, Hello, MemoryNetwork, Network,
+    CallError, Connection, ConnectionLimits, ConnectionRefusal, MemoryNetwork, Network,
     PeerTransport, Peers, PeersConfig, handshake,
     limits::{MAX_CLIENT_FRAME, MAX_PEER_FRAME},
 };
@@ -19,7 +19,7 @@ use protocol::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use viewservice::{Incarnation, Member, ViewNum};
 
-use super::test_cluster::{CLUSTER, TestCluster, b, wait_until};
+use super::test_cluster::{TestCluster, b, wait_until};
 
 /// A running pair and a well-behaved client.
 struct Fixture {
@@ -51,16 +51,15 @@ impl Fixture {
         }
     }
 
-    fn hello(&self, node: Option<u16>, service: &str) -> Hello {
-        Hello { cluster: CLUSTER, node: node.map(NodeId), service: service.to_owned() }
-    }
-
     async fn handshake(&self, id: u16, node: Option<u16>, service: &str) -> Connection {
         let addr = &self.cluster.running[&id].addr;
         let mut stream = self.network.connect(addr).await.expect("connect");
-        handshake::client_handshake(&mut stream, &self.hello(node, service))
-            .await
-            .expect("handshake");
+        handshake::client_handshake(
+            &mut stream,
+            &net::Identity::caller(node.map(NodeId)).hello(service),
+        )
+        .await
+        .expect("handshake");
         stream
     }
 
@@ -87,7 +86,8 @@ impl Fixture {
     fn connect(&self, node: Option<u16>, service: &str) -> FakePrimary {
         let addr = |id: u16| (NodeId(id), self.cluster.running[&id].addr.clone());
         let config = PeersConfig {
-            hello: self.hello(node, service),
+            identity: net::Identity::caller(node.map(NodeId)),
+            service: service.to_owned(),
             addrs: [addr(1), addr(2)].into(),
             limits: ConnectionLimits::PEER,
             call_timeout: |_| Duration::from_secs(5),
@@ -155,7 +155,8 @@ async fn garbage_closes_only_offending_connection() {
 async fn oversized_request_is_rejected_without_effect() {
     let mut fixture = Fixture::new().await;
     let config = PeersConfig {
-        hello: fixture.hello(None, SERVICE),
+        identity: net::Identity::client(),
+        service: SERVICE.to_owned(),
         addrs: [(NodeId(1), fixture.cluster.running[&1].addr.clone())].into(),
         limits: ConnectionLimits::CLIENT,
         call_timeout: |_: &Request| Duration::from_secs(5),

@@ -8,7 +8,7 @@ use protocol::NodeId;
 use tokio::runtime::Handle;
 use viewservice::Role;
 
-use super::test_cluster::{CLUSTER, TestCluster, b, label, wait_until};
+use super::test_cluster::{TestCluster, b, label, wait_until};
 
 fn alive_tasks() -> usize {
     Handle::current().metrics().num_alive_tasks()
@@ -115,7 +115,6 @@ async fn invalid_config_fails_to_open() {
     let cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
     let options = |addr: &Addr| NodeOptions {
         network: cluster.network("n"),
-        cluster: CLUSTER,
         addr: addr.clone(),
         view_addr: cluster.view_addr.clone(),
         storage: Storage::in_memory(1),

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use net::{Addr, ConnectionLimits, Hello, Network, PeerTransport, Peers, PeersConfig, TcpNetwork};
+use net::{Addr, ConnectionLimits, Network, PeerTransport, Peers, PeersConfig, TcpNetwork};
 use pbservice::{
     Reply, Request, RequestError,
     message::{ClientReply, Get},
@@ -15,17 +15,24 @@ use protocol::NodeId;
 
 use super::{
     recorder::Recorder,
-    test_cluster::{CLUSTER, TestCluster, VIEW_LABEL, b, wait_until},
+    test_cluster::{TestCluster, VIEW_LABEL, b, wait_until},
 };
 
 /// Connects directly to n1, with a long timeout and no failover.
 fn connect_to_n1(network: Arc<dyn Network>, addr: &Addr) -> Peers<Request, Reply> {
-    let hello = Hello { cluster: CLUSTER, node: None, service: SERVICE.to_owned() };
+    let identity = net::Identity::client();
     let addrs = [(NodeId(1), addr.clone())].into();
     let call_timeout = |_: &Request| Duration::from_secs(10);
     Peers::new(
         network,
-        PeersConfig { hello, addrs, limits: ConnectionLimits::CLIENT, call_timeout, seed: 1 },
+        PeersConfig {
+            identity,
+            service: SERVICE.to_owned(),
+            addrs,
+            limits: ConnectionLimits::CLIENT,
+            call_timeout,
+            seed: 1,
+        },
     )
 }
 

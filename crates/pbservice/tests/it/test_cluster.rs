@@ -11,8 +11,6 @@ use pbservice::{
 use protocol::NodeId;
 use viewservice::{SERVICE_NODE, View, server as views};
 
-pub const CLUSTER: u64 = 7;
-
 /// The view service's label in the fault injector.
 pub const VIEW_LABEL: &str = "view";
 
@@ -65,8 +63,7 @@ impl TestCluster {
     /// Starts the view service, on its previous address after a restart.
     pub async fn start_service(&mut self, storage: Storage) {
         let (network, addr) = (self.network(VIEW_LABEL), self.view_addr.clone());
-        let options =
-            views::NodeOptions { network, cluster: CLUSTER, me: SERVICE_NODE, addr, storage };
+        let options = views::NodeOptions { network, me: SERVICE_NODE, addr, storage };
         let service = views::open(options).await.expect("the view service");
         self.view_addr = service.addr.clone();
         self.service = Some(service);
@@ -87,7 +84,7 @@ impl TestCluster {
         let config =
             Config { checkpoint_bytes: self.checkpoint_bytes, ..Config::new(NodeId(id), "") };
         let (network, view_addr, addr) = (self.network(label), self.view_addr.clone(), Addr::any());
-        let options = NodeOptions { network, cluster: CLUSTER, addr, view_addr, storage };
+        let options = NodeOptions { network, addr, view_addr, storage };
         pbservice::server::open(config, options)
             .await
             .unwrap_or_else(|error| panic!("n{id}: {error}"))
@@ -162,7 +159,7 @@ impl TestCluster {
 
     /// Returns client connections under the fault label `label`.
     pub fn connections(&self, label: &str) -> Connections {
-        Connections::new(self.network(label), CLUSTER, self.view_addr.clone(), 1)
+        Connections::new(self.network(label), self.view_addr.clone(), 1)
     }
 
     /// Returns a client with the fault label `c{number}` and a long timeout.

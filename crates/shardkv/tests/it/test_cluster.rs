@@ -18,7 +18,6 @@ use shardkv::{Client, Connections, IntentResolver, NoResolver, server::NodeOptio
 use shardmaster::{Members, Scheme, ShardMaster};
 use tempfile::TempDir;
 
-pub const CLUSTER: u64 = 9;
 /// The number of shards.
 pub const SHARDS: u16 = 16;
 
@@ -72,7 +71,7 @@ impl TestCluster {
         let mut cluster = Self { network, masters, running_masters, hosts, running, resolver, dir };
         for node in cluster.masters.keys().chain(cluster.hosts.keys()) {
             let dir = cluster.dir.path().join(node.to_string());
-            Storage::init(&dir, CLUSTER, *node, &LogConfig::small()).expect("a new directory");
+            Storage::init(&dir, *node, &LogConfig::small()).expect("a new directory");
         }
         for node in cluster.masters.clone().into_keys() {
             cluster.start_master(node).await;
@@ -85,12 +84,12 @@ impl TestCluster {
 
     fn network_config(&self, me: NodeId, addrs: &BTreeMap<NodeId, Addr>) -> NetworkConfig {
         let (network, addrs) = (Arc::clone(&self.network), addrs.clone());
-        NetworkConfig { network, cluster: CLUSTER, me, addrs, seed: u64::from(me.0) }
+        NetworkConfig { network, parent: None, me, addrs, seed: u64::from(me.0) }
     }
 
     pub async fn start_master(&mut self, me: NodeId) {
         let dir = self.dir.path().join(me.to_string());
-        let storage = Storage::open(&dir, CLUSTER, me, LogConfig::small()).expect("the log opens");
+        let storage = Storage::open(&dir, me, LogConfig::small()).expect("the log opens");
         let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
         let network_config = self.network_config(me, &self.masters);
         let engine = engine(me, self.masters.keys().copied());
@@ -103,7 +102,7 @@ impl TestCluster {
     pub async fn start(&mut self, me: NodeId) {
         let (gids, addrs) = self.hosts[&me].clone();
         let dir = self.dir.path().join(me.to_string());
-        let storages = Storage::open_shared(&dir, CLUSTER, me, LogConfig::small(), &gids);
+        let storages = Storage::open_shared(&dir, me, LogConfig::small(), &gids);
         let members = addrs.keys().copied();
         let groups = storages.expect("the log opens").into_iter();
         let groups = groups.map(|storage| (engine(me, members.clone()), storage)).collect();
@@ -121,7 +120,7 @@ impl TestCluster {
     }
 
     pub fn connections(&self, seed: u64) -> Connections {
-        Connections::new(Arc::clone(&self.network), CLUSTER, self.masters.clone(), seed)
+        Connections::new(Arc::clone(&self.network), self.masters.clone(), seed)
     }
 
     pub fn client(&self, seed: u64) -> Client {

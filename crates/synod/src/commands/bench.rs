@@ -86,9 +86,6 @@ pub(crate) struct BenchFlags {
     /// prefix `synod-bench/`, even for the workload `get`, and deletes them after the run.
     #[arg(long, conflicts_with_all = ["groups", "shards", "colocated", "round_trip"])]
     peers: Option<Addresses>,
-    /// Use this cluster id.
-    #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
-    cluster: u64,
     /// Start a sharded store with this many groups of three replicas [default: 3].
     // No environment variable: `SYNOD_GROUPS` lists a node's group ids, and this is a count.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
@@ -220,7 +217,7 @@ async fn run_workload(
     topology: Topology,
     dir: &Path,
 ) -> Result<Value, CliError> {
-    let mut nodes = Processes::with_topology(topology, dir, REPLICAS, flags.cluster)?;
+    let mut nodes = Processes::with_topology(topology, dir, REPLICAS)?;
     if !flags.round_trip.is_zero() {
         nodes.use_proxy(flags.round_trip)?;
     }
@@ -234,11 +231,9 @@ async fn run_workload(
     let client_numbers = 0..u64::from(flags.clients);
     let durations = (flags.warmup, flags.seconds);
     if flags.workload == WorkloadKind::Lock {
-        let cluster = flags.cluster;
         let mut clients = Vec::new();
-        let connect = |seed| {
-            lockmgr::Connections::new(Arc::new(TcpNetwork), cluster, endpoints.0.clone(), seed)
-        };
+        let connect =
+            |seed| lockmgr::Connections::new(Arc::new(TcpNetwork), endpoints.0.clone(), seed);
         let connections: Vec<_> = seeds.map(connect).collect();
         for (number, connections) in client_numbers.zip(connections.into_iter().cycle()) {
             let mut rng = Rng::new(flags.seed).fork(number);

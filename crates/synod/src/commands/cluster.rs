@@ -143,8 +143,7 @@ pub(crate) enum Scheme {
 pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliError> {
     let seed = u64::from(std::process::id());
     let master = flags.master.ok_or_else(|| CliError::usage(crate::store::MISSING_MASTER))?;
-    let store =
-        shardkv::Connections::new(Arc::new(net::TcpNetwork), flags.client.cluster, master.0, seed);
+    let store = shardkv::Connections::new(Arc::new(net::TcpNetwork), master.0, seed);
     let mut master = Client::new(store.master().clone(), seed);
     master.timeout = Duration::from_millis(flags.client.timeout);
     let mut admin = Admin { store, master, format };
@@ -152,6 +151,8 @@ pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliEr
         ClusterCommand::Members => admin.print_members().await,
         ClusterCommand::Config { number } => admin.print_config(number.map(ConfigNum)).await,
         ClusterCommand::Join { group, peers, wait } => {
+            // Learn the shardmaster's cluster first, so that a group of another one is refused.
+            admin.master.map(None).await?;
             let joining = admin.prepare_join(group, peers).await?;
             admin.reconfigure(Change::Join(joining), wait).await
         }

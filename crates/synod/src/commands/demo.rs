@@ -84,7 +84,7 @@ async fn open_shell(nodes: &Processes, layer: StoreKind, format: Format) -> Resu
     let pids = nodes.running().into_iter().zip(nodes.pids());
     let pids: Vec<_> = pids.map(|(node, pid)| format!("{}={pid}", node.0)).collect();
     eprintln!("\nThe nodes run until you quit. Their process ids, for kill -9: {}", pids.join(" "));
-    let command = format!("shell --cluster {} {address}", nodes.cluster);
+    let command = format!("shell {address}");
     eprintln!("$ synod {command} --store {}", value_name(&layer));
     let flags = ShellFlags::try_parse_from(command.split(' ')).map_err(check_failed)?;
     shell::run(&flags, layer, format).await

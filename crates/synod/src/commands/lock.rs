@@ -62,9 +62,6 @@ pub(crate) struct LockEndpoints {
     /// Retry for this many milliseconds, in addition to the wait for a lock.
     #[arg(long, env = "SYNOD_TIMEOUT", default_value_t = 5000, value_name = "MS")]
     timeout: u64,
-    /// Use this cluster id, which all nodes and clients must share.
-    #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
-    cluster: u64,
 }
 
 /// The flags of `synod lock with`.
@@ -110,12 +107,7 @@ pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliErro
 }
 
 fn connect(endpoints: &LockEndpoints) -> Connections {
-    Connections::new(
-        Arc::new(TcpNetwork),
-        endpoints.cluster,
-        endpoints.locks.0.clone(),
-        std::process::id().into(),
-    )
+    Connections::new(Arc::new(TcpNetwork), endpoints.locks.0.clone(), std::process::id().into())
 }
 
 fn print_locks(

@@ -4,17 +4,17 @@
 
 use std::{
     convert::Infallible,
-    net::SocketAddr,
-    path::{Path, PathBuf},
+    net::{SocketAddr, ToSocketAddrs},
+    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
 use clap::{Args, builder::FalseyValueParser};
-use net::{RunningNode, TcpNetwork};
+use net::{Addr, IdentityError, RunningNode, TcpNetwork};
 use paxosrsm::{consensus::NetworkConfig, core::Config, storage::Storage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
-use protocol::{Gid, NodeId};
+use protocol::{Gid, NodeId, Roster};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::{
@@ -28,7 +28,8 @@ use crate::{
     config::{Addresses, HostPort},
     error::{CliError, Exit},
     flags::Format,
-    membership, output,
+    membership::{self, Settings},
+    output,
 };
 
 /// The default of `--snapshot-bytes` for each group of a sharded store.
@@ -48,23 +49,18 @@ pub(crate) struct InitFlags {
     /// Create this data directory. Fails if it already holds a node.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
     data: PathBuf,
-    /// Use this cluster id, which all nodes and clients must share.
-    #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
-    cluster: u64,
 }
 
 /// The flags that all node roles share.
 #[derive(Args)]
 pub struct NodeFlags {
-    /// Use this data directory, created by `synod init` or --bootstrap.
+    /// Use this data directory, created by `synod init` or --bootstrap. After the first start,
+    /// it supplies the id and the addresses.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// Create the data directory first. Fails if it already holds a node.
     #[arg(long, env = "SYNOD_BOOTSTRAP", value_parser = FalseyValueParser::new())]
     pub bootstrap: bool,
-    /// Use this cluster id, which all nodes and clients must share.
-    #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
-    pub cluster: u64,
 }
 
 /// The flags of every role that is replicated by Paxos.
@@ -76,6 +72,9 @@ pub(crate) struct ReplicaFlags {
     /// Set the replicas of the group, including this one: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_PEERS")]
     pub(crate) peers: Addresses,
+    /// Listen on this address instead of the node's own one in --peers, for example 0.0.0.0:7001.
+    #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR")]
+    listen: Option<HostPort>,
     #[command(flatten)]
     pub(crate) node: NodeFlags,
     /// Take a snapshot after this many bytes of commands.
@@ -129,30 +128,81 @@ pub(crate) struct PbFlags {
     node: NodeFlags,
 }
 
-fn create_data_dir(data: &Path, cluster: u64, id: NodeId) -> Result<(), CliError> {
-    wal::init_dir(data, wal::ClusterId(cluster.into()), id, &wal::Config::default())?;
+/// Refuses an address of this node that only its own machine can reach, if one of `others` is
+/// elsewhere. Many systems resolve their own host name to a loopback address.
+fn check_reachable(own: &Addr, others: &[&Addr], hint: &str) -> Result<(), CliError> {
+    let is_loopback = |addr: &Addr| {
+        Some(addr.as_str().to_socket_addrs().ok()?.next()?.ip().to_canonical().is_loopback())
+    };
+    if is_loopback(own) == Some(true)
+        && let Some(other) = others.iter().find(|other| is_loopback(other) == Some(false))
+    {
+        let message = format!("{own} is a loopback address here, which {other} cannot reach");
+        return Err(CliError::usage(format!("{message}: {hint}")));
+    }
     Ok(())
+}
+
+/// Explains why a node of `service` was refused, and names the way back.
+fn identity_error(error: &IdentityError, service: &str) -> CliError {
+    let hint = match (error, service) {
+        (IdentityError::Foreign(_), _) => "correct the addresses or --data",
+        (IdentityError::AddressInUse, _) => {
+            "use the original --data, or stop these servers to create a new store"
+        }
+        (IdentityError::ReplacedWhileFounding(_), _) => {
+            "use the original --data or, if the group has never served, create all its nodes again"
+        }
+        (_, membership::KV_SERVICE) => {
+            "if the original is lost, run `synod snapshot save` and restore it as a new cluster"
+        }
+        (_, membership::SHARD_SERVICE) => {
+            "if the original is lost, let a new group join and this one leave"
+        }
+        (_, membership::SHARDMASTER_SERVICE) => {
+            "if the original is lost, copy the keys to a new store with `synod scan` and `load`"
+        }
+        _ => "if the original is lost, move the clients to a new service",
+    };
+    CliError::new(Exit::Environment, format!("{error}: {hint}"))
 }
 
 pub(crate) fn init(flags: &InitFlags, format: Format) -> Result<(), CliError> {
     let id = flags.id;
-    let cluster = flags.cluster;
     let data = flags.data.display().to_string();
-    create_data_dir(&flags.data, cluster, NodeId(id))?;
-    eprintln!("created node {id} of cluster {cluster}; start it with --data {data}");
-    let object = json!({"node": id, "cluster": cluster.to_string(), "data": data});
+    Storage::init(&flags.data, NodeId(id), &wal::Config::default())?;
+    eprintln!("created node {id}; start it with --data {data}");
+    let object = json!({"node": id, "data": data});
     output::print_result(format, &object, &data, "")
 }
 
 impl NodeFlags {
-    /// Returns the node's directory, after creating it if `--bootstrap` is set.
-    pub(crate) fn data_dir(&self, id: NodeId) -> Result<&Path, CliError> {
+    /// Opens the storage of each group and notes the settings. Creates the directory first if
+    /// `--bootstrap` is set.
+    fn open(
+        &self,
+        id: NodeId,
+        service: &str,
+        groups: &[Gid],
+        settings: Settings,
+    ) -> Result<Vec<Storage>, CliError> {
         let missing = || CliError::usage("--data is missing: pass the node's data directory");
         let data = self.data.as_deref().ok_or_else(missing)?;
         if self.bootstrap {
-            create_data_dir(data, self.cluster, id)?;
+            Storage::init(data, id, &wal::Config::default())?;
         }
-        Ok(data)
+        let groups = groups.iter().copied().collect();
+        let storages = Storage::open_shared(data, id, wal::Config::default(), &groups)?;
+        membership::claim(data, service, settings)?;
+        // Nodes of different services must not found a group.
+        let roster = storages[0].roster.load();
+        if roster.origin.is_empty() && roster.disks.is_empty() {
+            storages[0]
+                .roster
+                .save(&Roster { origin: service.to_owned(), ..roster })
+                .map_err(wal::OpenError::Roster)?;
+        }
+        Ok(storages)
     }
 
     /// Runs a server until it fails or receives SIGTERM or SIGINT. A second signal exits
@@ -201,6 +251,9 @@ impl NodeFlags {
             return Err(CliError::new(Exit::Environment, message));
         }
         let data = self.data.clone().unwrap_or_default();
+        if let Some(error) = error.get_ref().and_then(|error| error.downcast_ref()) {
+            return Err(identity_error(error, &membership::read_service(&data)));
+        }
         let hint = "nothing acknowledged is lost; repair the disk and start the node again";
         let message = format!("the log in {} failed ({error}): {hint}", data.display());
         Err(CliError::new(Exit::Storage, message))
@@ -210,8 +263,15 @@ impl NodeFlags {
 impl ReplicaFlags {
     fn paxos_config(&self) -> Result<paxos::Config, CliError> {
         let id = self.id;
-        if !self.peers.0.contains_key(&NodeId(id)) {
+        let Some(own) = self.peers.0.get(&NodeId(id)) else {
             return Err(CliError::usage(format!("--peers lacks node {id}: add {id}=HOST:PORT")));
+        };
+        if self.listen.is_none() {
+            check_reachable(
+                own,
+                &Vec::from_iter(self.peers.0.values()),
+                "add --listen 0.0.0.0:PORT",
+            )?;
         }
         let paxos_config = paxos::Config::new(NodeId(id), self.peers.0.keys().copied().collect());
         paxos_config.validate().map_err(CliError::usage)?;
@@ -219,9 +279,17 @@ impl ReplicaFlags {
     }
 
     fn network_config(&self, seed: u64) -> NetworkConfig {
-        let cluster = self.node.cluster;
-        let addrs = self.peers.0.clone();
-        NetworkConfig { network: Arc::new(TcpNetwork), cluster, me: NodeId(self.id), addrs, seed }
+        let (me, mut addrs) = (NodeId(self.id), self.peers.0.clone());
+        addrs.extend(self.listen.clone().map(|listen| (me, listen.0)));
+        NetworkConfig { network: Arc::new(TcpNetwork), parent: None, me, addrs, seed }
+    }
+
+    fn settings(&self) -> Settings {
+        vec![
+            ("id", Some(self.id.to_string())),
+            ("peers", Some(self.peers.to_string())),
+            ("listen", self.listen.as_ref().map(|listen| listen.0.to_string())),
+        ]
     }
 
     /// Opens the data directory of a single-group node and returns the arguments for starting its
@@ -232,9 +300,7 @@ impl ReplicaFlags {
     ) -> Result<(paxos::Config, Config, Storage, NetworkConfig), CliError> {
         let id = NodeId(self.id);
         let paxos_config = self.paxos_config()?;
-        let data = self.node.data_dir(id)?;
-        let storage = Storage::open(data, self.node.cluster, id, wal::Config::default())?;
-        membership::claim_replica(data, service, &self.peers)?;
+        let storage = self.node.open(id, service, &[Gid::NONE], self.settings())?.remove(0);
         let mut config = Config::new(id);
         let network = self.network_config(storage.seed);
         config.snapshot_bytes = self.snapshot_bytes.unwrap_or(config.snapshot_bytes);
@@ -260,12 +326,19 @@ pub(crate) async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(
 pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
     let ShardFlags { replica, groups, master } = flags;
     let id = NodeId(replica.id);
-    let cluster = replica.node.cluster;
     let paxos_config = replica.paxos_config()?;
-    let data = replica.node.data_dir(id)?;
-    let groups = groups.iter().copied().map(Gid).collect();
-    let storages = Storage::open_shared(data, cluster, id, wal::Config::default(), &groups)?;
-    membership::claim_replica(data, membership::SHARD_SERVICE, &replica.peers)?;
+    if replica.listen.is_none() {
+        check_reachable(
+            &replica.peers.0[&id],
+            &Vec::from_iter(master.0.values()),
+            "add --listen 0.0.0.0:PORT",
+        )?;
+    }
+    let mut settings = replica.settings();
+    settings.push(("groups", Some(Vec::from_iter(groups.iter().map(u32::to_string)).join(","))));
+    settings.push(("master", Some(master.to_string())));
+    let groups: Vec<_> = groups.iter().copied().map(Gid).collect();
+    let storages = replica.node.open(id, membership::SHARD_SERVICE, &groups, settings)?;
     let seed = storages.first().map_or(0, |storage| storage.seed);
     let options = shardkv::server::NodeOptions {
         network_config: replica.network_config(seed),
@@ -279,13 +352,10 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
 
 pub(crate) async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {
     let me = SERVICE_NODE;
-    let cluster = flags.node.cluster;
     let addr = flags.listen.0.clone();
-    let data = flags.node.data_dir(me)?;
-    let storage = Storage::open(data, cluster, me, Default::default())?;
-    membership::claim(data, membership::VIEW_SERVICE)?;
-    let options =
-        viewservice::NodeOptions { network: Arc::new(TcpNetwork), cluster, me, addr, storage };
+    let settings = vec![("listen", Some(addr.to_string()))];
+    let storage = flags.node.open(me, membership::VIEW_SERVICE, &[Gid::NONE], settings)?.remove(0);
+    let options = viewservice::NodeOptions { network: Arc::new(TcpNetwork), me, addr, storage };
     let server = viewservice::server::open(options).await?;
     flags.node.run_until_signal(me.0, server.with_handle(()), format).await
 }
@@ -293,16 +363,22 @@ pub(crate) async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), Cl
 pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
     let id = NodeId(flags.id);
     let node = &flags.node;
-    let cluster = flags.node.cluster;
     let advertised = flags.advertise.as_ref().unwrap_or(&flags.listen).0.as_str();
     if advertised.parse().is_ok_and(|addr: SocketAddr| addr.ip().to_canonical().is_unspecified()) {
         return Err(CliError::usage(format!("peers cannot reach {advertised}: set --advertise")));
     }
+    if flags.advertise.is_none() {
+        check_reachable(&flags.listen.0, &[&flags.view.0], "set --listen and --advertise")?;
+    }
     let storage = if flags.durable {
-        let data = node.data_dir(id)?;
-        let storage = Storage::open(data, cluster, id, wal::Config::default())?;
-        membership::claim(data, membership::PB_SERVICE)?;
-        storage
+        let settings = vec![
+            ("id", Some(flags.id.to_string())),
+            ("view", Some(flags.view.0.to_string())),
+            ("listen", Some(flags.listen.0.to_string())),
+            ("advertise", flags.advertise.as_ref().map(|addr| addr.0.to_string())),
+            ("durable", Some(true.to_string())),
+        ];
+        node.open(id, membership::PB_SERVICE, &[Gid::NONE], settings)?.remove(0)
     } else if node.data.is_some() || node.bootstrap {
         return Err(CliError::usage("--data and --bootstrap need --durable"));
     } else {
@@ -314,7 +390,7 @@ pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliErr
     let addr = flags.listen.0.clone();
     let view_addr = flags.view.0.clone();
     let options =
-        pbservice::NodeOptions { network: Arc::new(TcpNetwork), cluster, addr, view_addr, storage };
+        pbservice::NodeOptions { network: Arc::new(TcpNetwork), addr, view_addr, storage };
     let server = pbservice::server::open(pbservice::Config::new(id, advertise), options).await?;
     let report = report_role_changes(flags, server.handle.clone());
     tokio::select! {
@@ -326,8 +402,7 @@ pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliErr
 /// Prints a line whenever a primary/backup server changes its role or view.
 async fn report_role_changes(flags: &PbFlags, handle: ReplicaHandle) -> Infallible {
     let seed = 1;
-    let connections =
-        Connections::new(Arc::new(TcpNetwork), flags.node.cluster, flags.view.0.clone(), seed);
+    let connections = Connections::new(Arc::new(TcpNetwork), flags.view.0.clone(), seed);
     let start = Instant::now();
     let mut last_text = String::new();
     loop {
@@ -375,6 +450,9 @@ pub(crate) const KV_HELP: &str = "\
 Examples:
   synod kv --id 1 --data data/1 --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
   synod kv --config node-1.toml
+  synod kv --data data/1               after the first start
+
+A new group serves once all its nodes have been up together. From then on a majority is enough.
 
 A config file:
   id = 1

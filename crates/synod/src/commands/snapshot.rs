@@ -17,7 +17,7 @@ use paxosrsm::{
     ClientRequest, Codec, Index, Restored, Sessions, StateMachine, clerk::AttemptResult,
     message::ChunkRequest, state_machine::fingerprint,
 };
-use protocol::{Lsn, NodeId, record};
+use protocol::{Lsn, NodeId, Roster, RosterStore, record};
 use serde_json::json;
 use tokio::time::Instant;
 use wal::{
@@ -73,9 +73,6 @@ pub(crate) struct SaveFlags {
     /// Connect to these replicas: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_PEERS")]
     peers: Option<Addresses>,
-    /// Use this cluster id, which all nodes and clients must share.
-    #[arg(long, env = "SYNOD_CLUSTER", default_value_t = 1)]
-    cluster: u64,
     /// Wait this many milliseconds for the nodes, and for each step of the transfer.
     #[arg(long, env = "SYNOD_TIMEOUT", default_value_t = 30_000)]
     timeout: u64,
@@ -102,10 +99,6 @@ pub(crate) struct RestoreFlags {
     /// Set the node id.
     #[arg(long, env = "SYNOD_ID")]
     id: u16,
-    /// Set the id of the new cluster. The default is derived from the file, so nodes restored from
-    /// different files cannot connect. SYNOD_CLUSTER is ignored, because it names the old cluster.
-    #[arg(long)]
-    cluster: Option<u64>,
 }
 
 /// Runs a subcommand of `synod snapshot`.
@@ -185,7 +178,7 @@ impl SnapshotExport {
     /// Prints a summary of this snapshot, which is stored at `path`.
     fn print_summary(&self, path: &Path, format: Format) -> Result<(), CliError> {
         let path = path.display().to_string();
-        let cluster = self.cluster.0.to_string();
+        let cluster = self.cluster.to_string();
         let slot = self.state.applied.0;
         let checksum = format!("{:016x}", self.checksum());
         let session_layer = &self.state.machine;
@@ -195,7 +188,7 @@ impl SnapshotExport {
             return output::print_json(&json!({"path": path, "cluster": cluster, "slot": slot,
                 "keys": keys, "sessions": sessions, "checksum": checksum}));
         }
-        output::print_line(format!("{path}: cluster {cluster}, checksum {checksum}"))?;
+        output::print_line(format!("{path}: from cluster {cluster}, checksum {checksum}"))?;
         output::print_line(format!("state below slot {slot}: {keys} keys, {sessions} sessions"))
     }
 }
@@ -209,7 +202,7 @@ async fn save(flags: &SaveFlags, format: Format) -> Result<(), CliError> {
     }
     let (cluster, state) = match (&flags.from, &flags.peers) {
         (Some(dir), _) => read_directory(dir)?,
-        (None, Some(peers)) => (ClusterId(flags.cluster.into()), download(flags, peers).await?),
+        (None, Some(peers)) => download(flags, peers).await?,
         (None, None) => {
             let message = "no source given: pass --peers for a running store, or --from for a data \
                  directory";
@@ -236,6 +229,9 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, State), CliError> {
     let identity = identity.map_err(|error| inspect_error(dir, error))?;
     let log = wal::inspect::read_records(&*disk)
         .inspect_err(|error| eprintln!("skipped the log: {error}"));
+    // The cluster id only labels the file, so a corrupt roster does not prevent a rescue.
+    let roster = wal::RosterFile::open(disk.clone(), identity.disk).ok();
+    let cluster = roster.and_then(|roster| roster.load().cluster()).unwrap_or(ClusterId(0));
     let newest = SnapshotStore::new(disk).newest(StreamId(0), State::read)?;
     newest.skipped.iter().for_each(|error| eprintln!("skipped a snapshot: {error}"));
     let mut state = match newest.snapshot {
@@ -252,7 +248,7 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, State), CliError> {
         let message = format!("{} holds no data of `synod kv`: nothing was saved", dir.display());
         return Err(CliError::new(Exit::NotFound, message));
     }
-    Ok((identity.cluster, state))
+    Ok((cluster, state))
 }
 
 /// Applies the slots that `log` marks as chosen. A value that was only accepted may not be chosen.
@@ -281,13 +277,9 @@ fn apply_chosen(state: &mut State, log: wal::RecoveredStream, id: NodeId) -> Res
 }
 
 /// Asks a running node for a snapshot that covers all acknowledged writes, and downloads it.
-async fn download(flags: &SaveFlags, peers: &Addresses) -> Result<State, CliError> {
-    let connections = Connections::new(
-        Arc::new(TcpNetwork),
-        flags.cluster,
-        peers.0.clone(),
-        u64::from(std::process::id()),
-    );
+async fn download(flags: &SaveFlags, peers: &Addresses) -> Result<(ClusterId, State), CliError> {
+    let connections =
+        Connections::new(Arc::new(TcpNetwork), peers.0.clone(), u64::from(std::process::id()));
     let timeout = Duration::from_millis(flags.timeout);
     let mut client = Client::new(connections.clone(), u64::from(std::process::id()));
     client.timeout = timeout;
@@ -317,7 +309,9 @@ async fn download(flags: &SaveFlags, peers: &Addresses) -> Result<State, CliErro
         }
         let file = download_chunks(&connections, node, upto, timeout, &flags.file).await?;
         match file.map(read_state) {
-            Some(Ok((_, state))) => return Ok(state),
+            Some(Ok((_, state))) => {
+                return Ok((connections.cluster().expect("a node has replied"), state));
+            }
             Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
                 eprintln!("the snapshot of node {} is corrupt: asking for a new one", node.0);
                 drop(connections.report_damaged(node, upto).await);
@@ -407,16 +401,6 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     let export = SnapshotExport::load(&flags.file)?;
     let dir = &flags.data;
     let id = flags.id;
-    let is_old_cluster = |cluster: u64| ClusterId(cluster.into()) == export.cluster;
-    // The new cluster id must fit into a TOML integer, which is signed.
-    let derived = export.checksum() >> 1;
-    let cluster =
-        flags.cluster.unwrap_or(if is_old_cluster(derived) { derived ^ 1 } else { derived });
-    if is_old_cluster(cluster) {
-        let reason =
-            "a restored node has lost its Paxos promises and must not rejoin its old cluster";
-        return Err(CliError::new(Exit::Refused, format!("{reason}: choose another --cluster")));
-    }
     let data = dir.display();
     let is_data =
         |entry: fs::DirEntry| !matches!(entry.file_name().to_str(), Some("lost+found" | LOCK_FILE));
@@ -428,13 +412,18 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     }
     let _lock = RealDisk::create(dir)?;
     let temporary = tempfile::tempdir_in(dir).map_err(io_error("create", dir))?;
-    Storage::init(temporary.path(), cluster, NodeId(id), &wal::Config::default())?;
-    let storage = Storage::open(temporary.path(), cluster, NodeId(id), wal::Config::default())?;
-    write_initial_state(storage, &export.state)
+    Storage::init(temporary.path(), NodeId(id), &wal::Config::default())?;
+    let storage = Storage::open(temporary.path(), NodeId(id), wal::Config::default())?;
+    // Nodes that were restored from different files must not found a group.
+    let origin = format!("snapshot {:016x}", export.checksum());
+    storage
+        .roster
+        .save(&Roster { origin, ..storage.roster.load() })
+        .and_then(|()| write_initial_state(storage, &export.state))
         .and_then(|()| move_files(temporary.path(), dir))
         .map_err(io_error("create", dir))?;
-    SnapshotExport { cluster: ClusterId(cluster.into()), ..export }.print_summary(dir, format)?;
-    let start = format!("synod kv --id {id} --cluster {cluster} --data {data} --peers ...");
+    export.print_summary(dir, format)?;
+    let start = format!("synod kv --id {id} --data {data} --peers ...");
     eprintln!("restore the other nodes from the same file, then start this one with: {start}");
     Ok(())
 }

@@ -100,10 +100,10 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
     let report = wal::verify_dir(dir).map_err(|error| inspect_error(dir, error))?;
     let Report { identity, segments, unused_segments, position, durable_mark, .. } = report;
     let node = identity.node.0;
-    let cluster = identity.cluster.0;
+    let disk = identity.disk;
     let incarnation = identity.incarnation;
     let mut lines = vec![
-        format!("node {node} of cluster {cluster}, incarnation {incarnation}"),
+        format!("node {node} on disk {disk}, incarnation {incarnation}"),
         format!("segments: {segments} in use, {unused_segments} spare"),
         format!("positions: written up to {position}, proven durable up to {durable_mark}"),
     ];
@@ -144,7 +144,7 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
         "location": location,
         "node": node,
         "incarnation": incarnation,
-        "cluster": cluster.to_string(),
+        "disk": disk.to_string(),
         "segments": segments,
         "spare": unused_segments,
         "durable": durable_mark,

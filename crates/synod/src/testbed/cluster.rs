@@ -66,15 +66,12 @@ pub fn connect(nodes: &Processes, seed: u64) -> Connections {
     store_addr(nodes, nodes.endpoints()).connect(seed)
 }
 
-/// Returns the address of a store at `peers`, with the kind and cluster id of `nodes`.
+/// Returns the address of a store at `peers`, with the kind of `nodes`.
 pub(crate) fn store_addr(nodes: &Processes, peers: Addresses) -> StoreAddr {
-    let cluster = nodes.cluster;
     match nodes.topology {
-        Topology::Sharded(_) => StoreAddr::Shard { master: peers, cluster },
-        Topology::PrimaryBackup { .. } => {
-            StoreAddr::Pb { view: peers.0[&SERVICE_NODE].clone(), cluster }
-        }
-        _ => StoreAddr::Kv { peers, cluster },
+        Topology::Sharded(_) => StoreAddr::Shard { master: peers },
+        Topology::PrimaryBackup { .. } => StoreAddr::Pb { view: peers.0[&SERVICE_NODE].clone() },
+        _ => StoreAddr::Kv { peers },
     }
 }
 

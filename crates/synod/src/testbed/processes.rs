@@ -48,7 +48,6 @@ pub enum Topology {
 pub struct Processes {
     program: PathBuf,
     pub(crate) dir: PathBuf,
-    pub(crate) cluster: u64,
     /// The roles of the nodes.
     pub topology: Topology,
     /// The address on which each node listens.
@@ -58,19 +57,14 @@ pub struct Processes {
 }
 
 impl Processes {
-    /// Configures a key/value store with the cluster id `cluster`. Starts no node.
-    pub fn new(dir: &Path, replicas: u16, cluster: u64) -> io::Result<Self> {
-        Self::with_topology(Topology::Kv, dir, replicas, cluster)
+    /// Configures a key/value store. Starts no node.
+    pub fn new(dir: &Path, replicas: u16) -> io::Result<Self> {
+        Self::with_topology(Topology::Kv, dir, replicas)
     }
 
     /// Configures a cluster with `replicas` nodes in each replica set and its data in `dir`. Starts
     /// no node.
-    pub fn with_topology(
-        topology: Topology,
-        dir: &Path,
-        replicas: u16,
-        cluster: u64,
-    ) -> io::Result<Self> {
+    pub fn with_topology(topology: Topology, dir: &Path, replicas: u16) -> io::Result<Self> {
         let (first_id, last_set) = match &topology {
             Topology::Kv | Topology::Locks => (1, 0),
             Topology::PrimaryBackup { .. } => (SERVICE_NODE.0, 0),
@@ -80,7 +74,7 @@ impl Processes {
         let peers = free_addresses((0..=last_set).flat_map(nodes_of))?;
         let program = std::env::current_exe()?;
         let dir = dir.to_owned();
-        Ok(Self { program, dir, cluster, topology, peers, proxy: None, running: BTreeMap::new() })
+        Ok(Self { program, dir, topology, peers, proxy: None, running: BTreeMap::new() })
     }
 
     /// Runs the nodes with the binary at `path` instead of the current one.
@@ -181,7 +175,6 @@ impl Processes {
         let data = self.data_dir(node);
         let mut command = Command::new(&self.program);
         command.args(self.role_arguments(node).split_whitespace());
-        command.args(["--cluster", &self.cluster.to_string()]);
         if node == SERVICE_NODE || self.topology != (Topology::PrimaryBackup { durable: false }) {
             command.arg("--data").arg(&data).args((!data.exists()).then_some("--bootstrap"));
         }

@@ -94,8 +94,8 @@ impl Link {
         self.caller = hello.node;
         self.wait_while_partitioned().await;
         let mut node = TcpNetwork.connect(&self.target).await?;
-        let id = handshake::client_handshake(&mut node, &hello).await?;
-        handshake::write_reply(&mut caller, Ok(id)).await?;
+        let info = handshake::client_handshake(&mut node, &hello).await?;
+        handshake::write_reply(&mut caller, Ok(info)).await?;
         let (mut from_caller, mut to_caller) = caller.split();
         let (mut from_node, mut to_node) = tokio::io::split(node);
         tokio::select! {

@@ -17,7 +17,7 @@ use synod::error::{CliError, Exit};
 use tokio::time::{Instant, sleep};
 use txn2pc::{MiniTransaction, Op};
 
-use crate::harness::{CLUSTER_ID, NODES};
+use crate::harness::NODES;
 
 const SECOND: Duration = Duration::from_secs(1);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,13 +77,13 @@ impl Cluster {
     }
 
     fn sharded(&self, label: &str) -> shardkv::Connections {
-        shardkv::Connections::new(self.network(label), CLUSTER_ID, master_addrs(), 0)
+        shardkv::Connections::new(self.network(label), master_addrs(), 0)
     }
 
     async fn start_server(&self, me: NodeId) -> RunningNode {
         let (engine, config) = (MultiPaxos::new(me, NODES.to_vec()), Config::new(me));
         let storage = || Storage::in_memory(me.0.into());
-        let network_config = NetworkConfig::new(&self.network(SERVERS), CLUSTER_ID, me, addrs());
+        let network_config = NetworkConfig::new(&self.network(SERVERS), me, addrs());
         match self.kind {
             Kind::Kv => {
                 let node = kvpaxos::server::open(engine, config, storage(), network_config);
@@ -97,7 +97,6 @@ impl Cluster {
             Kind::Pb => {
                 let options = pbservice::NodeOptions {
                     network: self.network(SERVERS),
-                    cluster: CLUSTER_ID,
                     addr: Addr::any(),
                     view_addr: DIRECTORY.into(),
                     storage: storage(),
@@ -108,7 +107,7 @@ impl Cluster {
             Kind::Shard | Kind::Txn => {
                 let options = shardkv::server::NodeOptions {
                     network_config,
-                    master: self.sharded(SERVERS).master().clone(),
+                    master: master_addrs(),
                     snapshot_bytes: config.snapshot_bytes,
                     resolver: Arc::new(txn2pc::RecoveryRunner),
                 };
@@ -121,7 +120,6 @@ impl Cluster {
     async fn start_view_service(&mut self) {
         let options = viewservice::NodeOptions {
             network: self.network(SERVERS),
-            cluster: CLUSTER_ID,
             me: viewservice::SERVICE_NODE,
             addr: DIRECTORY.into(),
             storage: Storage::in_memory(0),
@@ -135,24 +133,24 @@ impl Cluster {
             MultiPaxos::new(MASTER, vec![MASTER]),
             Config::new(MASTER),
             Storage::in_memory(0),
-            NetworkConfig::new(&self.network(SERVERS), CLUSTER_ID, MASTER, master_addrs()),
+            NetworkConfig::new(&self.network(SERVERS), MASTER, master_addrs()),
             ShardMaster::new(Scheme::HashTag, 4),
         );
         self.nodes.insert(MASTER, node.await.unwrap());
         let mut master = shardmaster::Client::new(self.sharded("admin").master().clone(), 0);
         for gid in GROUPS {
             let members = addrs().into_iter().map(|(node, addr)| (node, addr.to_string()));
-            let config = master.join(gid, members.collect()).await.unwrap();
+            let config = master.join(gid, shardmaster::Members::from_iter(members)).await.unwrap();
             assert_eq!(master.wait_until_installed(config, Duration::MAX).await, Ok(true));
         }
     }
 
     fn kv(&self, label: &str) -> kvpaxos::Connections {
-        kvpaxos::Connections::new(self.network(label), CLUSTER_ID, addrs(), 0)
+        kvpaxos::Connections::new(self.network(label), addrs(), 0)
     }
 
     fn pb(&self, label: &str) -> pbservice::Connections {
-        pbservice::Connections::new(self.network(label), CLUSTER_ID, DIRECTORY.into(), 0)
+        pbservice::Connections::new(self.network(label), DIRECTORY.into(), 0)
     }
 
     async fn client(&self, label: &str, timeout: Duration) -> Client {
@@ -176,8 +174,7 @@ impl Cluster {
             Kind::Shard => Client::Shard(sharded()),
             Kind::Txn => Client::Txn(txn2pc::Client::from_store(sharded(), seed)),
             Kind::Lock => {
-                let service =
-                    lockmgr::Connections::new(self.network(label), CLUSTER_ID, addrs(), 0);
+                let service = lockmgr::Connections::new(self.network(label), addrs(), 0);
                 let options = OwnerOptions::session(lockmgr::MAX_DURATION);
                 let session = Session::open(service.clone(), options, Duration::MAX, seed);
                 let mut session = session.await.unwrap();

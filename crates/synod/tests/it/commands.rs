@@ -61,11 +61,6 @@ pub(crate) fn check_limits(store: &TestCluster, max_value: usize) {
         );
     }
     assert_fails(&store.run("append long v"), EXIT_REFUSED, "not applied");
-    assert_fails(
-        &store.run("put long v --cluster 9 --timeout 300"),
-        EXIT_ENVIRONMENT,
-        "not applied",
-    );
     assert_eq!(store.run_ok("get long").len(), max_value);
 }
 

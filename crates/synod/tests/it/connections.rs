@@ -8,15 +8,15 @@ use std::{
     time::Instant,
 };
 
-use net::{Connection, Hello, Network, TcpNetwork, handshake::client_handshake};
+use net::{Connection, Network, TcpNetwork, handshake::client_handshake};
 use paxosrsm::client_service::RequestValidator;
 use protocol::NodeId;
 use rustix::process::Signal;
 use synod::testbed::processes::Topology;
 
 use crate::harness::{
-    BackgroundProcess, CLUSTER_ID, EXIT_ENVIRONMENT, NODES, SYNOD, TIMEOUT, TestCluster,
-    assert_fails, assert_ok, program, run, signal, wait_until,
+    BackgroundProcess, EXIT_ENVIRONMENT, NODES, SYNOD, TIMEOUT, TestCluster, assert_fails,
+    assert_ok, program, run, signal, wait_until,
 };
 
 /// The limit of open files for the nodes of these tests.
@@ -38,7 +38,7 @@ fn start_node(store: &TestCluster, node: NodeId) -> BackgroundProcess {
 
 /// Opens more connections than the node has files. A third of them skip the handshake.
 async fn idle_clients(store: &TestCluster, node: NodeId) -> Vec<Connection> {
-    let hello = Hello { cluster: CLUSTER_ID, node: None, service: kvpaxos::Store::SERVICE.into() };
+    let hello = net::Identity::client().hello(kvpaxos::Store::SERVICE);
     let mut clients = Vec::new();
     for number in 0..3 * OPEN_FILES {
         let mut stream = TcpNetwork.connect(store.addr(node)).await.unwrap();

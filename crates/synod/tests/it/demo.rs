@@ -31,7 +31,6 @@ mod quickstart;
 
 /// The fewest operations that a short run must complete per client: about 1,000 for 16 clients.
 const MIN_OPS_PER_CLIENT: u64 = 63;
-const CLUSTER_ID: u64 = 1;
 const SEED: u64 = 1;
 
 /// Builds a `synod` command with `dir` as its working and temporary directory.
@@ -236,7 +235,7 @@ fn unexpected_node_exit_fails_run_and_keeps_logs() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_for_dead_cluster_times_out() {
-    let nodes = Processes::new(Path::new("unused"), REPLICAS, CLUSTER_ID).expect("ports");
+    let nodes = Processes::new(Path::new("unused"), REPLICAS).expect("ports");
     let synod::store::Connections::Kv(group) = cluster::connect(&nodes, SEED) else {
         unreachable!()
     };
@@ -247,9 +246,8 @@ async fn waiting_for_dead_cluster_times_out() {
 #[tokio::test]
 async fn unrecorded_write_fails_checks() {
     let dir = tempdir();
-    let mut nodes = Processes::new(dir.path(), REPLICAS, CLUSTER_ID)
-        .expect("ports")
-        .with_program(Path::new(SYNOD));
+    let mut nodes =
+        Processes::new(dir.path(), REPLICAS).expect("ports").with_program(Path::new(SYNOD));
     cluster::start(&mut nodes, 1, None).await.expect("a store");
     let connections = cluster::connect(&nodes, SEED);
     let recorder = Recorder::new();
@@ -281,8 +279,7 @@ async fn unrecorded_write_fails_checks() {
 #[tokio::test]
 async fn partition_stalls_clients_until_it_heals() {
     let dir = tempdir();
-    let mut nodes =
-        Processes::new(dir.path(), 1, CLUSTER_ID).expect("a port").with_program(Path::new(SYNOD));
+    let mut nodes = Processes::new(dir.path(), 1).expect("a port").with_program(Path::new(SYNOD));
     nodes.use_proxy(Duration::ZERO).expect("a proxy");
     cluster::start(&mut nodes, 1, None).await.expect("a store");
     let mut client = Client::new(&cluster::connect(&nodes, SEED), SEED, cluster::TIMEOUT);

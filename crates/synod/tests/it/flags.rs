@@ -37,8 +37,6 @@ fn every_flag_has_matching_environment_variable() {
     for (path, command) in all_commands() {
         for flag in command.get_arguments() {
             let Some(long) = flag.get_long() else { continue };
-            // A restored cluster must not inherit the old cluster's id by accident.
-            let is_restore_cluster = path.ends_with("snapshot restore") && long == "cluster";
             // `bench` writes keys, so it must not pick up a real store from `SYNOD_PEERS`.
             // `SYNOD_GROUPS` lists group ids, while `bench --groups` is a count.
             // `bench --shards` requires `--groups`, so it has no variable either.
@@ -52,7 +50,7 @@ fn every_flag_has_matching_environment_variable() {
                 "wait" => !path.ends_with("lock with"),
                 _ => false,
             };
-            if is_typed_only || is_restore_cluster || is_bench_exception {
+            if is_typed_only || is_bench_exception {
                 assert_eq!(flag.get_env(), None, "{path} --{long}");
                 continue;
             }

@@ -19,8 +19,6 @@ use tempfile::{NamedTempFile, TempDir};
 pub(crate) const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
 /// The time limit for any expected event.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-/// The default of `--cluster`.
-pub(crate) const CLUSTER_ID: u64 = 1;
 /// The nodes of a store with one group.
 pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The free space that `/dev/shm` must have for the tests to use it.
@@ -149,13 +147,8 @@ pub(crate) struct TestCluster {
 impl TestCluster {
     /// Configures a cluster with three nodes in each replica set, without starting it.
     pub(crate) fn unstarted(topology: Topology) -> Self {
-        Self::with_cluster_id(topology, CLUSTER_ID)
-    }
-
-    /// Configures an unstarted cluster with this id.
-    pub(crate) fn with_cluster_id(topology: Topology, cluster_id: u64) -> Self {
         let dir = tempdir();
-        let nodes = Processes::with_topology(topology, dir.path(), REPLICAS, cluster_id).unwrap();
+        let nodes = Processes::with_topology(topology, dir.path(), REPLICAS).unwrap();
         Self { nodes: nodes.with_program(Path::new(SYNOD)), dir }
     }
 

@@ -16,8 +16,8 @@ use synod::testbed::processes::Topology;
 use tokio::time::sleep;
 
 use crate::harness::{
-    BackgroundProcess, CLUSTER_ID, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, TIMEOUT,
-    TestCluster, assert_fails, exit_code, json_lines, signal, wait_until,
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, TIMEOUT, TestCluster,
+    assert_fails, exit_code, json_lines, signal, wait_until,
 };
 
 /// Starts `synod lock with` and waits until it holds the lock. Its command exits with the code that
@@ -147,8 +147,7 @@ async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
     let mut service = TestCluster::launch(Topology::Locks);
     let holder = start_holder(&service, "kept");
     let seed = 0;
-    let connections =
-        Connections::new(Arc::new(TcpNetwork), CLUSTER_ID, service.peers.0.clone(), seed);
+    let connections = Connections::new(Arc::new(TcpNetwork), service.peers.0.clone(), seed);
     let tokens = &RefCell::new(BTreeSet::new());
     let is_done = &Cell::new(false);
     let latest_tokens = &[const { Cell::new(None) }; 8];

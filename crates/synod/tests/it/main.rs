@@ -8,6 +8,7 @@ mod demo;
 mod docs;
 mod flags;
 mod harness;
+mod identity;
 mod keys;
 mod load;
 mod locks;

@@ -29,7 +29,7 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
         .and_then(|()| fs::write(&unrelated_file, "text"))
         .unwrap();
     let created = host.run_json("init --id 2 --data other");
-    assert_eq!(created, json!({"node": 2, "cluster": "1", "data": "other"}));
+    assert_eq!(created, json!({"node": 2, "data": "other"}));
     for (role, flags) in [
         ("kv", "--id 1 --peers 1="),
         ("master", "--id 1 --peers 1="),
@@ -48,7 +48,6 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
             EXIT_ENVIRONMENT,
             "already holds a node",
         );
-        assert_fails(&start(&format!("{role} --cluster 9")), EXIT_ENVIRONMENT, "belongs");
     }
     assert_eq!(fs::read(unrelated_file).unwrap(), b"text");
     assert_fails(
@@ -80,7 +79,7 @@ fn flags_override_environment_which_overrides_config_file() {
     let with_file = |line: &str| command(&format!("{line} --config {file:?}"));
     // The second start uses another address, which a replica may do.
     for (addr, bootstrap) in host.peers.0.values().zip([true, false]) {
-        let node = format!("id = 1\ndata = {data:?}\nbootstrap = {bootstrap}\ncluster = 7");
+        let node = format!("id = 1\ndata = {data:?}\nbootstrap = {bootstrap}");
         fs::write(&file, format!("{node}\noutput = 'table'\ngroups = [1]\npeers.1 = '{addr}'"))
             .unwrap();
         let node = BackgroundProcess::start(&mut with_file("kv"));
@@ -187,25 +186,6 @@ fn full_disk_stops_node_without_data_loss() {
     }
 }
 
-#[test]
-fn directory_pins_service_and_voters_but_not_addresses() {
-    let dir = crate::harness::tempdir();
-    let claim = |service, peers: &str| {
-        synod::membership::claim_replica(dir.path(), service, &peers.parse().unwrap())
-    };
-    // "map" is the name of the key/value service in the membership file.
-    let all = "1=h:1,2=h:2,3=h:3";
-    claim("map", all).and_then(|()| claim("map", "3=x:1,2=h:2,1=h:9")).unwrap();
-    for (service, peers) in [("map", "1=h:1"), ("map", "1=h:1,2=h:2,4=h:3"), ("shardmaster", all)] {
-        assert!(
-            claim(service, peers)
-                .unwrap_err()
-                .message
-                .contains("\"a map of the nodes 1, 2, 3\", not")
-        );
-    }
-}
-
 /// Runs a node in this process whose shutdown hangs or fails.
 async fn run_node_with_faulty_shutdown(hangs: bool) {
     let mut tasks = net::Tasks::default();
@@ -227,7 +207,7 @@ async fn run_node_with_faulty_shutdown(hangs: bool) {
     }));
     let server =
         net::RunningNode { handle: (), addr: net::Addr::any(), counters: Arc::default(), tasks };
-    let node = NodeFlags { data: Some("data/1".into()), bootstrap: false, cluster: 1 };
+    let node = NodeFlags { data: Some("data/1".into()), bootstrap: false };
     let error = node.run_until_signal(1, server, Format::Plain).await.unwrap_err();
     error.report();
     std::process::exit(error.exit as i32);

@@ -254,7 +254,9 @@ async fn fake_view_service(count: usize) -> net::RunningNode {
         std::future::ready(Ok(if is_ready { Reply::Status(status.clone()) } else { refusal }))
     });
     let listener = net::TcpNetwork.listen(&"127.0.0.1:0".into()).await.unwrap();
-    net::Server::new(1, SERVICE_NODE).mount(SERVICE, service).start(listener)
+    net::Server::new(net::Identity::fixed(protocol::ClusterId(1), SERVICE_NODE))
+        .mount(SERVICE, service)
+        .start(listener)
 }
 
 #[tokio::test]

@@ -36,7 +36,7 @@ fn groups_join_exchange_shards_and_leave() {
     store.wait_for_status("8 shards have no group");
     assert_eq!(cluster(&format!("join --wait {group_1} {group_2}"))["config"], 2);
     store.run_ok("put k v");
-    let mut foreign = TestCluster::with_cluster_id(Topology::Kv, 8);
+    let mut foreign = TestCluster::unstarted(Topology::Kv);
     foreign.start_all().unwrap();
     for (line, exit, message) in [
         (
@@ -60,7 +60,6 @@ fn groups_join_exchange_shards_and_leave() {
     ] {
         assert_fails(&store.run(&format!("cluster {line}")), exit, message);
     }
-    assert_fails(&store.run("put k w --cluster 77 --timeout 300"), EXIT_ENVIRONMENT, "not applied");
     let members = cluster("members");
     assert!(members["groups"] == 2 && members["shards"] == 8 && members["installed"] == true);
     let owners = cluster("config")["shards"].clone();

@@ -18,9 +18,7 @@ use paxosrsm::message::NodeStatus;
 use protocol::NodeId;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::harness::{
-    CLUSTER_ID, EXIT_ENVIRONMENT, NODES, TIMEOUT, TestCluster, assert_fails, wait_until,
-};
+use crate::harness::{EXIT_ENVIRONMENT, NODES, TIMEOUT, TestCluster, assert_fails, wait_until};
 
 const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
 
@@ -34,9 +32,8 @@ struct Operator {
 impl Operator {
     fn new(store: &TestCluster) -> Self {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        let connections = runtime.block_on(async {
-            Connections::new(Arc::new(TcpNetwork), CLUSTER_ID, store.endpoints().0, 1)
-        });
+        let connections = runtime
+            .block_on(async { Connections::new(Arc::new(TcpNetwork), store.endpoints().0, 1) });
         let mut client = Client::new(connections.clone(), 1);
         client.timeout = TIMEOUT;
         Self { runtime, connections, client }

@@ -108,32 +108,18 @@ fn saved_store_is_restored_as_new_cluster() {
         assert!(!old.dir.path().join("never").exists());
     }
 
-    // Without --cluster, the new cluster id depends only on the file.
-    let derive_cluster_id = |file: &str, id: u16| -> i64 {
-        let restored =
-            old.run_json(&format!("snapshot restore {file} --id {id} --data derived/{id}"));
-        restored["cluster"].as_str().unwrap().parse().expect("the id fits into a TOML integer")
-    };
-    let derived = derive_cluster_id("saved", 1);
-    assert!(derived == derive_cluster_id("saved", 2) && derived != derive_cluster_id("other", 3));
-
-    let mut new = TestCluster::with_cluster_id(Topology::Kv, 77);
+    let mut new = TestCluster::unstarted(Topology::Kv);
     for node in NODES {
         let flags = format!("--id {} --data {:?}", node.0, new.data_dir(node));
-        let restore = |cluster| format!("snapshot restore saved {flags} --cluster {cluster}");
-        assert_fails(&old.run(&restore(1)), EXIT_REFUSED, "must not rejoin");
-        old.run_ok(&restore(77));
-        assert_fails(&old.run(&restore(77)), EXIT_REFUSED, "is not empty");
-        assert_fails(&old.run(&format!("kv {flags}")), EXIT_ENVIRONMENT, "belongs");
+        let restore = format!("snapshot restore saved {flags}");
+        old.run_ok(&restore);
+        assert_fails(&old.run(&restore), EXIT_REFUSED, "is not empty");
     }
     new.start_all().unwrap();
-    assert_eq!(new.run_ok("get large --cluster 77"), part.repeat(7));
-    assert_fails(&new.run("get later --cluster 77"), EXIT_NOT_FOUND, "key not found");
-    new.run_ok("append k w --cluster 77");
-    assert_eq!([old.run_ok("get k"), new.run_ok("get k --cluster 77")], ["v", "vw"]);
-    wait_until("a client of the old cluster is refused", || {
-        crate::harness::stderr(&new.run("get k --timeout 300")).contains("cluster 77")
-    });
+    assert_eq!(new.run_ok("get large"), part.repeat(7));
+    assert_fails(&new.run("get later"), EXIT_NOT_FOUND, "key not found");
+    new.run_ok("append k w");
+    assert_eq!([old.run_ok("get k"), new.run_ok("get k")], ["v", "vw"]);
 
     // The snapshot is saved even if the log is unreadable.
     new.kill(NODES[0]).unwrap();

@@ -2,9 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
-use net::{
-    Addr, CallError, Hello, MemoryNetwork, Network, PeerTransport, Peers, PeersConfig, TcpNetwork,
-};
+use net::{Addr, CallError, MemoryNetwork, Network, PeerTransport, Peers, PeersConfig, TcpNetwork};
 use protocol::{CallId, NodeId, Time};
 use tokio::time::{Instant, sleep, timeout};
 use viewservice::{
@@ -15,14 +13,12 @@ use viewservice::{
 };
 use wal::SimDisk;
 
-const CLUSTER: u64 = 7;
-
 /// Generous, to allow for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn open(network: Arc<dyn Network>, addr: &Addr, storage: Storage) -> Service {
     let addr = addr.clone();
-    let options = NodeOptions { network, cluster: CLUSTER, me: SERVICE_NODE, addr, storage };
+    let options = NodeOptions { network, me: SERVICE_NODE, addr, storage };
     viewservice::server::open(options).await.expect("open")
 }
 
@@ -30,7 +26,7 @@ async fn open(network: Arc<dyn Network>, addr: &Addr, storage: Storage) -> Servi
 async fn storage(dir: &Path) -> Storage {
     let start = Instant::now();
     loop {
-        match Storage::open(dir, CLUSTER, SERVICE_NODE, wal::Config::small()) {
+        match Storage::open(dir, SERVICE_NODE, wal::Config::small()) {
             Ok(storage) => return storage,
             Err(wal::OpenError::Locked { .. }) if start.elapsed() < TEST_TIMEOUT => {
                 sleep(Duration::from_millis(5)).await;
@@ -53,7 +49,12 @@ struct TestServer {
 impl TestServer {
     fn new(network: &Arc<dyn Network>, service: &Addr, node: u16) -> Self {
         let network = Arc::clone(network);
-        let peers = connect(network, CLUSTER, Some(NodeId(node)), service.clone(), node.into());
+        let peers = connect(
+            network,
+            net::Identity::caller(Some(NodeId(node))),
+            service.clone(),
+            node.into(),
+        );
         let pinger = Pinger::new(NodeId(node), format!("host{node}"), Vec::new());
         let (view, start) = (View::default(), Instant::now());
         Self { peers, pinger, view, last_call: 0, start, errors: Vec::new() }
@@ -129,7 +130,7 @@ async fn connections_are_counted_and_closed_on_shutdown() {
     let (addr, counters) = (service.addr.clone(), Arc::clone(&service.counters));
     let accepted = || counters.snapshot()["accepted"];
     assert_eq!(accepted(), 0);
-    let client = ViewClient::new(Arc::clone(&network), CLUSTER, addr.clone());
+    let client = ViewClient::new(Arc::clone(&network), addr.clone());
     let mut first = TestServer::new(&network, &addr, 1);
     let mut second = TestServer::new(&network, &addr, 2);
     let view = ping_until(&client, &mut [&mut first, &mut second], |status| {
@@ -140,7 +141,7 @@ async fn connections_are_counted_and_closed_on_shutdown() {
     ping_until(&client, &mut [&mut first, &mut second], |status| status.view == view).await;
     assert_eq!(accepted(), 3, "further calls reuse them");
     for _ in 0..5 {
-        let new_client = ViewClient::new(Arc::clone(&network), CLUSTER, addr.clone());
+        let new_client = ViewClient::new(Arc::clone(&network), addr.clone());
         new_client.status().await.expect("call");
     }
     assert_eq!(accepted(), 8);
@@ -168,7 +169,7 @@ async fn form_pair(
     network: &Arc<dyn Network>,
     addr: &Addr,
 ) -> (ViewClient, TestServer, TestServer) {
-    let client = ViewClient::new(Arc::clone(network), CLUSTER, addr.clone());
+    let client = ViewClient::new(Arc::clone(network), addr.clone());
     let [mut first, mut second] = [1, 2].map(|node| TestServer::new(network, addr, node));
     ping_until(&client, &mut [&mut first, &mut second], |status| {
         summary(status) == (2, 1, 2, true)
@@ -181,7 +182,7 @@ async fn form_pair(
 async fn killed_service_recovers_view_and_incarnations() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("view");
-    Storage::init(&path, CLUSTER, SERVICE_NODE, &wal::Config::small()).expect("init");
+    Storage::init(&path, SERVICE_NODE, &wal::Config::small()).expect("init");
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let service = open(Arc::clone(&network), &Addr::any(), storage(&path).await).await;
     let addr = service.addr.clone();
@@ -198,8 +199,8 @@ async fn killed_service_recovers_view_and_incarnations() {
     assert_eq!((after.view, after.last_incarnation), (before.view, before.last_incarnation));
     assert!(after.is_adopted && after.is_acknowledged);
     service.shutdown().await.expect("shutdown");
-    let Err(error) = Storage::open(&path, CLUSTER + 1, SERVICE_NODE, wal::Config::small()) else {
-        panic!("opened with the wrong cluster id");
+    let Err(error) = Storage::open(&path, NodeId(1), wal::Config::small()) else {
+        panic!("opened with the wrong node id");
     };
     assert!(error.to_string().contains("belongs to"), "{error}");
 }
@@ -209,12 +210,9 @@ async fn killed_service_recovers_view_and_incarnations() {
 async fn service_outage_causes_no_view_change() {
     let disk = SimDisk::new();
     let config = wal::Config { inline: true, ..wal::Config::small() };
-    let cluster = wal::ClusterId(u128::from(CLUSTER));
-    wal::init(&disk, cluster, SERVICE_NODE, &config).expect("init");
-    let storage = || {
-        Storage::open_on(Arc::new(disk.clone()), CLUSTER, SERVICE_NODE, config)
-            .expect("open storage")
-    };
+    wal::init(&disk, wal::random_disk_id(), SERVICE_NODE, &config).expect("init");
+    let storage =
+        || Storage::open_on(Arc::new(disk.clone()), SERVICE_NODE, config).expect("open storage");
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let mut service = open(Arc::clone(&network), &Addr::any(), storage()).await;
     let addr = service.addr.clone();
@@ -246,10 +244,17 @@ async fn request_must_match_node_of_handshake() {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let service = open(Arc::clone(&network), &Addr::any(), Storage::in_memory(0)).await;
     for (node, is_match) in [(None, false), (Some(NodeId(2)), false), (Some(NodeId(1)), true)] {
-        let hello = Hello { cluster: CLUSTER, node, service: SERVICE.to_owned() };
+        let identity = net::Identity::caller(node);
         let addrs = [(SERVICE_NODE, service.addr.clone())].into();
         let call_timeout = |_: &Request| TEST_TIMEOUT;
-        let config = PeersConfig { hello, addrs, limits: LIMITS, call_timeout, seed: 1 };
+        let config = PeersConfig {
+            identity,
+            service: SERVICE.to_owned(),
+            addrs,
+            limits: LIMITS,
+            call_timeout,
+            seed: 1,
+        };
         let peers = Peers::<Request, Reply>::new(Arc::clone(&network), config);
         let call = |request| peers.call(SERVICE_NODE, request);
         let joined = call(Request::Join(Join { node: NodeId(1) })).await.expect("call");

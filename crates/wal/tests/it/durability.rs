@@ -11,7 +11,7 @@ use wal::{
     Config, Disk, DiskFile, FileLog, Identity, MemoryLog, RecoveredStream, SimDisk, StreamId, Wal,
 };
 
-use super::{CLUSTER, NODE, inline_config, log_with_record, open_dir, open_sim};
+use super::{NODE, inline_config, log_with_record, open_dir, open_sim};
 
 /// Adapts an opened log for `check_log`. The stream handle keeps the writer running.
 fn stream_under_test(
@@ -112,7 +112,7 @@ fn records_submitted_during_sync_share_next_sync() {
     let (disk, gate) = (SimDisk::new(), Arc::new((Mutex::new(true), Condvar::new())));
     drop(open_sim(&disk, Config::small()));
     let shared: Arc<dyn Disk> = Arc::new(GatedDisk { disk, gate: gate.clone() });
-    let identity = Identity::open(&*shared, CLUSTER, NODE).unwrap();
+    let identity = Identity::open(&*shared, NODE).unwrap();
     let (wal, _) = Wal::open(shared, &identity, Config::small()).unwrap();
     let mut logs: Vec<FileLog> = (0..65).map(|id| wal.stream(StreamId(id))).collect();
     let before = wal.stats();

@@ -56,18 +56,19 @@ fn disk_format_matches_golden_bytes() {
     golden.add("segment", &sample_segment_header().encode());
     golden.section("the identity of a node, after init and after the first open");
     let disk = SimDisk::new();
-    let (cluster, node) = (ClusterId(0x1122_3344_5566_7788_99AA_BBCC_DDEE_FF00), NodeId(0x0203));
-    init(&disk, cluster, node, &Config::small()).unwrap();
+    let (id, node) = (protocol::DiskId(0x99AA_BBCC_DDEE_FF00), NodeId(0x0203));
+    init(&disk, id, node, &Config::small()).unwrap();
     golden.add("identity", &read_file(&disk, "identity").unwrap());
-    let opened = Identity::open(&disk, cluster, node).unwrap();
-    assert_eq!(opened, Identity { cluster, node, incarnation: 1 });
+    let opened = Identity::open(&disk, node).unwrap();
+    assert_eq!(opened, Identity { disk: id, node, incarnation: 1 });
     golden.add("identity, opened", &read_file(&disk, "identity").unwrap());
     golden.section("a snapshot of stream 7 at index 300, as stored and as exported");
     let snapshots = SnapshotStore::new(std::sync::Arc::new(disk.clone()));
     let saved = crate::SnapshotId { stream: StreamId(7), index: 300 };
     snapshots.save(&saved, Box::new(|output| output.write_all(b"state"))).unwrap();
     golden.add(&saved.file_name(), &read_file(&disk, &saved.file_name()).unwrap());
-    let (header, mut image) = (Header { index: 300, origin: Origin::Export(cluster) }, Vec::new());
+    let (header, mut image) =
+        (Header { index: 300, origin: Origin::Export(ClusterId(id.0)) }, Vec::new());
     header.write(&mut image, Box::new(|output| output.write_all(b"state"))).unwrap();
     let read = Header::read(&mut &image[..], image.len() as u64, |_, payload| payload.limit());
     assert_eq!(read.unwrap(), (header, 5));
@@ -80,7 +81,7 @@ fn sample_segment_header() -> SegmentHeader {
     streams[0] = StreamBounds { first_needed: 3, next_lsn: 9 };
     streams[255] = StreamBounds { first_needed: 1, next_lsn: 2 };
     SegmentHeader {
-        cluster: ClusterId(0x1122_3344_5566_7788_99AA_BBCC_DDEE_FF00),
+        disk: protocol::DiskId(0x99AA_BBCC_DDEE_FF00),
         node: NodeId(0x0203),
         segment: 9,
         previous_segment: 8,

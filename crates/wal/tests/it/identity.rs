@@ -4,12 +4,12 @@ use std::fs;
 
 use protocol::NodeId;
 use wal::disk::RealDisk;
-use wal::{ClusterId, Config, Disk, Identity, OpenError, SimDisk, Wal, init, init_dir, verify_dir};
+use wal::{Config, Disk, Identity, OpenError, SimDisk, Wal, init, init_dir, verify_dir};
 
-use super::{CLUSTER, NODE, inline_config, open_dir, open_sim};
+use super::{DISK, NODE, inline_config, open_dir, open_sim};
 
 fn open_error(dir: &std::path::Path) -> OpenError {
-    match Wal::open_dir(dir, CLUSTER, NODE, Config::small()) {
+    match Wal::open_dir(dir, NODE, Config::small()) {
         Err(error) => {
             let text = error.to_string();
             assert!(text.contains(&dir.display().to_string()), "no directory in: {text}");
@@ -34,15 +34,15 @@ fn empty_missing_or_partially_initialized_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(open_error(&dir.path().join("absent")), OpenError::Empty { .. }));
     assert!(matches!(open_error(dir.path()), OpenError::Empty { .. }));
-    init_dir(dir.path(), CLUSTER, NODE, &Config::small()).unwrap();
-    let second_init = init_dir(dir.path(), CLUSTER, NODE, &Config::small());
+    init_dir(dir.path(), DISK, NODE, &Config::small()).unwrap();
+    let second_init = init_dir(dir.path(), DISK, NODE, &Config::small());
     assert!(matches!(second_init, Err(OpenError::AlreadyInitialized { .. })));
 
     // A log without an identity, and an identity without a log.
     let identity = fs::read(dir.path().join("identity")).unwrap();
     fs::remove_file(dir.path().join("identity")).unwrap();
     assert!(matches!(open_error(dir.path()), OpenError::PartiallyInitialized { .. }));
-    let second_init = init_dir(dir.path(), CLUSTER, NODE, &Config::small());
+    let second_init = init_dir(dir.path(), DISK, NODE, &Config::small());
     assert!(matches!(second_init, Err(OpenError::PartiallyInitialized { .. })));
     fs::write(dir.path().join("identity"), &identity).unwrap();
     fs::remove_file(dir.path().join("wal-000000000001")).unwrap();
@@ -52,7 +52,7 @@ fn empty_missing_or_partially_initialized_directory_is_rejected() {
 #[test]
 fn foreign_or_corrupt_identity_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    init_dir(dir.path(), CLUSTER, NodeId(2), &Config::small()).unwrap();
+    init_dir(dir.path(), DISK, NodeId(2), &Config::small()).unwrap();
     assert!(matches!(open_error(dir.path()), OpenError::WrongOwner { .. }));
 
     let path = dir.path().join("identity");
@@ -78,8 +78,8 @@ fn foreign_or_corrupt_identity_is_rejected() {
 #[test]
 fn segment_of_other_node_or_version_is_rejected() {
     let [own, foreign] = [0, 1].map(|_| tempfile::tempdir().unwrap());
-    init_dir(own.path(), CLUSTER, NODE, &Config::small()).unwrap();
-    init_dir(foreign.path(), ClusterId(5), NODE, &Config::small()).unwrap();
+    init_dir(own.path(), DISK, NODE, &Config::small()).unwrap();
+    init_dir(foreign.path(), protocol::DiskId(5), NODE, &Config::small()).unwrap();
     let segment = "wal-000000000001";
     let intact = fs::read(own.path().join(segment)).unwrap();
     fs::copy(foreign.path().join(segment), own.path().join(segment)).unwrap();
@@ -97,7 +97,7 @@ fn every_open_durably_increments_incarnation() {
     drop(open_sim(&disk, inline_config()));
     let mut last = Identity::peek(&disk).unwrap().incarnation;
     for seed in 0..20 {
-        let identity = Identity::open(&disk, CLUSTER, NODE).unwrap();
+        let identity = Identity::open(&disk, NODE).unwrap();
         assert_eq!(identity.incarnation, last + 1);
         last = identity.incarnation;
         disk.crash(seed);
@@ -109,7 +109,7 @@ fn every_open_durably_increments_incarnation() {
 fn interrupted_init_is_complete_or_detected() {
     let disk = SimDisk::new();
     disk.start_trace();
-    init(&disk, CLUSTER, NODE, &inline_config()).unwrap();
+    init(&disk, DISK, NODE, &inline_config()).unwrap();
     let trace = disk.take_trace().unwrap();
     let mut outcomes = [0; 3];
     trace.for_each_crash_image(0, 40, &mut protocol::Rng::new(1), |_, image| {
@@ -129,4 +129,39 @@ fn read_only_disk_rejects_writes() {
     let disk = RealDisk::read_only(dir.path());
     assert!(disk.open("a", true).is_err());
     assert!(disk.remove("a").is_err());
+}
+
+#[test]
+fn new_node_does_not_take_up_files_of_an_old_one() {
+    for name in ["snap-000-00000000000000005000", "roster"] {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(name), "old").unwrap();
+        let error = init_dir(dir.path(), DISK, NODE, &Config::small()).unwrap_err();
+        assert!(error.to_string().contains(name), "{error}");
+    }
+}
+
+#[test]
+fn roster_of_another_disk_or_with_any_damaged_byte_is_rejected() {
+    let open = |disk: &SimDisk| {
+        crate::Storage::open_on(std::sync::Arc::new(disk.clone()), NODE, inline_config())
+    };
+    let [own, foreign] = [0, 1].map(|_| SimDisk::new());
+    let [intact, other] = [&own, &foreign].map(|disk| {
+        init(disk, crate::random_disk_id(), NODE, &inline_config()).unwrap();
+        let store = open(disk).unwrap().roster;
+        store.save(&store.load()).unwrap();
+        crate::disk::read_file(disk, "roster").unwrap()
+    });
+    let open_with = |bytes: &[u8]| {
+        crate::disk::write_atomically(&own, "roster", bytes).unwrap();
+        open(&own).err()
+    };
+    assert!(matches!(open_with(&other), Some(OpenError::WrongOwner { .. })));
+    for byte in 0..intact.len() {
+        let mut damaged = intact.clone();
+        damaged[byte] ^= 4;
+        assert!(matches!(open_with(&damaged), Some(OpenError::CorruptIdentity { .. })));
+    }
+    assert!(open_with(&intact).is_none());
 }

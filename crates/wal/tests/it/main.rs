@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use protocol::{Log, Lsn, NodeId};
-use wal::{ClusterId, Config, Disk, Identity, OpenError, RecoveredStream, SimDisk, Wal, init};
+use wal::{Config, Disk, Identity, OpenError, RecoveredStream, SimDisk, Wal, init};
 
 mod conformance;
 mod corrupt_segments;
@@ -22,16 +22,16 @@ mod scripts;
 mod sim_disk;
 mod snapshots;
 
-const CLUSTER: ClusterId = ClusterId(0xC1);
+const DISK: protocol::DiskId = protocol::DiskId(0xC1);
 const NODE: NodeId = NodeId(1);
 
 /// Opens the log in `dir`, initializing it if necessary.
 fn open_dir(dir: &Path, config: Config) -> (Wal, Vec<RecoveredStream>) {
-    match wal::init_dir(dir, CLUSTER, NODE, &config) {
+    match wal::init_dir(dir, DISK, NODE, &config) {
         Ok(_) | Err(OpenError::AlreadyInitialized { .. }) => {}
         Err(error) => panic!("{error}"),
     }
-    Wal::open_dir(dir, CLUSTER, NODE, config).unwrap_or_else(|error| panic!("{error}"))
+    Wal::open_dir(dir, NODE, config).unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Creates a log with one durable record in `dir`.
@@ -47,13 +47,13 @@ fn log_with_record(dir: &Path, record: &[u8]) -> (Wal, wal::FileLog) {
 /// Opens the log on an initialized simulated disk.
 fn try_open_sim(disk: &SimDisk, config: Config) -> Result<(Wal, Vec<RecoveredStream>), OpenError> {
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    let identity = Identity::open(&*shared, CLUSTER, NODE)?;
+    let identity = Identity::open(&*shared, NODE)?;
     Wal::open(shared, &identity, config)
 }
 
 /// Opens the log on a simulated disk, initializing it if necessary.
 fn open_sim(disk: &SimDisk, config: Config) -> (Wal, Vec<RecoveredStream>) {
-    match init(disk, CLUSTER, NODE, &config) {
+    match init(disk, DISK, NODE, &config) {
         Ok(_) | Err(OpenError::AlreadyInitialized { .. }) => {}
         Err(error) => panic!("{error}"),
     }

@@ -11,7 +11,7 @@ use peers::{flag, seconds};
 use protocol::{Log, Lsn, NodeId};
 use serde_json::{Value, json};
 use synod::testbed::{check_failed, measure::measure};
-use wal::{ClusterId, Config, StreamId, Wal};
+use wal::{ Config, StreamId, Wal};
 
 /// The size of the zeroed file. Writing wraps around in it.
 const ZEROED_BYTES: usize = 64 << 20;
@@ -27,9 +27,9 @@ fn main() -> Result<()> {
 }
 
 async fn measure_log(dir: &Path, writers: u32, size: usize) -> Result<Value> {
-    let (cluster, node, config) = (ClusterId(1), NodeId(1), Config::default());
-    wal::init_dir(dir, cluster, node, &config)?;
-    let (log, _) = Wal::open_dir(dir, cluster, node, config)?;
+    let (node, config) = ( NodeId(1), Config::default());
+    wal::init_dir(dir, wal::random_disk_id(), node, &config)?;
+    let (log, _) = Wal::open_dir(dir, node, config)?;
     let writers = (0..writers).map(|writer| {
         let (mut stream, record, mut last) = (log.stream(StreamId(writer)), vec![7; size], Lsn(0));
         async move || {

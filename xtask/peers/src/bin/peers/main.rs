@@ -55,10 +55,10 @@ fn main() -> Result<()> {
 }
 
 async fn measure_synod(dir: &Path, count: u64) -> Result<Value> {
-    let mut nodes = Processes::new(dir, 3, 1)?.with_program(&flag::<PathBuf>("--synod")?);
+    let mut nodes = Processes::new(dir, 3)?.with_program(&flag::<PathBuf>("--synod")?);
     cluster::start(&mut nodes, 1, None).await?;
     let connect =
-        |seed| kvpaxos::Connections::new(Arc::new(net::TcpNetwork), 1, nodes.peers.0.clone(), seed);
+        |seed| kvpaxos::Connections::new(Arc::new(net::TcpNetwork), nodes.peers.0.clone(), seed);
     let connections: Vec<_> = (1..=count).map(connect).collect();
     let client = |number: u64| {
         kvpaxos::Client::new(connections[(number % count) as usize].clone(), number + 1)

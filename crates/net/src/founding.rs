@@ -1,0 +1,254 @@
+//! Founds a node's group by the rules of [`protocol::roster`], and stops a node that is refused.
+//!
+//! A node learns only from the addresses that it was given. Being asked changes nothing, so a stray
+//! caller cannot disturb a new group.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+};
+
+use futures_util::future::{BoxFuture, join, join_all};
+use protocol::{ClusterId, NodeId, Roster, RosterStore};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    Addr, ConnectionRefusal, Identity, Network,
+    handshake::{HandshakeError, INFO_SERVICE, NodeInfo, fetch_info},
+    limits::{FOUNDING_REPORT_DELAY, MAX_FOUNDING_INTERVAL, MIN_FOUNDING_INTERVAL},
+};
+
+/// The service whose cluster a group joins: a shardmaster or a view service.
+#[derive(Clone, Debug, Default)]
+pub struct Parent {
+    /// The service name in the handshake.
+    pub service: &'static str,
+    /// The nodes that provide the service.
+    pub addrs: BTreeMap<NodeId, Addr>,
+}
+
+/// The reason why a node may not take part. [`RunningNode::wait`](crate::RunningNode::wait) returns
+/// this inside its [`io::Error`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IdentityError {
+    /// The node's disk is new, and the member at this address was founded without it.
+    #[error("this data directory is new and must not vote, because the group at {0} is older")]
+    Replaced(Addr),
+    /// The member at this address has noted another disk, but is not founded yet.
+    #[error("this node must not vote, because {0} is founding the group with another directory")]
+    ReplacedWhileFounding(Addr),
+    /// At the node's start, most of its peers or of its parent's nodes were strangers, like the one
+    /// at this address.
+    #[error("the node at {0} belongs to another cluster or group than this data directory")]
+    Foreign(Addr),
+    /// The service has never been used, and a node of another cluster expects it at its address.
+    #[error("this data directory is new, but the servers of an older cluster use this address")]
+    AddressInUse,
+}
+
+/// The task that founds a node's group. Until then the node has no connections to any service.
+pub struct Founding {
+    network: Arc<dyn Network>,
+    others: BTreeMap<NodeId, Addr>,
+    parent: Option<Parent>,
+    store: Arc<dyn RosterStore>,
+    identity: Identity,
+}
+
+/// The roster at each address, or the reason why it could not be read.
+type Replies<'a> = Vec<(&'a Addr, Result<Roster, HandshakeError>)>;
+
+impl Founding {
+    /// Loads the roster of node `me`. The members of its group are itself and those in `addrs`.
+    ///
+    /// # Errors
+    ///
+    /// If the roster has noted other members, or cannot be saved.
+    pub fn open(
+        network: &Arc<dyn Network>,
+        me: NodeId,
+        addrs: &BTreeMap<NodeId, Addr>,
+        parent: Option<Parent>,
+        store: Arc<dyn RosterStore>,
+    ) -> BoxFuture<'static, io::Result<Self>> {
+        let (network, mut others) = (Arc::clone(network), addrs.clone());
+        Box::pin(async move {
+            let stored = store.load();
+            let members = others.keys().copied().chain([me]).collect();
+            let roster = Roster { node: me, members, ..stored.clone() };
+            if roster != stored {
+                if !stored.disks.is_empty() {
+                    let reason = "a founded group cannot change its members";
+                    return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
+                }
+                store.save(&roster)?;
+                store.wait_until_durable().await;
+            }
+            others.remove(&me);
+            let identity = Identity::new(NodeInfo { roster, addrs: others.clone() });
+            let founding = Self { network, others, parent, store, identity };
+            founding.advance(&[]).await?;
+            Ok(founding)
+        })
+    }
+
+    /// Returns the identity for the node's server and outgoing connections.
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        self.identity.clone()
+    }
+
+    /// Runs until the node has met its cluster.
+    ///
+    /// # Errors
+    ///
+    /// An [`IdentityError`], or the error from saving the roster. The node must then stop.
+    #[must_use]
+    pub fn run(self) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(async move {
+            if self.roster().is_founded { self.check_addresses().await } else { self.found().await }
+        })
+    }
+
+    fn roster(&self) -> Roster {
+        self.identity.info().roster.clone()
+    }
+
+    async fn save(&self, roster: Roster) -> io::Result<()> {
+        self.store.save(&roster)?;
+        self.store.wait_until_durable().await;
+        self.identity.publish(roster);
+        Ok(())
+    }
+
+    /// Takes all steps that the rosters of `others` allow.
+    async fn advance(&self, others: &[Roster]) -> io::Result<()> {
+        if self.parent.is_none() || self.roster().parent.is_some() {
+            while let Some(next) = self.roster().advance(others) {
+                self.save(next).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn ask<'a>(&self, addrs: &'a BTreeMap<NodeId, Addr>, service: &str) -> Replies<'a> {
+        let hello = &self.identity.hello(service);
+        let mut calls = Vec::new();
+        for (node, addr) in addrs {
+            calls.push(async move {
+                match fetch_info(&*self.network, addr, hello).await {
+                    Ok(info) if info.roster.node == *node => (addr, Ok(info.roster)),
+                    Ok(_) => (addr, Err(HandshakeError::UnexpectedPeer)),
+                    Err(error) => (addr, Err(error)),
+                }
+            });
+        }
+        join_all(calls).await
+    }
+
+    async fn found(&self) -> io::Result<()> {
+        let (start, mut reported) = (Instant::now(), Vec::new());
+        loop {
+            let mut missing = self.learn_parent().await?;
+            let (roster, mut others) = (self.roster(), Vec::new());
+            let mut replies = self.ask(&self.others, INFO_SERVICE).await;
+            // The refusal of a founded member says more.
+            replies.sort_by_key(|(_, reply)| !matches!(reply, Ok(other) if other.is_founded));
+            for (addr, reply) in replies {
+                match reply {
+                    Ok(other) if roster.is_refused_by(&other) => {
+                        return Err(io::Error::other(match other.is_founded {
+                            true => IdentityError::Replaced(addr.clone()),
+                            false => IdentityError::ReplacedWhileFounding(addr.clone()),
+                        }));
+                    }
+                    Ok(other) => {
+                        missing
+                            .extend(roster.mismatch(&other).map(|why| format!("{addr} ({why})")));
+                        others.push(other);
+                    }
+                    Err(error) => missing.push(format!("{addr} ({error})")),
+                }
+            }
+            self.advance(&others).await?;
+            if let Some(cluster) = self.identity.cluster() {
+                tracing::info!("this node now belongs to cluster {cluster}");
+                return Ok(());
+            }
+            *self.identity.missing() = missing.first().cloned().unwrap_or("its peers".to_owned());
+            let is_news = !missing.is_empty() && missing != reported;
+            if is_news && start.elapsed() >= FOUNDING_REPORT_DELAY {
+                let hint = match roster.disks.is_empty() {
+                    true => "",
+                    false => "; if a directory was lost before the group served, create all again",
+                };
+                tracing::warn!("this node is new and waits for {}{hint}", missing.join(", "));
+                reported = missing;
+            }
+            pause(start).await;
+        }
+    }
+
+    /// Notes the cluster id on which the parent's reachable nodes agree. Returns what is missing.
+    async fn learn_parent(&self) -> io::Result<Vec<String>> {
+        let roster = self.roster();
+        let Some(parent) = self.parent.as_ref().filter(|_| roster.disks.is_empty()) else {
+            return Ok(Vec::new());
+        };
+        let (mut clusters, mut missing) = (BTreeSet::<ClusterId>::new(), Vec::new());
+        for (addr, reply) in self.ask(&parent.addrs, parent.service).await {
+            clusters.extend(reply.as_ref().ok().and_then(Roster::cluster));
+            let reason = reply.err().map_or("its nodes disagree".to_owned(), |e| e.to_string());
+            missing.push(format!("the {} service at {addr} ({reason})", parent.service));
+        }
+        let cluster = clusters.first().copied().filter(|_| clusters.len() == 1);
+        if cluster != roster.parent {
+            self.save(Roster { parent: cluster, ..roster }).await?;
+        }
+        Ok(if cluster.is_some() { Vec::new() } else { missing })
+    }
+
+    /// Stops a restarted node that was given the addresses of strangers. The handshake would refuse
+    /// it anyway, but it would keep running, and clients could take it for one of them.
+    async fn check_addresses(&self) -> io::Result<()> {
+        let (start, roster) = (Instant::now(), self.roster());
+        let mut others = self.others.clone();
+        let Parent { service, addrs: mut parents } = self.parent.clone().unwrap_or_default();
+        loop {
+            let replies = join(self.ask(&others, INFO_SERVICE), self.ask(&parents, service)).await;
+            let has_member = find_own(replies.0, &|other| other.disks == roster.disks)?;
+            let has_parent = find_own(replies.1, &|_| true)?;
+            others.retain(|_, _| !has_member);
+            parents.retain(|_, _| !has_parent);
+            if others.is_empty() && parents.is_empty() {
+                return Ok(());
+            }
+            pause(start).await;
+        }
+    }
+}
+
+/// Returns whether `is_own` accepts one of the replies. Fails if most are from founded strangers.
+fn find_own(replies: Replies<'_>, is_own: &dyn Fn(&Roster) -> bool) -> io::Result<bool> {
+    let (total, mut strangers) = (replies.len(), Vec::new());
+    for (addr, reply) in replies {
+        match reply {
+            Ok(other) if is_own(&other) => return Ok(true),
+            Ok(Roster { is_founded: true, .. })
+            | Err(HandshakeError::Refused(ConnectionRefusal::WrongCluster { .. })) => {
+                strangers.push(addr);
+            }
+            _ => {}
+        }
+    }
+    if strangers.len() > total / 2 {
+        return Err(io::Error::other(IdentityError::Foreign(strangers[0].clone())));
+    }
+    Ok(false)
+}
+
+/// Sleeps between two rounds, for a tenth of the time since `start`.
+async fn pause(start: Instant) {
+    sleep((start.elapsed() / 10).clamp(MIN_FOUNDING_INTERVAL, MAX_FOUNDING_INTERVAL)).await;
+}

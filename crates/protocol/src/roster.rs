@@ -1,0 +1,138 @@
+//! The roster, which binds each node id of a group to one disk.
+//!
+//! A node that has lost its disk has lost its promises, and must not vote again under its id. An
+//! empty disk cannot tell whether its id has voted, so the members *found* their group before any
+//! of them votes. Each reads the others' durable rosters and takes two steps:
+//!
+//! 1. Once it has seen all members, it notes their disks. It never changes this note.
+//! 2. Once all members show the same note, or one of them has seen that, it is founded.
+//!
+//! A founded node exchanges votes only with the noted disks. Every member has the note, so a single
+//! surviving disk keeps any number of empty ones from founding the group again.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    pin::Pin,
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{NodeId, Rng, mutants};
+
+/// The random id of a data directory, drawn when the directory is created.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct DiskId(pub u64);
+
+crate::display_newtype!(DiskId, "{:016x}");
+
+/// The id of a cluster: a hash of the random ids of the disks that founded it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ClusterId(pub u64);
+
+crate::display_newtype!(ClusterId, "{:016x}");
+
+/// What a node durably knows about itself and the other members of its group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Roster {
+    /// The node's id.
+    pub node: NodeId,
+    /// The node's disk.
+    pub disk: DiskId,
+    /// All members, including this node.
+    pub members: BTreeSet<NodeId>,
+    /// A description of the initial state, such as the kind of store or the restored snapshot.
+    /// Nodes with different origins do not found a group.
+    pub origin: String,
+    /// The cluster that the group joins, or `None` if the group is a cluster of its own.
+    pub parent: Option<ClusterId>,
+    /// The disk of every member. Empty until all are known.
+    pub disks: BTreeMap<NodeId, DiskId>,
+    /// Whether all members are known to have noted the same disks.
+    pub is_founded: bool,
+}
+
+impl Roster {
+    /// Returns the cluster id, once the group is founded.
+    #[must_use]
+    pub fn cluster(&self) -> Option<ClusterId> {
+        let hash = self.disks.iter().fold(0, |hash, (node, disk)| {
+            let ignores_disks = mutants::is_enabled("derives-cluster-from-node-ids");
+            Rng::new(hash ^ if ignores_disks { node.0.into() } else { disk.0 }).next_u64()
+        });
+        self.is_founded.then(|| self.parent.unwrap_or(ClusterId(hash)))
+    }
+
+    /// Returns whether this node may exchange votes with `node` on `disk`.
+    #[must_use]
+    pub fn admits(&self, node: NodeId, disk: DiskId) -> bool {
+        let is_noted = self.disks.get(&node) == Some(&disk);
+        self.is_founded && (is_noted || mutants::is_enabled("admits-any-disk"))
+    }
+
+    /// Returns whether the roster of `other` shows that this node can never vote in its group.
+    #[must_use]
+    pub fn is_refused_by(&self, other: &Self) -> bool {
+        let is_noted = other.disks.get(&self.node) == Some(&self.disk);
+        // Founding needed this disk's note. If the note is gone, this is an earlier copy of the disk.
+        let has_forgotten = other.is_founded && self.disks.is_empty();
+        has_forgotten || !(other.disks.is_empty() || is_noted)
+    }
+
+    /// Describes what keeps `other` from founding a group with this node.
+    #[must_use]
+    pub fn mismatch(&self, other: &Self) -> Option<String> {
+        if other.members != self.members {
+            Some("it has another list of members".to_owned())
+        } else if other.origin != self.origin && !mutants::is_enabled("founds-with-any-origin") {
+            Some(format!("it starts as `{}`, and this node as `{}`", other.origin, self.origin))
+        } else if other.parent != self.parent {
+            Some("it has not reached the same cluster".to_owned())
+        } else {
+            None
+        }
+    }
+
+    /// Returns the roster after the next step of founding, if the rosters of `others` allow one.
+    /// They may be outdated or incomplete.
+    ///
+    /// The result must be durable before the node uses or shows it.
+    #[must_use]
+    pub fn advance(&self, others: &[Self]) -> Option<Self> {
+        if self.is_founded {
+            return None;
+        }
+        let usable = others
+            .iter()
+            .filter(|other| self.mismatch(other).is_none() && !self.is_refused_by(other));
+        let all = || usable.clone().chain([self]);
+        let disks: BTreeMap<_, _> = all().map(|roster| (roster.node, roster.disk)).collect();
+        let is_complete = disks.keys().eq(&self.members);
+        if self.disks.is_empty()
+            || (disks != self.disks && mutants::is_enabled("replaces-noted-disks"))
+        {
+            let agrees = usable.clone().all(|other| other.disks.is_empty() || other.disks == disks);
+            return (is_complete && agrees).then(|| Self { disks, ..self.clone() });
+        }
+        let is_founded = (is_complete && all().all(|roster| roster.disks == self.disks))
+            || all().any(|roster| roster.is_founded && roster.disks == self.disks)
+            || mutants::is_enabled("votes-before-being-noted");
+        is_founded.then(|| Self { is_founded, ..self.clone() })
+    }
+}
+
+/// The storage of a node's [`Roster`]. It must be lost whenever the node's log is lost.
+pub trait RosterStore: Send + Sync {
+    /// Returns the roster last saved, or one that holds only the id of a new disk.
+    fn load(&self) -> Roster;
+
+    /// Replaces the roster atomically. May block, because it is called only before the node serves.
+    fn save(&self, roster: &Roster) -> io::Result<()>;
+
+    /// Waits until the saved roster is durable, for stores whose `save` returns before that.
+    fn wait_until_durable(&self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(std::future::ready(()))
+    }
+}

@@ -1,0 +1,165 @@
+//! Lost disks, nodes of another cluster, and the settings that a data directory notes.
+
+use std::fs;
+
+use protocol::{Gid, NodeId};
+use synod::testbed::processes::{Topology, free_addresses};
+use viewservice::SERVICE_NODE;
+
+use crate::harness::{
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster, assert_fails, command,
+    exit_code,
+};
+
+/// Restarts a node with a new, empty directory.
+fn replace_disk(store: &mut TestCluster, node: NodeId) {
+    store.kill(node).unwrap();
+    fs::remove_dir_all(store.data_dir(node)).unwrap();
+    store.start(node).unwrap();
+}
+
+#[track_caller]
+fn assert_refused(store: &mut TestCluster, node: NodeId, hint: &str) {
+    assert_eq!(store.wait_for_exit(node), Some(EXIT_ENVIRONMENT));
+    assert!(store.log(node).contains(hint), "{}", store.log(node));
+}
+
+/// Restarts a node with no flag but `--data`.
+fn restart(store: &mut TestCluster, service: &str, node: NodeId) -> BackgroundProcess {
+    store.kill(node).unwrap();
+    BackgroundProcess::start(&mut command(&format!("{service} --data {:?}", store.data_dir(node))))
+}
+
+#[test]
+fn empty_disk_does_not_take_up_an_id_that_has_voted() {
+    let (mut store, [n1, n2, n3]) = (TestCluster::kv(), NODES);
+    store.run_ok("put x 0");
+    store.wait_for_status("3 of 3 nodes up");
+    store.kill(n3).unwrap();
+    store.run_ok("append x 1");
+    store.kill(n1).unwrap();
+    replace_disk(&mut store, n2);
+    store.start(n3).unwrap();
+    assert_refused(&mut store, n2, "synod snapshot save");
+    assert_ne!(exit_code(&store.run("get x --timeout 300")), 0);
+    let _n1 = restart(&mut store, "kv", n1);
+    assert_eq!(store.run_ok("get x"), "01");
+}
+
+#[test]
+fn shardmaster_group_and_lock_service_refuse_empty_disks() {
+    let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1, 2]]));
+    store.run_ok(&format!("cluster join --wait --group 1 --peers {}", store.members(Gid(1))));
+    let mut locks = TestCluster::launch(Topology::Locks);
+    locks.run_ok("lock with a -- true");
+    let lose_disk = |store: &mut TestCluster, service, id, hint| {
+        replace_disk(store, NodeId(id));
+        assert_refused(store, NodeId(id), hint);
+        restart(store, service, NodeId(id + 1))
+    };
+    let _restarted = [
+        lose_disk(&mut store, "master", 1, "copy the keys"),
+        lose_disk(&mut store, "shard", 11, "let a new group join"),
+        lose_disk(&mut locks, "lock serve", 1, "new service"),
+    ];
+    store.run_ok("put k v");
+    locks.run_ok("lock with a -- true");
+}
+
+#[test]
+fn pair_refuses_empty_view_service_and_refills_empty_server() {
+    let mut store = TestCluster::launch(Topology::PrimaryBackup { durable: true });
+    store.run_ok("put k v");
+    for node in NODES {
+        crate::harness::wait_until("the server has registered", || {
+            store.log(node).contains(" in view")
+        });
+    }
+    store.kill(SERVICE_NODE).unwrap();
+    let (dir, kept) = (store.data_dir(SERVICE_NODE), store.dir.path().join("kept"));
+    fs::rename(&dir, &kept).unwrap();
+    store.start(SERVICE_NODE).unwrap();
+    assert_refused(&mut store, SERVICE_NODE, "servers of an older cluster");
+    fs::remove_dir_all(&dir).and_then(|()| fs::rename(&kept, &dir)).unwrap();
+    let _view = restart(&mut store, "view", SERVICE_NODE);
+    store.wait_for_status("either can fail");
+    replace_disk(&mut store, NODES[0]);
+    assert_eq!(store.run_ok("get k"), "v");
+    restart(&mut store, "pb", NODES[2]).wait_for_output(" in view");
+}
+
+#[test]
+fn node_of_another_cluster_is_refused() {
+    let [mut staging, mut production] = ["staging", "production"].map(|name| {
+        let mut store = TestCluster::kv();
+        store.run_ok(&format!("put bank {name}"));
+        store.wait_for_status("3 of 3 nodes up");
+        store.kill(NODES[2]).unwrap();
+        store
+    });
+    let line = format!("kv --data {:?}", staging.data_dir(NODES[2]));
+    let (exit, log) = BackgroundProcess::start(&mut production.command(&line)).wait_for_exit();
+    assert!(exit == EXIT_ENVIRONMENT && log.contains("another cluster or group"), "{log}");
+    for (store, name) in [(&mut staging, "staging"), (&mut production, "production")] {
+        store.start(NODES[2]).unwrap();
+        store.kill(NODES[0]).unwrap();
+        assert_eq!(store.run_ok("get bank"), name);
+    }
+}
+
+#[test]
+fn stores_restored_from_one_file_are_different_clusters() {
+    let mut clusters = std::collections::BTreeSet::new();
+    let old = TestCluster::kv();
+    old.run_ok("put k v");
+    clusters.insert(old.run_json("snapshot save saved")["cluster"].to_string());
+    for _ in 0..2 {
+        let mut new = TestCluster::unstarted(Topology::Kv);
+        for node in NODES {
+            old.run_ok(&format!(
+                "snapshot restore saved --id {} --data {:?}",
+                node.0,
+                new.data_dir(node)
+            ));
+        }
+        new.start_all().unwrap();
+        assert_eq!(new.run_ok("get k"), "v");
+        assert!(clusters.insert(new.run_json("snapshot save again")["cluster"].to_string()));
+    }
+}
+
+#[test]
+fn directory_pins_id_service_and_voters_and_notes_new_addresses() {
+    let mut store = TestCluster::kv();
+    store.run_ok("put k v");
+    NODES.iter().for_each(|node| store.kill(*node).unwrap());
+    for (line, message) in [
+        ("kv --id 2", "belongs to node n1"),
+        ("kv --peers 1=127.0.0.1:1", "belongs to a group of the nodes 1, 2, 3"),
+        ("master", "belongs to `synod kv`"),
+    ] {
+        assert_fails(&store.run(&format!("{line} --data node-1")), EXIT_ENVIRONMENT, message);
+    }
+    store.peers = free_addresses(1..=3).unwrap();
+    store.start_all().unwrap();
+    store.wait_for_status("3 of 3 nodes up");
+    let _nodes = NODES.map(|node| restart(&mut store, "kv", node));
+    assert_eq!(store.run_ok("get k"), "v");
+}
+
+#[test]
+fn node_does_not_listen_on_loopback_for_remote_peers() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    for line in [
+        "kv --id 1 --data a --peers 1=localhost:1,2=192.0.2.2:1",
+        "shard --id 1 --data a --groups 1 --peers 1=localhost:1 --master 2=192.0.2.2:1",
+        "pb --id 1 --view 192.0.2.2:1",
+    ] {
+        assert_fails(&host.run(line), EXIT_USAGE, "is a loopback address here");
+    }
+    // Behind address translation, a node cannot bind the address that its peers use.
+    let listen = host.addr(NODES[0]);
+    let line = format!("kv --id 1 --data a --bootstrap --peers 1=192.0.2.1:1 --listen {listen}");
+    let _node = BackgroundProcess::start(&mut host.command(&line));
+    host.run_ok(&format!("put k v --peers 1={listen}"));
+}
