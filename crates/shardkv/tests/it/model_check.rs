@@ -257,8 +257,18 @@ impl Model for State<'_> {
 }
 
 fn search(scenario: Scenario<'_>, depth: usize) {
+    search_from(State::new(scenario), depth);
+}
+
+/// Searches without a depth limit, from a store in which all groups have joined.
+fn search_joined(scenario: Scenario<'_>) {
+    let harness = Harness::new(scenario.shards, &Vec::from_iter(1..=scenario.groups));
+    search_from(State { harness, ..State::new(scenario) }, usize::MAX);
+}
+
+fn search_from(start: State<'_>, depth: usize) {
     let mut complete = false;
-    let states = explore(State::new(scenario), depth, |state| {
+    let states = explore(start, depth, |state| {
         complete |= state.is_complete();
         state.check().and_then(|()| state.check_progress())
     });
@@ -304,16 +314,16 @@ fn invariants_hold_on_long_random_walks() {
 #[ignore = "runs in soak"]
 fn invariants_hold_when_new_owner_leaves_early() {
     let (reassign, leave) = (Change::Move(ShardId(0), Gid(2)), Change::Leave([Gid(2)].into()));
-    let changes = [joining(&[2]), reassign, leave];
-    search(Scenario { groups: 2, shards: 1, clients: 1, requests: 1, changes: &changes }, 22);
+    let changes = [reassign, leave];
+    search_joined(Scenario { groups: 2, shards: 1, clients: 1, requests: 1, changes: &changes });
 }
 
 #[test]
 #[ignore = "runs in soak"]
 fn invariants_hold_when_shard_skips_a_group() {
     let leave = |gid| Change::Leave([Gid(gid)].into());
-    let changes = [joining(&[2, 3]), leave(1), leave(2)];
-    search(Scenario { groups: 3, shards: 1, clients: 0, requests: 0, changes: &changes }, 18);
+    let changes = [leave(1), leave(2)];
+    search_joined(Scenario { groups: 3, shards: 1, clients: 0, requests: 0, changes: &changes });
 }
 
 /// Configurations change faster than shards move, and one group at a time stands still.
