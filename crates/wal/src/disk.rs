@@ -39,6 +39,20 @@ pub trait Disk: Send + Sync {
     ///
     /// After an error, none of them can be assumed durable.
     fn sync_dir(&self) -> io::Result<()>;
+
+    /// Measures the free and used space. Without a measurement, the disk counts as unlimited.
+    fn usage(&self) -> Option<DiskUsage> {
+        None
+    }
+}
+
+/// The free and used space of a [`Disk`].
+#[derive(Clone, Debug)]
+pub struct DiskUsage {
+    /// The bytes that can still be written.
+    pub free_bytes: u64,
+    /// The name and length of each file.
+    pub files: Vec<(String, u64)>,
 }
 
 /// An open file. The handle remains valid when the file is renamed.
@@ -139,9 +153,9 @@ impl RealDisk {
     /// Creates `dir` and any missing parents, then calls [`open`](Self::open).
     pub fn create(dir: &Path) -> Result<Self, OpenError> {
         let location = dir.display().to_string();
+        let parents = parents_to_sync(dir);
         fs::create_dir_all(dir).map_err(OpenError::io(&location, "create the directory"))?;
-        // A new directory is durable only once its parent is synced.
-        if let Some(parent) = dir.parent().filter(|p| !p.as_os_str().is_empty()) {
+        for parent in parents {
             File::open(parent)
                 .and_then(|p| p.sync_all())
                 .map_err(OpenError::io(&location, "sync the parent directory"))?;
@@ -161,6 +175,20 @@ impl RealDisk {
         }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, "the directory was opened read-only"))
     }
+}
+
+/// Returns the directories to sync after creating `dir`: its ancestors, up to the first one that
+/// already exists. A new directory is durable only once its parent is synced.
+fn parents_to_sync(dir: &Path) -> Vec<&Path> {
+    let mut parents = Vec::new();
+    for parent in dir.ancestors().skip(1) {
+        let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
+        parents.push(parent);
+        if parent.exists() {
+            break;
+        }
+    }
+    parents
 }
 
 impl Drop for RealDisk {
@@ -220,6 +248,17 @@ impl Disk for RealDisk {
     fn sync_dir(&self) -> io::Result<()> {
         File::open(&self.dir)?.sync_all()
     }
+
+    fn usage(&self) -> Option<DiskUsage> {
+        // Some file systems report no size at all.
+        let stats = rustix::fs::statvfs(&self.dir).ok().filter(|stats| stats.f_blocks > 0)?;
+        let files = self.list().ok()?.into_iter().filter_map(|name| {
+            let len = fs::metadata(self.dir.join(&name)).ok()?.len();
+            Some((name, len))
+        });
+        let free_bytes = stats.f_bavail.saturating_mul(stats.f_frsize);
+        Some(DiskUsage { free_bytes, files: files.collect() })
+    }
 }
 
 impl DiskFile for File {
@@ -242,7 +281,14 @@ impl DiskFile for File {
 
 #[cfg(test)]
 mod tests {
-    use super::RealDisk;
+    use super::{Path, RealDisk, parents_to_sync};
+
+    #[test]
+    fn parent_of_every_new_directory_is_synced() {
+        assert_eq!(parents_to_sync(Path::new("n1")), [Path::new(".")]);
+        assert_eq!(parents_to_sync(Path::new("a/b/c")), ["a/b", "a", "."].map(Path::new));
+        assert_eq!(parents_to_sync(Path::new("/dev/a/b")), ["/dev/a", "/dev"].map(Path::new));
+    }
 
     #[test]
     fn drop_unlocks_despite_inherited_descriptor() {

@@ -144,6 +144,7 @@ impl Identity {
                 expected,
             });
         }
+        recovery::free_space_to_start(disk);
         let next = Self { incarnation: found.incarnation + 1, ..found };
         write_atomically(disk, IDENTITY_FILE, &next.encode())
             .map_err(OpenError::io(&dir, "increment the incarnation"))?;

@@ -29,7 +29,7 @@
 //! - **Corruption is reported**, with file and offset, and the log does not open. Only a *torn
 //!   tail* is dropped: the incomplete last batch, which was never reported durable.
 //! - **Fail-stop.** After a failed write or sync, or on a full disk, every stream returns an error
-//!   until the log is reopened.
+//!   until the log is reopened. [`space`] lets a store refuse writes before its disk is full.
 //!
 //! # Assumptions
 //!
@@ -72,6 +72,7 @@ mod scan;
 mod segment_pool;
 pub mod sim_disk;
 pub mod snapshots;
+pub mod space;
 pub mod storage;
 mod writer;
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TrySendError, bounded};
 use protocol::{Log, Lsn, NodeId};
@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS};
 use crate::format::{MAX_RECORD_LEN, MAX_STREAMS, RECORD_HEADER_LEN, padded_len};
+use crate::space::{SPACE_INTERVAL, Space};
 use crate::writer::Writer;
 use crate::{Config, Disk, Identity, OpenError, RealDisk, StreamId, recovery};
 
@@ -128,6 +129,15 @@ impl Wal {
             .iter()
             .map(|shared_stream| shared_stream.live_bytes.load(Ordering::Relaxed));
         shared.counters.read(live_bytes.sum())
+    }
+
+    /// Returns the latest measurement of the disk, without waiting for the writer thread.
+    #[must_use]
+    pub fn space(&self) -> Space {
+        if let WriterHandle::Inline(writer) = &self.inner.handle {
+            lock(writer).measure_space();
+        }
+        *lock(&self.inner.shared.space)
     }
 
     /// Starts a new segment even if the current one is not full. For tests and tools.
@@ -243,9 +253,6 @@ impl Log for FileLog {
     }
 
     fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
-        if self.submitted_len > 0 || self.pending_truncation > 0 {
-            self.send_pending();
-        }
         if let Some(update) = self.take_update() {
             return Poll::Ready(update);
         }
@@ -256,6 +263,8 @@ impl Log for FileLog {
                 none => *none = Some(cx.waker().clone()),
             }
         }
+        // If the queue is still full, this requests a wakeup, so the waker must be registered first.
+        self.send_pending();
         // Check again: the writer may have made progress before the waker was registered.
         self.take_update().map_or(Poll::Pending, Poll::Ready)
     }
@@ -311,6 +320,7 @@ impl WriterCommand {
 pub(crate) struct Shared {
     pub(crate) streams: Vec<SharedStream>,
     pub(crate) counters: Counters,
+    space: Mutex<Space>,
     failure: OnceLock<(io::ErrorKind, String)>,
 }
 
@@ -330,7 +340,8 @@ pub(crate) struct SharedStream {
 impl Default for Shared {
     fn default() -> Self {
         let streams = (0..MAX_STREAMS).map(|_| SharedStream::default()).collect();
-        Self { streams, counters: Counters::default(), failure: OnceLock::new() }
+        let space = Mutex::new(Space::UNLIMITED);
+        Self { streams, counters: Counters::default(), space, failure: OnceLock::new() }
     }
 }
 
@@ -352,6 +363,10 @@ impl Shared {
 
     pub(crate) fn failure(&self) -> Option<io::Error> {
         self.failure.get().map(|(kind, text)| io::Error::new(*kind, text.clone()))
+    }
+
+    pub(crate) fn set_space(&self, space: Space) {
+        *lock(&self.space) = space;
     }
 
     pub(crate) fn set_live_bytes(&self, stream: u32, bytes: u64) {
@@ -452,21 +467,18 @@ impl Drop for PoisonOnPanic {
 fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
     let _guard = PoisonOnPanic(writer.shared.clone());
     let mut batch = Vec::new();
+    let mut measured_at = Instant::now();
     loop {
-        let first = if writer.needs_mark() {
-            match queue.recv_timeout(Duration::from_millis(IDLE_MARK_DELAY_MS)) {
-                Ok(command) => command,
-                Err(RecvTimeoutError::Timeout) => {
-                    if !writer.flush_mark() {
-                        return;
-                    }
-                    continue;
-                }
-                Err(RecvTimeoutError::Disconnected) => break,
-            }
-        } else {
-            let Ok(command) = queue.recv() else { break };
-            command
+        if measured_at.elapsed() >= SPACE_INTERVAL {
+            writer.measure_space();
+            measured_at = Instant::now();
+        }
+        let mark_delay = Duration::from_millis(IDLE_MARK_DELAY_MS);
+        let timeout = if writer.needs_mark() { mark_delay } else { SPACE_INTERVAL };
+        let first = match queue.recv_timeout(timeout) {
+            Ok(command) => command,
+            Err(RecvTimeoutError::Timeout) => WriterCommand::FlushMark,
+            Err(RecvTimeoutError::Disconnected) => break,
         };
         let mut bytes = first.byte_len();
         batch.push(first);

@@ -1,26 +1,44 @@
-//! Recovery: scans the log, then resumes writing in a new segment.
+//! Recovery: scans the log, then replaces its last segment with a copy.
 //!
-//! Each record carries a *durable mark*: the highest position that was synced when it was written.
-//! The records that no mark covers, the *tail*, may exist only in the page cache. If an earlier
-//! sync failed, syncing them again would not write them. Recovery therefore copies the tail into
-//! the new segment before returning any records. The new header stores where the old segment ends,
-//! so no file is truncated.
+//! The last records may exist only in the page cache. If an earlier sync failed, syncing them again
+//! would not write them, so recovery copies them before returning any records. It copies the whole
+//! segment and recycles the old file, so a restart takes no additional space.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
 use protocol::Lsn;
 
 use crate::format::{
-    MAX_STREAMS, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader, StreamBounds,
-    segment_name,
+    MAX_STREAMS, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader, StreamBounds, segment_name,
 };
 use crate::log::{RecoveredStream, Shared};
 use crate::scan::Scan;
 use crate::segment_pool::{FreeSegment, SegmentPool, create_segment};
 use crate::writer::{LiveSegment, StreamState, Writer};
 use crate::{Config, Disk, Identity, OpenError};
+
+/// The free bytes that suffice to rewrite the small files of a data directory.
+const SMALL_FILES_BYTES: u64 = 1 << 20;
+
+/// Removes the free segments if the disk is too full to rewrite the identity file. Errors are left
+/// for recovery to report.
+pub(crate) fn free_space_to_start(disk: &dyn Disk) {
+    if disk.usage().is_some_and(|usage| usage.free_bytes < SMALL_FILES_BYTES)
+        && let Ok(scan) = Identity::peek(disk).and_then(|identity| Scan::read(disk, &identity))
+    {
+        remove_unused_files(disk, &scan);
+    }
+}
+
+/// Removes the segment files that are not part of the log. A failed removal is harmless, and is
+/// retried at the next start.
+fn remove_unused_files(disk: &dyn Disk, scan: &Scan) {
+    for name in &scan.unused_files {
+        let _ = disk.remove(name);
+    }
+}
 
 /// Creates the first segment of a new log.
 pub(crate) fn create_first_segment(
@@ -74,18 +92,16 @@ pub(crate) fn recover(
     Ok((writer, recovered))
 }
 
-/// Copies the tail into a new segment and returns a writer that continues there.
+/// Copies the last segment into a new one and returns a writer that continues there.
 fn resume_in_new_segment(
     disk: &Arc<dyn Disk>,
     identity: &Identity,
     config: &Config,
     scan: &mut Scan,
 ) -> io::Result<Writer> {
-    // Remove unused files first, to make space on a full disk. They are not part of the log, so a
-    // failed removal is harmless and is retried at the next open.
-    for name in scan.unused_files.drain(..) {
-        let _ = disk.remove(&name);
-    }
+    remove_unused_files(&**disk, scan);
+    let SegmentHeader { first_position, prev_checksum, .. } =
+        scan.segments.last().expect("a log has a segment").header;
     let number = scan.highest_segment + 1;
     let mut segments = VecDeque::new();
     for segment in scan.segments.drain(..) {
@@ -98,10 +114,7 @@ fn resume_in_new_segment(
             highest_lsns: segment.highest_lsns,
         });
     }
-    // If no durable mark covers any record of the last segment, even its header may exist only in
-    // the page cache. The new segment then replaces it entirely.
-    let unproven_segment = segments
-        .pop_back_if(|last: &mut LiveSegment| last.first_position == scan.tail.first_position);
+    let mut replaced = segments.pop_back().expect("a log has a segment");
     let mut writer = Writer {
         shared: Arc::new(Shared::default()),
         config: *config,
@@ -111,38 +124,32 @@ fn resume_in_new_segment(
         pool: SegmentPool::new(disk.clone(), *config, number + 1)?,
         offset: SEGMENT_HEADER_LEN,
         buffer: Vec::new(),
-        position: scan.tail.first_position - 1,
-        prev_checksum: scan.tail.prev_checksum,
-        durable_mark: scan.tail.first_position - 1,
+        position: first_position - 1,
+        prev_checksum,
+        durable_mark: first_position - 1,
         needs_mark: true,
         streams_to_notify: Vec::new(),
+        is_space_low: false,
     };
     let segment_len =
-        config.segment_bytes.max((SEGMENT_HEADER_LEN + scan.tail.frames.len()) as u64);
+        config.segment_bytes.max((SEGMENT_HEADER_LEN + scan.last_frames.len()) as u64);
     let FreeSegment { len, file, .. } = create_segment(&**disk, number, segment_len)?;
-    // The new header supersedes the old tail, so the copy must be synced before the header is
+    // The new header supersedes the old segment, so the copy must be synced before the header is
     // written.
-    let header =
-        writer.segment_header(number, len, scan.tail.first_position, scan.tail.prev_checksum);
-    let highest_lsns = writer.rewrite_tail(number, &mut scan.tail.frames);
-    if !scan.tail.frames.is_empty() {
-        file.write_at(SEGMENT_HEADER_LEN as u64, &scan.tail.frames)?;
+    let header = writer.segment_header(number, len, first_position, prev_checksum);
+    let highest_lsns = std::mem::take(&mut replaced.highest_lsns);
+    writer.rewrite_headers(number, &mut scan.last_frames);
+    if !scan.last_frames.is_empty() {
+        file.write_at(SEGMENT_HEADER_LEN as u64, &scan.last_frames)?;
         file.sync()?;
     }
     file.write_at(0, &header.encode())?;
     file.sync()?;
     writer.durable_mark = writer.position;
-    writer.offset += scan.tail.frames.len();
-    writer.segments.push_back(LiveSegment {
-        number,
-        len,
-        file,
-        first_position: scan.tail.first_position,
-        highest_lsns,
-    });
-    if let Some(replaced) = unproven_segment {
-        writer.pool.release(replaced.number, replaced.len, replaced.file);
-    }
+    writer.offset += scan.last_frames.len();
+    writer.segments.push_back(LiveSegment { number, len, file, first_position, highest_lsns });
+    writer.pool.release(replaced, writer.is_space_low);
+    writer.measure_space();
     // An empty batch reclaims the segments that are no longer needed.
     if !writer.write_batch(&mut Vec::new()) {
         return Err(writer.shared.failure().unwrap_or_else(|| io::Error::other("unknown error")));
@@ -165,28 +172,16 @@ fn stream_state(stream: &crate::scan::ScannedStream) -> StreamState {
 }
 
 impl Writer {
-    /// Re-encodes the tail's headers for segment `number`, keeping positions and payloads. Returns
-    /// each stream's highest LSN in the tail.
-    fn rewrite_tail(&mut self, number: u64, frames: &mut [u8]) -> BTreeMap<u32, u64> {
-        let mut highest_lsns = BTreeMap::new();
+    /// Re-encodes the record headers for segment `number`. Positions, durable marks and payloads stay
+    /// the same.
+    fn rewrite_headers(&mut self, number: u64, frames: &mut [u8]) {
         let mut offset = 0;
         while offset < frames.len() {
             let (old, _) = RecordHeader::decode(&frames[offset..]).expect("the scan verified it");
             self.position += 1;
-            let header = RecordHeader {
-                segment: number,
-                prev_checksum: self.prev_checksum,
-                durable_mark: self.durable_mark,
-                position: self.position,
-                ..old
-            };
+            let header = RecordHeader { segment: number, prev_checksum: self.prev_checksum, ..old };
             self.prev_checksum = header.encode(&mut frames[offset..]);
-            if old.kind == RecordKind::Data {
-                let entry = highest_lsns.entry(old.stream).or_insert(old.lsn);
-                *entry = old.lsn.max(*entry);
-            }
             offset += header.frame_len();
         }
-        highest_lsns
     }
 }

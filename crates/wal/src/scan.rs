@@ -36,22 +36,13 @@ pub(crate) struct ScannedStream {
     pub(crate) records: VecDeque<Option<Vec<u8>>>,
 }
 
-/// The valid records after the last durable mark. They may not have been synced.
-#[derive(Default)]
-pub(crate) struct Tail {
-    pub(crate) first_position: u64,
-    /// Header checksum of the record before the tail.
-    pub(crate) prev_checksum: u32,
-    /// Concatenated record frames.
-    pub(crate) frames: Vec<u8>,
-}
-
 /// The result of scanning a log.
 pub(crate) struct Scan {
     /// Oldest first; never empty.
     pub(crate) segments: Vec<ScannedSegment>,
     pub(crate) streams: Vec<ScannedStream>,
-    pub(crate) tail: Tail,
+    /// The concatenated frames of the valid records in the last segment.
+    pub(crate) last_frames: Vec<u8>,
     /// Segment files that are preallocated or no longer needed.
     pub(crate) unused_files: Vec<String>,
     pub(crate) highest_segment: u64,
@@ -96,7 +87,7 @@ impl Scan {
         let mut scan = Self {
             segments: Vec::new(),
             streams: (0..MAX_STREAMS).map(|_| ScannedStream::default()).collect(),
-            tail: Tail::default(),
+            last_frames: Vec::new(),
             unused_files: Vec::new(),
             highest_segment: headers.keys().next_back().copied().unwrap_or(0),
             torn_tail: None,
@@ -161,7 +152,7 @@ impl Scan {
         let is_oldest = self.segments.is_empty();
         for (stream, bounds) in self.streams.iter_mut().zip(&header.streams) {
             // Take `next_lsn` only from the oldest header. A header written by recovery already
-            // counts the copied tail that follows it.
+            // counts the copied records that follow it.
             if is_oldest && bounds.next_lsn > 0 {
                 stream.next_lsn = bounds.next_lsn;
                 stream.first_needed = bounds.first_needed;
@@ -265,7 +256,7 @@ impl Scan {
         }
     }
 
-    /// Classifies the end of the last segment as clean, torn or corrupt, and extracts the tail.
+    /// Classifies the end of the last segment as clean, torn or corrupt, and extracts its records.
     fn classify_tail(
         &mut self,
         bytes: &[u8],
@@ -285,15 +276,7 @@ impl Scan {
         {
             self.torn_tail = Some((name.to_owned(), cursor.offset));
         }
-        // Skip the records that the durable mark covers. The remaining ones are the tail.
-        let (mut offset, mut prev_checksum) = (SEGMENT_HEADER_LEN, scanned.header.prev_checksum);
-        let mut position = scanned.header.first_position;
-        while position <= self.durable_mark && offset < cursor.offset {
-            let (header, crc) = RecordHeader::decode(&bytes[offset..]).expect("verified earlier");
-            (offset, prev_checksum, position) = (offset + header.frame_len(), crc, position + 1);
-        }
-        let frames = bytes[offset..cursor.offset].to_vec();
-        self.tail = Tail { first_position: position, prev_checksum, frames };
+        self.last_frames = bytes[SEGMENT_HEADER_LEN..cursor.offset].to_vec();
         Ok(())
     }
 
@@ -440,21 +423,19 @@ fn link_segments(
     let newest =
         headers.iter().rev().find_map(|(number, header)| Some((*number, header.as_ref()?)));
     let mut proven = (0, 0);
-    // A header is synced before any record in its segment counts as durable. If a later file has no
-    // valid header, but a durable mark in it covers one of its own records, the header is corrupt.
+    // A later file without a valid header is a free segment, an interrupted copy of the last
+    // segment, or corrupt. Only a corrupt one has a durable mark beyond the end of the log.
     for number in headers.range(newest.map_or(0, |(number, _)| number + 1)..).map(|(n, _)| *n) {
         let file = segment_name(number);
         let bytes = read_file(disk, &file).map_err(OpenError::io(&dir, format!("read {file}")))?;
-        let mut lowest = u64::MAX;
         for header in record_headers(&bytes, number) {
-            lowest = lowest.min(header.position);
-            if header.durable_mark >= lowest {
-                return Err(corrupt_header(dir, file, lowest));
-            }
             proven = proven.max((header.durable_mark, number));
         }
     }
     let Some((newest, header)) = newest else {
+        if let (position @ 1.., number) = proven {
+            return Err(corrupt_header(dir, segment_name(number), position));
+        }
         let reason = "no log segment has a valid header".to_owned();
         return Err(OpenError::PartiallyInitialized { dir, reason });
     };

@@ -15,6 +15,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use protocol::mutants;
 
 use crate::format::segment_name;
+use crate::writer::LiveSegment;
 use crate::{Config, Disk, DiskFile};
 
 /// Bytes of zeros written and synced at once.
@@ -47,7 +48,7 @@ enum Job {
 
 /// The pool of free segments.
 pub(crate) struct SegmentPool {
-    disk: Arc<dyn Disk>,
+    pub(crate) disk: Arc<dyn Disk>,
     config: Config,
     ready: VecDeque<io::Result<FreeSegment>>,
     /// Number of segments requested from the preallocator and not yet received.
@@ -76,6 +77,7 @@ impl SegmentPool {
 
     /// Requests a new segment unless one is ready or in progress.
     pub(crate) fn replenish(&mut self) {
+        self.collect_results();
         if self.len() == 0 {
             let (number, len) = (self.allocate_number(), self.config.segment_bytes);
             self.submit(Job::Create { number, len });
@@ -89,17 +91,17 @@ impl SegmentPool {
 
     /// Returns the next free segment, extended to at least `len` bytes. Blocks until one is ready.
     pub(crate) fn take(&mut self, len: u64) -> io::Result<FreeSegment> {
-        self.replenish();
-        let mut segment = match (self.ready.pop_front(), &self.preallocator) {
-            (Some(segment), _) => segment?,
-            (None, Some(preallocator)) => {
-                self.in_progress -= 1;
-                preallocator.is_urgent.store(true, Ordering::Relaxed);
-                let segment = preallocator.results.recv();
-                preallocator.is_urgent.store(false, Ordering::Relaxed);
-                segment.map_err(|_| io::Error::other("the preallocator thread panicked"))??
+        // An earlier job may have failed for a reason that has passed, such as a full disk. Only the
+        // failure of a job that starts now is reported.
+        let mut segment = loop {
+            let is_new_job = self.len() == 0;
+            if is_new_job {
+                self.replenish();
             }
-            (None, None) => unreachable!("an inline pool runs jobs synchronously"),
+            match self.next_result() {
+                Err(_) if !is_new_job && !mutants::is_enabled("keeps-preallocation-error") => {}
+                result => break result?,
+            }
         };
         if segment.len < len {
             fill_with_zeros(&*segment.file, segment.len, len, None)?;
@@ -109,10 +111,37 @@ impl SegmentPool {
         Ok(segment)
     }
 
+    /// Waits for the result of the oldest job.
+    fn next_result(&mut self) -> io::Result<FreeSegment> {
+        if let Some(result) = self.ready.pop_front() {
+            return result;
+        }
+        let preallocator = self.preallocator.as_ref().expect("an inline job has finished");
+        self.in_progress -= 1;
+        preallocator.is_urgent.store(true, Ordering::Relaxed);
+        let result = preallocator.results.recv();
+        preallocator.is_urgent.store(false, Ordering::Relaxed);
+        result.map_err(|_| io::Error::other("the preallocator thread panicked"))?
+    }
+
+    /// Receives the finished segments, and forgets the failed jobs.
+    fn collect_results(&mut self) {
+        for result in self.preallocator.iter().flat_map(|thread| thread.results.try_iter()) {
+            self.in_progress -= 1;
+            self.ready.push_back(result);
+        }
+        if !mutants::is_enabled("keeps-preallocation-error") {
+            self.ready.retain(Result::is_ok);
+        }
+    }
+
     /// Recycles a segment that is no longer needed, or removes it if the pool is full or its size
-    /// differs.
-    pub(crate) fn release(&mut self, old_number: u64, len: u64, file: Arc<dyn DiskFile>) {
-        if self.len() < self.config.pool_segments && len == self.config.segment_bytes {
+    /// differs. While space is low, one segment fills the pool.
+    pub(crate) fn release(&mut self, old: LiveSegment, is_space_low: bool) {
+        let LiveSegment { number: old_number, len, file, .. } = old;
+        let capacity = if is_space_low { 1 } else { self.config.pool_segments };
+        self.collect_results();
+        if self.len() < capacity && len == self.config.segment_bytes {
             let segment = FreeSegment { number: self.allocate_number(), len, file };
             self.submit(Job::Recycle { old_number, segment });
         } else {
@@ -135,10 +164,6 @@ impl SegmentPool {
             None => self.ready.extend(run_job(&*self.disk, job, None)),
             Some(preallocator) => {
                 self.in_progress += usize::from(!matches!(job, Job::Remove { .. }));
-                while let Ok(segment) = preallocator.results.try_recv() {
-                    self.in_progress -= 1;
-                    self.ready.push_back(segment);
-                }
                 // Sending fails only if the thread panicked, which `take` reports.
                 let _ = preallocator.jobs.send(job);
             }
@@ -210,12 +235,12 @@ fn preallocate(
 ) -> io::Result<FreeSegment> {
     let name = segment_name(number);
     let file = disk.open(&name, true)?;
-    if let Err(error) = fill_with_zeros(&*file, 0, len, is_urgent).and_then(|()| file.sync()) {
+    let filled = fill_with_zeros(&*file, 0, len, is_urgent).and_then(|()| file.sync());
+    if let Err(error) = filled.and_then(|()| sync_directory(disk)) {
         // Do not leave a partial file on a disk that may be full.
         let _ = disk.remove(&name);
         return Err(error);
     }
-    sync_directory(disk)?;
     Ok(FreeSegment { number, len, file })
 }
 

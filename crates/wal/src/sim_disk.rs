@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use protocol::Rng;
 
-use crate::{Disk, DiskFile};
+use crate::{Disk, DiskFile, disk::DiskUsage};
 
 /// A kind of disk operation that a fault can target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -292,6 +292,14 @@ impl Disk for SimDisk {
         inner.check_fault(DiskOp::SyncDir)?;
         inner.apply(Change::SyncDir);
         Ok(())
+    }
+
+    fn usage(&self) -> Option<DiskUsage> {
+        let Inner { state, quota, .. } = &*self.inner();
+        let free_bytes = (*quota)?.saturating_sub(state.used_bytes());
+        let len = |inode| state.inodes[inode].cached.len() as u64;
+        let files = state.names.iter().map(|(name, inode)| (name.clone(), len(inode))).collect();
+        Some(DiskUsage { free_bytes, files })
     }
 }
 

@@ -46,6 +46,8 @@ pub struct Storage {
     pub seed: u64,
     /// The node's whole log, if it is on disk. Keeps it open and provides statistics.
     pub wal: Option<Arc<Wal>>,
+    /// The size of the replica's state at which its group refuses writes. Applies only with `wal`.
+    pub quota_bytes: u64,
 }
 
 impl Storage {
@@ -139,6 +141,7 @@ impl Storage {
                 ^ identity.disk.0,
             roster: roster.clone(),
             wal: Some(Arc::clone(&wal)),
+            quota_bytes: crate::space::DEFAULT_QUOTA_BYTES,
         };
         let storages = groups.iter().map(storage).collect();
         match by_group.keys().next() {
@@ -161,6 +164,7 @@ impl Storage {
             seed,
             roster: Arc::new(roster.expect("an empty disk has no corrupt roster")),
             wal: None,
+            quota_bytes: crate::space::DEFAULT_QUOTA_BYTES,
         }
     }
 }

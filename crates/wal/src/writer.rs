@@ -27,6 +27,7 @@ use crate::format::{
 };
 use crate::log::{Shared, WriterCommand};
 use crate::segment_pool::{FreeSegment, SegmentPool};
+use crate::space::Space;
 use crate::{Config, DiskFile, Identity};
 
 /// Maximum capacity, in bytes, that the write buffer keeps between batches.
@@ -86,6 +87,9 @@ pub(crate) struct Writer {
     pub(crate) needs_mark: bool,
     /// Streams with records in the current batch.
     pub(crate) streams_to_notify: Vec<u32>,
+    /// Whether the disk has no space for [`Config::max_segments`] further segments. The log then
+    /// keeps as few as it can.
+    pub(crate) is_space_low: bool,
 }
 
 impl Writer {
@@ -370,12 +374,26 @@ impl Writer {
 
 // Space reclamation.
 impl Writer {
+    /// Measures and publishes the disk's [`Space`], and retries a preallocation that lacked it.
+    pub(crate) fn measure_space(&mut self) {
+        let Some(usage) = self.pool.disk.usage() else { return };
+        let Config { segment_bytes, max_segments, .. } = self.config;
+        self.is_space_low = usage.free_bytes / segment_bytes < max_segments as u64;
+        let live_bytes = self.segments.iter().map(|live| live.len).sum();
+        let unwritten_bytes = self.current().len - self.offset as u64;
+        self.shared.set_space(Space::new(&usage, segment_bytes, live_bytes, unwritten_bytes));
+        if usage.free_bytes >= segment_bytes {
+            self.pool.replenish();
+        }
+    }
+
     /// Releases unneeded segments, and compacts while there are too many and it saves space.
     fn reclaim(&mut self) -> io::Result<()> {
         self.release_unneeded_segments();
+        let max_segments = if self.is_space_low { 2 } else { self.config.max_segments };
         // Compact each segment at most once. Further rounds would only copy the copies.
         for _ in 0..self.segments.len() {
-            if self.segments.len() <= self.config.max_segments || !self.is_worth_compacting() {
+            if self.segments.len() <= max_segments || !self.is_worth_compacting() {
                 break;
             }
             self.compact_oldest_segment()?;
@@ -399,7 +417,7 @@ impl Writer {
                 break;
             }
             if let Some(old) = self.segments.pop_front() {
-                self.pool.release(old.number, old.len, old.file);
+                self.pool.release(old, self.is_space_low);
             }
         }
     }

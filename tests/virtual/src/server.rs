@@ -83,6 +83,7 @@ impl ServerHost {
             })),
             seed: identity.incarnation ^ (u64::from(self.me.0) << 48) ^ self.disk_id.0,
             wal: Some(wal),
+            quota_bytes: u64::MAX,
         })
     }
 

@@ -21,6 +21,7 @@ mod sample_logs;
 mod scripts;
 mod sim_disk;
 mod snapshots;
+mod space;
 
 const DISK: protocol::DiskId = protocol::DiskId(0xC1);
 const NODE: NodeId = NodeId(1);
@@ -74,6 +75,7 @@ fn tiny_config() -> Config {
 sim::mutants! {
     "it::snapshots::failed_save_leaves_no_file" => [failed_snapshot_stays],
     "it::snapshots::incomplete_download_is_rejected" => [short_snapshot_accepted],
+    "it::space::briefly_full_disk_does_not_fail_log_later" => [keeps_preallocation_error],
     "it::crashes::every_small_workload_survives_every_crash" => [no_directory_sync],
     "it::crashes::failed_sync_is_never_reported_durable" => [retries_failed_sync],
     "it::crashes::stale_records_in_recycled_segment_are_ignored" => [stale_records_of_recycled_segment],

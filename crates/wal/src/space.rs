@@ -1,0 +1,99 @@
+//! The reserve of disk space, and the admission of writes that protects it.
+//!
+//! A node on a full disk must still be able to start, to delete and to compact. The log measures
+//! the [`Space`] beyond its own reserve. A store subtracts what it needs for compaction, and the
+//! rest is its *headroom*. A [`WriteBudget`] admits writes only while there is headroom.
+
+use std::time::Duration;
+
+use crate::{disk::DiskUsage, format::segment_number};
+
+/// The interval at which the space is measured and a [`WriteBudget`] is refilled.
+pub const SPACE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The default of [`Storage::quota_bytes`](crate::Storage::quota_bytes).
+pub const DEFAULT_QUOTA_BYTES: u64 = 8 << 30;
+
+/// The bytes of headroom needed to admit one byte within an interval. A byte is stored in the log
+/// and in three snapshots, and a measurement can be several intervals old.
+const HEADROOM_PER_BYTE: u64 = 16;
+
+/// The number of intervals without headroom after which writes are refused instead of delayed. A
+/// compaction that has just finished shows in the measurements by then.
+pub const GRACE_INTERVALS: u8 = 5;
+
+/// A measurement of a node's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Space {
+    /// The bytes beyond the log's reserve. Unfinished snapshots count as available.
+    pub available_bytes: u64,
+    /// The total size of the finished snapshots.
+    pub snapshot_bytes: u64,
+}
+
+impl Space {
+    /// The space of a disk that cannot be measured.
+    pub const UNLIMITED: Self = Self { available_bytes: u64::MAX, snapshot_bytes: 0 };
+
+    /// Computes the space from the size of the segments in use and of their unwritten end.
+    pub(crate) fn new(
+        usage: &DiskUsage,
+        segment_bytes: u64,
+        live_bytes: u64,
+        unwritten_bytes: u64,
+    ) -> Self {
+        let (mut log_bytes, mut unfinished_bytes, mut snapshot_bytes) = (0, 0, 0);
+        for (name, len) in &usage.files {
+            if segment_number(name).is_some() {
+                log_bytes += len;
+            } else if name.ends_with(".tmp") {
+                unfinished_bytes += len;
+            } else if name.starts_with("snap-") {
+                snapshot_bytes += len;
+            }
+        }
+        // Counting preallocated bytes as unused keeps the result steady when a segment begins.
+        let spare_bytes = u64::saturating_sub(log_bytes, live_bytes).min(segment_bytes);
+        let unused_bytes =
+            usage.free_bytes.saturating_add(unfinished_bytes + spare_bytes + unwritten_bytes);
+        // One segment to continue in, one to restart in, and a quarter for deletes.
+        let reserve = 2 * segment_bytes + segment_bytes / 4;
+        Self { available_bytes: unused_bytes.saturating_sub(reserve), snapshot_bytes }
+    }
+}
+
+/// The bytes of writes that a store admits until the next measurement. Unlimited before the first.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct WriteBudget {
+    bytes: u64,
+    /// The number of consecutive intervals without headroom.
+    empty_intervals: u8,
+}
+
+impl Default for WriteBudget {
+    fn default() -> Self {
+        Self { bytes: u64::MAX, empty_intervals: 0 }
+    }
+}
+
+impl WriteBudget {
+    /// Starts an interval with `headroom` bytes left.
+    pub fn refill(&mut self, headroom: u64) {
+        self.bytes = headroom.div_ceil(HEADROOM_PER_BYTE);
+        self.empty_intervals =
+            if headroom > 0 { 0 } else { self.empty_intervals.saturating_add(1) };
+    }
+
+    /// Charges a write. Returns `false` if the budget was already used up.
+    pub fn try_spend(&mut self, bytes: usize) -> bool {
+        let is_admitted = self.bytes > 0;
+        self.bytes = self.bytes.saturating_sub(bytes as u64);
+        is_admitted
+    }
+
+    /// Returns whether the store is out of space. If not, a rejected write should be retried.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.empty_intervals >= GRACE_INTERVALS
+    }
+}

@@ -1,0 +1,65 @@
+//! Disks that are full, or nearly so.
+
+use protocol::{Log, Lsn};
+use wal::conformance::await_durable;
+use wal::sim_disk::{DiskOp, Fault, FaultKind};
+use wal::{Config, Disk, FileLog, SimDisk, StreamId};
+
+use super::{inline_config, open_sim};
+
+fn write(log: &mut FileLog, lsn: u64) {
+    log.append(&[7; 900]);
+    log.submit();
+    await_durable(log, Lsn(lsn)).unwrap();
+}
+
+#[test]
+fn briefly_full_disk_does_not_fail_log_later() {
+    for inline in [true, false] {
+        let disk = SimDisk::new();
+        let (wal, _) = open_sim(&disk, Config { inline, ..inline_config() });
+        let (op, kind) = (Some(DiskOp::Create), FaultKind::Enospc);
+        disk.inject_fault(Fault { op, after: 0, kind, is_permanent: false });
+        let mut log = wal.stream(StreamId(0));
+        (1..=40).for_each(|lsn| write(&mut log, lsn));
+        assert!(disk.has_fault_fired());
+    }
+}
+
+#[test]
+fn restart_needs_no_free_space() {
+    let disk = SimDisk::new();
+    drop(open_sim(&disk, Config::small()));
+    disk.set_quota(Some(0));
+    disk.set_quota(Some(disk.usage().unwrap().files.iter().map(|(_, len)| len).sum()));
+    for lsn in 1..=20 {
+        let (wal, _) = open_sim(&disk, Config::small());
+        write(&mut wal.stream(StreamId(0)), lsn);
+        assert_eq!(wal.stats().live_bytes, 900 * lsn);
+    }
+}
+
+#[test]
+fn reserve_suffices_to_restart_write_and_reclaim() {
+    let config = Config { inline: true, max_segments: 16, ..Config::small() };
+    for quota_kib in (300..364).step_by(16) {
+        let disk = SimDisk::new();
+        disk.set_quota(Some(quota_kib << 10));
+        let (wal, _) = open_sim(&disk, config);
+        // An idle stream has a record in the oldest segment.
+        write(&mut wal.stream(StreamId(1)), 1);
+        let (mut log, mut lsn) = (wal.stream(StreamId(0)), 0);
+        while wal.space().available_bytes > 0 {
+            lsn += 1;
+            write(&mut log, lsn);
+        }
+        assert!(lsn > 130, "only {lsn} records fit");
+        drop((log, wal));
+        let (wal, _) = open_sim(&disk, config);
+        let mut log = wal.stream(StreamId(0));
+        (lsn + 1..lsn + 10).for_each(|lsn| write(&mut log, lsn));
+        log.truncate_prefix(Lsn(lsn));
+        wal.flush_mark();
+        assert!(wal.space().available_bytes > config.segment_bytes, "{:?}", wal.space());
+    }
+}
