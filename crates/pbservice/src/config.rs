@@ -8,7 +8,7 @@ use protocol::NodeId;
 pub const MAX_BATCH_ITEMS: usize = 1_024;
 /// The size at which a forward is full. Its last item may exceed the limit.
 pub const MAX_BATCH_BYTES: usize = 128 << 10;
-/// The slowest supported link for a state transfer, in bytes per second.
+/// The slowest supported link to the backup, in bytes per second.
 pub const MIN_BANDWIDTH: usize = 64 << 10;
 /// The maximum number of items that the backup has not acknowledged.
 pub const MAX_QUEUE_ITEMS: usize = 16_384;

@@ -13,6 +13,7 @@ mod timing;
 
 use protocol::{CallId, Core, Effects, Fork, ForkToken, Input, Responder, Time};
 use viewservice::{Member, Pinger, PingerEvent, Role, View, ViewNum};
+use wal::space::WriteBudget;
 
 use crate::{
     config::Config,
@@ -48,6 +49,7 @@ pub struct Replica {
     persister: Persister,
     /// While set, client requests are rejected as busy.
     is_disk_stalled: bool,
+    budget: WriteBudget,
 }
 
 impl Replica {
@@ -123,6 +125,8 @@ impl Replica {
             sessions: self.state.sessions().len() as u64,
             last,
             acked,
+            is_disk_stalled: self.is_disk_stalled,
+            is_full: self.budget.is_full(),
         }
     }
 
@@ -143,9 +147,10 @@ impl Replica {
     ) {
         match request {
             Request::Forward(forward) => self.on_forward(responder, forward, fx),
-            Request::Status => {
-                let status = NodeStatus { server: self.status(), log: None, connections: 0 };
-                fx.reply(responder, Reply::Status(Box::new(status)));
+            Request::Status => self.reply_status(responder, fx),
+            Request::Space(available_bytes) => {
+                self.on_space(available_bytes, fx);
+                self.reply_status(responder, fx);
             }
             Request::Digest => fx.reply(responder, Reply::Digest(self.digest())),
             Request::OpenSession(_) | Request::Submit(_) | Request::Get(_) => {
@@ -168,6 +173,11 @@ impl Replica {
             // Servers send requests to the view service but never serve them.
             Request::View(_) => ignore(Ignored::WrongService, fx),
         }
+    }
+
+    fn reply_status(&self, responder: Responder, fx: &mut Effects<Self>) {
+        let status = NodeStatus { server: self.status(), log: None, connections: 0 };
+        fx.reply_immediately(responder, status);
     }
 
     fn on_reply(&mut self, now: Time, call: CallId, reply: Reply, fx: &mut Effects<Self>) {
@@ -213,14 +223,14 @@ impl Replica {
             Role::Backup => {
                 step_down(old_role, fx);
                 // The local state is from an older view. The primary will send its own.
-                self.state = State::missing();
+                self.persister.retire(&mut self.state);
                 self.persister.log_wipe(fx);
                 self.role = RoleState::Backup(Position(0));
             }
             Role::Idle => {
                 if old_role != RoleState::Idle {
                     // The state becomes stale from now on and must never be served again.
-                    self.state = State::missing();
+                    self.persister.retire(&mut self.state);
                 }
                 step_down(old_role, fx);
             }
@@ -299,6 +309,7 @@ impl Fork for Replica {
             state: self.state.clone(),
             persister: self.persister.clone(),
             is_disk_stalled: self.is_disk_stalled,
+            budget: self.budget.clone(),
         }
     }
 }

@@ -308,6 +308,9 @@ pub enum RequestError {
     /// Not applied: the session has already applied a higher sequence number.
     #[error("stale request: the session has applied a newer one")]
     StaleRequest,
+    /// Not applied: the primary's disk is nearly full. Deletes are still accepted.
+    #[error("the store is out of space")]
+    NoSpace,
 }
 
 /// A rejection that may be sent without waiting for the log.
@@ -317,6 +320,8 @@ pub enum EarlyRejection {
     NotPrimary(ViewNum),
     /// [`RequestError::Busy`].
     Busy,
+    /// [`RequestError::NoSpace`].
+    NoSpace,
 }
 
 impl Immediate for EarlyRejection {
@@ -328,6 +333,7 @@ impl From<EarlyRejection> for Reply {
         Self::Client(Err(match rejection {
             EarlyRejection::NotPrimary(known) => RequestError::NotPrimary(known),
             EarlyRejection::Busy => RequestError::Busy,
+            EarlyRejection::NoSpace => RequestError::NoSpace,
         }))
     }
 }
@@ -370,6 +376,10 @@ pub struct Status {
     pub last: Position,
     /// The last position that the backup has acknowledged.
     pub acked: Position,
+    /// Whether a record has been waiting too long for the disk.
+    pub is_disk_stalled: bool,
+    /// Whether the server is out of space. As primary it then refuses all writes but deletes.
+    pub is_full: bool,
 }
 
 /// The status of a running server, with log and network statistics.
@@ -381,6 +391,16 @@ pub struct NodeStatus {
     pub log: Option<LogStatus>,
     /// The number of connections accepted since startup.
     pub connections: u64,
+}
+
+impl Immediate for NodeStatus {
+    const SAFE_BECAUSE: &'static str = "it is diagnostic and promises nothing";
+}
+
+impl From<NodeStatus> for Reply {
+    fn from(status: NodeStatus) -> Self {
+        Self::Status(Box::new(status))
+    }
 }
 
 /// A hash of a server's state, for comparing primary and backup.
@@ -414,6 +434,9 @@ pub enum Request {
     /// An outgoing request to the view service.
     #[serde(skip)]
     View(viewservice::Request),
+    /// Local: reports the [available bytes](wal::space::Space::available_bytes) of the disk.
+    #[serde(skip)]
+    Space(u64),
 }
 
 impl From<Forward> for Request {
@@ -483,7 +506,8 @@ pub enum Record {
     Joined(Incarnation),
     /// This incarnation starts with a complete, empty state.
     Initialized(Incarnation),
-    /// This incarnation became a backup and discarded its state. Earlier records are obsolete.
+    /// This incarnation became a backup and gave up its state. Earlier records are kept until the
+    /// new state is complete.
     Wiped(Incarnation),
     /// A checkpoint begins; its chunks follow between the operations. Lists the incarnations whose
     /// state it includes.

@@ -92,7 +92,7 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, Open
     let founding = Founding::open(&network, me, &BTreeMap::new(), Some(parent), roster);
     let founding = founding.await.map_err(OpenError::Roster)?;
     let server = net::Server::new(founding.identity());
-    let clients = client_service(&handle, StatusSources { wal, counters: server.counters() });
+    let clients = client_service(&handle, StatusSources { wal: wal.clone(), counters: server.counters() });
     let server = server.mount(SERVICE, clients).mount(PEER_SERVICE, peer_service(&handle));
     let mut node = server.start(listener);
     let transport = ReplicaTransport::new(network, founding.identity(), view_addr, seed);
@@ -111,7 +111,18 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, Open
     node.tasks.spawn_fallible(Box::pin(async move {
         superseded_rx.recv().await.map_or(Ok(()), |by| Err(io::Error::other(Superseded(by))))
     }));
+    if let Some(wal) = wal {
+        node.tasks.spawn_fallible(Box::pin(report_space(wal, handle.clone())));
+    }
     Ok(node.with_handle(handle))
+}
+
+/// Keeps the replica informed of the space on its disk.
+async fn report_space(wal: Arc<Wal>, handle: ReplicaHandle) -> io::Result<()> {
+    while handle.request(None, Request::Space(wal.space().available_bytes)).await.is_ok() {
+        tokio::time::sleep(wal::space::SPACE_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// The sources of the status fields that the core does not know.

@@ -15,6 +15,7 @@ pub enum RequestStatus {
     /// The request was already applied, with this response.
     Duplicate(Response),
     /// The session has applied a newer request, so the client no longer waits for this one.
+    /// Sequence number 0, which precedes the first request, is always stale.
     StaleRequest,
     /// The session is unknown, and so is whether the request was applied.
     SessionExpired,
@@ -76,7 +77,9 @@ impl Sessions {
         match self.rows.get(&session) {
             None => RequestStatus::SessionExpired,
             Some(entry) if seq > entry.seq => RequestStatus::New,
-            Some(entry) if seq == entry.seq => RequestStatus::Duplicate(entry.response),
+            Some(entry) if seq == entry.seq && seq > SeqNum(0) => {
+                RequestStatus::Duplicate(entry.response)
+            }
             Some(_) => RequestStatus::StaleRequest,
         }
     }

@@ -269,6 +269,14 @@ impl<S: SystemUnderTest> World<S> {
         self.schedule(Duration::ZERO, Event::ClientRequest { node, request_id, request });
     }
 
+    /// Crashes `node` and replaces its log, as if its directory were restored from a copy.
+    pub fn replace_log(&mut self, node: NodeId, records: Vec<Record<S::Core>>) {
+        self.crash(node);
+        if let Some(state) = self.nodes.get_mut(&node) {
+            state.durable = records;
+        }
+    }
+
     /// Returns the number of durable records on `node`.
     #[must_use]
     pub fn durable_count(&self, node: NodeId) -> usize {

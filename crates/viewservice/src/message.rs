@@ -219,8 +219,9 @@ impl fmt::Display for Outage {
         // The service does not know whether the servers have disks, so cover every case.
         write!(
             f,
-            "Reconnect a server that has the data, or restart it with its disk. If it had no \
-             disk, the data is lost: create a new store with a new view service directory"
+            "Reconnect a server that has the data, or restart it with its disk. If it has no \
+             disk, create a new store with a new view service directory; `synod wal export` reads \
+             an older copy of the data from another server's directory"
         )
     }
 }

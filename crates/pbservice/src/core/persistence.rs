@@ -2,19 +2,29 @@
 //!
 //! The log also lists the *incarnations* (runs of this server) that wrote it. After a restart, the
 //! server reports them to the view service in order to inherit their role.
+//!
+//! A new backup keeps its last complete state, the *old copy*, until the new one has arrived. The
+//! old copy is never served. An operator can export it if the primary's disk fails meanwhile.
 
-use protocol::{Effects, Lsn};
+use protocol::{Effects, Lsn, mutants};
 use viewservice::{Incarnation, MAX_INHERITED, Pinger, View};
+use wal::space::WriteBudget;
 
 use super::{Replica, RoleState};
 use crate::{
     config::Config,
-    message::{Item, MAX_CHUNK_BYTES, Record},
+    message::{ITEM_OVERHEAD, Item, MAX_CHUNK_BYTES, Record},
     state::{State, TransferProgress},
 };
 
 /// The bytes of operations logged between two chunks of a checkpoint.
 const CHUNK_INTERVAL: usize = MAX_CHUNK_BYTES / 4;
+
+/// The number of checkpoint chunks that each measurement adds while space is short.
+const CHUNKS_PER_MEASUREMENT: usize = 8;
+
+/// The owner of a copy from which no server may inherit. The view service never issues this number.
+const STALE_COPY: Incarnation = Incarnation(0);
 
 /// Writes a server's log records. Does nothing for an in-memory server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -33,6 +43,11 @@ pub(super) struct Persister {
     checkpoint: Option<(TransferProgress, Lsn)>,
     /// Bytes of operations logged since the checkpoint's last chunk.
     bytes_since_chunk: usize,
+    old_copy: Option<State>,
+    /// The latest [`Record::Wiped`], while the old copy precedes it in the log.
+    wiped_lsn: Option<Lsn>,
+    /// Bytes of unfinished transfers between the old copy and the latest [`Record::Wiped`].
+    abandoned_bytes: usize,
 }
 
 impl Persister {
@@ -46,6 +61,9 @@ impl Persister {
             bytes_since_checkpoint: 0,
             checkpoint: None,
             bytes_since_chunk: 0,
+            old_copy: None,
+            wiped_lsn: None,
+            abandoned_bytes: 0,
         }
     }
 
@@ -73,12 +91,51 @@ impl Persister {
         }
     }
 
-    /// Logs that the state was discarded, and truncates the log.
+    /// Empties `state`, and keeps it as the old copy if it was complete.
+    pub(super) fn retire(&mut self, state: &mut State) {
+        let state = std::mem::replace(state, State::missing());
+        let logged_bytes = std::mem::take(&mut self.bytes_since_checkpoint);
+        if self.is_durable && state.is_complete() && !state.is_unused() {
+            (self.old_copy, self.abandoned_bytes) = (Some(state), 0);
+        } else {
+            self.abandoned_bytes += logged_bytes;
+        }
+    }
+
+    /// Logs that the state was given up for a transfer.
     pub(super) fn log_wipe(&mut self, fx: &mut Effects<Replica>) {
-        if let Some(incarnation) = self.reset() {
-            let start_lsn = fx.save(Record::Wiped(incarnation));
-            self.is_init_logged = false;
-            fx.truncate_log(start_lsn);
+        let Some(incarnation) = self.reset() else { return };
+        let start_lsn = fx.save(Record::Wiped(incarnation));
+        self.is_init_logged = false;
+        self.wiped_lsn = Some(start_lsn);
+        self.abandoned_bytes += ITEM_OVERHEAD;
+        let old_copy = self.old_copy.as_ref();
+        let Some(old_copy) = old_copy.filter(|_| !mutants::is_enabled("drops-old-copy-early"))
+        else {
+            return self.drop_old_copy(fx);
+        };
+        if self.abandoned_bytes <= self.checkpoint_bytes.max(old_copy.transfer_bytes()) {
+            return;
+        }
+        // Failed transfers must not fill the disk, so the old copy moves past them.
+        fx.save(Record::Wiped(STALE_COPY));
+        fx.save(Record::Items(vec![old_copy.begin_transfer()]));
+        let mut progress = TransferProgress::start();
+        while progress != TransferProgress::Complete {
+            let (chunk, next) = old_copy.next_chunk(&progress);
+            fx.save(Record::Items(vec![chunk]));
+            progress = next;
+        }
+        self.wiped_lsn = Some(fx.save(Record::Wiped(incarnation)));
+        self.abandoned_bytes = 0;
+        fx.truncate_log(start_lsn);
+    }
+
+    /// Discards everything before the current transfer, once the records so far are durable.
+    fn drop_old_copy(&mut self, fx: &mut Effects<Replica>) {
+        if let Some(wiped_lsn) = self.wiped_lsn.take() {
+            (self.old_copy, self.abandoned_bytes) = (None, 0);
+            fx.truncate_log(wiped_lsn);
         }
     }
 
@@ -107,9 +164,18 @@ impl Persister {
         if !state.is_complete() {
             return;
         }
-        if self.checkpoint.is_none()
-            && self.bytes_since_checkpoint > self.checkpoint_bytes.max(2 * state.transfer_bytes())
-        {
+        self.drop_old_copy(fx);
+        self.advance_checkpoint(self.checkpoint_bytes.max(2 * state.transfer_bytes()), state, fx);
+    }
+
+    /// Starts a checkpoint if the log exceeds `max_log_bytes`, and writes the chunks that are due.
+    fn advance_checkpoint(
+        &mut self,
+        max_log_bytes: usize,
+        state: &State,
+        fx: &mut Effects<Replica>,
+    ) {
+        if self.checkpoint.is_none() && self.bytes_since_checkpoint > max_log_bytes {
             let start_lsn = fx.save(Record::Checkpoint(self.incarnations.clone()));
             self.bytes_since_checkpoint = 0;
             self.save(vec![state.begin_transfer()], fx);
@@ -153,11 +219,43 @@ fn push_incarnation(incarnations: &mut Vec<Incarnation>, incarnation: Incarnatio
 }
 
 impl Replica {
+    /// Returns the newest complete state that this server has. It may lack acknowledged writes.
+    #[must_use]
+    pub fn last_complete_state(&self) -> Option<&State> {
+        if self.state.is_complete() { Some(&self.state) } else { self.persister.old_copy.as_ref() }
+    }
+
+    /// Refills the write budget, and frees log space if it is short.
+    pub(super) fn on_space(&mut self, available_bytes: u64, fx: &mut Effects<Self>) {
+        let (persister, state_bytes) = (&mut self.persister, self.state.transfer_bytes());
+        // Reserve a checkpoint and the operations between its chunks.
+        let written = persister.checkpoint.as_ref().map_or(0, |_| persister.bytes_since_checkpoint);
+        let reserve = state_bytes.saturating_sub(written) + state_bytes / 2;
+        let headroom = available_bytes.saturating_sub(reserve as u64);
+        self.budget.refill(headroom);
+        if self.role == RoleState::Idle || self.is_disk_stalled {
+            return;
+        }
+        if !self.state.is_complete() {
+            // Without the old copy's space, the transfer could never finish.
+            if available_bytes == 0 && persister.bytes_since_checkpoint > 0 {
+                persister.drop_old_copy(fx);
+            }
+        } else if headroom < persister.bytes_since_checkpoint.max(state_bytes) as u64
+            && available_bytes >= state_bytes.saturating_sub(written) as u64
+        {
+            // Writes may be refused, so they cannot be relied on to advance the checkpoint.
+            persister.bytes_since_chunk += CHUNKS_PER_MEASUREMENT * CHUNK_INTERVAL;
+            let max_garbage = (headroom as usize).max(state_bytes / 8).max(CHUNK_INTERVAL);
+            persister.advance_checkpoint(state_bytes + max_garbage, &self.state, fx);
+        }
+    }
+
     /// Rebuilds a server from its log. Pass no records for a new server.
     pub fn recover(config: Config, records: impl IntoIterator<Item = (Lsn, Record)>) -> Self {
         let mut persister = Persister::new(&config);
         let mut state = State::missing();
-        for (_, record) in records {
+        for (lsn, record) in records {
             match record {
                 Record::Joined(incarnation) => {
                     push_incarnation(&mut persister.incarnations, incarnation)
@@ -167,7 +265,8 @@ impl Replica {
                     persister.incarnations = vec![incarnation];
                 }
                 Record::Wiped(incarnation) => {
-                    state = State::missing();
+                    persister.retire(&mut state);
+                    persister.wiped_lsn = Some(lsn);
                     persister.incarnations = vec![incarnation];
                 }
                 Record::Checkpoint(incarnations) => persister.incarnations = incarnations,
@@ -179,10 +278,12 @@ impl Replica {
                 }
             }
         }
-        let is_complete = state.is_complete() && config.is_durable;
-        let inherited = if is_complete { persister.incarnations.clone() } else { Vec::new() };
+        let is_stale = persister.incarnations.contains(&STALE_COPY);
+        let can_inherit = state.is_complete() && config.is_durable && !is_stale;
+        let inherited = if can_inherit { persister.incarnations.clone() } else { Vec::new() };
         let pinger = Pinger::new(config.me, config.addr.clone(), inherited);
         let (view, role) = (View::default(), RoleState::Idle);
-        Self { config, pinger, view, role, state, persister, is_disk_stalled: false }
+        let budget = WriteBudget::default();
+        Self { config, pinger, view, role, state, persister, is_disk_stalled: false, budget }
     }
 }

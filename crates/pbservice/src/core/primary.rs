@@ -15,8 +15,8 @@ use super::{
 use crate::{
     config::{FORWARD_BACKOFF, MAX_PENDING_BYTES, MAX_PENDING_REPLIES},
     message::{
-        ClientReply, EarlyRejection, ForwardError, ForwardReply, Ignored, Item, Position, Reply,
-        Request, RequestError, ServerRole,
+        ClientReply, Command, EarlyRejection, ForwardError, ForwardReply, ITEM_OVERHEAD, Ignored,
+        Item, Position, Reply, Request, RequestError, ServerRole,
     },
     sessions::RequestStatus,
     state::{Outcome, TransferProgress},
@@ -110,11 +110,6 @@ impl Primary {
 
     pub(super) fn memory_bytes(&self) -> usize {
         self.stream.bytes() + self.pending_bytes
-    }
-
-    /// Returns whether the backup has timed out without progress.
-    pub(super) fn has_lost_backup(&self, now: Time) -> bool {
-        self.stream.has_timed_out(now, matches!(self.phase, Phase::Transferring(_)))
     }
 
     /// Returns the newest known view number if this primary is fenced.
@@ -221,6 +216,14 @@ impl Replica {
             }
             Request::Submit(submit) => match self.state.classify(submit.session, submit.seq) {
                 RequestStatus::New => {
+                    let is_admitted = self.budget.try_spend(ITEM_OVERHEAD + submit.command.size());
+                    if !is_admitted && !matches!(submit.command, Command::Delete(_)) {
+                        let rejection = match self.budget.is_full() {
+                            true => EarlyRejection::NoSpace,
+                            false => EarlyRejection::Busy,
+                        };
+                        return fx.reply_immediately(responder, rejection);
+                    }
                     let (session, seq, command) = (submit.session, submit.seq, submit.command);
                     let item = Item::Apply { session, seq, command };
                     return self.apply_and_forward(now, responder, item, fx);
@@ -230,7 +233,7 @@ impl Replica {
                 RequestStatus::SessionExpired => Err(RequestError::SessionExpired),
             },
             Request::Get(get) => Ok(ClientReply::Value(self.state.get(&get.key).cloned())),
-            Request::Status | Request::Digest | Request::Forward(_) | Request::View(_) => return,
+            _ => return,
         };
         if mutants::is_enabled("answers-a-get-without-its-backup") {
             return fx.reply(responder, Reply::Client(reply));

@@ -6,8 +6,8 @@ use protocol::{CallId, Time};
 
 use crate::{
     config::{
-        BACKUP_TIMEOUT, MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_QUEUE_BYTES, MAX_QUEUE_CHUNKS,
-        MAX_QUEUE_ITEMS, forward_timeout,
+        MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_QUEUE_BYTES, MAX_QUEUE_CHUNKS, MAX_QUEUE_ITEMS,
+        forward_timeout,
     },
     message::{Item, Position},
 };
@@ -159,13 +159,9 @@ impl Stream {
         AckResult::Valid
     }
 
-    /// Returns whether the backup has made no progress for too long.
-    ///
-    /// No client waits during a transfer, so the timeout then grows with the batch size to allow
-    /// for slow links.
-    pub(crate) fn has_timed_out(&self, now: Time, is_transferring: bool) -> bool {
-        let timeout =
-            if is_transferring { forward_timeout(self.batch_bytes) } else { BACKUP_TIMEOUT };
-        !self.queue.is_empty() && now.since(self.last_progress) > timeout
+    /// Returns whether the backup has made no progress for too long. The timeout grows with the
+    /// batch size, to allow for slow links.
+    pub(crate) fn has_timed_out(&self, now: Time) -> bool {
+        !self.queue.is_empty() && now.since(self.last_progress) > forward_timeout(self.batch_bytes)
     }
 }

@@ -29,7 +29,7 @@ impl Replica {
     /// Sends the ping and the forward, if due.
     pub(super) fn on_timer(&mut self, now: Time, fx: &mut Effects<Self>) {
         let is_backup_lost = match &self.role {
-            RoleState::Primary(primary) => primary.has_lost_backup(now),
+            RoleState::Primary(primary) => primary.stream.has_timed_out(now),
             RoleState::Idle | RoleState::Backup(_) => false,
         };
         let adopted: ViewNum = self.view.number;

@@ -119,6 +119,8 @@ fn status() -> NodeStatus {
         sessions: 3,
         last: Position(300),
         acked: Position(4),
+        is_disk_stalled: false,
+        is_full: true,
     };
     let log = LogStatus {
         syncs: 1,
@@ -148,7 +150,7 @@ fn golden_bytes_of_every_message() {
         "status" => Request::Status,
         "digest" => Request::Digest,
         "forward" => Request::Forward(_),
-        "local" => Request::View(_),
+        "local" => Request::View(_) | Request::Space(_),
     );
     // Omit the last variant, which is never serialized.
     golden.add_messages(&requests, (name_of, &names[..6]));
@@ -168,6 +170,7 @@ fn golden_bytes_of_every_message() {
         Reply::Client(Err(RequestError::TooLarge)),
         Reply::Client(Err(RequestError::SessionExpired)),
         Reply::Client(Err(RequestError::StaleRequest)),
+        Reply::Client(Err(RequestError::NoSpace)),
         Reply::Status(Box::new(status())),
         Reply::Digest(digest),
         Reply::Forward(Ok(ForwardReply { view: ViewNum(300), up_to: Position(70_001) })),
@@ -185,6 +188,7 @@ fn golden_bytes_of_every_message() {
         "busy" => Reply::Client(Err(RequestError::Busy)),
         "too large" => Reply::Client(Err(RequestError::TooLarge)),
         "session expired" => Reply::Client(Err(RequestError::SessionExpired)),
+        "no space" => Reply::Client(Err(RequestError::NoSpace)),
         "stale request" => Reply::Client(Err(RequestError::StaleRequest)),
         "status reply" => Reply::Status(_),
         "digest reply" => Reply::Digest(_),

@@ -132,9 +132,17 @@ impl ViewState {
         let backup = self.view.backup.as_ref();
         let live_backup = backup.filter(|_| !suspicions.is_backup_dead);
 
-        // The primary has restarted. With its disk it still has all data, so it needs no
-        // acknowledgment. Without its disk the backup takes over, if known to be synced.
+        // The primary has restarted. With its disk it needs no acknowledgment. Without its disk
+        // the backup takes over, if known to be synced.
         if ping.inherits_from(primary.member) {
+            // A synced backup that kept running is the better source: the primary's disk may be
+            // failing, or restored from an old image. The backup takes over at its next ping.
+            if is_acknowledged
+                && live_backup.is_some()
+                && !mutants::is_enabled("prefers-restarted-primary")
+            {
+                return None;
+            }
             let backup = live_backup.cloned().or_else(candidate);
             return Some((ping.server.clone(), backup));
         }

@@ -58,6 +58,24 @@ fn primary_restarted_with_disk_stays_primary() {
     assert_eq!(harness.restart_with_disk(1).role(harness.member(2)), Role::Primary);
 }
 
+#[test]
+fn restarted_primary_yields_to_synced_backup_unless_it_is_silent() {
+    for (is_backup_alive, expected) in [(true, (3, 2, 1)), (false, (3, 1, 0))] {
+        let mut harness = Harness::pair();
+        let inherited = vec![harness.member(1).incarnation];
+        assert_eq!(harness.restart_with_disk(1).number, ViewNum(2));
+        for _ in 0..7 {
+            harness.advance_ms(100);
+            let ping = Ping { inherited: inherited.clone(), ..harness.make_ping(1, 2) };
+            harness.try_ping(ping).expect("ping");
+            if is_backup_alive {
+                harness.ping(2, 2);
+            }
+        }
+        assert_eq!(harness.summary(), expected);
+    }
+}
+
 /// Each run of a server is an *incarnation*. One that crashes before its first ping must not keep
 /// the next from inheriting the role.
 #[test]

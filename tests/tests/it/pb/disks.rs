@@ -23,6 +23,8 @@ struct ShadowDisk {
 #[derive(Debug, Default)]
 pub struct ShadowDisks {
     shadows: BTreeMap<NodeId, ShadowDisk>,
+    /// The members whose disks were replaced with an older copy, and so may lack writes.
+    pub(super) rolled_back: Vec<viewservice::Member>,
 }
 
 impl ShadowDisks {
@@ -47,6 +49,12 @@ impl ShadowDisks {
                 | Record::Service(_) => {}
             }
         }
+    }
+
+    /// Notes that the disk of `member` was replaced with an older copy.
+    pub fn on_rolled_back(&mut self, member: viewservice::Member) {
+        self.shadows.remove(&member.node);
+        self.rolled_back.push(member);
     }
 
     /// Returns the durable state of `node`.

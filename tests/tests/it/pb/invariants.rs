@@ -313,6 +313,7 @@ impl PbChecker {
                 })?;
             }
             if self.is_durable
+                && !disks.rolled_back.contains(&member)
                 && let Some(state) = disks.state(member.node)
             {
                 self.check_has_acknowledged_writes(state).map_err(|reason| {

@@ -437,3 +437,34 @@ fn durable_pair_recovers_from_total_power_loss() {
         cluster.quiesce_and_verify();
     });
 }
+
+/// Under a random workload, the primary or the backup restarts from an earlier copy of its disk.
+#[test]
+fn restored_directory_loses_no_writes() {
+    scenario(20, |seed| {
+        let mut rng = Rng::new(seed).fork(0x8226);
+        let params = Params {
+            is_durable: true,
+            checkpoint_bytes: 500 << rng.below(8),
+            ..Params::new(2 + (seed % 2) as u16)
+        };
+        let mut cluster = PbCluster::paired(params, reliable_plan(seed));
+        let clients = cluster.add_clients(3);
+        let mut images = BTreeMap::<NodeId, Vec<_>>::new();
+        for _ in 0..4 {
+            let (primary, backup) = cluster.wait_until_paired(Duration::from_secs(5));
+            let victim = NodeId(if rng.chance(700) { primary } else { backup });
+            let images = images.entry(victim).or_default();
+            images.push(cluster.world.view().durable(victim).to_vec());
+            let duration = rng.between(Duration::from_millis(5), Duration::from_millis(200));
+            cluster.run_workload(&clients, duration, &mut |_, n| random_action(&mut rng, 5, n));
+            let member = cluster.inspect_server(victim.0, |server| server.member()).flatten();
+            let image = images[rng.below(images.len() as u64) as usize].clone();
+            cluster.world.replace_log(victim, image);
+            cluster.world.system.disks.on_rolled_back(member.expect("the server has joined"));
+            cluster.run_for(rng.between(Duration::ZERO, Duration::from_millis(700)));
+            cluster.restart(victim.0);
+        }
+        cluster.quiesce_and_verify();
+    });
+}

@@ -207,7 +207,7 @@ fn only_complete_state_is_inherited() {
 }
 
 #[test]
-fn becoming_backup_durably_discards_old_state() {
+fn new_backup_no_longer_inherits_old_state() {
     let (harness, ..) = run_workload(1, 30);
     let second = Member { incarnation: Incarnation(7), ..member(1) };
     let mut backup = Harness::durable(second, CHECKPOINT_BYTES, harness.disk.clone());
@@ -216,7 +216,6 @@ fn becoming_backup_durably_discards_old_state() {
     let third = Member { incarnation: Incarnation(8), ..member(1) };
     let restarted = Harness::durable(third, CHECKPOINT_BYTES, disk);
     assert!(!restarted.core().state().is_complete() && restarted.last_ping().inherited.is_empty());
-    assert!(backup.truncations.len() == 1, "the log was truncated");
 }
 
 #[test]
@@ -242,4 +241,73 @@ fn pings_and_replies_wait_for_durability() {
     let has_replied = std::iter::from_fn(|| raw_node.next_action())
         .any(|action| matches!(action, Action::Reply { request_id: 5, .. }));
     assert!(has_replied);
+}
+
+/// Returns the size of the items that the log holds now.
+fn log_bytes(harness: &Harness) -> usize {
+    let bytes = |(_, record): &(Lsn, Record)| match record {
+        Record::Items(items) => items.iter().map(Item::size).sum(),
+        _ => 0,
+    };
+    retained(harness, Lsn(u64::MAX)).iter().map(bytes).sum()
+}
+
+#[test]
+fn old_copy_survives_failed_transfers_in_bounded_log() {
+    let (mut server, ..) = run_workload(1, 30);
+    let (old_copy, start) = (server.core().state().clone(), server.disk.len());
+    let max_bytes = log_bytes(&server) + 3 * CHECKPOINT_BYTES.max(old_copy.transfer_bytes());
+    let deliver = |server: &mut Harness, first, items| {
+        let view = server.core().view().number;
+        let forward = Forward { view, from: member(2), first: Position(first), items };
+        server.deliver_forward(Some(NodeId(2)), forward).expect("the forward is accepted");
+    };
+    server.deliver_view(view(2, &[member(2)]));
+    for number in 3..40 {
+        server.deliver_view(view(number, &[member(2), member(1)]));
+        let keys = Item::Keys { pairs: vec![(b("new"), vec![0; 30_000].into())], up_to: None };
+        deliver(&mut server, 1, vec![Item::Begin { sessions_opened: 1, clock: 1 }, keys]);
+        assert!(log_bytes(&server) < max_bytes, "view {number}");
+    }
+    for (up_to, _) in &server.disk[start..] {
+        let restarted = Harness::durable(member(1), CHECKPOINT_BYTES, retained(&server, *up_to));
+        assert_eq!(restarted.last_ping().inherited, []);
+        assert!(restarted.core().last_complete_state() == Some(&old_copy), "up to {up_to:?}");
+    }
+    deliver(&mut server, 3, vec![Item::Sessions { rows: Vec::new(), up_to: None }]);
+    assert!(log_bytes(&server) < 31_000, "only the new state is left");
+}
+
+#[test]
+fn full_primary_refuses_puts_until_deletes_free_space() {
+    const DISK_BYTES: usize = 1 << 20;
+    let (mut primary, ..) = run_workload(1, 0);
+    let mut seq = 0;
+    let mut write = |command: Command| loop {
+        let available = DISK_BYTES.checked_sub(log_bytes(&primary)).expect("the log fits");
+        primary.send(Request::Space(available as u64));
+        seq += 1;
+        match primary.call(submit(seq, command.clone())) {
+            Err(RequestError::Busy) => {}
+            result => return result,
+        }
+    };
+    let large = |key: usize| put(&key.to_string(), &"v".repeat(10_000));
+    let count = (0..200).take_while(|key| write(large(*key)).is_ok()).count();
+    assert!(count > 35, "only {count} values fit");
+    assert_eq!(write(large(count)), Err(RequestError::NoSpace));
+    (0..count / 3).for_each(|key| assert!(write(Command::Delete(b(&key.to_string()))).is_ok()));
+    // Overwriting never fills the disk.
+    (0..200).for_each(|_| assert!(write(large(0)).is_ok()));
+}
+
+#[test]
+fn status_reports_stalled_disk_without_waiting_for_it() {
+    let driver = &mut run_workload(1, 0).0.driver;
+    driver.submit(None, submit(1, put("k", "v")));
+    driver.raw_node.on_disk_health(driver.now, false);
+    let request_id = driver.submit(None, Request::Status);
+    driver.collect();
+    let reply = driver.take_reply(request_id);
+    assert!(matches!(reply, Some(Reply::Status(status)) if status.server.is_disk_stalled));
 }

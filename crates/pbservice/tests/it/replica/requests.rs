@@ -239,3 +239,8 @@ fn view_service_request_is_ignored() {
     assert!(primary.driver.replies.iter().all(|(id, _)| *id != request_id));
     assert_eq!(primary.take_ignored(), [Ignored::WrongService]);
 }
+
+#[test]
+fn sequence_number_zero_is_refused() {
+    assert_eq!(lone_primary().call(submit(0, put("k", "v"))), Err(RequestError::StaleRequest));
+}

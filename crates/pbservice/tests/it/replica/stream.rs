@@ -146,23 +146,49 @@ fn queue_bounds_items_and_chunks() {
 fn stream_times_out_without_progress() {
     let at = |millis: u64| Time::ZERO.plus(Duration::from_millis(millis));
     let timeout = u64::try_from(BACKUP_TIMEOUT.as_millis()).expect("fits in u64");
-    let is_transferring = false;
     let mut stream = queue([]);
-    assert!(
-        !stream.has_timed_out(at(10 * timeout), is_transferring),
-        "an empty queue never times out"
-    );
+    assert!(!stream.has_timed_out(at(10 * timeout)), "an empty queue never times out");
     stream.push(at(5_000), Item::Probe);
     stream.push(at(5_500), Item::Probe);
-    assert!(!stream.has_timed_out(at(5_000 + timeout), is_transferring));
-    assert!(stream.has_timed_out(at(5_001 + timeout), is_transferring));
+    assert!(!stream.has_timed_out(at(5_000 + timeout)));
+    assert!(stream.has_timed_out(at(5_001 + timeout)));
     // Progress restarts the timeout.
     stream.on_ack(at(5_900), Position(1));
-    assert!(!stream.has_timed_out(at(5_900 + timeout), is_transferring));
-    assert!(stream.has_timed_out(at(5_901 + timeout), is_transferring));
+    assert!(!stream.has_timed_out(at(5_900 + timeout)));
+    assert!(stream.has_timed_out(at(5_901 + timeout)));
     // A duplicate acknowledgment does not.
     stream.on_ack(at(6_500), Position(1));
-    assert!(stream.has_timed_out(at(5_901 + timeout), is_transferring));
+    assert!(stream.has_timed_out(at(5_901 + timeout)));
     stream.on_ack(at(7_000), Position(2));
-    assert!(!stream.has_timed_out(at(100_000), is_transferring));
+    assert!(!stream.has_timed_out(at(100_000)));
+}
+
+#[test]
+fn large_write_on_slow_link_keeps_backup() {
+    let mut primary = paired_primary();
+    primary.send(submit(1, Command::Put(b("k"), Bytes::from(vec![0; 1 << 20]))));
+    primary.advance(Duration::from_secs(((1 << 20) / MIN_BANDWIDTH) as u64));
+    assert!(!primary.last_ping().is_backup_lost);
+    primary.advance(2 * BACKUP_TIMEOUT);
+    assert!(primary.last_ping().is_backup_lost);
+}
+
+/// The backup may have been promoted since it replied to the repeated forward.
+#[test]
+fn get_is_not_released_by_earlier_repeated_forward() {
+    let mut primary = paired_primary();
+    for seq in 1..=8 {
+        primary.driver.submit(None, submit(seq, put("k", &"v".repeat(MAX_BATCH_BYTES / 9))));
+    }
+    primary.run_until_idle();
+    let (call, first) = primary.take_forward();
+    primary.driver.raw_node.on_call_failed(primary.driver.now, NodeId(2), call);
+    primary.advance(BACKUP_TIMEOUT);
+    let (call, _) = primary.take_forward();
+    let read = primary.send(get("k"));
+    let up_to = Position(first.first.0 + 7);
+    primary.deliver_forward_reply(call, Ok(ForwardReply { view: first.view, up_to }));
+    assert_eq!(primary.reply_to(read), None);
+    primary.ack_all_forwards();
+    assert!(primary.reply_to(read).is_some());
 }
