@@ -30,6 +30,9 @@ pub struct Store {
     entries: Entries,
     /// The number of writes and deletions so far, which is the source of versions.
     writes: u64,
+    /// Bytes deleted since the last call of `take_freed_bytes`.
+    #[serde(skip)]
+    freed_bytes: u64,
 }
 
 impl Store {
@@ -162,7 +165,9 @@ impl StateMachine for Store {
             Command::Put(key, value) => self.write(key, value),
             Command::Append(key, suffix) => self.append(key, suffix),
             Command::Delete(key) => {
-                let existed = self.entries.swap_remove(key).is_some();
+                let removed = self.entries.swap_remove(key);
+                let existed = removed.is_some();
+                self.freed_bytes += removed.map_or(0, |(value, _)| key.len() + value.len()) as u64;
                 self.writes += u64::from(existed);
                 Response::Deleted(existed)
             }
@@ -175,6 +180,14 @@ impl StateMachine for Store {
                 last
             }
         }
+    }
+
+    fn needs_space(&self, command: &Command) -> bool {
+        !matches!(command, Command::Delete(_))
+    }
+
+    fn take_freed_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.freed_bytes)
     }
 
     fn query(&self, query: Query) -> QueryResult {

@@ -109,6 +109,10 @@ impl StateMachine for LockStateMachine {
         Response { reply, applied }
     }
 
+    fn needs_space(&self, command: &Entry) -> bool {
+        matches!(command, Entry::Client(Command::Open(_) | Command::Acquire(_)))
+    }
+
     fn query(&self, query: Query) -> ServiceReply {
         match query {
             Query::Renew(owner) => match self.state.revoked_up_to(owner) {

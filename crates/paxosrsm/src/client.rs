@@ -89,6 +89,7 @@ impl RetryingClient {
                 NextStep::Done(bytes) => return Ok(bytes),
                 NextStep::OutcomeUnknown => return Err(ClientError::OutcomeUnknown),
                 NextStep::Error(RequestError::TooLarge) => return Err(ClientError::TooLarge),
+                NextStep::Error(RequestError::NoSpace) => return Err(ClientError::NoSpace),
                 NextStep::Error(_) => return Err(ClientError::Malformed),
             }
         }

@@ -9,6 +9,7 @@
 mod application;
 mod download;
 mod snapshots;
+mod space;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -79,6 +80,8 @@ pub struct ReplicaCore<C, S: ?Sized> {
     forwarded: BTreeMap<CallId, Forwarded>,
     forwarded_bytes: usize,
     read_queue: ReadQueue,
+    space: space::SpaceState,
+    is_disk_stalled: bool,
     /// Whether this replica was the leader at the end of the last step.
     was_leader: bool,
     /// The time at which to run the requests that `defer_scheduled` has postponed.
@@ -151,6 +154,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             forwarded: BTreeMap::new(),
             forwarded_bytes: 0,
             read_queue: ReadQueue::default(),
+            space: space::SpaceState::default(),
+            is_disk_stalled: false,
             was_leader: false,
             scheduled_due: None,
         }
@@ -183,6 +188,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             recent_hashes: self.recent_hashes.iter().copied().collect(),
             snapshot: self.snapshots.durable(),
             commands: self.applied_commands,
+            state_bytes: self.state_bytes(),
+            is_disk_stalled: self.is_disk_stalled,
+            is_full: self.space.budget.is_full(),
         }
     }
 
@@ -285,7 +293,14 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let to_request =
             if request.is_command { paxos::Request::Propose } else { paxos::Request::ReadIndex };
         let admitted = match self.consensus.leader() {
-            Some(leader) if leader == self.config.me => self.application.admit(responder, request),
+            Some(leader) if leader == self.config.me => {
+                if request.is_command
+                    && let Err(error) = self.check_space(&request.bytes)
+                {
+                    return fx.reply_immediately(responder, error);
+                }
+                self.application.admit(responder, request)
+            }
             Some(leader) if responder.peer().is_none() => {
                 return self.forward(leader, responder, request, fx);
             }
@@ -338,6 +353,14 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         match request {
             Request::Consensus(request) => {
                 self.step_consensus(now, Input::Request { responder, request }, fx)
+            }
+            Request::Headroom(bytes) => {
+                self.on_headroom(bytes, fx);
+                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
+            }
+            Request::PeerHeadroom(headroom) => {
+                self.on_peer_headroom(&responder, headroom);
+                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
             }
             Request::Client(request) => self.on_client_request(now, responder, request, fx),
             Request::Chunk(request) => self.on_chunk_request(responder, request, fx),
@@ -417,6 +440,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
                 }
             }
             Input::DiskHealthy(healthy) => {
+                self.is_disk_stalled = !healthy;
                 self.step_consensus(now, Input::DiskHealthy(healthy), fx)
             }
             Input::Wake => {

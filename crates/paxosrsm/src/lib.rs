@@ -80,6 +80,7 @@ pub mod sessions;
 pub mod single_node;
 pub mod snapshot;
 mod snapshot_worker;
+mod space_monitor;
 pub mod state_machine;
 
 pub use clerk::Clerk;

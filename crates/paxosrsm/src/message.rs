@@ -38,6 +38,12 @@ pub enum Request<Q> {
     Digest,
     /// Reports that the downloaded snapshot with this index was corrupt. The replica replaces it.
     SnapshotDamaged(Index),
+    /// Tells the leader that a follower is short of space.
+    PeerHeadroom(PeerHeadroom),
+    /// Local: this many bytes are left before the replica's disk reserve or quota. Sent once per
+    /// [`SPACE_INTERVAL`](wal::space::SPACE_INTERVAL).
+    #[serde(skip)]
+    Headroom(u64),
     /// Local: the snapshot worker has finished an [`Output::Job`].
     #[serde(skip)]
     JobDone(JobResult),
@@ -69,6 +75,13 @@ impl<Q> Request<Q> {
     pub fn query(bytes: Bytes) -> Self {
         Self::Client(ClientRequest { is_command: false, bytes })
     }
+}
+
+/// The bytes that are left before a follower's disk reserve or quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerHeadroom(pub u64);
+impl Immediate for PeerHeadroom {
+    const SAFE_BECAUSE: &'static str = "it only limits which commands the leader admits";
 }
 
 /// A request for a chunk of a snapshot.
@@ -164,6 +177,13 @@ pub struct ReplicaStatus {
     pub snapshot: Index,
     /// The number of commands applied since the process started.
     pub commands: u64,
+    /// The estimated size of the state, which counts toward the quota.
+    pub state_bytes: u64,
+    /// Whether a record has been waiting too long for the disk.
+    pub is_disk_stalled: bool,
+    /// Whether this replica, or a follower of it, is out of space. The group then accepts only
+    /// commands that add no data.
+    pub is_full: bool,
 }
 
 impl ReplicaStatus {
@@ -245,6 +265,7 @@ macro_rules! impl_from {
 impl_from!(
     Request::Client(ClientRequest),
     Request::Chunk(ChunkRequest),
+    Request::PeerHeadroom(PeerHeadroom),
     Reply::Done(ClientReply),
     Reply::Error(RequestError),
     Reply::Chunk(SnapshotChunk),

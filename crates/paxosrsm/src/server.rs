@@ -188,6 +188,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
         PerClassTransport::new(&network, peers, connection_class::<E>);
 
     let (mut replicas, mut tasks) = (Vec::new(), Vec::new());
+    let mut monitored = Vec::new();
     for (engine, storage, restored) in groups {
         let Storage { group, log, recovered, snapshots, snapshot_executor, seed, .. } = storage;
         let stream = StreamId(group.0);
@@ -209,6 +210,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
         };
         let transport = ReplicaTransport::<E> { group, connections: connections.clone() };
         let driver = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
+        monitored.extend(storage.wal.map(|wal| (handle.clone(), wal, storage.quota_bytes)));
         tasks.push((Box::pin(driver), worker));
         replicas.push(RunningReplica {
             group,
@@ -229,6 +231,9 @@ pub(crate) async fn start<E: ConsensusEngine>(
         node.tasks.spawn_fallible(driver);
         // Shutdown waits for the worker, which uses the data directory until its write ends.
         node.tasks.spawn_uncancelled(worker);
+    }
+    if !monitored.is_empty() {
+        node.tasks.spawn_fallible(Box::pin(crate::space_monitor::run(monitored)));
     }
     Ok((node, replicas))
 }

@@ -248,6 +248,16 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
         M::allows_stale_read(query)
     }
 
+    fn needs_space(&self, command: &Self::Command) -> bool {
+        match command {
+            // A client needs a session in order to delete.
+            Command::Register => false,
+            Command::Execute { command, .. } | Command::Idempotent(command) => {
+                self.machine.needs_space(command)
+            }
+        }
+    }
+
     fn query(&self, query: Self::Query) -> Self::QueryResult {
         self.machine.query(query)
     }

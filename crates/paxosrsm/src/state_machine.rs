@@ -106,6 +106,12 @@ pub trait StateMachine: Sized + Send + 'static {
         false
     }
 
+    /// Returns whether the leader refuses this command when the group is out of space. Must be false
+    /// for commands that free space, or that finish work which has already begun.
+    fn needs_space(&self, _command: &Self::Command) -> bool {
+        false
+    }
+
     /// Evaluates a query on the current state.
     fn query(&self, query: Self::Query) -> Self::QueryResult;
 

@@ -91,6 +91,8 @@ pub enum RefusalReason {
     MultipleGroups,
     /// A key, a value or the whole request exceeds a limit.
     TooLarge,
+    /// The group is out of space.
+    NoSpace,
     /// The request was invalid, or the reply could not be decoded.
     Malformed,
 }
@@ -382,6 +384,9 @@ impl Clerk {
             }
             AttemptResult::Error(RequestError::TooLarge) => {
                 self.refuse(pending, RefusalReason::TooLarge)
+            }
+            AttemptResult::Error(RequestError::NoSpace) => {
+                self.refuse(pending, RefusalReason::NoSpace)
             }
             AttemptResult::Error(RequestError::Malformed) => {
                 self.refuse(pending, RefusalReason::Malformed)

@@ -29,7 +29,7 @@ use crate::{
     session::RequestRecord,
     shard::{Intent, Shard},
     transfer::Cursor,
-    txn::MAX_OPERATIONS,
+    txn::{MAX_OPERATIONS, Op},
     txn_scheduler::TxnScheduler,
 };
 
@@ -110,7 +110,7 @@ pub struct Group {
     retired: BTreeMap<(ShardId, ConfigNum), RetiredShard>,
     /// For each shard, the last configuration that reassigned it while this group held it unfrozen.
     last_held: Map<ShardId, ConfigNum>,
-    /// Bytes freed from dropped shards since the last call of `take_freed_bytes`.
+    /// Bytes freed by deletes and from dropped shards since the last call of `take_freed_bytes`.
     #[serde(skip)]
     freed_bytes: u64,
 }
@@ -240,6 +240,19 @@ impl StateMachine for Group {
 
     fn cached_response(&self, command: &Bytes) -> Option<Response> {
         self.recorded_outcome(command)
+    }
+
+    fn needs_space(&self, command: &Command) -> bool {
+        match command {
+            // A retry only asks for the recorded result.
+            Command::Exec { id, body, .. } | Command::Prepare { id, body, .. } => {
+                body.ops.iter().any(|(_, op)| !matches!(op, Op::Get | Op::Delete))
+                    && !self.has_record(*id, body)
+            }
+            // The old owner still serves a shard while its keys are copied.
+            Command::Install { from, .. } => matches!(from, Cursor::Start | Cursor::Keys(..)),
+            _ => false,
+        }
     }
 
     fn query(&self, query: Query) -> QueryResult {

@@ -251,6 +251,12 @@ impl Client {
     /// Sets several keys, not atomically: after an error, some may be set. The pairs must fit into
     /// one command.
     pub async fn put_batch(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), CliError> {
+        if let Self::Pb(client) = self {
+            for (key, value) in pairs {
+                client.put(key, value).await?;
+            }
+            return Ok(());
+        }
         let Self::Shard(client) = self else { return self.put_many(pairs).await.map(drop) };
         let map = match client.store().map() {
             Some(map) => map,

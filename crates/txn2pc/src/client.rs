@@ -221,6 +221,9 @@ impl Client {
             return match timeout_at(deadline + ABORT_GRACE, receiver).await {
                 Ok(Ok(Outcome::Committed(results))) => Ok(results),
                 Ok(Ok(Outcome::Aborted(AbortReason::TooLarge))) => Err(Error::TooLarge),
+                Ok(Ok(Outcome::Aborted(AbortReason::NoSpace))) => {
+                    Err(shardkv::Error::NoSpace.into())
+                }
                 Ok(Ok(Outcome::Aborted(reason))) => Err(Error::Aborted(reason)),
                 Ok(Ok(Outcome::Forgotten)) => {
                     let _ = self.store.replace_id(txn_id.client).await; // Best effort.

@@ -55,8 +55,8 @@ pub struct Coordinator {
     /// Distributes the decision, after determining it if a vote is missing.
     resolver: Option<Resolver>,
     outcome: Option<Outcome>,
-    /// Whether a group refused its part of the transaction as too large.
-    is_too_large: bool,
+    /// The reason to report if the transaction is resolved as aborted.
+    abort_reason: AbortReason,
     /// Whether a shard reported that the client id has expired.
     is_client_expired: bool,
     /// Whether a shard may have discarded its results.
@@ -90,7 +90,7 @@ impl Coordinator {
             resolver_generation: 0,
             resolver: None,
             outcome: None,
-            is_too_large: false,
+            abort_reason: AbortReason::Preempted,
             is_client_expired: false,
             is_forgotten: false,
         }
@@ -289,10 +289,7 @@ impl Coordinator {
                 Some(GlobalTxnStatus::Aborted) if self.is_client_expired => {
                     Some(Outcome::ClientExpired)
                 }
-                Some(GlobalTxnStatus::Aborted) if self.is_too_large => {
-                    Some(Outcome::Aborted(AbortReason::TooLarge))
-                }
-                Some(GlobalTxnStatus::Aborted) => Some(Outcome::Aborted(AbortReason::Preempted)),
+                Some(GlobalTxnStatus::Aborted) => Some(Outcome::Aborted(self.abort_reason.clone())),
                 Some(GlobalTxnStatus::Forgotten) => Some(Outcome::Forgotten),
                 _ => None,
             };
@@ -335,7 +332,11 @@ impl RequestDriver for Coordinator {
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
-        self.is_too_large |= matches!(result, RequestResult::TooLarge);
+        match result {
+            RequestResult::TooLarge => self.abort_reason = AbortReason::TooLarge,
+            RequestResult::NoSpace => self.abort_reason = AbortReason::NoSpace,
+            _ => {}
+        }
         match self.pending.take(request_id) {
             Some(Purpose::Resolve(generation, request_id))
                 if generation == self.resolver_generation =>

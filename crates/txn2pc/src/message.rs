@@ -121,6 +121,8 @@ pub enum RequestResult {
     Timeout,
     /// Not applied: the request exceeds a size limit.
     TooLarge,
+    /// Not applied: the group is out of space.
+    NoSpace,
 }
 
 /// A function that partitions shards by the group believed to serve them.

@@ -14,6 +14,7 @@
 mod clients;
 mod code_probes;
 mod combinations;
+mod full_disks;
 mod group;
 mod history;
 mod hosts;
@@ -58,6 +59,7 @@ sim::mutants! {
         acknowledges_during_transfer,
         repeats_under_a_new_number,
     ],
+    "scenarios::pb_faults::restored_directory_loses_no_writes" => [prefers_restarted_primary],
     "random_runs::shards_survive_faults" => [
         replicas_balance_differently,
         migrates_without_sessions,

@@ -21,6 +21,7 @@ pub(super) type Completion = (Responder, Option<Bytes>);
 pub trait Application {
     fn cached_response(&self, command: &Bytes) -> Option<Bytes>;
     fn allows_stale_read(&self, query: &Bytes) -> bool;
+    fn needs_space(&self, command: &Bytes) -> bool;
     /// Returns the request if it can enter consensus now, or `None` if the scheduler queued it.
     fn admit(&mut self, responder: Responder, request: ClientRequest)
     -> Option<(Responder, Bytes)>;
@@ -69,6 +70,10 @@ impl<M: StateMachine> Application for TypedApplication<M> {
 
     fn allows_stale_read(&self, query: &Bytes) -> bool {
         M::allows_stale_read(query)
+    }
+
+    fn needs_space(&self, command: &Bytes) -> bool {
+        M::Command::decode(command).is_some_and(|command| self.machine.needs_space(&command))
     }
 
     fn admit(

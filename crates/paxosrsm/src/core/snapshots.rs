@@ -36,7 +36,7 @@ pub(super) struct SnapshotState {
     is_damaged: bool,
     /// The size of the latest durable snapshot, minus the bytes that commands have freed since; see
     /// [`StateMachine::take_freed_bytes`](crate::StateMachine::take_freed_bytes).
-    size: u64,
+    pub(super) size: u64,
     /// The index of the snapshot being written.
     writing: Option<Index>,
     /// Bytes applied or freed since the latest snapshot started.
@@ -82,6 +82,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// Accounts for `bytes` of applied commands, and starts a snapshot if the threshold is reached.
     pub(super) fn maybe_snapshot(&mut self, bytes: u64, fx: &mut Effects<Self>) {
         let freed = self.application.take_freed_bytes();
+        self.space.on_applied(bytes, freed);
         self.snapshots.size = self.snapshots.size.saturating_sub(freed);
         self.snapshots.freed_bytes += freed;
         self.snapshots.applied_bytes += bytes + freed;
@@ -118,7 +119,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 
     /// Starts a snapshot, unless one is being written or installed.
-    fn start_snapshot(&mut self, fx: &mut Effects<Self>) {
+    pub(super) fn start_snapshot(&mut self, fx: &mut Effects<Self>) {
         if self.snapshots.writing.is_some() || self.downloader.is_restoring() {
             return;
         }
@@ -127,6 +128,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.snapshots.applied_bytes = 0;
         self.snapshots.freed_bytes = 0;
         self.snapshots.writing = Some(upto);
+        self.space.on_snapshot_started(upto, self.snapshots.durable);
         let payload = snapshot::payload(self.applied_hash, self.application.snapshot());
         let keep = self.snapshots.intact();
         fx.output_immediately(Output::Job(Job::Save { upto, keep, payload }));

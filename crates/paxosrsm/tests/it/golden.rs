@@ -103,6 +103,9 @@ fn status() -> NodeStatus {
         recent_hashes: vec![(Index(8), 7)],
         snapshot: Index(2),
         commands: 7,
+        state_bytes: 900,
+        is_disk_stalled: false,
+        is_full: true,
     };
     let log = LogStatus {
         syncs: 1,
@@ -129,6 +132,7 @@ fn replica_messages_match_golden_bytes() {
         Request::Status,
         Request::Digest,
         Request::SnapshotDamaged(upto),
+        Request::PeerHeadroom(paxosrsm::message::PeerHeadroom(5)),
     ];
     let (name_of, names) = sim::variants!(Request<u8>:
         "consensus" => Request::Consensus(_),
@@ -136,9 +140,10 @@ fn replica_messages_match_golden_bytes() {
         "chunk" => Request::Chunk(_),
         "snapshot" => Request::Snapshot { .. },
         "status" => Request::Status,
+        "peer headroom" => Request::PeerHeadroom(_),
         "digest" => Request::Digest,
         "damaged" => Request::SnapshotDamaged(_),
-        "local" => Request::JobDone(_),
+        "local" => Request::JobDone(_) | Request::Headroom(_),
     );
     // The last variant is local and has no encoding.
     golden.add_messages(&requests, (name_of, &names[..names.len() - 1]));
@@ -151,6 +156,7 @@ fn replica_messages_match_golden_bytes() {
         Reply::Error(RequestError::OutcomeUnknown),
         Reply::Error(RequestError::TooLarge),
         Reply::Error(RequestError::Malformed),
+        Reply::Error(RequestError::NoSpace),
         Reply::Chunk(SnapshotChunk { upto, offset: 5, total: 8, bytes }),
         Reply::Snapshot(SnapshotReply(Some(upto))),
         Reply::Status(Box::new(status())),
@@ -163,6 +169,7 @@ fn replica_messages_match_golden_bytes() {
         "busy" => Reply::Error(RequestError::Busy),
         "unknown" => Reply::Error(RequestError::OutcomeUnknown),
         "too large" => Reply::Error(RequestError::TooLarge),
+        "no space" => Reply::Error(RequestError::NoSpace),
         "malformed" => Reply::Error(RequestError::Malformed),
         "chunk reply" => Reply::Chunk(_),
         "snapshot reply" => Reply::Snapshot(_),

@@ -238,3 +238,13 @@ fn snapshots_become_rarer_as_state_grows() {
     }
     assert!((5..=20).contains(&taken), "{taken} snapshots for a thousand commands");
 }
+
+#[test]
+fn status_reports_stalled_disk() {
+    let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
+    for is_healthy in [false, true] {
+        node.raw_node.on_disk_health(node.now, is_healthy);
+        let Some(Reply::Status(status)) = node.call(None, Request::Status) else { panic!() };
+        assert_eq!(status.replica.is_disk_stalled, !is_healthy);
+    }
+}

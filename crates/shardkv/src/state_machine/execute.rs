@@ -13,7 +13,7 @@ use crate::{
     command::{Command, Decision, Response},
     session::{RequestOutcome, RequestRecord},
     shard::Intent,
-    txn::{MAX_BYTES_PER_GROUP, MAX_PARTICIPANTS, Plan, StoredValue, plan},
+    txn::{MAX_BYTES_PER_GROUP, MAX_PARTICIPANTS, Plan, StoredValue, Write, plan},
     votes::{TxnStatus, Vote},
 };
 
@@ -155,9 +155,17 @@ impl Group {
         }))
     }
 
+    /// Returns the size of the keys and values that `writes` would delete.
+    fn deleted_bytes(&self, writes: &[(Bytes, Write)]) -> u64 {
+        let deletes = writes.iter().filter(|(_, write)| matches!(write, Write::Delete));
+        let size = |key: &Bytes| Some(key.len() + self.shard_for_key(key)?.get(key).0?.len());
+        deletes.filter_map(|(key, _)| size(key)).sum::<usize>() as u64
+    }
+
     /// Applies the planned writes, and returns the results with the keys' new versions filled in.
     fn apply_plan(&mut self, body: &MiniTransaction, plan: Plan) -> Vec<OpResult> {
         let Plan { writes, mut results } = plan;
+        self.freed_bytes += self.deleted_bytes(&writes);
         for (key, write) in writes {
             let shard = self.map.shard_of(&key);
             if let Some(shard) = self.serving_mut(shard) {
@@ -287,6 +295,12 @@ impl Group {
 
     pub(super) fn decide(&mut self, decision: &Decision) -> TxnStatus {
         let Decision { id, shard, commit, participants } = decision;
+        if *commit
+            && let Some(intent) =
+                self.owned.get(shard).and_then(|owned| owned.shard.intents.get(id))
+        {
+            self.freed_bytes += self.deleted_bytes(&intent.writes);
+        }
         let is_expired = self.expired.contains(id.client);
         let shard = self.serving_mut(*shard);
         shard.map_or(TxnStatus::WrongGroup, |state| {

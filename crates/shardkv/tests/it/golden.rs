@@ -54,6 +54,7 @@ fn abort_reasons() -> Vec<AbortReason> {
         AbortReason::CompareFailed(b("k"), Some(Version(300))),
         AbortReason::CompareFailed(b("k"), None),
         AbortReason::TooLarge,
+        AbortReason::NoSpace,
         AbortReason::NotANumber(b("k")),
         AbortReason::OutOfBounds(b("k")),
         AbortReason::StaleToken(b("k")),
@@ -341,10 +342,12 @@ fn encodings_match_golden_bytes() {
     paxosrsm::state_machine::encode(&(abort_reasons(), cursors()), &mut nested);
     golden.add("nested", &nested);
     golden.section("snapshots of two groups during a migration");
-    for (name, group) in ["old owner", "new owner"].into_iter().zip(mid_migration().groups.values())
+    for (name, group) in
+        ["old owner", "new owner"].into_iter().zip(mid_migration().groups.values_mut())
     {
+        group.take_freed_bytes();
         let snapshot = group.snapshot().into_bytes();
-        assert_eq!(Group::restore(&Bytes::from(snapshot.clone())).as_ref(), Some(group));
+        assert_eq!(Group::restore(&Bytes::from(snapshot.clone())).as_ref(), Some(&*group));
         golden.add(name, &snapshot);
     }
     golden.finish();

@@ -21,7 +21,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{Format, StoreFlags, StoreKind},
     output,
-    store::{self, Client, StoreAddr},
+    store::{Client, StoreAddr},
 };
 
 const MAX_BATCH_LINES: usize = 256;
@@ -65,9 +65,6 @@ pub(crate) async fn run(
     kind: StoreKind,
     format: Format,
 ) -> Result<(), CliError> {
-    if kind == StoreKind::Pb {
-        return Err(store::unsupported_by_pb("load"));
-    }
     let start = Instant::now();
     // The low bits are left free for each client's number.
     let seed = u64::from(std::process::id()) << 16;

@@ -80,6 +80,9 @@ pub(crate) struct ReplicaFlags {
     /// Take a snapshot after this many bytes of commands.
     #[arg(long, env = "SYNOD_SNAPSHOT_BYTES", value_name = "BYTES")]
     pub(crate) snapshot_bytes: Option<u64>,
+    /// Set the size of a group's data at which only deletes are accepted. Default: 8 GiB.
+    #[arg(long, env = "SYNOD_QUOTA_BYTES", value_name = "BYTES")]
+    pub(crate) quota_bytes: Option<u64>,
 }
 
 /// The flags of `synod shard`.
@@ -304,7 +307,11 @@ impl ReplicaFlags {
         let mut config = Config::new(id);
         let network = self.network_config(storage.seed);
         config.snapshot_bytes = self.snapshot_bytes.unwrap_or(config.snapshot_bytes);
-        Ok((paxos_config, config, storage, network))
+        Ok((paxos_config, config, self.with_quota(storage), network))
+    }
+
+    fn with_quota(&self, storage: Storage) -> Storage {
+        Storage { quota_bytes: self.quota_bytes.unwrap_or(storage.quota_bytes), ..storage }
     }
 }
 
@@ -346,7 +353,10 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
         snapshot_bytes: replica.snapshot_bytes.unwrap_or(SHARD_SNAPSHOT_BYTES),
         resolver: Arc::new(txn2pc::RecoveryRunner),
     };
-    let groups = storages.into_iter().map(|storage| (paxos_config.clone(), storage)).collect();
+    let groups = storages
+        .into_iter()
+        .map(|storage| (paxos_config.clone(), replica.with_quota(storage)))
+        .collect();
     replica.node.run_until_signal(id.0, shardkv::server::open(options, groups).await?, format).await
 }
 

@@ -9,9 +9,10 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use histcheck::bytes_to_json;
 use paxos::{Record, Value, batch};
 use paxosrsm::{Codec, sessions::Command};
-use protocol::record::decode;
+use protocol::record::{decode, replay};
 use serde_json::json;
 use wal::{
     OpenError, RealDisk, Report, SnapshotStore, Verdict,
@@ -55,6 +56,13 @@ pub(crate) enum WalCommand {
         #[arg(env = "SYNOD_DATA")]
         dir: PathBuf,
     },
+    /// Print the last complete copy of the data that a primary/backup server has, for `synod load`.
+    #[command(after_help = "Example:\n  synod wal export data/2 > old.jsonl")]
+    Export {
+        /// Read this data directory.
+        #[arg(env = "SYNOD_DATA")]
+        dir: PathBuf,
+    },
 }
 
 /// Runs a subcommand of `synod wal`. Fails if the log is missing, unreadable or corrupt.
@@ -62,7 +70,31 @@ pub(crate) fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
     match &flags.command {
         WalCommand::Dump { dir, stream } => dump(dir, *stream, format),
         WalCommand::Verify { dir } => verify(dir, format),
+        WalCommand::Export { dir } => export(dir),
     }
+}
+
+/// Prints the keys and values of a primary/backup server's log as JSON Lines.
+fn export(dir: &Path) -> Result<(), CliError> {
+    let streams = wal::inspect::read_records(&RealDisk::read_only(dir));
+    let server = streams.map_err(|error| inspect_error(dir, error))?.pop().and_then(|stream| {
+        let config = pbservice::Config::new(protocol::NodeId(1), "").durable();
+        let records = (stream.first_lsn, stream.records);
+        replay(records, |records| pbservice::Replica::recover(config, records)).ok()
+    });
+    let state = server.as_ref().and_then(|(server, _)| server.last_complete_state());
+    let Some(state) = state.filter(|state| !state.is_unused()) else {
+        let message = "holds no complete copy of a primary/backup store: try another server";
+        return Err(CliError::new(Exit::NotFound, format!("{} {message}", dir.display())));
+    };
+    for (key, value) in state.iter() {
+        output::print_json(&json!({"key": bytes_to_json(key), "value": bytes_to_json(value)}))?;
+    }
+    eprintln!(
+        "exported {} keys; writes that the store acknowledged without this server are missing",
+        state.len()
+    );
+    Ok(())
 }
 
 /// Converts an error from read-only access, where the usual advice to run `synod init` would

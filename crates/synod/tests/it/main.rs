@@ -5,6 +5,7 @@ mod client_retries;
 mod commands;
 mod connections;
 mod demo;
+mod disks;
 mod docs;
 mod flags;
 mod harness;

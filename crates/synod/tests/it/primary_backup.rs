@@ -93,7 +93,7 @@ fn pb_store_supports_only_basic_commands() {
             .all(|role| status.iter().any(|node| node["server"]["role"] == *role))
     });
     check_limits(&store, pbservice::MAX_VALUE);
-    for line in ["cas k v --if-absent", "mget k", "mset k v", "scan", "load f", "snapshot save f"] {
+    for line in ["cas k v --if-absent", "mget k", "mset k v", "scan", "snapshot save f"] {
         assert_fails(&store.run(line), EXIT_USAGE, "a primary/backup store does not support");
     }
 }

@@ -1,0 +1,100 @@
+//! Refusing writes and compacting early when space runs out.
+//!
+//! A replica's *headroom* is the space left before its disk reserve or its quota. The leader admits
+//! commands by the smallest headroom in its group. It decides before logging, so the state machine
+//! stays deterministic.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use protocol::{Effects, NodeId, Responder};
+use wal::space::WriteBudget;
+
+use super::{Application, ReplicaCore};
+use crate::{
+    consensus::{Consensus, Index, RequestError},
+    message::PeerHeadroom,
+};
+
+/// A follower reports its headroom to the leader only below this many bytes.
+const LOW_HEADROOM_BYTES: u64 = 1 << 30;
+/// The number of the leader's own measurements after which a follower's report expires.
+const REPORT_INTERVALS: u8 = 10;
+/// An early snapshot needs one changed byte for this many bytes of state.
+const MAX_WRITE_AMPLIFICATION: u64 = 32;
+
+/// The space that a replica uses and has left.
+#[derive(Debug, Default)]
+pub(super) struct SpaceState {
+    pub(super) budget: WriteBudget,
+    /// The headroom that each follower has reported, and the intervals until the report expires.
+    peers: BTreeMap<NodeId, (u64, u8)>,
+    /// Bytes of commands since the latest snapshot started.
+    applied_bytes: u64,
+    /// Bytes that these commands have freed.
+    freed_bytes: u64,
+    /// The index of the latest snapshot that was started, and the bytes of commands between the
+    /// durable snapshot and that one.
+    started: (Index, u64),
+}
+
+impl SpaceState {
+    pub(super) fn on_applied(&mut self, bytes: u64, freed: u64) {
+        self.applied_bytes += bytes;
+        self.freed_bytes += freed;
+    }
+
+    pub(super) fn on_snapshot_started(&mut self, upto: Index, durable: Index) {
+        self.started = (upto, self.bytes_after(durable));
+        (self.applied_bytes, self.freed_bytes) = (0, 0);
+    }
+
+    /// Returns the bytes of the commands that the durable snapshot lacks.
+    fn bytes_after(&self, durable: Index) -> u64 {
+        let (upto, bytes) = self.started;
+        self.applied_bytes + if durable < upto { bytes } else { 0 }
+    }
+}
+
+impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+    /// Estimates the size of the next snapshot, as if no command had overwritten a value.
+    pub(super) fn state_bytes(&self) -> u64 {
+        self.snapshots.size + self.space.bytes_after(self.snapshots.durable())
+    }
+
+    /// Charges a command at the leader. Commands that add no data always pass.
+    pub(super) fn check_space(&mut self, command: &Bytes) -> Result<(), RequestError> {
+        let budget = &mut self.space.budget;
+        if budget.try_spend(command.len()) || !self.application.needs_space(command) {
+            return Ok(());
+        }
+        Err(if budget.is_full() { RequestError::NoSpace } else { RequestError::Busy })
+    }
+
+    /// Handles a measurement of this replica's headroom.
+    pub(super) fn on_headroom(&mut self, headroom: u64, fx: &mut Effects<Self>) {
+        let SpaceState { budget, peers, .. } = &mut self.space;
+        peers.retain(|_, (_, intervals)| {
+            *intervals -= 1;
+            *intervals > 0
+        });
+        budget.refill(peers.values().map(|(bytes, _)| *bytes).fold(headroom, u64::min));
+        if let Some(leader) = self.consensus.leader().filter(|leader| *leader != self.config.me)
+            && headroom < LOW_HEADROOM_BYTES
+        {
+            fx.send_immediately(leader, PeerHeadroom(headroom));
+        }
+        // A snapshot truncates the log, and corrects the estimate of the state's size.
+        let changed_bytes = self.space.applied_bytes + self.space.freed_bytes;
+        if changed_bytes > headroom.max(self.state_bytes() / MAX_WRITE_AMPLIFICATION) {
+            self.start_snapshot(fx);
+        }
+    }
+
+    /// Notes a follower's headroom. A client cannot report one.
+    pub(super) fn on_peer_headroom(&mut self, responder: &Responder, headroom: PeerHeadroom) {
+        self.space
+            .peers
+            .extend(responder.peer().map(|peer| (peer, (headroom.0, REPORT_INTERVALS))));
+    }
+}

@@ -1,0 +1,60 @@
+//! The task that tells a node's replicas how much space is left.
+
+use std::{io, sync::Arc};
+
+use net::{Inbox, InboxClosed};
+use wal::{
+    Wal,
+    space::{GRACE_INTERVALS, SPACE_INTERVAL, Space},
+};
+
+use crate::message::{Reply, Request};
+
+/// A replica's handle, its log, and its quota in bytes.
+pub(crate) type MonitoredReplica<Q, R> = (Inbox<Request<Q>, Reply<R>>, Arc<Wal>, u64);
+
+/// Returns the bytes left on a disk whose replicas have `state_bytes` of state in total.
+///
+/// Two snapshots are kept while a third is written. A further quarter of the state's size is
+/// reserved for logging the deletes that precede it.
+fn disk_headroom(space: Space, state_bytes: u64) -> u64 {
+    let snapshots = (3 * state_bytes).saturating_sub(space.snapshot_bytes).max(state_bytes);
+    space.available_bytes.saturating_sub(snapshots + state_bytes / 4)
+}
+
+/// Reports the headroom to `replicas`, which share a disk, until they stop.
+pub(crate) async fn run<Q, R>(replicas: Vec<MonitoredReplica<Q, R>>) -> io::Result<()> {
+    let mut full_intervals = 0_u8;
+    while let Ok(limit) = report(&replicas).await {
+        if limit.is_none() && full_intervals >= GRACE_INTERVALS {
+            tracing::info!("this node has space again");
+        }
+        full_intervals = limit.map_or(0, |_| full_intervals.saturating_add(1));
+        if full_intervals == GRACE_INTERVALS {
+            tracing::warn!(limit, "this node is out of space: only deletes are accepted");
+        }
+        tokio::time::sleep(SPACE_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Sends each replica its headroom. Returns the name of a limit that has been reached.
+async fn report<Q, R>(
+    replicas: &[MonitoredReplica<Q, R>],
+) -> Result<Option<&'static str>, InboxClosed> {
+    let mut sizes = Vec::new();
+    for (handle, ..) in replicas {
+        let reply = handle.request(None, Request::Status).await?;
+        sizes.push(if let Reply::Status(status) = reply { status.replica.state_bytes } else { 0 });
+    }
+    let (total_bytes, mut limit) = (sizes.iter().sum(), None);
+    for ((handle, wal, quota_bytes), state_bytes) in replicas.iter().zip(sizes) {
+        let on_disk = disk_headroom(wal.space(), total_bytes).div_ceil(replicas.len() as u64);
+        let headroom = on_disk.min(quota_bytes.saturating_sub(state_bytes));
+        if headroom == 0 {
+            limit = Some(if on_disk == 0 { "disk" } else { "quota" });
+        }
+        handle.request(None, Request::Headroom(headroom)).await?;
+    }
+    Ok(limit)
+}

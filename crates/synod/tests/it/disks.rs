@@ -1,0 +1,156 @@
+//! Nodes on disks that fill up, hang or are lost.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    os::unix::{fs::symlink, process::CommandExt},
+    path::PathBuf,
+    process::{Child, Command, Stdio},
+};
+
+use protocol::{Gid, NodeId};
+use synod::testbed::processes::Topology;
+
+use crate::harness::{
+    BackgroundProcess, EXIT_NOT_FOUND, EXIT_REFUSED, NODES, TestCluster, assert_fails, assert_ok,
+    exit_code, stderr, wait_until,
+};
+
+/// A file system in a private mount namespace, which disappears even if the test is killed.
+struct Mount {
+    holder: Child,
+    path: PathBuf,
+}
+
+impl Mount {
+    /// Creates `node` on the file system that the shell command `mount` mounts at `$0`.
+    fn for_node(store: &TestCluster, node: NodeId, mount: &str) -> Option<Self> {
+        let point = store.data_dir(node).with_extension("mount");
+        fs::create_dir(&point).unwrap();
+        let script = format!("{mount} || exit; echo mounted; read end; fsfreeze -u $0");
+        let mut command = Command::new("unshare");
+        command.args(["-m", "sh", "-c", &script]).arg(&point).process_group(0);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mounted = command.spawn().ok().and_then(|holder| {
+            let path = format!("/proc/{}/root{}", holder.id(), point.display()).into();
+            let mut mount = Self { holder, path };
+            BufReader::new(mount.holder.stdout.take()?).lines().next().map(|_| mount)
+        });
+        let Some(mount) = mounted else {
+            eprintln!("skipped: mounting a file system is refused");
+            return None;
+        };
+        symlink(&mount.path, store.data_dir(node)).unwrap();
+        store.run_ok(&format!("init --id {0} --data node-{0}", node.0));
+        Some(mount)
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        // Waiting closes the holder's standard input.
+        let _ = self.holder.wait();
+    }
+}
+
+fn restart_all(store: &mut TestCluster) {
+    NODES.iter().for_each(|node| store.kill(*node).unwrap());
+    store.start_all().unwrap();
+}
+
+/// Puts values of `bytes` under the keys 0, 1, ... until one is refused, and returns that key.
+fn fill(store: &TestCluster, bytes: usize) -> usize {
+    let put = |key| (key, store.run_with_stdin(&format!("put {key} -"), "v".repeat(bytes)));
+    let (key, output) = (0..100).map(put).find(|(_, output)| exit_code(output) != 0).unwrap();
+    wait_until("writes are refused", || stderr(&put(key).1).contains("out of space"));
+    assert!(key > 1, "{}", stderr(&output));
+    key
+}
+
+fn delete_until_writable(store: &TestCluster, keys: usize) {
+    (0..keys).for_each(|key| drop(store.run_ok(&format!("delete {key}"))));
+    wait_until("writes are accepted", || exit_code(&store.run("put k v")) == 0);
+}
+
+#[test]
+fn restarts_take_no_disk_space() {
+    let mut store = TestCluster::kv();
+    for _ in 0..2 {
+        store.run_ok("append k x");
+        restart_all(&mut store);
+    }
+    assert_eq!(store.run_ok("get k"), "xx");
+    for node in NODES {
+        store.kill(node).unwrap();
+        let files = fs::read_dir(store.data_dir(node)).unwrap().flatten();
+        let bytes: u64 = files.map(|file| file.metadata().unwrap().len()).sum();
+        assert!(bytes < 65 << 20, "{node} uses {bytes} bytes");
+    }
+}
+
+#[test]
+fn nodes_on_full_disks_refuse_writes_restart_and_delete() {
+    let mut store = TestCluster::unstarted(Topology::Kv);
+    let mount = |node: &_| Mount::for_node(&store, *node, "mount -t tmpfs -o size=80m none $0");
+    let Some(_mounts) = NODES.iter().map(mount).collect::<Option<Vec<_>>>() else { return };
+    store.start_all().unwrap();
+    let keys = fill(&store, 300_000);
+    restart_all(&mut store);
+    assert_eq!(store.run_ok("get 0").len(), 300_000);
+    delete_until_writable(&store, keys);
+    assert!(NODES.iter().all(|node| store.exit_status(*node).is_none()));
+}
+
+#[test]
+fn group_at_its_quota_aborts_transactions_and_accepts_deletes() {
+    let mut store = TestCluster::unstarted(Topology::Sharded(vec![vec![1, 2]]));
+    NODES.iter().for_each(|node| store.start(*node).unwrap());
+    let peers = store.members(Gid(1));
+    let _nodes = [11, 12, 13].map(|id| {
+        let flags = "--groups 1,2 --bootstrap --quota-bytes 100000";
+        let line = format!("shard --id {id} --data node-{id} --peers {peers} {flags}");
+        let mut node = BackgroundProcess::start(&mut store.command(&line));
+        node.wait_for_output("is listening on");
+        node
+    });
+    store.run_ok("cluster init --shards 4");
+    for gid in [1, 2] {
+        store.run_ok(&format!("cluster join --wait --group {gid} --peers {peers}"));
+    }
+    let keys = fill(&store, 40_000);
+    // One of these keys is in the full group, and some are in the other.
+    let mset = format!("mset {keys} v a v b v c v d v e v f v");
+    assert_fails(&store.run(&mset), EXIT_REFUSED, "out of space");
+    for key in ["a", "b", "c", "d", "e", "f"] {
+        assert_eq!(exit_code(&store.run(&format!("get {key}"))), EXIT_NOT_FOUND);
+    }
+    delete_until_writable(&store, keys);
+    wait_until("both groups accept writes", || exit_code(&store.run(&mset)) == 0);
+}
+
+#[test]
+fn hung_disk_does_not_count_as_healthy() {
+    let mut store = TestCluster::unstarted(Topology::Kv);
+    let script = "truncate -s 150M $0.img && mkfs.ext4 -q $0.img && mount -o loop $0.img $0";
+    let Some(mount) = Mount::for_node(&store, NODES[2], script) else { return };
+    store.start_all().unwrap();
+    store.wait_for_status("healthy");
+    assert_ok(&Command::new("fsfreeze").arg("-f").arg(&mount.path).output().unwrap());
+    store.run_ok("put k v");
+    store.wait_for_status("hangs");
+    store.wait_for_status("degraded");
+    assert_ok(&Command::new("fsfreeze").arg("-u").arg(&mount.path).output().unwrap());
+    store.wait_for_status("healthy");
+}
+
+#[test]
+fn exported_copy_of_pair_can_be_loaded() {
+    let store = TestCluster::launch(Topology::PrimaryBackup { durable: true });
+    store.run_ok("put k old");
+    let exports = NODES.map(|node| store.run(&format!("wal export node-{}", node.0)));
+    let copy = exports.iter().find(|output| !output.stdout.is_empty()).unwrap();
+    store.run_ok("delete k");
+    assert_ok(&store.run_with_stdin("load - --format json", &copy.stdout));
+    assert_eq!(store.run_ok("get k"), "old");
+    assert_fails(&store.run("wal export node-0"), EXIT_NOT_FOUND, "no complete copy");
+}
