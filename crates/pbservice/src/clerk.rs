@@ -181,7 +181,7 @@ impl Clerk {
             AttemptResult::View(view) => {
                 let is_newer = view.number > self.view.number;
                 if is_newer {
-                    self.view = view;
+                    self.adopt(view);
                 }
                 // Back off if the view is unchanged, to avoid a busy loop.
                 let delay = if is_newer { Duration::ZERO } else { self.next_backoff() };
@@ -197,7 +197,7 @@ impl Clerk {
                 if !self.has_new_primary(&view) {
                     return self.fetch_view();
                 }
-                self.view = view;
+                self.adopt(view);
                 NextStep::Retry(self.attempt(Duration::ZERO))
             }
             // The view service is down, but the cached primary may still be serving.
@@ -227,6 +227,12 @@ impl Clerk {
                 }
             }
         }
+    }
+
+    /// Caches a newer view. The failures that lengthened the backoff belong to the old one.
+    fn adopt(&mut self, view: View) {
+        self.view = view;
+        self.backoff = MIN_BACKOFF;
     }
 
     fn on_reply(&mut self, reply: ClientReply) -> NextStep {

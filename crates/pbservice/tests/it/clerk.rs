@@ -310,3 +310,18 @@ fn view_without_new_primary_does_not_redirect() {
     );
     assert!(clerk.may_have_applied());
 }
+
+#[test]
+fn newer_view_resets_backoff() {
+    let mut clerk = clerk_with_session();
+    clerk.submit(put());
+    let mut delay_in = |number| {
+        clerk.on_result(AttemptResult::NoReply);
+        match clerk.on_result(AttemptResult::View(view(number, 1))) {
+            NextStep::Retry(attempt) => attempt.delay,
+            other => panic!("{other:?}"),
+        }
+    };
+    let [.., before, _, after] = [1, 1, 1, 1, 1, 2, 2].map(&mut delay_in);
+    assert!(before >= Duration::from_millis(25) && after <= Duration::from_millis(5));
+}
