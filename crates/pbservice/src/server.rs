@@ -92,7 +92,8 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, Open
     let founding = Founding::open(&network, me, &BTreeMap::new(), Some(parent), roster);
     let founding = founding.await.map_err(OpenError::Roster)?;
     let server = net::Server::new(founding.identity());
-    let clients = client_service(&handle, StatusSources { wal: wal.clone(), counters: server.counters() });
+    let clients =
+        client_service(&handle, StatusSources { wal: wal.clone(), counters: server.counters() });
     let server = server.mount(SERVICE, clients).mount(PEER_SERVICE, peer_service(&handle));
     let mut node = server.start(listener);
     let transport = ReplicaTransport::new(network, founding.identity(), view_addr, seed);

@@ -13,7 +13,6 @@ use paxosrsm::{
 use protocol::NodeId;
 use wal::{SimDisk, Storage, storage::SnapshotExecutor};
 
-const CLUSTER: u64 = 7;
 const SMALL_BYTES: u64 = 600 << 10;
 const LARGE_BYTES: u64 = 1 << 40;
 const VALUE: Bytes = Bytes::from_static(&[7; 2000]);
@@ -27,17 +26,16 @@ async fn start(disks: &[SimDisk], quota_bytes: u64) -> (Vec<ReplicaNode<MultiPax
     let addrs = BTreeMap::from([1, 2, 3].map(|id| (NodeId(id), Addr::from(format!("n{id}")))));
     let mut nodes = Vec::new();
     for (&me, disk) in addrs.keys().zip(disks) {
-        let mut storage =
-            Storage::open_on(Arc::new(disk.clone()), CLUSTER, me, log_config()).unwrap();
+        let mut storage = Storage::open_on(Arc::new(disk.clone()), me, log_config()).unwrap();
         storage.quota_bytes = quota_bytes;
         storage.snapshot_executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(async {})));
         let members = addrs.keys().copied().collect();
         let engine = MultiPaxos { trailing_bytes: 16 << 10, ..MultiPaxos::new(me, members) };
         let (network, addrs) = (network.clone(), addrs.clone());
-        let network = NetworkConfig { network, cluster: CLUSTER, me, addrs, seed: storage.seed };
+        let network = NetworkConfig { network, parent: None, me, addrs, seed: storage.seed };
         nodes.push(kvpaxos::server::open(engine, Config::new(me), storage, network).await.unwrap());
     }
-    (nodes, Client::new(Connections::new(network, CLUSTER, addrs, 1), 1))
+    (nodes, Client::new(Connections::new(network, addrs, 1), 1))
 }
 
 /// Fills the store, restarts it, deletes half of the keys, and then overwrites one key many times.
@@ -45,7 +43,7 @@ async fn fill_and_recover(disk_bytes: [u64; 3], quota_bytes: u64) {
     let disks = [1, 2, 3].map(|id| {
         let disk = SimDisk::new();
         disk.set_quota(Some(disk_bytes[usize::from(id) - 1]));
-        wal::init(&disk, wal::ClusterId(CLUSTER.into()), NodeId(id), &log_config()).unwrap();
+        wal::init(&disk, protocol::DiskId(id.into()), NodeId(id), &log_config()).unwrap();
         disk
     });
     let key = |number: u32| Bytes::from(number.to_string());
