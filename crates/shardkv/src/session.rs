@@ -87,11 +87,11 @@ impl Sessions {
             })
     }
 
-    /// Returns whether the session is too full to record an abort. Aborts have a higher limit, so
+    /// Returns whether the session has room to record an abort. Aborts have a higher limit, so
     /// that a full session does not block the resolution of a transaction.
     #[must_use]
-    pub fn is_full_for_aborts(&self, client: ClientId) -> bool {
-        self.0.get(&client).is_some_and(|session| session.records.len() >= 2 * MAX_RECORDS)
+    pub fn can_record_abort(&self, client: ClientId) -> bool {
+        self.0.get(&client).is_none_or(|session| session.records.len() < 2 * MAX_RECORDS)
     }
 
     /// Returns whether the request is below its client's `first_incomplete`.

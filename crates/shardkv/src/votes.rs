@@ -155,7 +155,7 @@ impl Shard {
                 if commit { TxnStatus::Committed } else { TxnStatus::Aborted }
             }
             // Record the abort, so that a late prepare gets a no.
-            TxnStatus::Absent if !commit && !self.sessions.is_full_for_aborts(id.client) => {
+            TxnStatus::Absent if !commit && self.sessions.can_record_abort(id.client) => {
                 self.finish(id, RequestOutcome::Aborted(AbortReason::Preempted), participants);
                 TxnStatus::Aborted
             }
@@ -167,7 +167,7 @@ impl Shard {
     /// Records a no vote if the transaction is `Absent`, and returns the resulting status.
     pub fn fence(&mut self, id: TxnId, participants: &[ShardId], is_expired: bool) -> TxnStatus {
         let status = self.txn_status(id, is_expired);
-        if status != TxnStatus::Absent || self.sessions.is_full_for_aborts(id.client) {
+        if status != TxnStatus::Absent || !self.sessions.can_record_abort(id.client) {
             return status;
         }
         if !mutants::is_enabled("fence-leaves-no-mark") {
