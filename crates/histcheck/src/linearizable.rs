@@ -22,6 +22,9 @@ const FIRST_ROUND_CHOICES: u64 = 200_000;
 /// Maximum number of operations printed for a violation. The latest ones are kept.
 const MAX_PRINTED_OPERATIONS: usize = 24;
 
+/// Longer timeouts are cut to this one year, so that the deadline cannot overflow.
+const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+
 /// The result of [`check`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Report {
@@ -113,8 +116,7 @@ impl Report {
 /// one has no effect. If replies include versions, these must increase with every write.
 #[must_use]
 pub fn check(history: &[Operation], timeout: Duration) -> Report {
-    let now = Instant::now();
-    let deadline = now.checked_add(timeout).unwrap_or(now);
+    let deadline = Instant::now() + timeout.min(MAX_TIMEOUT);
     let mut counts = count_outcomes(history);
     let keys = partition_by_key(history, &mut counts);
     let mut out_of_time = Vec::new();

@@ -13,7 +13,7 @@
 //! A cycle of these dependencies is a violation. Without one, a topological sort gives a serial
 //! order.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::{Action, Operation, Outcome, StepKind, history::quote};
 
@@ -37,15 +37,20 @@ pub enum TxnVerdict {
     Ok(usize),
     /// The history is not strictly serializable. Holds a description of the anomaly.
     Illegal(String),
+    /// No anomaly was found, but this many transactions have steps that cannot be checked. This is
+    /// neither a pass nor a violation.
+    Incomplete(usize),
 }
 
 type Key<'a> = &'a [u8];
 type Element = String;
 
 /// The origin of a list element.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Append {
     txn: usize,
+    /// The element that the same transaction appended to the same key just before.
+    previous: Option<Element>,
     /// Whether the same transaction appended to the same key again afterwards.
     is_intermediate: bool,
 }
@@ -53,6 +58,8 @@ struct Append {
 #[derive(Default)]
 struct Checker<'a> {
     txns: Vec<&'a Operation>,
+    /// The keys whose steps are skipped, because they do not hold lists of unique elements.
+    skipped_keys: BTreeSet<Key<'a>>,
     /// The origin of each element of each key.
     appends: BTreeMap<(Key<'a>, Element), Append>,
     /// The longest list read from each key.
@@ -77,27 +84,43 @@ fn parse_element(value: &serde_json::Value) -> Option<Element> {
     }
 }
 
-/// Checks the transactions that consist of list reads and appends for strict serializability.
-/// Ignores all other operations.
+/// Checks the list reads and appends of all transactions for strict serializability.
+///
+/// Any other step makes the verdict [`TxnVerdict::Incomplete`] at best. So does a step on a key
+/// that is also written in another way.
 #[must_use]
 pub fn check_serializable(history: &[Operation]) -> TxnVerdict {
-    match try_check(history) {
-        Ok(count) => TxnVerdict::Ok(count),
-        Err(reason) => TxnVerdict::Illegal(reason),
-    }
+    try_check(history).unwrap_or_else(TxnVerdict::Illegal)
 }
 
-fn try_check(history: &[Operation]) -> Result<usize, String> {
-    let mut checker = Checker::default();
+/// Returns the keys that are written other than by a transaction that appends a unique element.
+fn keys_without_lists(history: &[Operation]) -> BTreeSet<Key<'_>> {
+    let (mut keys, mut elements) = (BTreeSet::new(), BTreeSet::new());
     for operation in history {
-        if let Action::Txn { steps } = &operation.action
-            && steps.iter().all(|step| matches!(step.kind, StepKind::Read | StepKind::Append))
-        {
-            checker.txns.push(operation);
+        let may_have_applied = operation.outcome != Outcome::Fail;
+        match &operation.action {
+            Action::Txn { steps } => {
+                for step in steps.iter().filter(|step| step.kind.is_write()) {
+                    let is_skipped = match (step.kind, parse_element(&step.value)) {
+                        (StepKind::Append, Some(element)) => !elements.insert((&step.key, element)),
+                        _ => may_have_applied,
+                    };
+                    keys.extend(is_skipped.then_some(step.key.as_slice()));
+                }
+            }
+            Action::Get { .. } => {}
+            _ => keys.extend(operation.key().filter(|_| may_have_applied)),
         }
     }
+    keys
+}
+
+fn try_check(history: &[Operation]) -> Result<TxnVerdict, String> {
+    let txns = history.iter().filter(|operation| matches!(operation.action, Action::Txn { .. }));
+    let skipped_keys = keys_without_lists(history);
+    let mut checker = Checker { txns: txns.collect(), skipped_keys, ..Checker::default() };
     for txn in 0..checker.txns.len() {
-        checker.record_appends(txn)?;
+        checker.record_appends(txn);
     }
     for txn in 0..checker.txns.len() {
         checker.record_reads(txn)?;
@@ -108,7 +131,14 @@ fn try_check(history: &[Operation]) -> Result<usize, String> {
         return Err(checker.describe_cycle(&cycle));
     }
     let is_committed = |operation: &&&Operation| matches!(operation.outcome, Outcome::Ok(_));
-    Ok(checker.txns.iter().filter(is_committed).count())
+    let is_incomplete = |txn: &usize| {
+        checker.txns[*txn].outcome != Outcome::Fail
+            && !checker.steps(*txn).iter().all(|step| checker.can_check(step))
+    };
+    Ok(match (0..checker.txns.len()).filter(is_incomplete).count() {
+        0 => TxnVerdict::Ok(checker.txns.iter().filter(is_committed).count()),
+        count => TxnVerdict::Incomplete(count),
+    })
 }
 
 impl<'a> Checker<'a> {
@@ -119,23 +149,28 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn record_appends(&mut self, txn: usize) -> Result<(), String> {
+    fn can_check(&self, step: &crate::TxnStep) -> bool {
+        let is_list_step = match step.kind {
+            StepKind::Read => parse_list(&step.value).is_some(),
+            kind => kind == StepKind::Append,
+        };
+        is_list_step && !self.skipped_keys.contains(step.key.as_slice())
+    }
+
+    fn record_appends(&mut self, txn: usize) {
         let mut last: BTreeMap<Key<'_>, Element> = BTreeMap::new();
         for step in self.steps(txn).iter().filter(|step| step.kind == StepKind::Append) {
             let Some(element) = parse_element(&step.value) else { continue };
             let key = step.key.as_slice();
-            let duplicate =
-                self.appends.insert((key, element.clone()), Append { txn, is_intermediate: false });
-            if duplicate.is_some() {
-                return Err(format!("{element} was appended to {} twice", quote(key)));
-            }
-            if let Some(earlier) = last.insert(key, element)
+            let previous = last.insert(key, element.clone());
+            let append = Append { txn, previous: previous.clone(), is_intermediate: false };
+            self.appends.insert((key, element), append);
+            if let Some(earlier) = previous
                 && let Some(append) = self.appends.get_mut(&(key, earlier))
             {
                 append.is_intermediate = true;
             }
         }
-        Ok(())
     }
 
     fn record_reads(&mut self, txn: usize) -> Result<(), String> {
@@ -146,10 +181,12 @@ impl<'a> Checker<'a> {
         for step in self.steps(txn) {
             let key = step.key.as_slice();
             match step.kind {
+                _ if self.skipped_keys.contains(key) => {}
+                StepKind::Write | StepKind::Add | StepKind::Condition => {}
                 StepKind::Append => {
                     own_appends.entry(key).or_default().extend(parse_element(&step.value))
                 }
-                _ => {
+                StepKind::Read => {
                     let Some(mut observed) = parse_list(&step.value) else { continue };
                     let list = self.lists.entry(key).or_default();
                     if observed.len() > list.len() {
@@ -181,12 +218,12 @@ impl<'a> Checker<'a> {
                     "{reader} read {key} as {observed:?}, which is not a prefix of {list:?}"
                 ));
             }
-            if let Some(last) = observed.last()
-                && self
-                    .appends
-                    .get(&(*key, last.clone()))
-                    .is_some_and(|append| append.is_intermediate)
-            {
+            let last = observed.last().and_then(|last| self.appends.get(&(*key, last.clone())));
+            // An own append further to the front shows up as a cycle.
+            if last.is_some_and(|append| append.txn == *txn) {
+                return Err(format!("{reader} read its own later append: {observed:?}"));
+            }
+            if last.is_some_and(|append| append.is_intermediate) {
                 return Err(format!("{reader} read an intermediate state: {observed:?}"));
             }
         }
@@ -202,6 +239,11 @@ impl<'a> Checker<'a> {
                 }
                 if list[..index].contains(element) {
                     return Err(format!("{key_name} has {element} twice: {writer}"));
+                }
+                if append.previous.is_some() && append.previous.as_ref() != list[..index].last() {
+                    return Err(format!(
+                        "{key_name} does not have the appends of {writer} in order"
+                    ));
                 }
             }
         }

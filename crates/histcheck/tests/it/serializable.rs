@@ -26,7 +26,7 @@ fn assert_illegal(history: &[Operation], expected: &str) {
         TxnVerdict::Illegal(message) => {
             assert!(message.contains(expected), "{expected}: {message}")
         }
-        TxnVerdict::Ok(_) => panic!("anomaly not detected: {expected}"),
+        _ => panic!("anomaly not detected: {expected}"),
     }
 }
 
@@ -103,4 +103,26 @@ fn cycle_listed_after_many_dependent_transactions_is_detected() {
     assert_illegal(&[&readers[..], &write_skew].concat(), "did not see");
     let stale_read = [txn(1, (0, 5), &["a x 1"]), txn(2, (6, 9), &["r x"])];
     assert_illegal(&[&readers[..], &stale_read].concat(), "ended before");
+}
+
+#[test]
+fn order_within_a_transaction_is_checked() {
+    assert_illegal(&[txn(1, (0, 9), &["r x 1", "a x 1"])], "its own later append");
+    let writer = txn(1, (0, 9), &["a x 1", "a x 2", "a x 3"]);
+    for read in ["r x 2 1 3", "r x 1 3"] {
+        assert_illegal(&[writer.clone(), txn(2, (0, 9), &[read])], "in order");
+    }
+}
+
+#[test]
+fn unsupported_steps_neither_pass_nor_fail() {
+    let mut writer = txn(1, (0, 5), &["a y 1"]);
+    let Action::Txn { steps } = &mut writer.action else { unreachable!() };
+    steps.push(TxnStep { kind: StepKind::Write, key: b"x".to_vec(), value: json!(["7"]) });
+    let reader = txn(2, (6, 9), &["r x 7", "r y 1"]);
+    assert_eq!(check_serializable(&[writer.clone(), reader]), TxnVerdict::Incomplete(2));
+    // The other steps of such a transaction are still checked.
+    assert_illegal(&[writer, txn(2, (6, 9), &["r y"])], "ended before");
+    let same_element = [txn(1, (0, 5), &["a x 1"]), txn(2, (0, 5), &["a x 1"])];
+    assert_eq!(check_serializable(&same_element), TxnVerdict::Incomplete(2));
 }

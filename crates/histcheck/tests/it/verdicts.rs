@@ -160,3 +160,8 @@ fn timeout_yields_unknown_verdict() {
     );
     assert!(!report.passed());
 }
+
+#[test]
+fn unlimited_timeout_gives_a_verdict() {
+    assert_eq!(check(&[put(1, 1, 1, "x")], Duration::MAX).verdict, Verdict::Ok);
+}

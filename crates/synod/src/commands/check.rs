@@ -59,36 +59,27 @@ pub(crate) fn check_history(
             CliError::new(Exit::Environment, format!("cannot write {}: {error}", html.display()))
         })?;
     }
-    let verdict = match &report.verdict {
-        Verdict::Ok => "pass",
-        Verdict::Illegal(_) => "fail",
-        Verdict::Unknown(_) => "unknown",
-    };
     let counts = report.counts;
     let txn_verdict = histcheck::check_serializable(&history.operations);
-    let serializable = match &txn_verdict {
-        TxnVerdict::Ok(_) => "pass",
-        TxnVerdict::Illegal(violation) => {
-            eprintln!("the transactions are not serializable: {violation}");
-            "fail"
+    let (linearizable, serializable) = (explain_keys(&report), explain_txns(&txn_verdict));
+    let verdict = match (linearizable, serializable) {
+        ("fail", _) | (_, "fail") => "fail",
+        ("pass", "pass") if report.is_vacuous() && txn_verdict == TxnVerdict::Ok(0) => {
+            eprintln!("the check is vacuous: the history has no result to check");
+            "unknown"
         }
+        ("pass", "pass") => "pass",
+        _ => "unknown",
     };
-    if let Verdict::Illegal(violation) = &report.verdict {
-        eprintln!("{violation}");
-    }
-    // `TxnVerdict::Ok` holds the number of transactions that were checked.
-    if report.is_vacuous() && txn_verdict == TxnVerdict::Ok(0) {
-        eprintln!("the check is vacuous: the history has no result to check");
-    }
     match format {
         Format::Json => output::print_json(&json!({
-            "verdict": if report.passed() && serializable == "pass" { "pass" } else { "fail" },
+            "verdict": verdict,
             "seed": history.header.and_then(|header| header.seed),
             "ops": counts.operations, "unknown": counts.unknown, "max_unavailable_ms": null,
-            "checks": {"linearizable": verdict, "serializable": serializable},
+            "checks": {"linearizable": linearizable, "serializable": serializable},
         }))?,
         Format::Table | Format::Plain => output::print_line(format!(
-            "linearizable: {verdict} ({} operations on {} keys, {} unknown, {} checked reads){}",
+            "linearizable: {linearizable} ({} operations on {} keys, {} unknown, {} checked reads){}",
             counts.operations,
             counts.keys,
             counts.unknown,
@@ -96,18 +87,43 @@ pub(crate) fn check_history(
             match &txn_verdict {
                 TxnVerdict::Ok(0) => String::new(),
                 TxnVerdict::Ok(count) => format!("; serializable: pass ({count} transactions)"),
-                TxnVerdict::Illegal(_) => "; serializable: fail".to_owned(),
+                _ => format!("; serializable: {serializable}"),
             }
         ))?,
     }
-    if serializable == "fail" {
-        return Err(CliError::silent(Exit::CheckFailed));
+    if verdict == "pass" { Ok(()) } else { Err(CliError::silent(Exit::CheckFailed)) }
+}
+
+/// Returns the verdict on the single-key operations, and prints the reason unless they pass.
+fn explain_keys(report: &histcheck::Report) -> &'static str {
+    match (&report.verdict, report.counts.skipped_keys) {
+        (Verdict::Ok, 0) => return "pass",
+        (Verdict::Illegal(violation), _) => {
+            eprintln!("{violation}");
+            return "fail";
+        }
+        (Verdict::Ok, keys) => {
+            eprintln!("not checked: single operations on {keys} keys that transactions write")
+        }
+        (unknown, _) => eprintln!("{unknown}"),
     }
-    match report.verdict {
-        Verdict::Ok if report.passed() => Ok(()),
-        Verdict::Ok | Verdict::Illegal(_) => Err(CliError::silent(Exit::CheckFailed)),
-        Verdict::Unknown(_) => {
-            Err(CliError::new(Exit::CheckFailed, "the check timed out without a verdict"))
+    "unknown"
+}
+
+/// Returns the verdict on the transactions, and prints the reason unless they pass.
+fn explain_txns(verdict: &TxnVerdict) -> &'static str {
+    match verdict {
+        TxnVerdict::Ok(_) => "pass",
+        TxnVerdict::Illegal(violation) => {
+            eprintln!("the transactions are not serializable: {violation}");
+            "fail"
+        }
+        TxnVerdict::Incomplete(count) => {
+            eprintln!(
+                "not checked: steps of {count} transactions; only lists of unique elements that \
+                 transactions read and append to are supported"
+            );
+            "unknown"
         }
     }
 }
@@ -122,5 +138,5 @@ Examples:
   synod check history run.jsonl -o json
   synod check history run.jsonl --html run.html
 
-Exits with 0 if the history passes. Exits with 1 if it has a violation, if the check times out,
-or if it has no result to check.";
+Exits with 0 if the history passes. Exits with 1 if it has a violation, or if the verdict is
+unknown: the check timed out, had to leave operations out, or found no result to check.";

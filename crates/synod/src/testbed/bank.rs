@@ -225,6 +225,7 @@ impl Bank {
         let serializable = match check_serializable(&shared.history.borrow()) {
             TxnVerdict::Ok(0) => Err(check_failed("no list transaction completed")),
             TxnVerdict::Ok(_) => Ok(()),
+            TxnVerdict::Incomplete(_) => Err(check_failed("some transactions cannot be checked")),
             TxnVerdict::Illegal(violation) => Err(check_failed(violation)),
         };
         vec![

@@ -20,6 +20,7 @@ mod sharded;
 mod shell;
 mod snapshots;
 mod status;
+mod transactions;
 mod wal_and_snapshot;
 
 sim::mutants! {

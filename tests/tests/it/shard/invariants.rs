@@ -270,8 +270,10 @@ pub(super) fn verify(world: &World<ShardedStore>) -> CodeProbes {
     if let Err(reason) = txns.check_counter(&final_value(world, b"counter")) {
         panic!("{reason}");
     }
-    if let TxnVerdict::Illegal(reason) = check_serializable(&txns.history) {
-        panic!("serializability: {reason}");
+    match check_serializable(&txns.history) {
+        TxnVerdict::Ok(_) => {}
+        TxnVerdict::Illegal(reason) => panic!("serializability: {reason}"),
+        TxnVerdict::Incomplete(count) => panic!("serializability: {count} transactions unchecked"),
     }
     let mut probes = store.probes.clone();
     for group in store.groups.values() {
