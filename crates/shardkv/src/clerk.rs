@@ -15,7 +15,7 @@ use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
 
 use crate::{
     Command, MAX_PARTICIPANTS, Map, MiniTransaction, Query, QueryResult, Response, StartTimestamp,
-    TxnId, command::WrongGroup,
+    TxnId, TxnStart, command::WrongGroup,
 };
 
 /// The initial backoff between attempts.
@@ -113,6 +113,8 @@ pub struct PendingRequest {
     gid: Gid,
     /// The replica of the last attempt.
     to: NodeId,
+    /// The time of a leader that refused the start timestamp, until the client takes it.
+    pub(crate) leader_time: Option<StartTimestamp>,
 }
 
 impl PendingRequest {
@@ -123,6 +125,28 @@ impl PendingRequest {
                 Some(id)
             }
             _ => None,
+        }
+    }
+
+    /// Returns whether the leader may queue the request until a key is unlocked.
+    pub(crate) fn may_wait_for_key(&self) -> bool {
+        match &self.request {
+            ShardRequest::Command(_, Command::Exec { .. } | Command::Prepare { .. })
+            | ShardRequest::Query(_, Query::Read(_) | Query::Validate(_) | Query::Scan(..)) => true,
+            ShardRequest::Query(_, Query::ReadForUpdate(.., keys)) => !keys.is_empty(),
+            _ => false,
+        }
+    }
+
+    /// Tells the leader not to check the start timestamp: the request has aged in its queue.
+    fn skip_clock_check(&mut self) {
+        if let ShardRequest::Command(
+            _,
+            Command::Exec { start, .. } | Command::Prepare { start, .. },
+        )
+        | ShardRequest::Query(_, Query::ReadForUpdate(_, start, _)) = &mut self.request
+        {
+            start.should_check = false;
         }
     }
 
@@ -141,6 +165,8 @@ pub struct Clerk {
     last_seq: SeqNum,
     /// Unfinished requests, including those under earlier client ids.
     open_txns: BTreeSet<TxnId>,
+    /// For each client id, the oldest of `open_txns` that will never be closed.
+    left_open: Map<ClientId, TxnId>,
     /// The presumed leader of each group.
     leaders: Map<Gid, NodeId>,
     /// Ignores leader hints that name a replica which was recently unreachable.
@@ -160,6 +186,7 @@ impl Clerk {
             client: None,
             last_seq: SeqNum(0),
             open_txns: BTreeSet::new(),
+            left_open: Map::default(),
             leaders: Map::default(),
             hint_filter: LeaderHints::default(),
             redirects: Map::default(),
@@ -197,9 +224,10 @@ impl Clerk {
     pub fn exec(
         &mut self,
         body: MiniTransaction,
-        start_ts: StartTimestamp,
+        start: impl Into<TxnStart>,
     ) -> (PendingRequest, Step) {
-        let exec = Command::Exec { id: TxnId::NONE, first_incomplete: SeqNum(0), body, start_ts };
+        let start = start.into();
+        let exec = Command::Exec { id: TxnId::NONE, first_incomplete: SeqNum(0), body, start };
         self.begin(ShardRequest::Command(Vec::new(), exec), true)
     }
 
@@ -228,6 +256,27 @@ impl Clerk {
     /// applied the decision.
     pub fn close_txn(&mut self, id: TxnId) {
         self.open_txns.remove(&id);
+    }
+
+    /// Gives up a transaction whose decision may not have reached every participant. The shards
+    /// keep its records until its client id expires.
+    pub fn leave_txn_open(&mut self, id: TxnId) {
+        // Only the oldest open transaction of a client id matters.
+        let oldest = self.left_open.entry(id.client).or_insert(id);
+        if *oldest != id {
+            self.open_txns.remove(&id.max(*oldest));
+            *oldest = id.min(*oldest);
+        }
+        // It stops mattering when no later request can be sent under that client id.
+        self.left_open.retain(|client, oldest| {
+            let next = self.open_txns.range(*oldest..).nth(1);
+            let is_needed =
+                self.client == Some(*client) || next.is_some_and(|next| next.client == *client);
+            if !is_needed {
+                self.open_txns.remove(oldest);
+            }
+            is_needed
+        });
     }
 
     /// Partitions `shards` by the group believed to serve them.
@@ -259,6 +308,7 @@ impl Clerk {
             redirects: 0,
             gid: Gid::NONE,
             to: NodeId(0),
+            leader_time: None,
         };
         let step = if is_within_limits {
             self.step(&mut pending)
@@ -364,7 +414,10 @@ impl Clerk {
             AttemptResult::Error(RequestError::NotLeader(leader)) => {
                 self.try_other_replica(pending, leader)
             }
-            AttemptResult::Error(RequestError::Busy) => self.retry(pending),
+            AttemptResult::Error(RequestError::Busy) => {
+                pending.skip_clock_check();
+                self.retry(pending)
+            }
             AttemptResult::Error(RequestError::OutcomeUnknown) | AttemptResult::NoReply => {
                 pending.may_have_applied |= matches!(pending.request, ShardRequest::Command(..));
                 if mutants::is_enabled("retries-elsewhere-under-a-new-number")
@@ -402,6 +455,10 @@ impl Clerk {
         match QueryResult::decode(bytes) {
             Some(QueryResult::WrongGroup(wrong_group)) => self.on_wrong_group(pending, wrong_group),
             Some(QueryResult::Blocked(_)) if !query.can_starve() => self.retry(pending),
+            Some(result @ QueryResult::ClockBehind(time)) => {
+                pending.leader_time = Some(time);
+                Step::Done(ShardReply::QueryResult(result))
+            }
             Some(result) => Step::Done(ShardReply::QueryResult(result)),
             None => Step::Refused(RefusalReason::Malformed),
         }
@@ -419,6 +476,24 @@ impl Clerk {
                 Step::Register(
                     pending.assigned_id().map(|id| std::mem::replace(id, TxnId::NONE).client),
                 )
+            }
+            // A coordinator can abort its transaction and then take a new client id.
+            Some(Response::SessionFull)
+                if !pending.is_id_assigned_by_clerk
+                    && !mutants::is_enabled("waits-for-full-session") =>
+            {
+                Step::Done(ShardReply::Response(Response::SessionFull))
+            }
+            Some(response @ Response::ClockBehind(time)) => {
+                pending.leader_time = Some(time);
+                // An `Exec` goes to one group, so no other group knows its old timestamp.
+                match &mut pending.request {
+                    ShardRequest::Command(_, Command::Exec { start, .. }) => {
+                        *start = time.into();
+                        self.step(pending)
+                    }
+                    _ => Step::Done(ShardReply::Response(response)),
+                }
             }
             Some(Response::Blocked(_) | Response::SessionFull) => self.retry(pending),
             Some(Response::ClientExpired) if pending.may_have_applied => {

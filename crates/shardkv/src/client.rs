@@ -1,9 +1,11 @@
 //! The async client: runs the [`Clerk`] over real connections and renews the client id.
 
+mod master;
+
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -12,30 +14,28 @@ use kvpaxos::{Expect, Version};
 pub use net::deadline_after;
 use net::{Addr, Network, Retries};
 use paxosrsm::{ClientId, clerk};
-use protocol::{Gid, NodeId};
-use shardmaster::{ConfigNum, ShardId, ShardMap, TICK_INTERVAL, client_registry::LIFETIME_TICKS};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use protocol::{Gid, NodeId, mutants};
+use shardmaster::{ConfigNum, ShardId, ShardMap};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep, timeout, timeout_at},
+};
 
 use crate::{
     AbortReason, Clerk, Compare, Group, MiniTransaction, Op, OpResult, Query, QueryResult,
-    ReadResult, Response, StartTimestamp, TxnId,
+    ReadResult, Response, StartTimestamp, TxnId, TxnStart,
     clerk::{Attempt, PendingRequest, RefusalReason, ShardReply, ShardRequest, Step},
+    clock::{Correction, wall_clock},
     server::addrs,
     session::RequestOutcome,
 };
 
-/// The timeout of one call to the shardmaster.
-const MASTER_TIMEOUT: Duration = Duration::from_secs(1);
+use master::{MasterCalls, MasterRequest};
 
-/// The delay after a failed call to the shardmaster.
-const MASTER_RETRY_DELAY: Duration = Duration::from_millis(20);
-
-/// A client takes a new id after half of the old one's lifetime.
-const RENEW_AFTER: Duration = TICK_INTERVAL.saturating_mul(LIFETIME_TICKS / 2);
-/// The interval between renewal attempts while the shardmaster is down.
-const RENEW_RETRY_INTERVAL: Duration = Duration::from_secs(60);
-/// An id whose renewal is overdue by this much may expire during the next request.
-const STALE_AFTER: Duration = TICK_INTERVAL.saturating_mul(LIFETIME_TICKS / 4);
+/// The maximum number of calls to one node that may wait for a key. The rest of the connection's
+/// capacity is reserved for the requests that unlock keys.
+pub const MAX_WAITING_CALLS: usize =
+    <Group as paxosrsm::client_service::RequestValidator>::LIMITS.max_in_flight * 3 / 4;
 
 /// The error of an operation. Each variant states whether the operation may have been applied.
 pub type Error = net::ClientError<MultipleGroups>;
@@ -53,6 +53,8 @@ pub struct MultipleGroups;
 pub struct Connections {
     groups: paxosrsm::Connections<Group>,
     master: shardmaster::Connections,
+    /// Enforces [`MAX_WAITING_CALLS`] for each node.
+    waiting_calls: Arc<Mutex<crate::Map<NodeId, Arc<Semaphore>>>>,
 }
 
 impl Connections {
@@ -68,7 +70,7 @@ impl Connections {
             seed,
         );
         let master = shardmaster::Connections::with_identity(network, identity, master, seed ^ 1);
-        Self { groups, master }
+        Self { groups, master, waiting_calls: Arc::default() }
     }
 
     /// Wraps the connections of a server node, which has more permissions than a client.
@@ -76,7 +78,7 @@ impl Connections {
         groups: paxosrsm::Connections<Group>,
         master: shardmaster::Connections,
     ) -> Self {
-        Self { groups, master }
+        Self { groups, master, waiting_calls: Arc::default() }
     }
 
     /// Returns the connections to the shardmaster.
@@ -108,23 +110,18 @@ pub struct Client {
     shared: Arc<Shared>,
     /// How long an operation is retried before it fails. The default is 5 seconds.
     pub timeout: Duration,
+    /// The source of start timestamps. The default is [`wall_clock`].
+    pub clock: fn() -> StartTimestamp,
+    /// Whether this clone serves a transaction that has locked keys. Its requests then do not
+    /// count towards [`MAX_WAITING_CALLS`], because the waiting calls may wait for it.
+    pub has_locks: bool,
 }
 
 struct Shared {
     clerk: Mutex<Clerk>,
     connections: Connections,
-    /// Locked for a whole call, so that concurrent requests share its result.
-    master: tokio::sync::Mutex<shardmaster::Client>,
-    renew_at: Mutex<Instant>,
-}
-
-/// A request from the client to the shardmaster.
-#[derive(Clone, Copy)]
-enum MasterRequest {
-    /// Fetch a map newer than this configuration.
-    FetchMap(ConfigNum),
-    /// Replace this client id.
-    Register(Option<ClientId>),
+    master: MasterCalls,
+    correction: Mutex<Option<Correction>>,
 }
 
 /// Abandons a pending request when its future is dropped.
@@ -141,28 +138,30 @@ impl Drop for RequestGuard<'_> {
 
 impl Shared {
     fn clerk(&self) -> MutexGuard<'_, Clerk> {
-        self.clerk.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.clerk)
     }
+}
 
-    /// Locks the time at which the client id is due for renewal.
-    fn renew_at(&self) -> MutexGuard<'_, Instant> {
-        self.renew_at.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Client {
     /// Creates a client. Each client should have a different `seed`.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
-        let mut master = shardmaster::Client::new(connections.master.clone(), seed ^ 0x3A57);
-        master.timeout = MASTER_TIMEOUT;
         let shared = Shared {
             clerk: Mutex::new(Clerk::new(seed)),
+            master: MasterCalls::new(&connections.master, seed ^ 0x3A57),
             connections,
-            master: tokio::sync::Mutex::new(master),
-            renew_at: Mutex::new(Instant::now() + RENEW_AFTER),
+            correction: Mutex::default(),
         };
-        Self { shared: Arc::new(shared), timeout: Duration::from_secs(5) }
+        Self {
+            shared: Arc::new(shared),
+            timeout: Duration::from_secs(5),
+            clock: wall_clock,
+            has_locks: false,
+        }
     }
 
     /// Returns the cached shard map, if one has been fetched.
@@ -238,7 +237,7 @@ impl Client {
         body: MiniTransaction,
     ) -> Result<Result<Vec<OpResult>, AbortReason>, Error> {
         self.renew_id_if_due().await;
-        let started = self.shared.clerk().exec(body, self.start_timestamp());
+        let started = self.shared.clerk().exec(body, self.txn_start());
         match self.run(started, self.deadline()).await? {
             ShardReply::Response(Response::Outcome(RequestOutcome::Committed(results))) => {
                 Ok(Ok(results))
@@ -282,6 +281,7 @@ impl Client {
                 let command = self.exec(MiniTransaction { compares: Vec::new(), ops });
                 // The three results are those of the timeout, the request and the transaction.
                 if let Ok(Ok(Ok(results))) = timeout((deadline - Instant::now()) / 2, command).await
+                    && !results.contains(&OpResult::Discarded)
                 {
                     let reads = results.into_iter().filter_map(OpResult::into_read);
                     return Ok(reads.map(value_and_version).collect());
@@ -372,6 +372,11 @@ impl Client {
         self.shared.clerk().close_txn(id);
     }
 
+    /// Gives up a transaction without letting the shards forget it. See [`Clerk::leave_txn_open`].
+    pub fn leave_txn_open(&self, id: TxnId) {
+        self.shared.clerk().leave_txn_open(id);
+    }
+
     /// Partitions `shards` by the group believed to serve them.
     #[must_use]
     pub fn group_by_owner(&self, shards: &[ShardId]) -> Vec<Vec<ShardId>> {
@@ -388,36 +393,16 @@ impl Client {
         result.map_err(Error::Unreachable)
     }
 
-    /// Returns the start timestamp for a new request: Unix time in microseconds. It only orders
-    /// waiting requests.
+    /// Returns the start timestamp for a new request. It only orders waiting requests.
     #[must_use]
-    pub fn start_timestamp(&self) -> StartTimestamp {
-        StartTimestamp(UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64))
+    pub fn txn_start(&self) -> TxnStart {
+        self.corrected(TxnStart { timestamp: (self.clock)(), should_check: true })
     }
 
-    /// Returns whether the client has been idle for so long that its id may have expired.
+    /// Corrects `start` if a leader has recently refused a timestamp of this client.
     #[must_use]
-    pub fn is_stale(&self) -> bool {
-        self.shared.renew_at().elapsed() >= STALE_AFTER
-    }
-
-    /// Renews the client id in the background, and waits for that only if the id may have expired.
-    /// While the shardmaster is down the old id stays valid, because only the shardmaster expires
-    /// ids.
-    async fn renew_id_if_due(&self) {
-        let now = Instant::now();
-        if now < *self.shared.renew_at() {
-            return;
-        }
-        let (request, client) =
-            (MasterRequest::Register(self.shared.clerk().client_id()), self.clone());
-        let renewal =
-            tokio::spawn(async move { client.call_master(request, now + MASTER_TIMEOUT).await });
-        if self.is_stale() {
-            let _ = renewal.await;
-        }
-        let mut renew_at = self.shared.renew_at();
-        *renew_at = (*renew_at).max(now + RENEW_RETRY_INTERVAL);
+    pub fn corrected(&self, start: TxnStart) -> TxnStart {
+        lock(&self.shared.correction).map_or(start, |correction| correction.apply(start))
     }
 
     /// Fetches the latest shard map. It may be outdated while the shardmaster has no majority.
@@ -478,8 +463,22 @@ impl Client {
                     return Err(retries.give_up(guard.pending.may_have_applied()).widen());
                 }
                 Step::Send(attempt) => {
+                    let _permit = match self.call_limit(&guard.pending, attempt.to) {
+                        Some(limit) => match timeout_at(deadline, limit.acquire_owned()).await {
+                            Ok(permit) => permit.ok(),
+                            Err(_) => {
+                                step = Step::Send(attempt);
+                                continue;
+                            }
+                        },
+                        None => None,
+                    };
                     let result = self.send(attempt, &mut retries).await;
                     step = self.shared.clerk().on_result(&mut guard.pending, result);
+                    if let Some(time) = guard.pending.leader_time.take() {
+                        *lock(&self.shared.correction) =
+                            Some(Correction::new(time, (self.clock)()));
+                    }
                     continue;
                 }
                 Step::FetchMap(known, delay) => {
@@ -521,44 +520,14 @@ impl Client {
         group.attempt(to, paxosrsm::ClientRequest { is_command, bytes }, retries).await
     }
 
-    /// Fetches a map or client id, unless a concurrent request just did. The error is the text for
-    /// [`Error::Unreachable`]: `": <cause>"`.
-    #[inline(never)]
-    fn call_master(
-        &self,
-        request: MasterRequest,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), String>> {
-        let shared = &self.shared;
-        let call = async move {
-            let mut master = shared.master.lock().await;
-            match request {
-                MasterRequest::FetchMap(known)
-                    if shared.clerk().map().is_none_or(|map| map.num <= known) =>
-                {
-                    // An outdated map is safe, because groups refuse shards that they do not serve.
-                    let map = match master.map(None).await {
-                        Err(error) => master.newest_known_map().await.ok_or(error),
-                        latest => latest,
-                    };
-                    map.map(|map| shared.clerk().update_map(map))
-                }
-                MasterRequest::Register(old) if shared.clerk().client_id() == old => {
-                    master.register().await.map(|id| {
-                        shared.clerk().set_client_id(id);
-                        *shared.renew_at() = Instant::now() + RENEW_AFTER;
-                    })
-                }
-                _ => Ok(()),
-            }
-        };
-        Box::pin(async move {
-            let result = timeout_at(deadline, call).await;
-            if let Err(error) = result.map_err(|_| self.master_timeout_cause())? {
-                sleep(MASTER_RETRY_DELAY).await;
-                return Err(format!(": shardmaster request failed: {error}"));
-            }
-            Ok(())
+    /// Returns the semaphore of `node` if the request counts towards [`MAX_WAITING_CALLS`].
+    fn call_limit(&self, pending: &PendingRequest, node: NodeId) -> Option<Arc<Semaphore>> {
+        let is_limited = !self.has_locks && pending.may_wait_for_key();
+        (is_limited || mutants::is_enabled("unlock-queues-behind-waiters")).then(|| {
+            let mut limits = lock(&self.shared.connections.waiting_calls);
+            Arc::clone(
+                limits.entry(node).or_insert_with(|| Semaphore::new(MAX_WAITING_CALLS).into()),
+            )
         })
     }
 }

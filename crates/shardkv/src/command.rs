@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupIdentity, Members, ShardId, ShardMap};
 
 use crate::{
-    MiniTransaction, ReadResult, TxnId,
+    MiniTransaction, ReadResult, TxnId, TxnStart,
     session::RequestOutcome,
     transfer::{Cursor, TransferChunk},
     txn::MAX_PARTICIPANTS,
@@ -19,6 +19,7 @@ use crate::{
 const EXEC_TAG: u8 = 0;
 const FENCE_TAG: u8 = 3;
 const READ_FOR_UPDATE_TAG: u8 = 6;
+const SET_CLOCK_TAG: u8 = 11;
 
 /// A change to a group's state.
 ///
@@ -35,7 +36,7 @@ pub enum Command {
         /// The compares and operations.
         body: MiniTransaction,
         /// The start timestamp, the same in every retry. Older requests get contended keys first.
-        start_ts: StartTimestamp,
+        start: TxnStart,
     },
     /// Phase 1: each shard that `body` touches votes on the transaction.
     Prepare {
@@ -48,7 +49,7 @@ pub enum Command {
         /// All shards of the transaction, sorted.
         participants: Vec<ShardId>,
         /// The start timestamp, for wound-wait.
-        start_ts: StartTimestamp,
+        start: TxnStart,
     },
     /// Phase 2: applies commit or abort decisions and releases the locks.
     Decide(Vec<Decision>),
@@ -198,6 +199,9 @@ pub enum Response {
     ConfigNotReached,
     /// Not applied: the command is invalid or outdated.
     Refused,
+    /// This attempt was not applied: the start timestamp of the new transaction is too old.
+    /// Carries the leader's time.
+    ClockBehind(StartTimestamp),
 }
 
 /// Routing hints from a group that does not serve a requested shard.
@@ -236,16 +240,18 @@ pub enum Query {
     /// locks.
     ///
     /// The locks are not replicated. Losing them costs at most a retry.
-    ReadForUpdate(TxnId, StartTimestamp, Vec<Bytes>),
+    ReadForUpdate(TxnId, TxnStart, Vec<Bytes>),
     /// Checks that each `(key, exists, version)` is still current.
     Validate(Vec<(Bytes, bool, Version)>),
     /// Returns a transaction's participants, if any shard of this group has a record of it.
     Participants(TxnId),
-    /// Lists decided transactions of expired clients whose records are still stored. Only nodes may
-    /// send this.
-    OrphanedTxns,
+    /// Lists decided transactions of expired clients whose records are still stored, starting after
+    /// the given record. Only nodes may send this.
+    OrphanedTxns(Option<(ShardId, TxnId)>),
     /// Lists the prepared transactions, for operators.
     PreparedTxns,
+    /// Tells the leader's scheduler the wall-clock time. Only the replica's own node sends this.
+    SetClock(StartTimestamp),
 }
 
 /// The result of a [`Query`].
@@ -285,6 +291,8 @@ pub enum QueryResult {
     OrphanedTxns(Vec<Decision>),
     /// The prepared transactions.
     PreparedTxns(Vec<PreparedTxn>),
+    /// No key was locked. See [`Response::ClockBehind`].
+    ClockBehind(StartTimestamp),
 }
 
 /// A summary of a prepared transaction, for operators. The key and waiter lists may be truncated.
@@ -361,11 +369,10 @@ impl Query {
         }
     }
 
-    /// Returns whether `bytes` encode a [`ReadForUpdate`](Self::ReadForUpdate), without decoding
-    /// them.
+    /// Returns whether `bytes` encode a `ReadForUpdate` or `SetClock`, without decoding them.
     #[must_use]
-    pub fn is_read_for_update(bytes: &Bytes) -> bool {
-        bytes.first() == Some(&READ_FOR_UPDATE_TAG)
+    pub fn is_for_scheduler(bytes: &Bytes) -> bool {
+        matches!(bytes.first(), Some(&(READ_FOR_UPDATE_TAG | SET_CLOCK_TAG)))
     }
 }
 

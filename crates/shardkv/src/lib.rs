@@ -39,12 +39,13 @@
 //!
 //! - A request: [`txn`], [`command`], [`clerk`], [`state_machine`], [`shard`], [`session`].
 //! - A migration: [`migrator`], `state_machine/migration.rs`, [`transfer`].
-//! - A cross-group transaction: [`votes`], [`txn_scheduler`].
+//! - A cross-group transaction: [`votes`], [`txn_scheduler`], [`clock`].
 //!
 //! [`client`] and [`server`] add the I/O. `docs/shardkv.md` explains the design.
 
 pub mod clerk;
 pub mod client;
+pub mod clock;
 pub mod command;
 pub mod migrator;
 pub mod server;
@@ -58,6 +59,7 @@ pub mod votes;
 
 pub use clerk::Clerk;
 pub use client::{Client, Connections, Error};
+pub use clock::TxnStart;
 pub use command::{Command, Query, QueryResult, Response};
 pub use kvpaxos::Version;
 pub use lockmgr::StartTimestamp;

@@ -39,6 +39,9 @@ use crate::{
 /// The timeout of one migrator request with its retries: enough for large chunks on a slow link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How often a replica is told the wall-clock time.
+const CLOCK_INTERVAL: Duration = Duration::from_millis(250);
+
 /// The options of a node, shared by all groups that it hosts.
 pub struct NodeOptions {
     /// The network, and the addresses of this node and its peers.
@@ -89,6 +92,7 @@ pub async fn open<E: ConsensusEngine>(
     for RunningReplica { group: gid, handle, notifications, .. } in replicas {
         let seed = seed ^ u64::from(gid.0);
         let is_leader = Arc::new(AtomicBool::new(false));
+        node.tasks.spawn(run_clock::<E>(handle.clone(), me));
         let transport = MigratorTransport {
             me,
             gid,
@@ -112,6 +116,10 @@ pub async fn open<E: ConsensusEngine>(
 impl RequestValidator for Group {
     const SERVICE: &'static str = "shards";
 
+    // A request that waits for a key keeps its call open.
+    const LIMITS: net::ConnectionLimits =
+        net::ConnectionLimits { max_in_flight: 1024, ..net::ConnectionLimits::CLIENT };
+
     fn validate_command(node: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
         let command = Command::decode(bytes).ok_or(RequestError::Malformed)?;
         let is_allowed = match &command {
@@ -134,7 +142,7 @@ impl RequestValidator for Group {
     fn validate_query(node: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {
         match Query::decode(query).ok_or(RequestError::Malformed)? {
             Query::Read(keys) if keys.len() > MAX_OPERATIONS => Err(RequestError::TooLarge),
-            Query::Chunk { .. } | Query::OrphanedTxns if node.is_none() => {
+            Query::Chunk { .. } | Query::OrphanedTxns(_) if node.is_none() => {
                 Err(RequestError::Malformed)
             }
             Query::ReadForUpdate(_, _, keys) if keys.len() > MAX_OPERATIONS => {
@@ -143,7 +151,7 @@ impl RequestValidator for Group {
             Query::Validate(expected) if expected.len() > MAX_OPERATIONS => {
                 Err(RequestError::TooLarge)
             }
-            Query::PendingMigrations => Err(RequestError::Malformed),
+            Query::PendingMigrations | Query::SetClock(_) => Err(RequestError::Malformed),
             _ => Ok(()),
         }
     }
@@ -209,6 +217,17 @@ struct MigratorTransport<E: ConsensusEngine> {
     seed: u64,
     /// Updated at each tick of the migrator, and shared with the [`ResolverContext`].
     is_leader: Arc<AtomicBool>,
+}
+
+/// Tells a replica the wall-clock time until it stops. A core cannot read that clock itself.
+fn run_clock<E: ConsensusEngine>(handle: ReplicaHandle<E>, me: NodeId) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let query = || Request::query(Query::SetClock(crate::clock::wall_clock()).to_bytes());
+        // Naming a node as the sender keeps a follower from forwarding the query to the leader.
+        while handle.request(Some(me), query()).await.is_ok() {
+            tokio::time::sleep(CLOCK_INTERVAL).await;
+        }
+    })
 }
 
 /// Runs a replica's migrator until the replica stops.

@@ -4,18 +4,22 @@
 //! the client's lowest unfinished sequence number, `first_incomplete`. Requests below it are
 //! *closed*: their records are discarded, and late duplicates are refused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use paxosrsm::{ClientId, SeqNum};
 use protocol::mutants;
 use serde::{Deserialize, Serialize};
 use shardmaster::{ExpiredClients, ShardId};
 
-use crate::{AbortReason, OpResult, TxnId};
+use crate::{AbortReason, OpResult, ReadResult, TxnId};
 
 /// The maximum number of records per client in one shard. At the limit, new requests are refused
 /// until the client finishes its oldest request.
 pub const MAX_RECORDS: usize = 1024;
+
+/// The maximum total size of the values that one shard keeps for repeated reads. Beyond it, the
+/// oldest become [`OpResult::Discarded`].
+pub const MAX_KEPT_READ_BYTES: usize = 4 << 20;
 
 /// The final outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +49,58 @@ pub enum RequestRecord {
         outcome: RequestOutcome,
         /// All shards of a two-phase commit. Empty for a single-group request.
         participants: Vec<ShardId>,
+        /// Orders the shard's records that hold read values, oldest first. It is stored here so
+        /// that it migrates with the record.
+        read_order: u64,
     },
+}
+
+impl RequestRecord {
+    /// Creates the record of a finished request. [`Sessions::set`] assigns its `read_order`.
+    #[must_use]
+    pub fn finished(outcome: RequestOutcome, participants: Vec<ShardId>) -> Self {
+        Self::Finished { outcome, participants, read_order: 0 }
+    }
+
+    /// Returns the order and total size of the read values, if the record holds any.
+    fn kept_reads(&self) -> Option<(u64, usize)> {
+        let Self::Finished { outcome: RequestOutcome::Committed(results), read_order, .. } = self
+        else {
+            return None;
+        };
+        let bytes = results.iter().map(value_bytes).sum();
+        (bytes > 0).then_some((*read_order, bytes))
+    }
+}
+
+fn value_bytes(result: &OpResult) -> usize {
+    match result {
+        OpResult::Read(ReadResult { value: Some(value), .. }) => value.len(),
+        _ => 0,
+    }
+}
+
+/// An index of the records that hold read values.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct KeptReads {
+    by_order: BTreeSet<(u64, TxnId)>,
+    bytes: usize,
+}
+
+impl KeptReads {
+    fn insert(&mut self, id: TxnId, record: &RequestRecord) {
+        if let Some((order, bytes)) = record.kept_reads() {
+            self.by_order.insert((order, id));
+            self.bytes += bytes;
+        }
+    }
+
+    fn remove(&mut self, id: TxnId, record: &RequestRecord) {
+        if let Some((order, bytes)) = record.kept_reads() {
+            self.by_order.remove(&(order, id));
+            self.bytes -= bytes;
+        }
+    }
 }
 
 /// One client's records in one shard.
@@ -65,13 +120,16 @@ impl Session {
 
 /// The sessions of all clients of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sessions(BTreeMap<ClientId, Session>);
+pub struct Sessions {
+    clients: BTreeMap<ClientId, Session>,
+    kept_reads: KeptReads,
+}
 
 impl Sessions {
     /// Returns the record of a request.
     #[must_use]
     pub fn record(&self, id: TxnId) -> Option<&RequestRecord> {
-        let session = self.0.get(&id.client)?;
+        let session = self.clients.get(&id.client)?;
         session.find(id.seq).ok().map(|index| &session.records[index].1)
     }
 
@@ -80,58 +138,92 @@ impl Sessions {
     #[must_use]
     pub fn is_full(&self, id: TxnId, first_incomplete: SeqNum) -> bool {
         id.seq > first_incomplete
-            && self.0.get(&id.client).is_some_and(|session| {
+            && self.clients.get(&id.client).is_some_and(|session| {
                 let first_kept =
                     session.records.partition_point(|(seq, _)| *seq < first_incomplete);
                 session.records.len() - first_kept >= MAX_RECORDS
             })
     }
 
-    /// Returns whether the session has room to record an abort. Aborts have a higher limit, so
+    /// Returns whether the session can still record an abort. Aborts have a higher limit, so
     /// that a full session does not block the resolution of a transaction.
     #[must_use]
     pub fn can_record_abort(&self, client: ClientId) -> bool {
-        self.0.get(&client).is_none_or(|session| session.records.len() < 2 * MAX_RECORDS)
+        self.clients.get(&client).is_none_or(|session| session.records.len() < 2 * MAX_RECORDS)
     }
 
     /// Returns whether the request is below its client's `first_incomplete`.
     #[must_use]
     pub fn is_closed(&self, id: TxnId) -> bool {
-        let below = self.0.get(&id.client).is_some_and(|session| id.seq < session.first_incomplete);
+        let below =
+            self.clients.get(&id.client).is_some_and(|session| id.seq < session.first_incomplete);
         below && !mutants::is_enabled("accepts-closed-requests")
     }
 
     /// Raises the client's `first_incomplete` and discards the records below it. Prepared
     /// transactions are kept until they are decided.
     pub fn close_below(&mut self, client: ClientId, first_incomplete: SeqNum) {
-        let session = self.0.entry(client).or_default();
+        let session = self.clients.entry(client).or_default();
         if first_incomplete > session.first_incomplete {
             session.first_incomplete = first_incomplete;
-            session.records.retain(|(seq, record)| {
-                *seq >= first_incomplete || *record == RequestRecord::Prepared
+            let closed = session.records.extract_if(.., |(seq, record)| {
+                *seq < first_incomplete && *record != RequestRecord::Prepared
             });
+            closed.for_each(|(seq, record)| self.kept_reads.remove(TxnId { client, seq }, &record));
         }
     }
 
     /// Inserts or replaces the record of a request.
-    pub fn set(&mut self, id: TxnId, record: RequestRecord) {
-        let session = self.0.entry(id.client).or_default();
-        let is_closed = id.seq < session.first_incomplete && record != RequestRecord::Prepared;
+    pub fn set(&mut self, id: TxnId, mut record: RequestRecord) {
+        let session = self.clients.entry(id.client).or_default();
+        // The outcome of a request that the client has already closed is not needed.
+        if id.seq < session.first_incomplete && record != RequestRecord::Prepared {
+            return self.remove(id);
+        }
+        if let RequestRecord::Finished { read_order, .. } = &mut record
+            && let Some((newest, _)) = self.kept_reads.by_order.last()
+        {
+            *read_order = newest.saturating_add(1);
+        }
+        self.kept_reads.insert(id, &record);
         match session.find(id.seq) {
-            // The client has already closed the request, so the outcome is not needed.
-            Ok(index) if is_closed => drop(session.records.remove(index)),
-            Ok(index) => session.records[index].1 = record,
-            Err(_) if is_closed => {}
+            Ok(index) => {
+                let old = std::mem::replace(&mut session.records[index].1, record);
+                self.kept_reads.remove(id, &old);
+            }
             Err(index) => session.records.insert(index, (id.seq, record)),
+        }
+        self.discard_oldest_reads();
+    }
+
+    /// Discards read values until the rest fit into [`MAX_KEPT_READ_BYTES`]. The records stay.
+    fn discard_oldest_reads(&mut self) {
+        while self.kept_reads.bytes > MAX_KEPT_READ_BYTES
+            && !mutants::is_enabled("keeps-all-read-values")
+            && let Some(&(_, id)) = self.kept_reads.by_order.first()
+        {
+            if mutants::is_enabled("discards-record-with-its-values") {
+                return self.remove(id);
+            }
+            let session = self.clients.get_mut(&id.client).expect("an indexed session exists");
+            let index = session.find(id.seq).expect("an indexed record exists");
+            let record = &mut session.records[index].1;
+            self.kept_reads.remove(id, record);
+            if let RequestRecord::Finished { outcome: RequestOutcome::Committed(results), .. } =
+                record
+            {
+                let reads = results.iter_mut().filter(|result| value_bytes(result) > 0);
+                reads.for_each(|result| *result = OpResult::Discarded);
+            }
         }
     }
 
     /// Discards the record of a request.
     pub fn remove(&mut self, id: TxnId) {
-        if let Some(session) = self.0.get_mut(&id.client)
+        if let Some(session) = self.clients.get_mut(&id.client)
             && let Ok(index) = session.find(id.seq)
         {
-            session.records.remove(index);
+            self.kept_reads.remove(id, &session.records.remove(index).1);
         }
     }
 
@@ -139,25 +231,27 @@ impl Sessions {
     /// participant may still need the decision.
     pub fn expire(&mut self, expired: ExpiredClients) {
         let mut emptied = Vec::new();
-        for (client, session) in self.0.range_mut(..expired.below) {
-            session.records.retain(|(_, record)| match record {
-                RequestRecord::Prepared => true,
+        for (client, session) in self.clients.range_mut(..expired.below) {
+            let discarded = session.records.extract_if(.., |(_, record)| match record {
+                RequestRecord::Prepared => false,
                 RequestRecord::Finished { participants, .. } => {
-                    !participants.is_empty()
-                        && !mutants::is_enabled("expiry-drops-finished-records")
+                    participants.is_empty() || mutants::is_enabled("expiry-drops-finished-records")
                 }
             });
+            for (seq, record) in discarded {
+                self.kept_reads.remove(TxnId { client: *client, seq }, &record);
+            }
             emptied.extend(session.records.is_empty().then_some(*client));
         }
         for client in emptied {
-            self.0.remove(&client);
+            self.clients.remove(&client);
         }
     }
 
     /// Returns the sessions of the clients with ids above `after`, in order.
     pub fn iter_after(&self, after: ClientId) -> impl Iterator<Item = (ClientId, &Session)> {
         use std::ops::Bound::{Excluded, Unbounded};
-        self.0.range((Excluded(after), Unbounded)).map(|(client, session)| (*client, session))
+        self.clients.range((Excluded(after), Unbounded)).map(|(client, session)| (*client, session))
     }
 
     /// Adds session state copied from the shard's old owner.
@@ -167,11 +261,12 @@ impl Sessions {
         first_incomplete: SeqNum,
         record: Option<(SeqNum, RequestRecord)>,
     ) {
-        let session = self.0.entry(client).or_default();
+        let session = self.clients.entry(client).or_default();
         session.first_incomplete = session.first_incomplete.max(first_incomplete);
         if let Some((seq, record)) = record
             && let Err(index) = session.find(seq)
         {
+            self.kept_reads.insert(TxnId { client, seq }, &record);
             session.records.insert(index, (seq, record));
         }
     }

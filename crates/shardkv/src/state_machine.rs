@@ -204,8 +204,8 @@ impl StateMachine for Group {
             Command::Exec { id, first_incomplete, body, .. } => {
                 self.exec(id, first_incomplete, &body)
             }
-            Command::Prepare { id, first_incomplete, body, participants, start_ts } => {
-                self.prepare(id, first_incomplete, &body, &participants, start_ts)
+            Command::Prepare { id, first_incomplete, body, participants, start } => {
+                self.prepare(id, first_incomplete, &body, &participants, start.timestamp)
             }
             Command::Decide(decisions) => {
                 let shards: Vec<ShardId> =
@@ -263,7 +263,8 @@ impl StateMachine for Group {
             Query::Scan(shard, prefix, from) => self.scan(shard, &prefix, from),
             Query::TxnStatus(id, shard) => self.txn_status(id, shard),
             Query::Participants(id) => QueryResult::Participants(self.participants(id)),
-            Query::OrphanedTxns => QueryResult::OrphanedTxns(self.orphaned_txns()),
+            Query::OrphanedTxns(after) => QueryResult::OrphanedTxns(self.orphaned_txns(after)),
+            Query::SetClock(_) => QueryResult::Unchanged,
             Query::PreparedTxns => QueryResult::PreparedTxns(self.prepared_txns()),
             Query::Chunk { shard, config, from } => self.transfer_chunk(shard, config, from),
             Query::PendingMigrations => {
@@ -439,16 +440,18 @@ impl Group {
 
     /// Returns the decisions still stored for expired clients. They can be discarded once every
     /// participant has applied them.
-    fn orphaned_txns(&self) -> Vec<Decision> {
+    fn orphaned_txns(&self, after: Option<(ShardId, TxnId)>) -> Vec<Decision> {
         let is_expired = |client: &ClientId| self.expired.contains(*client);
-        let orphaned = self.served_shards().flat_map(|(shard_id, shard)| {
+        let shards =
+            self.served_shards().skip_while(|(id, _)| after.is_some_and(|(first, _)| *id < first));
+        let orphaned = shards.flat_map(|(shard_id, shard)| {
             let clients = shard
                 .sessions
                 .iter_after(ClientId(0))
                 .take_while(move |(client, _)| is_expired(client));
             clients.flat_map(move |(client, session)| {
                 session.records.iter().filter_map(move |(seq, record)| match record {
-                    RequestRecord::Finished { outcome, participants }
+                    RequestRecord::Finished { outcome, participants, .. }
                         if !participants.is_empty() =>
                     {
                         let id = TxnId { client, seq: *seq };
@@ -459,7 +462,10 @@ impl Group {
                 })
             })
         });
-        orphaned.take(MAX_LISTED).collect()
+        orphaned
+            .filter(|decision| Some((decision.shard, decision.id)) > after)
+            .take(MAX_LISTED)
+            .collect()
     }
 
     fn prepared_txns(&self) -> Vec<PreparedTxn> {

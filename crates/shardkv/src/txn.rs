@@ -167,6 +167,9 @@ pub enum OpResult {
     Deleted(bool),
     /// The value after an `Add`.
     Sum(i64),
+    /// Replaces the result of a `Get` whose reply was lost and whose value the shard no longer
+    /// keeps. The transaction has committed.
+    Discarded,
 }
 
 impl OpResult {

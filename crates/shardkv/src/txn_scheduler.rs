@@ -43,11 +43,14 @@ use std::{
 use bytes::Bytes;
 use lockmgr::{LockSpec, Mode, Policy, RequestId, StartTimestamp, Table};
 use paxosrsm::{Codec, Scheduled, Scheduler, StateMachine, impl_codec};
-use protocol::{Responder, Time};
+use protocol::{Responder, Time, mutants};
 use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
-use crate::{Command, Group, Map, Query, QueryResult, Response, TxnId, votes::Vote};
+use crate::{
+    Command, Group, Map, Query, QueryResult, Response, TxnId, TxnStart, clock::MAX_CLOCK_LAG,
+    votes::Vote,
+};
 use lock_queue::{lock_owner, lock_specs, merge_specs};
 
 /// How long a request stays queued before the client is told to retry. Shorter than the client's
@@ -59,8 +62,11 @@ pub const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 pub const ABANDON_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long an idle client keeps the locks of a [`Query::ReadForUpdate`].
 pub const LOCK_LEASE: Duration = Duration::from_secs(3);
-/// The longest interval between two checks of one transaction.
+/// The longest interval between two checks of a transaction that blocks a request.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The longest interval between two checks of a transaction that blocks no request.
+const MAX_IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// A proposed prepare or decision that has had no effect for this long is considered refused or
 /// lost.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -137,6 +143,8 @@ struct TrackedTxn {
 #[derive(Debug)]
 pub struct TxnScheduler {
     now: Time,
+    /// The wall-clock time at [`Time::ZERO`]. Zero until the first [`Query::SetClock`].
+    epoch: Duration,
     table: Table,
     last_request: u32,
     queued: Map<RequestId, QueuedRequest>,
@@ -163,6 +171,7 @@ impl Default for TxnScheduler {
     fn default() -> Self {
         Self {
             now: Time::ZERO,
+            epoch: Duration::ZERO,
             table: Table::without_tokens(Policy::WoundWait),
             last_request: 0,
             queued: Map::default(),
@@ -229,20 +238,20 @@ impl Scheduler<Group> for TxnScheduler {
             return Some((responder, command));
         }
         match Command::decode(&command) {
-            Some(Command::Exec { id, body, start_ts, .. }) if !group.has_record(id, &body) => self
+            Some(Command::Exec { id, body, start, .. }) if !group.has_record(id, &body) => self
                 .admit_or_queue(
                     id,
-                    start_ts,
+                    start,
                     RequestKind::Exec,
                     lock_specs(&body),
                     responder,
                     command,
                 ),
-            Some(Command::Prepare { id, body, participants, start_ts, .. })
+            Some(Command::Prepare { id, body, participants, start, .. })
                 if !self.prepared.contains_key(&id) && !group.has_record(id, &body) =>
             {
-                let kind = RequestKind::Prepare(participants, start_ts);
-                self.admit_or_queue(id, start_ts, kind, lock_specs(&body), responder, command)
+                let kind = RequestKind::Prepare(participants, start.timestamp);
+                self.admit_or_queue(id, start, kind, lock_specs(&body), responder, command)
             }
             Some(Command::Decide(decisions)) => {
                 for id in decisions.iter().map(|decision| decision.id).collect::<BTreeSet<_>>() {
@@ -276,6 +285,7 @@ impl Scheduler<Group> for TxnScheduler {
         match &response {
             Response::Blocked(blocker) => {
                 self.adopt_prepared(group, *blocker);
+                self.check_soon(*blocker);
                 let is_still_blocked = self.is_still_prepared(group, *blocker);
                 return match self.on_command(group, responder, command.clone()) {
                     // The command was not queued, because the lock table does not know the blocker.
@@ -318,24 +328,24 @@ impl Scheduler<Group> for TxnScheduler {
         responder: Responder,
         query: Bytes,
     ) -> Option<(Responder, Bytes)> {
-        if !Query::is_read_for_update(&query) {
+        if !Query::is_for_scheduler(&query) {
             return Some((responder, query));
         }
         match Query::decode(&query) {
-            Some(Query::ReadForUpdate(id, start_ts, keys)) if !keys.is_empty() => {
+            Some(Query::ReadForUpdate(id, start, keys)) if !keys.is_empty() => {
                 let specs = merge_specs(keys.iter().map(|key| (key, Mode::X)));
-                self.admit_or_queue(
-                    id,
-                    start_ts,
-                    RequestKind::ReadForUpdate,
-                    specs,
-                    responder,
-                    query,
-                )
+                self.admit_or_queue(id, start, RequestKind::ReadForUpdate, specs, responder, query)
             }
             Some(Query::ReadForUpdate(id, ..)) if !self.prepared.contains_key(&id) => {
                 self.release(id);
                 Some((responder, query))
+            }
+            Some(Query::SetClock(time)) => {
+                self.epoch =
+                    Duration::from_micros(time.0).saturating_sub(self.now.since(Time::ZERO));
+                self.ready
+                    .push_back(Scheduled::Reply(responder, QueryResult::Unchanged.to_bytes()));
+                None
             }
             _ => Some((responder, query)),
         }
@@ -358,6 +368,7 @@ impl Scheduler<Group> for TxnScheduler {
             }
             QueryResult::Blocked(blocker) => {
                 self.adopt_prepared(group, blocker);
+                self.check_soon(blocker);
                 self.queued_bytes += query.len();
                 let (query, deadline) = (query.clone(), self.now.plus(QUEUE_TIMEOUT));
                 self.readers.push_back(BlockedRead {
@@ -405,9 +416,31 @@ impl TxnScheduler {
         self.deciding.retain(|_, until| *until > now);
         let table = &self.table;
         self.executing.retain(|id| table.held_by(lock_owner(*id)).next().is_some());
-        for id in group.prepared() {
+        let prepared = group.prepared();
+        // Look early at a transaction that has got a waiter, or has left with its shard.
+        let has_waiter = |id| {
+            !self.queued.is_empty() && table.state().oldest_waiter_behind(lock_owner(id)).is_some()
+        };
+        let tracked = self.prepared.keys().copied();
+        for id in Vec::from_iter(tracked.filter(|id| has_waiter(*id) || !prepared.contains(id))) {
+            self.check_soon(id);
+        }
+        for id in prepared {
             self.adopt_prepared(group, id);
         }
+    }
+
+    /// Returns the encoded refusal of a new transaction whose timestamp is too old.
+    fn check_clock(&self, start: TxnStart, kind: &RequestKind) -> Option<Bytes> {
+        let time = self.epoch + self.now.since(Time::ZERO);
+        let is_behind = start.should_check
+            && Duration::from_micros(start.timestamp.0) + MAX_CLOCK_LAG < time
+            && !mutants::is_enabled("accepts-slow-clocks");
+        let time = StartTimestamp(time.as_micros() as u64);
+        is_behind.then(|| match kind {
+            RequestKind::ReadForUpdate => QueryResult::ClockBehind(time).to_bytes(),
+            _ => Response::ClockBehind(time).to_bytes(),
+        })
     }
 
     /// Evaluates the reads that wait for `id` again.
@@ -427,6 +460,7 @@ impl TxnScheduler {
                 match group.query(query) {
                     QueryResult::Blocked(blocker) if can_wait => {
                         self.adopt_prepared(group, blocker);
+                        self.check_soon(blocker);
                         self.readers.push_back(BlockedRead { blocker, decisions, ..reader });
                     }
                     result => reply_bytes += self.reply_to_reader(reader, &result),

@@ -187,7 +187,6 @@ impl Shard {
     }
 
     fn finish(&mut self, id: TxnId, outcome: RequestOutcome, participants: &[ShardId]) {
-        let participants = participants.to_vec();
-        self.sessions.set(id, RequestRecord::Finished { outcome, participants });
+        self.sessions.set(id, RequestRecord::finished(outcome, participants.to_vec()));
     }
 }

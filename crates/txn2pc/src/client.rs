@@ -10,10 +10,10 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use protocol::Rng;
+use protocol::{Rng, mutants};
 use shardkv::{
     AbortReason, Connections, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
-    Query, QueryResult, ReadResult, ShardId, ShardMap, StartTimestamp, TxnId,
+    Query, QueryResult, ReadResult, ShardId, ShardMap, TxnId, TxnStart,
     clerk::{ShardReply, ShardRequest},
     client::deadline_after,
 };
@@ -31,6 +31,10 @@ use crate::{
 pub const MAX_BYTES: usize = 2 << 20;
 /// How long the caller waits past the deadline for the transaction to be resolved.
 const ABORT_GRACE: Duration = Duration::from_secs(1);
+/// How long a coordinator goes on after its deadline, or after it has reported the outcome. The
+/// groups' recovery managers finish what is left.
+pub const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The initial backoff between attempts.
 pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(1);
 /// The backoff doubles up to this limit.
@@ -38,8 +42,6 @@ const MAX_BACKOFF: Duration = Duration::from_millis(64);
 /// After [`Error::OutcomeUnknown`], the outcome stays available to [`Client::status`]. This is the
 /// maximum number of such outcomes per client.
 pub const MAX_UNKNOWN: usize = 64;
-/// How many times the client tries to replace its id after an unknown outcome.
-const REPLACE_ID_ATTEMPTS: u32 = 3;
 /// The longest time that [`Client::drain`] waits.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -144,21 +146,22 @@ impl Client {
     ///
     /// See [`Error`]: each variant states whether the transaction may have committed.
     pub async fn txn(&self, body: MiniTransaction) -> Result<Vec<OpResult>, Error> {
-        self.txn_started_at(self.store.start_timestamp(), body).await
+        self.txn_started_at(self.store.txn_start(), body).await
     }
 
     /// Like [`txn`](Self::txn), with a given start timestamp.
     fn txn_started_at(
         &self,
-        start_ts: StartTimestamp,
+        mut start: TxnStart,
         body: MiniTransaction,
     ) -> BoxFuture<'_, Result<Vec<OpResult>, Error>> {
         Box::pin(async move {
             let deadline = deadline_after(self.timeout);
             let mut backoff = MIN_BACKOFF;
             loop {
-                match self.attempt(body.clone(), start_ts, deadline, None).await {
+                match self.attempt(body.clone(), start, deadline, None).await {
                     Err(Error::Aborted(AbortReason::Conflict(_) | AbortReason::Preempted)) => {
+                        start = self.store.corrected(start).timestamp.into();
                         self.back_off(&mut backoff, deadline).await?;
                     }
                     result => return result,
@@ -186,7 +189,7 @@ impl Client {
     pub(crate) async fn attempt(
         &self,
         body: MiniTransaction,
-        start_ts: StartTimestamp,
+        mut start: TxnStart,
         deadline: Instant,
         mut id: Option<TxnId>,
     ) -> Result<Vec<OpResult>, Error> {
@@ -208,7 +211,7 @@ impl Client {
                 }
             };
             let map = self.map().await?;
-            let coordinator = Coordinator::new(txn_id, start_ts, body.clone(), &map, self.ack_at);
+            let coordinator = Coordinator::new(txn_id, start, body.clone(), &map, self.ack_at);
             let participants = coordinator.participants().to_vec();
             if participants.len() > MAX_PARTICIPANTS {
                 self.store.close_txn(txn_id);
@@ -223,6 +226,13 @@ impl Client {
                 Ok(Ok(Outcome::Aborted(AbortReason::TooLarge))) => Err(Error::TooLarge),
                 Ok(Ok(Outcome::Aborted(AbortReason::NoSpace))) => {
                     Err(shardkv::Error::NoSpace.into())
+                }
+                // A leader refused the timestamp. Begin again, with the corrected one for all groups.
+                Ok(Ok(Outcome::Aborted(AbortReason::Preempted)))
+                    if self.store.corrected(start) != start && Instant::now() < deadline =>
+                {
+                    start = self.store.corrected(start);
+                    continue;
                 }
                 Ok(Ok(Outcome::Aborted(reason))) => Err(Error::Aborted(reason)),
                 Ok(Ok(Outcome::Forgotten)) => {
@@ -255,7 +265,8 @@ impl Client {
         Ok(count <= MAX_OPERATIONS && shards.len() <= MAX_PARTICIPANTS)
     }
 
-    /// Runs a coordinator to completion, even if the caller stops waiting.
+    /// Runs a coordinator until it finishes or [`FINISH_TIMEOUT`] ends, even if the caller stops
+    /// waiting.
     async fn drive(
         self,
         mut coordinator: Coordinator,
@@ -265,7 +276,8 @@ impl Client {
         let (id, store) = (coordinator.id(), &self.store);
         let by_owner = |shards: &[ShardId]| store.group_by_owner(shards);
         let mut in_flight = FuturesUnordered::new();
-        let mut is_past_deadline = false;
+        // First the deadline, then the time to give up.
+        let (mut wake_at, mut is_finishing) = (deadline, false);
         let mut was_reported_in_time = false;
         let mut sender = Some(sender);
         let mut requests = coordinator.start(&by_owner);
@@ -275,7 +287,9 @@ impl Client {
                 && let Some(sender) = sender.take()
             {
                 let _ = sender.send(outcome.clone());
-                was_reported_in_time = Instant::now() < deadline + ABORT_GRACE;
+                let now = Instant::now();
+                was_reported_in_time = now < deadline + ABORT_GRACE;
+                (wake_at, is_finishing) = (now + FINISH_TIMEOUT, true);
             }
             if coordinator.is_finished() {
                 break;
@@ -284,42 +298,40 @@ impl Client {
                 Some((request_id, result)) = in_flight.next() => {
                     coordinator.on_result(request_id, result, &by_owner)
                 }
-                () = sleep_until(deadline), if !is_past_deadline => {
-                    is_past_deadline = true;
-                    // Until this transaction finishes, the shards cannot discard any later outcome
-                    // of the same client id. Switch to a new id before they reach their limit.
-                    let store = store.clone();
-                    spawn(Box::pin(async move { drop(store.replace_id(id.client).await) }));
+                () = sleep_until(wake_at) => {
+                    if is_finishing && !mutants::is_enabled("coordinator-never-gives-up") {
+                        break;
+                    }
+                    (wake_at, is_finishing) = (Instant::now() + FINISH_TIMEOUT, true);
                     coordinator.on_deadline(&by_owner)
                 }
             };
         }
-        if was_reported_in_time {
+        if !coordinator.is_finished() {
+            store.leave_txn_open(id);
+        } else if was_reported_in_time {
             store.close_txn(id);
         } else {
-            spawn(Box::pin(self.clone().keep_outcome(id)));
+            self.keep_outcome(id);
+        }
+        if !coordinator.is_finished() || !was_reported_in_time {
+            // The shards now keep all later outcomes of this client id too, so switch to a new one.
+            // If that fails, the client switches when a session is full.
+            let store = store.clone();
+            spawn(Box::pin(async move { drop(store.replace_id(id.client).await) }));
         }
         self.shared.unfinished.send_modify(|unfinished| *unfinished -= 1);
     }
 
     /// Keeps the shards from discarding a finished transaction's outcome, so that the caller can
     /// query it.
-    async fn keep_outcome(self, id: TxnId) {
+    fn keep_outcome(&self, id: TxnId) {
+        let mut unknown = lock(&self.shared.unknown);
+        unknown.insert(id);
+        if unknown.len() > MAX_UNKNOWN
+            && let Some(oldest) = unknown.pop_first()
         {
-            let mut unknown = lock(&self.shared.unknown);
-            unknown.insert(id);
-            if unknown.len() > MAX_UNKNOWN
-                && let Some(oldest) = unknown.pop_first()
-            {
-                self.store.close_txn(oldest);
-            }
-        }
-        // The shards now keep all later outcomes of this client id too, so switch to a new one.
-        // `drive` tries that at the deadline, but may have failed or finished first.
-        for _ in 0..REPLACE_ID_ATTEMPTS {
-            if self.store.replace_id(id.client).await.is_ok() {
-                break;
-            }
+            self.store.close_txn(oldest);
         }
     }
 
@@ -349,7 +361,7 @@ impl Client {
             if keys.len() > MAX_OPERATIONS {
                 return Err(Error::TooLarge);
             }
-            let (start_ts, deadline) = (self.store.start_timestamp(), deadline_after(self.timeout));
+            let (start, deadline) = (self.store.txn_start(), deadline_after(self.timeout));
             let (mut backoff, mut fits_in_txn) =
                 (MIN_BACKOFF, self.fits_in_txn(keys.iter()).await?);
             let results = loop {
@@ -365,8 +377,11 @@ impl Client {
                     SnapshotReadResult::Contended if fits_in_txn => {
                         let ops = keys.iter().map(|key| (key.clone(), Op::Get)).collect();
                         let body = MiniTransaction { compares: Vec::new(), ops };
-                        match self.txn_started_at(start_ts, body).await {
+                        match self.txn_started_at(start, body).await {
                             Err(Error::TooLarge) => fits_in_txn = false,
+                            Ok(results) if results.contains(&OpResult::Discarded) => {
+                                self.back_off(&mut backoff, deadline).await?;
+                            }
                             results => break results?,
                         }
                     }

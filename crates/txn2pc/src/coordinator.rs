@@ -16,8 +16,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use protocol::mutants;
 use shardkv::{
-    AbortReason, Command, MiniTransaction, OpResult, Response, ShardId, ShardMap, StartTimestamp,
-    TxnId,
+    AbortReason, Command, MiniTransaction, OpResult, Response, ShardId, ShardMap, TxnId, TxnStart,
     clerk::{ShardReply, ShardRequest},
     session::RequestOutcome,
     votes::Vote,
@@ -41,7 +40,7 @@ enum Purpose {
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     id: TxnId,
-    start_ts: StartTimestamp,
+    start: TxnStart,
     ack_at: AckAt,
     body: MiniTransaction,
     /// The shard of each compare, then of each operation.
@@ -57,8 +56,8 @@ pub struct Coordinator {
     outcome: Option<Outcome>,
     /// The reason to report if the transaction is resolved as aborted.
     abort_reason: AbortReason,
-    /// Whether a shard reported that the client id has expired.
-    is_client_expired: bool,
+    /// Whether a shard reported that the client id has expired, or that its session is full.
+    is_client_id_unusable: bool,
     /// Whether a shard may have discarded its results.
     is_forgotten: bool,
 }
@@ -69,7 +68,7 @@ impl Coordinator {
     #[must_use]
     pub fn new(
         id: TxnId,
-        start_ts: StartTimestamp,
+        start: impl Into<TxnStart>,
         body: MiniTransaction,
         map: &ShardMap,
         ack_at: AckAt,
@@ -80,7 +79,7 @@ impl Coordinator {
         participants.dedup();
         Self {
             id,
-            start_ts,
+            start: start.into(),
             ack_at,
             body,
             key_shards,
@@ -91,7 +90,7 @@ impl Coordinator {
             resolver: None,
             outcome: None,
             abort_reason: AbortReason::Preempted,
-            is_client_expired: false,
+            is_client_id_unusable: false,
             is_forgotten: false,
         }
     }
@@ -147,7 +146,7 @@ impl Coordinator {
                 first_incomplete: self.id.seq,
                 body: self.body_for(&group_shards),
                 participants: self.participants.clone(),
-                start_ts: self.start_ts,
+                start: self.start,
             };
             let purpose = Purpose::Prepare(group_shards.clone());
             requests.push(self.pending.issue(
@@ -192,6 +191,12 @@ impl Coordinator {
         let votes = match result {
             RequestResult::Reply(ShardReply::Response(Response::Votes(votes))) => votes,
             RequestResult::MultipleGroups => return self.prepare(&shards, by_owner),
+            RequestResult::Reply(ShardReply::Response(Response::ClockBehind(_)))
+                if mutants::is_enabled("takes-clock-refusal-for-no") =>
+            {
+                return self.decide(Outcome::Aborted(AbortReason::Preempted), by_owner);
+            }
+            // A refusal is not a no vote: another copy of the prepare may still be accepted.
             _ => return self.resolve(by_owner),
         };
         // A shard missing from the reply has not voted and must be asked again.
@@ -211,7 +216,7 @@ impl Coordinator {
                 }
                 Vote::ClientExpired => {
                     is_vote_lost = true;
-                    self.is_client_expired = true;
+                    self.is_client_id_unusable = true;
                 }
                 Vote::Closed => is_vote_lost = true,
             }
@@ -253,6 +258,8 @@ impl Coordinator {
 
     /// Determines the decision from the participants' statuses, fencing those that have not voted.
     fn resolve(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        // Any later prepare only fetches results.
+        self.start.should_check = false;
         let should_fence = true;
         let resolver = Resolver::new(self.id, self.participants.clone(), should_fence);
         self.start_resolver(resolver, by_owner)
@@ -286,7 +293,7 @@ impl Coordinator {
                 Some(GlobalTxnStatus::Committed) if is_finished && self.is_forgotten => {
                     Some(Outcome::Forgotten)
                 }
-                Some(GlobalTxnStatus::Aborted) if self.is_client_expired => {
+                Some(GlobalTxnStatus::Aborted) if self.is_client_id_unusable => {
                     Some(Outcome::ClientExpired)
                 }
                 Some(GlobalTxnStatus::Aborted) => Some(Outcome::Aborted(self.abort_reason.clone())),
@@ -321,7 +328,7 @@ impl RequestDriver for Coordinator {
             return self.prepare(&self.participants.clone(), by_owner);
         }
         let (id, first_incomplete, body) = (self.id, self.id.seq, self.body.clone());
-        let exec = Command::Exec { id, first_incomplete, body, start_ts: self.start_ts };
+        let exec = Command::Exec { id, first_incomplete, body, start: self.start };
         let request = ShardRequest::Command(self.participants.clone(), exec);
         vec![self.pending.issue(Purpose::Exec, Duration::ZERO, request)]
     }
@@ -335,6 +342,9 @@ impl RequestDriver for Coordinator {
         match result {
             RequestResult::TooLarge => self.abort_reason = AbortReason::TooLarge,
             RequestResult::NoSpace => self.abort_reason = AbortReason::NoSpace,
+            RequestResult::Reply(ShardReply::Response(Response::SessionFull)) => {
+                self.is_client_id_unusable = true;
+            }
             _ => {}
         }
         match self.pending.take(request_id) {

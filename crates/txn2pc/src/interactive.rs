@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use lockmgr::Token;
 use shardkv::{
     AbortReason, Compare, MiniTransaction, Op, OpResult, Query, QueryResult, ReadResult, ShardId,
-    StartTimestamp, TxnId, Version,
+    TxnId, TxnStart, Version,
     clerk::{ShardReply, ShardRequest},
     client::deadline_after,
     txn::plan,
@@ -46,7 +46,10 @@ impl std::ops::Deref for OpenTxn {
 
 struct Inner {
     client: Client,
-    start_ts: StartTimestamp,
+    start: Mutex<TxnStart>,
+    /// Held by a read for update while a leader may refuse the timestamp, so that no other group
+    /// sees a timestamp that is then replaced.
+    clock_check: tokio::sync::Mutex<()>,
     deadline: Option<Instant>,
     /// Whether every read locks its key.
     is_pessimistic: bool,
@@ -78,18 +81,19 @@ impl Client {
     /// Begins an interactive transaction. The client's timeout starts at the commit.
     #[must_use]
     pub fn begin(&self) -> OpenTxn {
-        self.begin_with(self.store.start_timestamp(), None, false)
+        self.begin_with(self.store.txn_start(), None, false)
     }
 
     fn begin_with(
         &self,
-        start_ts: StartTimestamp,
+        start: TxnStart,
         deadline: Option<Instant>,
         is_pessimistic: bool,
     ) -> OpenTxn {
         let (client, state) = (self.clone(), Mutex::default());
+        let (start, clock_check) = (Mutex::new(start), tokio::sync::Mutex::default());
         OpenTxn(Txn {
-            inner: Arc::new(Inner { client, start_ts, deadline, is_pessimistic, state }),
+            inner: Arc::new(Inner { client, start, clock_check, deadline, is_pessimistic, state }),
         })
     }
 
@@ -105,11 +109,12 @@ impl Client {
     where
         Fut: Future<Output = Result<T, Error>>,
     {
-        let (start_ts, deadline) = (self.store.start_timestamp(), deadline_after(self.timeout));
+        let (mut start, deadline) = (self.store.txn_start(), deadline_after(self.timeout));
         let (mut attempts, mut backoff) = (0, MIN_BACKOFF);
         loop {
-            let txn = self.begin_with(start_ts, Some(deadline), attempts >= OPTIMISTIC_ATTEMPTS);
+            let txn = self.begin_with(start, Some(deadline), attempts >= OPTIMISTIC_ATTEMPTS);
             let body_result = body(Txn { inner: Arc::clone(&txn.inner) }).await;
+            start = txn.inner.start();
             let result = match body_result {
                 Ok(value) => txn.commit().await.map(|_| value),
                 Err(_) if txn.state().is_stale => {
@@ -131,6 +136,7 @@ impl Client {
                     | AbortReason::CompareFailed(..),
                 )) => {
                     attempts += 1;
+                    start = self.store.corrected(start);
                     self.back_off(&mut backoff, deadline).await?;
                 }
                 result => return result,
@@ -240,7 +246,7 @@ impl Txn {
     async fn fetch(&self, key: &Bytes) -> Result<ReadResult, Error> {
         let shard = self.inner.client.map().await?.shard_of(key);
         let request = ShardRequest::Query(vec![shard], Query::Read(vec![key.clone()]));
-        self.inner.read_one(request).await
+        only_read(self.inner.request(request).await?)
     }
 
     /// Reads a key and locks it at its group's leader.
@@ -262,9 +268,23 @@ impl Txn {
             // A concurrent read set the id, or the transaction ended.
             client.store.close_txn(opened);
         }
-        let query =
-            Query::ReadForUpdate(id.ok_or(PREEMPTED)?, self.inner.start_ts, vec![key.clone()]);
-        self.inner.read_one(ShardRequest::Query(vec![shard], query)).await
+        let (id, inner) = (id.ok_or(PREEMPTED)?, &self.inner);
+        let read = || {
+            let query = Query::ReadForUpdate(id, inner.start(), vec![key.clone()]);
+            inner.request(ShardRequest::Query(vec![shard], query))
+        };
+        let clock_check = inner.clock_check.lock().await;
+        let start = inner.start();
+        if start.should_check {
+            let reply = read().await?;
+            if !matches!(reply, ShardReply::QueryResult(QueryResult::ClockBehind(_))) {
+                lock(&inner.start).should_check = false;
+                return only_read(reply);
+            }
+            *lock(&inner.start) = client.store.corrected(start).timestamp.into();
+        }
+        drop(clock_check);
+        only_read(read().await?)
     }
 
     fn buffer(&self, key: impl Into<Bytes>, op: Op) {
@@ -349,7 +369,9 @@ impl OpenTxn {
             let body =
                 MiniTransaction { compares: read_set.into_iter().map(to_compare).collect(), ops };
             let deadline = inner.deadline.unwrap_or_else(|| deadline_after(inner.client.timeout));
-            let result = inner.client.attempt(body, inner.start_ts, deadline, id).await;
+            let mut client = inner.client.clone();
+            client.store.has_locks = !locked_shards.is_empty();
+            let result = client.attempt(body, inner.start(), deadline, id).await;
             if result == Err(Error::TooLarge) {
                 // The decision normally releases the locks, but it may not have been sent.
                 inner.release_locks(id, locked_shards);
@@ -362,14 +384,25 @@ impl OpenTxn {
     pub fn abort(self) {}
 }
 
-impl Inner {
-    async fn read_one(&self, request: ShardRequest) -> Result<ReadResult, Error> {
-        match self.client.store.request(request).await? {
-            ShardReply::QueryResult(QueryResult::Read(mut read)) if read.len() == 1 => {
-                Ok(read.remove(0))
-            }
-            _ => Err(Error::Store(shardkv::Error::Malformed)),
+/// Returns the value in the reply to a read of one key.
+fn only_read(reply: ShardReply) -> Result<ReadResult, Error> {
+    match reply {
+        ShardReply::QueryResult(QueryResult::Read(mut read)) if read.len() == 1 => {
+            Ok(read.remove(0))
         }
+        _ => Err(Error::Store(shardkv::Error::Malformed)),
+    }
+}
+
+impl Inner {
+    fn start(&self) -> TxnStart {
+        *lock(&self.start)
+    }
+
+    async fn request(&self, request: ShardRequest) -> Result<ShardReply, Error> {
+        let mut store = self.client.store.clone();
+        store.has_locks = !lock(&self.state).locked_keys.is_empty();
+        Ok(store.request(request).await?)
     }
 
     /// Checks that all reads were current at one point in time.
@@ -399,7 +432,7 @@ impl Inner {
     /// shards forget the transaction.
     fn release_locks(&self, id: Option<TxnId>, locked_shards: BTreeSet<ShardId>) {
         let Some(id) = id else { return };
-        let (client, start_ts) = (self.client.clone(), self.start_ts);
+        let (client, start) = (self.client.clone(), self.start());
         if tokio::runtime::Handle::try_current().is_err() {
             return client.store.close_txn(id); // The locks expire with their lease.
         }
@@ -407,10 +440,8 @@ impl Inner {
             for shard in locked_shards {
                 // An empty key list releases the locks. If that fails, they expire with their
                 // lease.
-                let request = ShardRequest::Query(
-                    vec![shard],
-                    Query::ReadForUpdate(id, start_ts, Vec::new()),
-                );
+                let request =
+                    ShardRequest::Query(vec![shard], Query::ReadForUpdate(id, start, Vec::new()));
                 let _ = client.store.request(request).await;
             }
             client.store.close_txn(id);

@@ -15,7 +15,8 @@ pub enum Outcome {
     Committed(Vec<OpResult>),
     /// No operation was or will be applied.
     Aborted(AbortReason),
-    /// Not applied: the client id had expired. The client can retry under a new id.
+    /// Not applied: the client id had expired, or its session in a shard was full. The client can
+    /// retry under a new id.
     ClientExpired,
     /// Outcome unknown: the client id expired, and the shards have discarded their records.
     Forgotten,

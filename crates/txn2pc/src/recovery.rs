@@ -122,10 +122,6 @@ impl Resolver {
         self.status
     }
 
-    pub(crate) fn is_for_expired_client(&self) -> bool {
-        self.should_forget
-    }
-
     fn query_statuses(&mut self, shards: &[ShardId]) -> Vec<OutgoingRequest> {
         let query = |shard: &ShardId| {
             let request = ShardRequest::Query(vec![*shard], Query::TxnStatus(self.id, *shard));
@@ -348,6 +344,9 @@ pub struct RecoveryManager {
     next_scan: Time,
     /// Whether the last scan found orphans, so that the next one should follow without delay.
     has_more_orphans: bool,
+    /// The last record listed. The next scan starts after it, so that the orphans that need an
+    /// unreachable group do not hide the others.
+    last_orphan: Option<(ShardId, TxnId)>,
     /// The number of resolvers that ran to completion.
     pub resolved: u64,
 }
@@ -363,6 +362,7 @@ impl RecoveryManager {
             pending: PendingRequests::default(),
             next_scan: Time::ZERO,
             has_more_orphans: false,
+            last_orphan: None,
             resolved: 0,
         }
     }
@@ -395,7 +395,7 @@ impl RecoveryManager {
         if !is_leader || self.pending.any(|purpose| matches!(purpose, ManagerPurpose::OrphanScan)) {
             return Vec::new();
         }
-        let request = ShardRequest::GroupQuery(self.gid, Query::OrphanedTxns);
+        let request = ShardRequest::GroupQuery(self.gid, Query::OrphanedTxns(self.last_orphan));
         vec![self.pending.issue(ManagerPurpose::OrphanScan, Duration::ZERO, request)]
     }
 
@@ -428,8 +428,7 @@ impl RecoveryManager {
         let timed_out = matches!(result, RequestResult::Timeout);
         let requests = resolver.on_result(request_id, result, by_owner);
         let (is_finished, has_status) = (resolver.is_finished(), resolver.status().is_some());
-        let should_give_up = timed_out && has_status && !resolver.is_for_expired_client();
-        if is_finished || should_give_up {
+        if is_finished || (timed_out && has_status) {
             self.resolvers.remove(&id);
             self.resolved += u64::from(is_finished);
             if self.resolvers.is_empty() && std::mem::take(&mut self.has_more_orphans) {
@@ -458,6 +457,9 @@ impl RecoveryManager {
             ) => {
                 let mut requests = Vec::new();
                 self.has_more_orphans |= !orphans.is_empty();
+                if !mutants::is_enabled("orphan-scan-always-starts-over") {
+                    self.last_orphan = orphans.last().map(|decision| (decision.shard, decision.id));
+                }
                 for decision in orphans {
                     if self.resolvers.len() < MAX_RESOLVERS
                         && !self.resolvers.contains_key(&decision.id)

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::{OutgoingRequest, RecoveryManager, RequestId, RequestResult};
 
 /// The timeout of one recovery request. A transaction that stays stuck is reported again.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The [`IntentResolver`] that resolves stuck transactions. Set it in the options of every node
 /// that hosts groups.

@@ -59,9 +59,7 @@ impl Group {
             if let Some(shard) = self.serving_mut(*shard) {
                 shard.op_count.increment();
                 shard.sessions.close_below(id.client, first_incomplete);
-                shard
-                    .sessions
-                    .set(id, RequestRecord::Finished { outcome, participants: Vec::new() });
+                shard.sessions.set(id, RequestRecord::finished(outcome, Vec::new()));
             }
         }
         Response::Outcome(outcome)

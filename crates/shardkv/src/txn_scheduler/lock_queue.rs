@@ -9,15 +9,15 @@ use lockmgr::{
     Owner, OwnerOptions, Refusal, Reply, RequestId, StartTimestamp, WaitPolicy,
 };
 use paxosrsm::{ClientId, Scheduled, SeqNum};
-use protocol::{Responder, Time};
+use protocol::{Responder, Rng, Time, mutants};
 use shardmaster::ShardId;
 
 use super::{
-    ABANDON_TIMEOUT, LOCK_LEASE, MAX_CHECK_INTERVAL, MAX_LISTED_WAITERS, MAX_QUEUED_BYTES,
-    MIN_CHECK_INTERVAL, PROPOSAL_TIMEOUT, QUEUE_TIMEOUT, QueuedRequest, RequestKind, StuckTxn,
-    TrackedTxn, TxnScheduler,
+    ABANDON_TIMEOUT, LOCK_LEASE, MAX_CHECK_INTERVAL, MAX_IDLE_CHECK_INTERVAL, MAX_LISTED_WAITERS,
+    MAX_QUEUED_BYTES, MIN_CHECK_INTERVAL, PROPOSAL_TIMEOUT, QUEUE_TIMEOUT, QueuedRequest,
+    RequestKind, StuckTxn, TrackedTxn, TxnScheduler,
 };
-use crate::{Group, MiniTransaction, TxnId};
+use crate::{Group, MiniTransaction, TxnId, TxnStart};
 
 pub(super) fn lock_owner(id: TxnId) -> Owner {
     Owner { client: id.client.0, number: id.seq.0 }
@@ -168,7 +168,7 @@ impl TxnScheduler {
     pub(super) fn admit_or_queue(
         &mut self,
         id: TxnId,
-        start_ts: StartTimestamp,
+        start: TxnStart,
         kind: RequestKind,
         specs: Vec<LockSpec>,
         responder: Responder,
@@ -197,15 +197,19 @@ impl TxnScheduler {
                 return None;
             }
         }
+        if let Some(refusal) = self.check_clock(start, &kind) {
+            self.ready.push_back(Scheduled::Reply(responder, refusal));
+            return None;
+        }
         if matches!(kind, RequestKind::Exec) && self.table.held_by(lock_owner(id)).next().is_some()
         {
             self.executing.insert(id);
         }
-        let (mut request_id, mut reply) = self.acquire(id, start_ts, specs.clone());
+        let (mut request_id, mut reply) = self.acquire(id, start.timestamp, specs.clone());
         if let Reply::Refused(Refusal::Wounded { .. } | Refusal::Shrinking(_)) = reply {
             // An older transaction took its earlier locks away, so start over.
             self.step_table(Some(LockCommand::Close(lock_owner(id))));
-            (request_id, reply) = self.acquire(id, start_ts, specs.clone());
+            (request_id, reply) = self.acquire(id, start.timestamp, specs.clone());
         }
         match reply {
             Reply::Waiting if self.queued_bytes + bytes.len() > MAX_QUEUED_BYTES => {
@@ -302,6 +306,19 @@ impl TxnScheduler {
         self.wake_readers(group, id);
     }
 
+    /// Brings the next check of a transaction forward if its checks have become rare.
+    pub(super) fn check_soon(&mut self, id: TxnId) {
+        if let Some(txn) = self.prepared.get_mut(&id)
+            && txn.check_interval > MAX_CHECK_INTERVAL
+            && !mutants::is_enabled("stuck-checks-ignore-new-waiters")
+        {
+            self.checks.remove(&(txn.next_check, id));
+            txn.check_interval = MAX_CHECK_INTERVAL;
+            txn.next_check = self.now.plus(MIN_CHECK_INTERVAL);
+            self.checks.insert((txn.next_check, id));
+        }
+    }
+
     /// Reports the transaction if it blocks a request or seems abandoned, and schedules the next
     /// check.
     pub(super) fn check_if_stuck(&mut self, group: &Group, id: TxnId, due: Time) {
@@ -318,12 +335,20 @@ impl TxnScheduler {
         let blocks_read = self.readers.iter().any(|reader| reader.blocker == id);
         let should_fence =
             age >= ABANDON_TIMEOUT || waiter.is_some_and(|waiter| waiter.start_ts < txn.start_ts);
-        if should_fence || waiter.is_some() || blocks_read {
+        let is_blocking = waiter.is_some() || blocks_read;
+        if should_fence || is_blocking {
             let participants = txn.participants.clone();
             self.notifications.push_back(StuckTxn { id, participants, should_fence });
-            txn.check_interval = (txn.check_interval * 2).min(MAX_CHECK_INTERVAL);
+            let is_urgent = is_blocking || mutants::is_enabled("stuck-checks-never-slow-down");
+            let limit = if is_urgent { MAX_CHECK_INTERVAL } else { MAX_IDLE_CHECK_INTERVAL };
+            txn.check_interval = (txn.check_interval * 2).min(limit);
         }
-        txn.next_check = self.now.plus(txn.check_interval);
+        let mut delay = txn.check_interval;
+        if delay > MAX_CHECK_INTERVAL {
+            // Recovery takes only some transactions at once, so do not report them all together.
+            delay = Rng::new(id.client.0 ^ due.0).fork(id.seq.0).between(delay / 2, delay);
+        }
+        txn.next_check = self.now.plus(delay);
         self.checks.insert((txn.next_check, id));
     }
 }

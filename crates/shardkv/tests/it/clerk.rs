@@ -353,6 +353,31 @@ fn refusal_after_timeout_means_unknown_outcome() {
 }
 
 #[test]
+fn timestamp_changes_only_when_leader_refuses_it() {
+    let start = shardkv::TxnStart { timestamp: StartTimestamp(1), should_check: true };
+    let refusal = replied(&Response::ClockBehind(StartTimestamp(9)));
+    for (result, timestamp) in [(AttemptResult::Error(RequestError::Busy), 1), (refusal, 9)] {
+        let mut clerk = clerk(first_map());
+        let (mut pending, _) = clerk.exec(put("0a"), start);
+        let retry = Command::decode(&expect_send(clerk.on_result(&mut pending, result)).bytes);
+        let Some(Command::Exec { id: sent_id, start, .. }) = retry else { panic!("{retry:?}") };
+        assert_eq!((sent_id, start), (id(7, 1), StartTimestamp(timestamp).into()));
+    }
+}
+
+#[test]
+fn transaction_left_open_is_never_declared_finished() {
+    let mut clerk = clerk(first_map());
+    let ids = [(); 3].map(|()| clerk.open_txn().expect("an id"));
+    clerk.leave_txn_open(ids[1]);
+    clerk.leave_txn_open(ids[0]);
+    let (mut pending, _) = clerk.exec(put("0a"), StartTimestamp(1));
+    clerk.set_client_id(ClientId(8));
+    clerk.leave_txn_open(ids[2]);
+    assert_eq!(id_and_first_incomplete(&expect_send(clerk.step(&mut pending))), (id(7, 4), 1));
+}
+
+#[test]
 fn blocked_command_is_retried_after_backoff() {
     let mut clerk = clerk(first_map());
     let (mut pending, step) = clerk.exec(put("0a"), StartTimestamp(1));

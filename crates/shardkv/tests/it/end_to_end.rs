@@ -249,19 +249,11 @@ async fn active_client_renews_id_in_background() {
     let first = current_id().await;
     skip_minutes(16).await;
     assert_eq!(current_id().await, first);
-    for tries in 0.. {
-        // Wait for the background renewal: calls to the shardmaster run one at a time. The renewal
-        // fails if the shardmaster is slow, hence the outer loop.
-        for _ in 0..2 {
-            let _ = client.latest_map().await;
-        }
-        if current_id().await != first {
-            break;
-        }
-        assert!(tries < 20, "the id was never renewed");
-        skip_minutes(1).await;
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
+    while current_id().await == first {
+        assert!(tokio::time::Instant::now() < deadline, "the id was never renewed");
         assert!(!client.is_stale());
-        current_id().await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     cluster.shutdown().await;
 }

@@ -37,7 +37,7 @@ pub fn exec_command(id: TxnId, first_incomplete: u64, body: MiniTransaction) -> 
         id,
         first_incomplete: SeqNum(first_incomplete),
         body,
-        start_ts: StartTimestamp(id.seq.0),
+        start: StartTimestamp(id.seq.0).into(),
     }
 }
 
@@ -49,7 +49,7 @@ pub fn prepare_command(id: TxnId, body: MiniTransaction, participants: &[u16]) -
         first_incomplete: SeqNum(1),
         body,
         participants,
-        start_ts: StartTimestamp(id.seq.0),
+        start: StartTimestamp(id.seq.0).into(),
     }
 }
 

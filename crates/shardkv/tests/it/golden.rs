@@ -46,6 +46,7 @@ fn read_results() -> Vec<ReadResult> {
 fn op_results() -> Vec<OpResult> {
     let mut results: Vec<OpResult> = read_results().into_iter().map(OpResult::Read).collect();
     results.extend([OpResult::Written(Version(300)), OpResult::Deleted(true), OpResult::Sum(-3)]);
+    results.push(OpResult::Discarded);
     results
 }
 
@@ -101,8 +102,7 @@ fn cursors() -> Vec<Cursor> {
 
 fn items() -> Vec<Item> {
     let participants = vec![ShardId(1), ShardId(300)];
-    let finished =
-        |outcome| RequestRecord::Finished { outcome, participants: participants.clone() };
+    let finished = |outcome| RequestRecord::finished(outcome, participants.clone());
     let client = |record| Item::Session(ClientId(300), SeqNum(2), record);
     let intent = Intent {
         participants: participants.clone(),
@@ -134,21 +134,15 @@ fn chunk() -> TransferChunk {
 }
 
 fn commands() -> Vec<Command> {
-    let (id, first_incomplete, start_ts) = (id(300, 5), SeqNum(2), StartTimestamp(300));
+    let (id, first_incomplete, start) = (id(300, 5), SeqNum(2), StartTimestamp(300).into());
     let (shard, config) = (ShardId(1), ConfigNum(300));
     let participants = vec![shard, ShardId(300)];
     let body = MiniTransaction { compares: keyed(compares()), ops: keyed(ops()) };
     let decision = Decision { id, shard, commit: true, participants: participants.clone() };
     let map = Harness::new(4, &[1, 2]).master.latest().clone();
     vec![
-        Command::Exec { id, first_incomplete, body: body.clone(), start_ts },
-        Command::Prepare {
-            id,
-            first_incomplete,
-            body,
-            participants: participants.clone(),
-            start_ts,
-        },
+        Command::Exec { id, first_incomplete, body: body.clone(), start },
+        Command::Prepare { id, first_incomplete, body, participants: participants.clone(), start },
         Command::Decide(vec![decision]),
         Command::Fence { id, shard, participants },
         Command::Forget(vec![(id, shard)]),
@@ -176,6 +170,7 @@ fn responses() -> Vec<Response> {
         Response::ClientExpired,
         Response::Closed,
         Response::Undecided,
+        Response::ClockBehind(StartTimestamp(300)),
         Response::SessionFull,
         Response::Votes((1..).map(ShardId).zip(votes()).collect()),
         Response::TxnStatus(statuses()),
@@ -196,10 +191,11 @@ fn all_queries() -> Vec<Query> {
         Query::Chunk { shard, config, from: Cursor::Start },
         Query::PendingMigrations,
         Query::Overview,
-        Query::ReadForUpdate(id(300, 5), StartTimestamp(300), vec![b("k")]),
+        Query::ReadForUpdate(id(300, 5), StartTimestamp(300).into(), vec![b("k")]),
         Query::Validate(vec![(b("k"), true, Version(300))]),
         Query::Participants(id(300, 5)),
-        Query::OrphanedTxns,
+        Query::OrphanedTxns(Some((shard, id(300, 5)))),
+        Query::SetClock(StartTimestamp(300)),
         Query::PreparedTxns,
     ]
 }
@@ -240,11 +236,12 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::Participants(None),
         QueryResult::Participants(Some(vec![shard, ShardId(300)])),
         QueryResult::OrphanedTxns(vec![decision]),
+        QueryResult::ClockBehind(start_ts),
         QueryResult::PreparedTxns(vec![pending]),
     ]
 }
 
-fn check_messages(golden: &mut Golden) {
+fn check_commands(golden: &mut Golden) {
     golden.section("commands");
     let variants = sim::variants!(Command:
         "exec" => Command::Exec { .. },
@@ -270,6 +267,7 @@ fn check_messages(golden: &mut Golden) {
         "client expired" => Response::ClientExpired,
         "closed" => Response::Closed,
         "undecided" => Response::Undecided,
+        "clock behind" => Response::ClockBehind(_),
         "session full" => Response::SessionFull,
         "votes" => Response::Votes(_),
         "txn status" => Response::TxnStatus(_),
@@ -279,6 +277,9 @@ fn check_messages(golden: &mut Golden) {
         "refused" => Response::Refused,
     );
     golden.add_messages(&responses(), variants);
+}
+
+fn check_queries(golden: &mut Golden) {
     golden.section("queries");
     let variants = sim::variants!(Query:
         "query read" => Query::Read(_),
@@ -290,7 +291,8 @@ fn check_messages(golden: &mut Golden) {
         "query read for update" => Query::ReadForUpdate(..),
         "query validate" => Query::Validate(_),
         "query participants" => Query::Participants(_),
-        "query orphaned txns" => Query::OrphanedTxns,
+        "query orphaned txns" => Query::OrphanedTxns(_),
+        "query set clock" => Query::SetClock(_),
         "query prepared txns" => Query::PreparedTxns,
     );
     golden.add_messages(&all_queries(), variants);
@@ -311,6 +313,7 @@ fn check_messages(golden: &mut Golden) {
         "result unchanged" => QueryResult::Unchanged,
         "result participants" => QueryResult::Participants(_),
         "result orphaned txns" => QueryResult::OrphanedTxns(_),
+        "result clock behind" => QueryResult::ClockBehind(_),
         "result prepared txns" => QueryResult::PreparedTxns(_),
     );
     golden.add_messages(&query_results(), variants);
@@ -336,7 +339,8 @@ fn mid_migration() -> Harness {
 #[test]
 fn encodings_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/formats.txt");
-    check_messages(&mut golden);
+    check_commands(&mut golden);
+    check_queries(&mut golden);
     golden.section("all abort reasons and cursors");
     let mut nested = Vec::new();
     paxosrsm::state_machine::encode(&(abort_reasons(), cursors()), &mut nested);

@@ -68,8 +68,8 @@ impl Writers {
         let body = MiniTransaction::single(key, self.op());
         let participants = vec![ShardId(0)];
         if self.rng.chance(200) {
-            let (participants, start_ts) = (participants.clone(), StartTimestamp(seq));
-            group.apply(Command::Prepare { id, first_incomplete, body, participants, start_ts });
+            let (participants, start) = (participants.clone(), StartTimestamp(seq).into());
+            group.apply(Command::Prepare { id, first_incomplete, body, participants, start });
             self.prepared.push(id);
         } else {
             group.apply(exec_command(id, first_incomplete.0, body));
@@ -455,5 +455,5 @@ fn prepared_transaction_survives_client_expiry_and_migration() {
     assert_eq!(value(group, "0k"), Some(b("x")));
     // The other participant may still ask for the outcome.
     group.apply(Command::ExpireClients(expired(3)));
-    assert_eq!(group.query(Query::OrphanedTxns), QueryResult::OrphanedTxns(vec![decision]));
+    assert_eq!(group.query(Query::OrphanedTxns(None)), QueryResult::OrphanedTxns(vec![decision]));
 }

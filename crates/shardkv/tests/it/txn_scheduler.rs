@@ -1,13 +1,15 @@
 //! Reads and commands that wait at the leader for a prepared transaction.
 
+use std::time::Duration;
+
 use paxosrsm::{
     Codec, Config, Replica, Restored, SingleNode,
-    message::{Reply, Request},
+    message::{Output, Reply, Request},
 };
 use protocol::{Lsn, NodeId, RawNode};
 use shardkv::{
-    Command, Group, Query, QueryResult, ReadResult, ShardId, Version, command::Decision,
-    txn_scheduler::QUEUE_TIMEOUT,
+    Command, Group, Query, QueryResult, ReadResult, Response, ShardId, StartTimestamp, Version,
+    command::Decision, txn_scheduler::QUEUE_TIMEOUT,
 };
 use sim::Driver;
 
@@ -47,6 +49,13 @@ impl Leader {
     fn read(&mut self, keys: &[&str]) -> u64 {
         let read = Query::Read(keys.iter().copied().map(b).collect());
         self.0.submit(None, Request::query(read.to_bytes()))
+    }
+
+    /// Lets time pass, and returns how often a stuck transaction was reported meanwhile.
+    fn count_reports(&mut self, duration: Duration) -> usize {
+        self.0.outputs.clear();
+        self.0.run_until(self.0.now.plus(duration));
+        self.0.outputs.iter().filter(|output| matches!(output, Output::Notification(_))).count()
     }
 
     fn take_result(&mut self, read: u64) -> Option<QueryResult> {
@@ -106,5 +115,41 @@ fn blocked_reads_beyond_byte_limit_are_still_answered() {
         let Some(QueryResult::Read(found)) = leader.take_result(read) else { panic!("no values") };
         assert_eq!(found[0].value, Some(b("x")));
         assert_eq!(found[1].value.as_ref().map(|value| value.len()), Some(kvpaxos::MAX_VALUE));
+    }
+}
+
+#[test]
+fn slow_clock_does_not_win_conflict() {
+    const NOW: u64 = 60_000_000;
+    let mut leader = Leader::new();
+    leader.0.call(None, Request::query(Query::SetClock(StartTimestamp(NOW)).to_bytes()));
+    let mut send = |timestamp, should_check, tail| {
+        let mut command = exec_command(id(2, timestamp), 1, append("0a", tail));
+        let Command::Exec { start, .. } = &mut command else { unreachable!() };
+        start.should_check = should_check;
+        match leader.0.call(None, Request::command(command.to_bytes()))? {
+            Reply::Done(done) => Response::decode(&done.bytes),
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(send(NOW - 1000, true, " punctual"), None);
+    assert_eq!(send(NOW / 2, true, " slow"), Some(Response::ClockBehind(StartTimestamp(NOW))));
+    assert_eq!(send(NOW / 3, false, " retry"), None);
+    leader.commit(1);
+    assert_eq!(value(leader.0.core().machine(), "0a"), Some(b("x retry punctual")));
+}
+
+#[test]
+fn stuck_transaction_is_reported_rarely_until_a_request_waits() {
+    let mut leader = Leader::new();
+    for is_read in [true, false] {
+        let reports = leader.count_reports(Duration::from_secs(600));
+        assert!((5..25).contains(&reports), "{reports} reports in ten minutes");
+        if is_read {
+            leader.read(&["0a"]);
+        } else {
+            leader.prepare(2, "0a");
+        }
+        assert!(leader.count_reports(QUEUE_TIMEOUT) > 0, "the request waited in vain");
     }
 }

@@ -71,13 +71,13 @@ pub(crate) fn check_history(
         ("pass", "pass") => "pass",
         _ => "unknown",
     };
-    match format {
+    let printed = match format {
         Format::Json => output::print_json(&json!({
             "verdict": verdict,
             "seed": history.header.and_then(|header| header.seed),
             "ops": counts.operations, "unknown": counts.unknown, "max_unavailable_ms": null,
             "checks": {"linearizable": linearizable, "serializable": serializable},
-        }))?,
+        })),
         Format::Table | Format::Plain => output::print_line(format!(
             "linearizable: {linearizable} ({} operations on {} keys, {} unknown, {} checked reads){}",
             counts.operations,
@@ -89,9 +89,9 @@ pub(crate) fn check_history(
                 TxnVerdict::Ok(count) => format!("; serializable: pass ({count} transactions)"),
                 _ => format!("; serializable: {serializable}"),
             }
-        ))?,
-    }
-    if verdict == "pass" { Ok(()) } else { Err(CliError::silent(Exit::CheckFailed)) }
+        )),
+    };
+    if verdict == "pass" { printed } else { Err(CliError::silent(Exit::CheckFailed)) }
 }
 
 /// Returns the verdict on the single-key operations, and prints the reason unless they pass.

@@ -104,7 +104,14 @@ pub(crate) async fn execute(client: &Client, text: &str, format: Format) -> Resu
         Some(else_ops) if !conditions_held => else_ops,
         _ => &script.then_ops,
     };
-    print_results(conditions_held, steps, &results, format)
+    print_results(conditions_held, steps, &results, format)?;
+    if results.contains(&OpResult::Discarded) {
+        eprintln!(
+            "applied: the transaction committed, but its first reply was lost, and some values that \
+             it read are no longer kept; read those keys again"
+        );
+    }
+    Ok(())
 }
 
 /// Evaluates the conditions and runs the matching branch as an interactive transaction, which the
@@ -194,6 +201,7 @@ fn result_to_json(key: &Bytes, result: &OpResult) -> Value {
             object["value"] =
                 read.value.as_ref().map_or(Value::Null, |value| histcheck::bytes_to_json(value));
         }
+        OpResult::Discarded => object["discarded"] = json!(true),
         OpResult::Written(_) => object["written"] = json!(true),
         OpResult::Deleted(existed) => object["deleted"] = json!(existed),
         OpResult::Sum(sum) => object["sum"] = json!(sum.to_string()),
@@ -210,26 +218,31 @@ fn print_status(
         Some(GlobalTxnStatus::Committed) => ("committed", Exit::Ok),
         Some(GlobalTxnStatus::Aborted) => ("aborted", Exit::Refused),
         Some(GlobalTxnStatus::Undecided) => ("pending", Exit::Unknown),
-        Some(GlobalTxnStatus::Forgotten) | None => ("unknown", Exit::NotFound),
+        Some(GlobalTxnStatus::Forgotten) | None => ("unknown", Exit::Unknown),
     };
-    output::print_result(
+    let printed = output::print_result(
         format,
         &json!({"transaction": handle.to_string(), "status": label}),
         label,
         label,
-    )?;
-    if exit == Exit::Ok { Ok(()) } else { Err(CliError::silent(exit)) }
+    );
+    if exit == Exit::Ok { printed } else { Err(CliError::silent(exit)) }
 }
 
-/// Prints the prepared transactions of each group.
+/// Prints the prepared transactions of each group that answers.
 async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> {
     let store = client.store();
-    let mut rows = Vec::new();
-    for gid in store.latest_map().await?.groups.into_keys() {
-        let request = ShardRequest::GroupQuery(gid, Query::PreparedTxns);
-        let ShardReply::QueryResult(QueryResult::PreparedTxns(prepared)) =
-            store.request(request).await?
-        else {
+    let (mut rows, mut silent) = (Vec::new(), Vec::new());
+    let query = |gid| {
+        let (store, request) = (store.clone(), ShardRequest::GroupQuery(gid, Query::PreparedTxns));
+        (gid, tokio::spawn(async move { store.request(request).await }))
+    };
+    // Start all queries before waiting for the first.
+    let queries = Vec::from_iter(store.latest_map().await?.groups.into_keys().map(query));
+    for (gid, query) in queries {
+        let reply = query.await.expect("a query does not panic");
+        let Ok(ShardReply::QueryResult(QueryResult::PreparedTxns(prepared))) = reply else {
+            silent.push(gid.to_string());
             continue;
         };
         for txn in prepared {
@@ -251,7 +264,14 @@ async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> 
             rows.push(row![handle, gid.0, writes.join(" "), reads.join(" "), blocked.join(" ")]);
         }
     }
-    output::print_table(format, &["TRANSACTION", "GROUP", "WRITES", "READS", "BLOCKS"], &rows)
+    let columns = ["TRANSACTION", "GROUP", "WRITES", "READS", "BLOCKS"];
+    let printed = output::print_table(format, &columns, &rows);
+    if silent.is_empty() {
+        return printed;
+    }
+    let message =
+        format!("the list is incomplete: {} did not answer; see synod status", silent.join(", "));
+    Err(CliError::new(Exit::Environment, message))
 }
 
 /// A parsed transaction script.
@@ -367,8 +387,9 @@ const STATUS_HELP: &str = "\
 Example:
   synod txn status 17.4@3,77
 
-Exits with 0 if the transaction committed, 4 if it aborted, and 5 if it is pending. Exits with 3
-if there is no record of it: it was never prepared, or it finished and its record was discarded.";
+Exits with 0 if the transaction committed, 4 if it aborted, and 5 if it is pending or unknown.
+Unknown means that there is no record of it: it was never prepared, or its record was discarded
+after it committed or aborted.";
 
 const RESOLVE_HELP: &str = "\
 Example:
@@ -381,4 +402,5 @@ const PENDING_HELP: &str = "\
 Example:
   synod txn pending --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
-Most transactions are prepared for a few milliseconds.";
+Most transactions are prepared for a few milliseconds. If a group does not answer, the command
+lists the transactions of the others and exits with 6.";

@@ -189,9 +189,9 @@ impl Bank {
                 MiniTransaction::single(key, Op::Add { delta, min: i64::MIN, max: i64::MAX });
             // This client has no older unfinished transaction.
             let first_incomplete = id.seq;
-            let start_ts = client.store().start_timestamp();
+            let start = client.store().txn_start().timestamp.into();
             let participants = participants.clone();
-            let prepare = Command::Prepare { id, first_incomplete, body, participants, start_ts };
+            let prepare = Command::Prepare { id, first_incomplete, body, participants, start };
             store.request(ShardRequest::Command(vec![shard], prepare)).await?;
         }
         let started = Instant::now();
@@ -341,6 +341,8 @@ impl TxnWorker {
                     step.value = parse_list(read);
                 }
             }
+            let mut results = results.iter();
+            steps.retain(|_| results.next() != Some(&OpResult::Discarded));
         }
         let operation = self.recorder.new_txn(invoked_at, steps);
         let operation = match outcome {

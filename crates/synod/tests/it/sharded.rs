@@ -123,8 +123,8 @@ fn transaction_applies_all_steps_or_none() {
     );
     store.run_ok("txn run 'if ada exists'");
     wait_until("nothing is pending", || store.run_ok("txn pending").is_empty());
-    // An unknown transaction is not found. Resolving it on shards 0 and 1 aborts it.
-    assert_eq!(exit_code(&store.run("txn status 99.1")), 3);
+    // Without a record the outcome is unknown. Resolving on shards 0 and 1 aborts the transaction.
+    assert_eq!(exit_code(&store.run("txn status 99.1")), 5);
     assert_eq!(exit_code(&store.run("txn resolve 99.1@0,1")), 4);
 }
 

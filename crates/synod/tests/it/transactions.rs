@@ -1,8 +1,12 @@
 //! What the commands report about transactions that they cannot reach or cannot check.
 
+use protocol::{Gid, NodeId};
 use synod::testbed::processes::Topology;
 
-use crate::harness::{EXIT_CHECK_FAILED, TestCluster, exit_code, json_lines, stdout};
+use crate::harness::{
+    EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_UNKNOWN, TestCluster, exit_code, json_lines, stderr,
+    stdout, wait_until,
+};
 
 #[test]
 fn history_passes_exactly_if_all_of_it_was_checked() {
@@ -28,4 +32,26 @@ fn history_passes_exactly_if_all_of_it_was_checked() {
         assert_eq!(exit_code(&output), exit, "{history}");
         assert_eq!(json_lines(&stdout(&output))[0]["verdict"], verdict, "{history}");
     }
+}
+
+#[test]
+fn pending_lists_reachable_groups_while_one_is_away() {
+    let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1], vec![2]]));
+    store.run_ok("cluster init --shards 2");
+    let [first, second] = [1, 2].map(|gid| store.members(Gid(gid)));
+    store.run_ok(&format!(
+        "cluster join --wait --group 1 --peers {first} --group 2 --peers {second}"
+    ));
+    for node in 11..=13 {
+        store.kill(NodeId(node)).unwrap();
+    }
+    // The keys cover both shards.
+    let steps: String = (0..16).map(|key| format!("put key{key} v\n")).collect();
+    assert_eq!(exit_code(&store.run_with_stdin("txn run --timeout 2000", steps)), EXIT_UNKNOWN);
+    wait_until("group 2 lists the transaction", || {
+        let output = store.run("txn pending --timeout 500 -o json");
+        assert_eq!(exit_code(&output), EXIT_ENVIRONMENT);
+        stderr(&output).contains("group 1 did not answer")
+            && stdout(&output).contains(r#""group":2"#)
+    });
 }

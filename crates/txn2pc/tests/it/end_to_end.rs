@@ -163,7 +163,7 @@ async fn timing_crashed_client_leaves_nothing_locked() {
                 first_incomplete,
                 body,
                 participants,
-                start_ts: StartTimestamp(1),
+                start: StartTimestamp(1).into(),
             };
             store
                 .request(ShardRequest::Command(vec![shard(number)], prepare))
@@ -319,7 +319,7 @@ async fn time_out_writes(
     join_all((0..count).map(write)).await
 }
 
-async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
+pub async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !holds().await {
         assert!(Instant::now() < deadline, "timed out: {what}");
@@ -362,9 +362,6 @@ async fn unknown_outcome_can_be_queried_after_outage() {
     client.txn(transfer(0, 1, 0)).await.expect("the first transaction registers");
     let (store, handle) =
         (client.store(), time_out_writes(&mut cluster, &client, 1).await.remove(0));
-    // The client tried to replace its id at the deadline. Calls to the shardmaster run one at a
-    // time, so once this one has failed, that attempt has failed too.
-    store.latest_map().await.expect_err("the shardmaster is down");
     for node in 1..=3 {
         cluster.start_master(NodeId(node)).await;
     }
@@ -417,7 +414,7 @@ async fn blocked_read_too_large_for_transaction_is_retried() {
         first_incomplete: id.seq,
         body,
         participants,
-        start_ts: store.start_timestamp(),
+        start: StartTimestamp(1).into(),
     };
     store.request(ShardRequest::Command(shards.clone(), prepare)).await.expect("a vote");
     let (read, _) = tokio::join!(client.get_many(vec![b("a"); 20]), async {

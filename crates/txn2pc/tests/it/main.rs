@@ -6,7 +6,9 @@ mod attempts;
 mod direct;
 mod end_to_end;
 mod model_check;
+mod outages;
 mod scripts;
+mod shared_client;
 
 /// Shared with the tests of `shardkv`.
 #[path = "../../../shardkv/tests/it/test_cluster.rs"]
@@ -39,4 +41,9 @@ sim::mutants! {
         forgets_before_expiry,
         takes_forgotten_for_no,
     ],
+    "model_check::leader_refuses_prepare_without_voting" => [takes_clock_refusal_for_no],
+    "outages::unreachable_group_does_not_hide_other_orphans" => [orphan_scan_always_starts_over],
+    "outages::coordinators_end_while_group_is_away" => [coordinator_never_gives_up],
+    "shared_client::open_transaction_does_not_stop_others" => [waits_for_full_session],
+    "shared_client::commit_overtakes_requests_that_wait_for_it" => [unlock_queues_behind_waiters],
 }

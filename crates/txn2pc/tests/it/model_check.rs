@@ -10,7 +10,11 @@ use paxosrsm::{
     Codec, StateMachine,
     state_machine::{encode, fingerprint},
 };
-use shardkv::{Command, Group, Query, QueryResult, clerk::ShardRequest, votes::TxnStatus};
+use shardkv::{
+    Command, Group, Query, QueryResult, Response,
+    clerk::{ShardReply, ShardRequest},
+    votes::TxnStatus,
+};
 use sim::{Model, explore};
 use txn2pc::{
     AckAt, Compare, Coordinator, GlobalTxnStatus, MiniTransaction, Op, Outcome, OutgoingRequest,
@@ -34,6 +38,8 @@ const GUARD: &str = "1 guard";
 struct Limits {
     /// Lost messages.
     losses: u8,
+    /// Prepares that a leader refuses without a vote.
+    refusals: u8,
     /// Restarts of a group, each of which loses all requests to it.
     crashes: u8,
     /// Resolvers that interleave with the coordinator, one at a time.
@@ -56,6 +62,8 @@ enum Action {
     Deliver(Sender, usize),
     /// The request times out. Combined with `Redeliver`, this models a lost reply.
     Lose(Sender, usize),
+    /// The coordinator's prepare with this index gets this response, and no vote is logged.
+    Refuse(usize, Response),
     /// A copy of a command arrives, and the reply is dropped.
     Redeliver(Rc<ShardRequest>),
     Crash(usize),
@@ -122,7 +130,7 @@ impl World {
 
     fn send_exec(&mut self, shard: u16, id: TxnId, body: MiniTransaction) {
         let exec =
-            Command::Exec { id, first_incomplete: id.seq, body, start_ts: StartTimestamp(0) };
+            Command::Exec { id, first_incomplete: id.seq, body, start: StartTimestamp(0).into() };
         self.send(&ShardRequest::Command(vec![ShardId(shard)], exec));
     }
 
@@ -154,11 +162,11 @@ impl World {
         }
     }
 
-    /// Ends a pending request with its reply, or with a timeout.
-    fn complete(&mut self, sender: Sender, index: usize, answered: bool) {
+    /// Ends a pending request with `failure`, or else with the group's reply.
+    fn complete(&mut self, sender: Sender, index: usize, failure: Option<RequestResult>) {
         let mut pending = self.pending(sender).to_vec();
         let OutgoingRequest { request_id, request, .. } = pending.remove(index);
-        let result = if answered { self.deliver(request) } else { RequestResult::Timeout };
+        let result = failure.unwrap_or_else(|| self.deliver(request));
         if sender == Sender::Resolver {
             let mut resolver = self.resolver.take().expect("a resolver").driver.clone();
             pending.extend(resolver.on_result(request_id, result, &one_group_per_shard));
@@ -215,7 +223,7 @@ impl World {
                     .get(index)
                     .is_some_and(|outgoing| group_of(&outgoing.request) == group)
                 {
-                    self.complete(sender, index, false);
+                    self.complete(sender, index, Some(RequestResult::Timeout));
                 }
             }
         }
@@ -251,11 +259,19 @@ impl Model for World {
                 actions.extend((losses > 0).then_some(Action::Lose(sender, index)));
             }
         }
+        for (index, outgoing) in self.pending(Sender::Coordinator).iter().enumerate() {
+            if self.limits.refusals > 0
+                && matches!(outgoing.request, ShardRequest::Command(_, Command::Prepare { .. }))
+            {
+                let refusals = [Response::ClockBehind(StartTimestamp(2)), Response::SessionFull];
+                actions.extend(refusals.map(|response| Action::Refuse(index, response)));
+            }
+        }
         let mut candidates = vec![Resolver::new(ID, vec![ShardId(0), ShardId(1)], true)];
         for (index, group) in self.groups.iter().enumerate() {
             actions.extend((crashes > 0).then_some(Action::Crash(index)));
             actions.extend(expiry.then_some(Action::Expire(index)));
-            if let QueryResult::OrphanedTxns(orphans) = group.query(Query::OrphanedTxns) {
+            if let QueryResult::OrphanedTxns(orphans) = group.query(Query::OrphanedTxns(None)) {
                 candidates.extend(orphans.into_iter().map(Resolver::for_expired_client));
             }
         }
@@ -271,10 +287,15 @@ impl Model for World {
     fn successor(&self, action: &Action) -> Self {
         let mut next = self.clone();
         match action {
-            Action::Deliver(sender, index) => next.complete(*sender, *index, true),
+            Action::Deliver(sender, index) => next.complete(*sender, *index, None),
             Action::Lose(sender, index) => {
                 next.limits.losses -= 1;
-                next.complete(*sender, *index, false);
+                next.complete(*sender, *index, Some(RequestResult::Timeout));
+            }
+            Action::Refuse(index, response) => {
+                next.limits.refusals -= 1;
+                let refusal = RequestResult::Reply(ShardReply::Response(response.clone()));
+                next.complete(Sender::Coordinator, *index, Some(refusal));
             }
             Action::Redeliver(request) => drop(next.deliver(ShardRequest::clone(request))),
             Action::Crash(group) => {
@@ -336,6 +357,12 @@ fn message_is_lost_or_participant_crashes_at_every_step() {
 fn participant_votes_no_and_client_continues() {
     let resolvers = sim::is_soak().into();
     search(AckAt::Votes, Limits { votes_no: true, resolvers, ..Limits::default() });
+}
+
+#[test]
+fn leader_refuses_prepare_without_voting() {
+    let resolvers = sim::is_soak().into();
+    search(AckAt::Votes, Limits { refusals: 1, resolvers, ..Limits::default() });
 }
 
 #[test]

@@ -154,7 +154,9 @@ fn retried_transaction_is_applied_once() {
                 .submit_txn(client, txn_of(&[("0", append_op(&tail)), ("1", append_op(&tail))]));
             match round % 4 {
                 1 => {
-                    cluster.move_shard(0, 1 + (round / 4) % 2);
+                    let (shard, other_group) =
+                        (cluster.map().shard_of(b"0"), 3 - cluster.owner("0"));
+                    cluster.move_shard(shard.0, other_group);
                 }
                 2 => {
                     let leader = cluster.leader(1).unwrap_or(NodeId(11)).0;

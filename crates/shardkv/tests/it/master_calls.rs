@@ -1,0 +1,44 @@
+//! A client that cannot reach the shardmaster, in virtual time.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use shardkv::Client;
+use tokio::time::{Instant, sleep};
+
+use crate::test_cluster::TestCluster;
+
+/// Returns a client with a map and an id, whose shardmaster has stopped since.
+async fn cut_off_client() -> Client {
+    let cluster = TestCluster::new(&[]).await;
+    let mut client = cluster.client(1);
+    client.timeout = Duration::from_secs(60);
+    client.open_txn().await.expect("an id");
+    cluster.shutdown().await;
+    tokio::time::pause();
+    client
+}
+
+#[tokio::test]
+async fn waiting_requests_share_a_failure() {
+    let client = cut_off_client().await;
+    let started = Instant::now();
+    assert!(join_all((0..20).map(|_| client.latest_map())).await.iter().all(Result::is_err));
+    assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
+}
+
+#[tokio::test]
+async fn failed_renewal_does_not_make_id_younger() {
+    let client = cut_off_client().await;
+    sleep(Duration::from_secs(29 * 60)).await;
+    client.open_txn().await.expect("the old id");
+    // A busy client does not wait for each of its further attempts.
+    for _ in 0..15 {
+        let started = Instant::now();
+        client.open_txn().await.expect("the old id");
+        assert_eq!(started.elapsed(), Duration::ZERO);
+        sleep(Duration::from_secs(1)).await;
+    }
+    sleep(Duration::from_secs(30)).await;
+    assert!(client.is_stale(), "the next request would use an id that is about to expire");
+}

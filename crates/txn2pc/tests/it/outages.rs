@@ -1,0 +1,122 @@
+//! Groups that are away for a long time. With the `Harness`, a key's first digit is its shard.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use paxosrsm::StateMachine;
+use shardkv::{
+    ClientId, Gid, Query, QueryResult, clerk::ShardRequest, txn_scheduler::StuckTxn,
+    votes::TxnStatus,
+};
+use tokio::time::{Instant, sleep};
+use txn2pc::{
+    AckAt, Client, Coordinator, Error, Op, OutgoingRequest, RecoveryManager, RequestDriver,
+    RequestResult, ShardId, StartTimestamp, client::FINISH_TIMEOUT,
+};
+
+use crate::{
+    direct::{deliver, expire, id, on_each_key, shards_of},
+    end_to_end::start_cluster,
+    harness::Harness,
+    test_cluster::b,
+};
+
+/// The only shard of group 3.
+const AWAY: ShardId = ShardId(2);
+
+/// Begins the first transaction of `client`, and delivers `count` of its requests: first the two
+/// prepares, then the two decisions.
+fn run_txn(harness: &mut Harness, client: u64, keys: [&str; 2], count: usize) {
+    let (body, map) = (on_each_key(&keys, Op::Append(b("x"))), harness.master.latest());
+    let mut coordinator =
+        Coordinator::new(id(client, 1), StartTimestamp(1), body, map, AckAt::Votes);
+    let mut requests = coordinator.start(&|shards| harness.group_by_owner(shards));
+    for _ in 0..count {
+        let OutgoingRequest { request_id, request, .. } = requests.remove(0);
+        let result = harness.route(request);
+        requests.extend(
+            coordinator.on_result(request_id, result, &|shards| harness.group_by_owner(shards)),
+        );
+    }
+}
+
+/// Runs the recovery of a group for ten scans, and reports its prepared transactions as stuck.
+/// Requests for the shard `away` time out.
+fn recover(harness: &mut Harness, gid: u32, away: Option<ShardId>) {
+    let mut manager = RecoveryManager::new(Gid(gid));
+    for _ in 0..10 {
+        let mut requests = manager.tick(manager.deadline(), true);
+        for id in harness.group(gid).prepared() {
+            let stuck = StuckTxn { id, participants: vec![ShardId(0), AWAY], should_fence: true };
+            requests.extend(manager.on_stuck(stuck, &|shards| harness.group_by_owner(shards)));
+        }
+        for sent in 0.. {
+            assert!(sent < 1000, "recovery keeps retrying");
+            let Some(OutgoingRequest { request_id, request, .. }) = requests.pop() else { break };
+            let result = match request {
+                ShardRequest::GroupQuery(..) => deliver(harness.group(gid), request),
+                _ if away == Some(shards_of(&request)[0]) => RequestResult::Timeout,
+                _ => harness.route(request),
+            };
+            requests.extend(
+                manager.on_result(request_id, result, &|shards| harness.group_by_owner(shards)),
+            );
+        }
+    }
+}
+
+fn is_forgotten_by_group_1(harness: &mut Harness, client: u64) -> bool {
+    harness.group(1).query(Query::TxnStatus(id(client, 1), ShardId(0)))
+        == QueryResult::TxnStatus(TxnStatus::ClientExpired)
+}
+
+#[test]
+fn unreachable_group_does_not_hide_other_orphans() {
+    let mut harness = Harness::new(3, &[1, 2, 3]);
+    for client in 1..=100 {
+        run_txn(&mut harness, client, ["0", if client <= 50 { "2" } else { "1" }], 4);
+    }
+    harness.groups.values_mut().for_each(|group| expire(group, ClientId(100)));
+    recover(&mut harness, 1, Some(AWAY));
+    for client in 1..=100 {
+        assert_eq!(is_forgotten_by_group_1(&mut harness, client), client > 50, "client {client}");
+    }
+    recover(&mut harness, 1, None);
+    assert!((1..=50).all(|client| is_forgotten_by_group_1(&mut harness, client)));
+}
+
+/// Group 3 goes away before its vote, after it, or after group 1 has applied the commit.
+#[test]
+fn transaction_stays_atomic_when_group_returns_after_client_expired() {
+    for (delivered, expected) in [(1, None), (2, Some(b("x"))), (3, Some(b("x")))] {
+        for order in [[1, 3], [3, 1]] {
+            let mut harness = Harness::new(3, &[1, 2, 3]);
+            run_txn(&mut harness, 1, ["0", "2"], delivered);
+            expire(harness.group(1), ClientId(1));
+            recover(&mut harness, 1, Some(AWAY));
+            assert!(!is_forgotten_by_group_1(&mut harness, 1));
+            expire(harness.group(3), ClientId(1));
+            order.into_iter().for_each(|gid| recover(&mut harness, gid, None));
+            assert_eq!([&harness.value("0"), &harness.value("2")], [&expected; 2]);
+            assert!(harness.groups.values().all(|group| group.prepared().is_empty()));
+            assert!(is_forgotten_by_group_1(&mut harness, 1));
+        }
+    }
+}
+
+#[tokio::test]
+async fn coordinators_end_while_group_is_away() {
+    let cluster = start_cluster().await;
+    let client = Client::new(cluster.connections(1), 1);
+    let write = || client.txn(on_each_key(&["x", "k"], Op::Put(b("v"))));
+    write().await.expect("the first transaction registers");
+    cluster.shutdown().await;
+    tokio::time::pause();
+    for result in join_all((0..10).map(|_| write())).await {
+        assert!(matches!(result, Err(Error::OutcomeUnknown(_))), "{result:?}");
+    }
+    sleep(FINISH_TIMEOUT).await;
+    let started = Instant::now();
+    client.drain().await;
+    assert_eq!(started.elapsed(), Duration::ZERO, "coordinators are still running");
+}

@@ -1,0 +1,96 @@
+//! Fairness among the many tasks of one client, and towards other clients. The keys `x` and `k` are
+//! in different groups.
+
+use std::time::Duration;
+
+use futures_util::{FutureExt, future::join_all};
+use shardkv::{client::MAX_WAITING_CALLS, clock::wall_clock, session::MAX_RECORDS};
+use txn2pc::{Client, Op, StartTimestamp};
+
+use crate::{
+    direct::on_each_key,
+    end_to_end::{start_cluster, wait_until},
+    test_cluster::b,
+};
+
+#[tokio::test]
+async fn many_tasks_on_one_key_all_commit() {
+    let cluster = start_cluster().await;
+    let mut store = cluster.client(1);
+    store.timeout = Duration::from_secs(20);
+    let client = Client::from_store(store, 1);
+    let extend = |_| {
+        client.run(|txn| async move {
+            let length = txn.get_for_update("x").await?.unwrap_or_default().len();
+            txn.put("x", vec![0; length + 1]);
+            Ok(length)
+        })
+    };
+    let results = join_all((0..128).map(extend)).await;
+    let mut lengths = Vec::from_iter(results.into_iter().map(|result| result.expect("a commit")));
+    lengths.sort_unstable();
+    assert_eq!(lengths, Vec::from_iter(0..128));
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn commit_overtakes_requests_that_wait_for_it() {
+    let cluster = start_cluster().await;
+    let client = Client::new(cluster.connections(1), 1);
+    let holder = client.begin();
+    holder.get_for_update("x").await.expect("the lock");
+    // These are polled only once, so they never give up their places.
+    let others = Vec::from_iter((0..2 * MAX_WAITING_CALLS).map(|_| client.begin()));
+    let mut waiting = Vec::from_iter(others.iter().map(|txn| txn.get_for_update("x").boxed()));
+    for read in &mut waiting {
+        assert!(tokio::task::unconstrained(read).now_or_never().is_none());
+    }
+    holder.get("x/other").await.expect("a read");
+    holder.put("x", "first");
+    holder.commit().await.expect("a commit");
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn open_transaction_does_not_stop_others() {
+    const BATCH: usize = 64;
+    let cluster = start_cluster().await;
+    let client = Client::new(cluster.connections(1), 1);
+    let open = client.begin();
+    open.get_for_update("k").await.expect("the lock");
+    for _ in 0..=MAX_RECORDS / BATCH {
+        let appends = (0..BATCH).map(|_| client.txn(on_each_key(&["x"], Op::Append(b(".")))));
+        assert_eq!(join_all(appends).await.into_iter().find_map(Result::err), None);
+    }
+    assert_eq!(open.get("x").await.expect("a read").expect("a value").len(), MAX_RECORDS + BATCH);
+    open.put("k", "late");
+    open.commit().await.expect("the open transaction keeps its id");
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn slow_client_adopts_the_time_of_the_leader() {
+    const HOUR_MICROS: u64 = 3_600_000_000;
+    let cluster = start_cluster().await;
+    for is_locking in [false, true] {
+        let mut store = cluster.client(1);
+        store.clock = || StartTimestamp(wall_clock().0 - HOUR_MICROS);
+        let client = Client::from_store(store, 1);
+        // A new leader accepts any timestamp until it has read its clock, hence the repetition.
+        let is_corrected = async || {
+            let txn = client.begin();
+            if is_locking {
+                tokio::try_join!(txn.get_for_update("x"), txn.get_for_update("k")).expect("locks");
+            }
+            let before = txn.get("x").await.expect("a read").unwrap_or_default().len();
+            ["x", "k"].into_iter().for_each(|key| txn.append(key, "."));
+            txn.commit().await.expect("the caller does not see the refusal");
+            for read in client.get_many(vec![b("x"), b("k")]).await.expect("both") {
+                assert_eq!(read.value.expect("a value").len(), before + 1);
+            }
+            client.store().txn_start().timestamp.0.abs_diff(wall_clock().0) < HOUR_MICROS / 60
+        };
+        wait_until("the clock is corrected", is_corrected).await;
+    }
+    cluster.shutdown().await;
+}
