@@ -127,13 +127,12 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
         let expected = if is_decided { b"b".to_vec() } else { b"a".to_vec() };
         let expected = histcheck::Outcome::Ok(histcheck::OpResult::Value(Some(expected)));
         assert!(!is_decided || values[0] == expected, "committed, but read {values:?}");
-        // If undecided, the reads may arrive before any prepare and need no recovery.
-        let is_resolved = !is_decided
-            || cluster.world.system.probes.count("transaction resolved by recovery") > 0;
-        assert!(is_resolved, "no recovery manager resolved the transaction");
         assert!(elapsed < 2000, "the keys stayed locked for {elapsed} ms");
         cluster.execute_per_key(&readers, &["0".into(), "1".into()], |key| put(key, "c"));
-        cluster.quiesce_and_verify();
+        // A resolver counts once its decision is confirmed, which can be after the reads return.
+        let resolved = cluster.quiesce_and_verify().count("transaction resolved by recovery");
+        // If undecided, the reads may arrive before any prepare and need no recovery.
+        assert!(!is_decided || resolved > 0, "no recovery manager resolved the transaction");
         values[0] == expected && !is_decided
     });
     assert!(sim::is_replay() || aborted.contains(&true) && aborted.contains(&false), "{aborted:?}");
