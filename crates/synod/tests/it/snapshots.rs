@@ -49,10 +49,16 @@ impl Operator {
         (0..18).for_each(|_| self.put([0], &vec![b'v'; 1 << 20].into()));
     }
 
+    fn call<T>(&self, call: impl Future<Output = Result<T, net::CallError>>) -> Option<T> {
+        // The tasks that reconnect run only while the runtime does.
+        self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
+        self.runtime.block_on(call).ok()
+    }
+
     fn status(&self, node: NodeId) -> NodeStatus {
         let mut status = None;
         wait_until("the node answers", || {
-            status = self.runtime.block_on(self.connections.status(node)).ok();
+            status = self.call(self.connections.status(node));
             status.is_some()
         });
         status.unwrap()
@@ -70,8 +76,8 @@ impl Operator {
     fn snapshot(&self, nodes: &[NodeId]) {
         let applied = nodes.iter().map(|node| self.status(*node).replica.applied).max().unwrap();
         for node in nodes {
-            let request = || self.runtime.block_on(self.connections.snapshot(*node, applied));
-            wait_until("the snapshot is durable", || matches!(request(), Ok(Some(_))));
+            let request = || self.call(self.connections.snapshot(*node, applied));
+            wait_until("the snapshot is durable", || request().flatten().is_some());
         }
     }
 
@@ -111,7 +117,7 @@ fn unfinished_snapshot_survives_neither_failure_nor_start() {
             operator.wait_until_caught_up(node, leader);
         }
         store.limit_file_size(node, 500_000);
-        drop(operator.runtime.block_on(operator.connections.snapshot(node, covering)));
+        operator.call(operator.connections.snapshot(node, covering));
         store.log(node).contains("failed to write a snapshot")
     });
     wait_until("no file remains", || {
