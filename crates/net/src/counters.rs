@@ -45,8 +45,6 @@ counters! {
     refused_version,
     /// Refused: unknown service.
     refused_service,
-    /// Refused: too many connections.
-    refused_too_many,
     /// Refused: not a member.
     refused_member,
     /// Closed: the stream did not start with the magic bytes.
@@ -83,7 +81,6 @@ impl Counters {
             }
             ConnectionRefusal::WrongVersion { .. } => &self.refused_version,
             ConnectionRefusal::UnknownService => &self.refused_service,
-            ConnectionRefusal::TooManyConnections => &self.refused_too_many,
             ConnectionRefusal::NotAMember => &self.refused_member,
         });
     }

@@ -71,9 +71,6 @@ pub enum ConnectionRefusal {
     /// The server has no service with the requested name.
     #[error("the server does not provide this service")]
     UnknownService,
-    /// The server has reached its connection limit.
-    #[error("too many connections")]
-    TooManyConnections,
     /// The service accepts only member nodes, and the caller is not one.
     #[error("not a member")]
     NotAMember,

@@ -205,13 +205,19 @@ impl Retries {
         self.causes.insert(server, cause);
     }
 
+    /// Returns the cause of the latest failure at each server, separated by semicolons.
+    #[must_use]
+    pub fn causes(&self) -> String {
+        Vec::from_iter(self.causes.values().cloned()).join("; ")
+    }
+
     /// Returns the error for an operation that makes no further attempt.
     #[must_use]
     pub fn give_up(self, may_have_applied: bool) -> ClientError {
         if may_have_applied {
             return ClientError::OutcomeUnknown;
         }
-        let causes = Vec::from_iter(self.causes.into_values()).join("; ");
+        let causes = self.causes();
         ClientError::Unreachable(if causes.is_empty() { causes } else { format!(": {causes}") })
     }
 }

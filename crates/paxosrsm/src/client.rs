@@ -22,6 +22,9 @@ use crate::{
 /// The time after which a client tries another server. [`net::rpc::attempt_timeout`] extends it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
 
+/// The timeout for a snapshot chunk, which allows for a link of 64 KiB/s.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(9);
+
 /// A client that sends one request at a time, and retries it until it succeeds or times out.
 ///
 /// Results are in the state machine's encoding. A [`ClientError`] tells whether the request may
@@ -149,7 +152,10 @@ impl<V: RequestValidator> Connections<V> {
     ) -> Self {
         let servers = addrs.keys().copied().collect();
         let service = V::SERVICE.to_owned();
-        let call_timeout = |_: &ServiceRequest| ATTEMPT_TIMEOUT;
+        let call_timeout = |(_, request): &ServiceRequest| match request {
+            Request::Chunk(_) => CHUNK_TIMEOUT,
+            _ => ATTEMPT_TIMEOUT,
+        };
         let config =
             PeersConfig { identity, service, addrs, limits: V::LIMITS, call_timeout, seed };
         let peers = Peers::new(network, config);

@@ -139,6 +139,12 @@ impl Connections {
         known.addresses.update(&self.servers, server);
     }
 
+    /// Returns whether the view service's address is wrong, so that waiting cannot help.
+    #[must_use]
+    pub fn is_misconfigured(&self) -> bool {
+        self.view_service.is_misconfigured()
+    }
+
     /// Closes all connections.
     pub fn close(&self) {
         self.view_service.close();
@@ -242,7 +248,7 @@ impl Client {
         let mut retries = Retries::new(self.timeout);
         let mut is_retry = false;
         while retries.back_off(attempt.delay).await {
-            if is_retry && self.connections.view_service.is_misconfigured() {
+            if is_retry && self.connections.is_misconfigured() {
                 break;
             }
             is_retry = true;

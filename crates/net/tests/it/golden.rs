@@ -39,7 +39,6 @@ async fn handshakes_and_frames_match_golden_bytes() {
         "wrong cluster" => ConnectionRefusal::WrongCluster { .. },
         "wrong version" => ConnectionRefusal::WrongVersion { .. },
         "unknown service" => ConnectionRefusal::UnknownService,
-        "too many" => ConnectionRefusal::TooManyConnections,
         "not a member" => ConnectionRefusal::NotAMember,
         "not founded" => ConnectionRefusal::NotFounded { .. },
     );
@@ -47,7 +46,6 @@ async fn handshakes_and_frames_match_golden_bytes() {
         ConnectionRefusal::WrongCluster { expected: ClusterId(300) },
         ConnectionRefusal::WrongVersion { expected: 1 },
         ConnectionRefusal::UnknownService,
-        ConnectionRefusal::TooManyConnections,
         ConnectionRefusal::NotAMember,
         ConnectionRefusal::NotFounded { missing: "h:3".to_owned() },
     ];

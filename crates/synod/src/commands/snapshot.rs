@@ -358,9 +358,13 @@ async fn choose_source(
                 return Ok((requested.unwrap_or(leader), status.replica.applied));
             }
         }
+        if connections.is_misconfigured() {
+            break;
+        }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    Err(CliError::new(Exit::Environment, "the leader cannot be reached: nothing was saved"))
+    let message = format!("the leader cannot be reached: nothing was saved ({})", retries.causes());
+    Err(CliError::new(Exit::Environment, message))
 }
 
 /// Downloads the snapshot of all slots below `upto` to a temporary file next to `target`. Returns

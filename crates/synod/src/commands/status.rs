@@ -173,6 +173,7 @@ async fn inspect_pair(
     let start = Instant::now();
     let view_status = loop {
         match with_timeout(time_limit.saturating_sub(start.elapsed()), store.view_status()).await {
+            Err(error) if store.is_misconfigured() => return Err(error),
             Err(_) if start.elapsed() + RETRY_INTERVAL < time_limit => sleep(RETRY_INTERVAL).await,
             view_status => break view_status?,
         }

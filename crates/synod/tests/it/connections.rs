@@ -64,6 +64,7 @@ async fn idle_clients_leave_files_for_the_log() {
     // This needs a new segment, and many snapshots.
     let script = format!("put k {}\n", "v".repeat(1 << 20)).repeat(34);
     assert_ok(&store.run_with_stdin("shell", script));
+    first.wait_for_output("wrote a snapshot");
     assert!(!first.output().contains("Too many open files"), "{}", first.output());
     signal(first.child.id(), Signal::TERM);
     assert_eq!(first.wait_for_exit().0, 0);
@@ -147,6 +148,7 @@ fn failed_connection_names_address_and_cause_and_fails_at_once_if_waiting_cannot
         "--store shard put k v --master 1=",
         "txn run 'put k v' --master 1=",
         "lock list --locks 1=",
+        "snapshot save never.snap --peers 1=",
         "--store pb put k v --view ",
     ] {
         let fails_at_once = |addr: &str, cause: &str| {
