@@ -138,6 +138,7 @@ fn hung_disk_does_not_count_as_healthy() {
     assert_ok(&Command::new("fsfreeze").arg("-f").arg(&mount.path).output().unwrap());
     store.run_ok("put k v");
     store.wait_for_status("hangs");
+    wait_until("the node logs it", || store.log(NODES[2]).contains("the disk is slow"));
     store.wait_for_status("degraded");
     assert_ok(&Command::new("fsfreeze").arg("-u").arg(&mount.path).output().unwrap());
     store.wait_for_status("healthy");
