@@ -38,7 +38,7 @@ pub enum IdentityError {
     /// The member at this address has noted another disk, but is not founded yet.
     #[error("this node must not vote, because {0} is founding the group with another directory")]
     ReplacedWhileFounding(Addr),
-    /// At the node's start, most of its peers or of its parent's nodes were strangers, like the one
+    /// At the node's start, most of its peers or of its parent's nodes were foreign, like the one
     /// at this address.
     #[error("the node at {0} belongs to another cluster or group than this data directory")]
     Foreign(Addr),
@@ -209,8 +209,10 @@ impl Founding {
         Ok(if cluster.is_some() { Vec::new() } else { missing })
     }
 
-    /// Stops a restarted node that was given the addresses of strangers. The handshake would refuse
-    /// it anyway, but it would keep running, and clients could take it for one of them.
+    /// Stops a restarted node that was given the addresses of another cluster.
+    ///
+    /// The handshake would refuse it anyway, but it would keep running, and clients of that
+    /// cluster could connect to it.
     async fn check_addresses(&self) -> io::Result<()> {
         let (start, roster) = (Instant::now(), self.roster());
         let mut others = self.others.clone();
@@ -229,21 +231,21 @@ impl Founding {
     }
 }
 
-/// Returns whether `is_own` accepts one of the replies. Fails if most are from founded strangers.
+/// Returns whether `is_own` accepts one of the replies. Fails if most are from foreign nodes.
 fn find_own(replies: Replies<'_>, is_own: &dyn Fn(&Roster) -> bool) -> io::Result<bool> {
-    let (total, mut strangers) = (replies.len(), Vec::new());
+    let (total, mut foreign) = (replies.len(), Vec::new());
     for (addr, reply) in replies {
         match reply {
             Ok(other) if is_own(&other) => return Ok(true),
             Ok(Roster { is_founded: true, .. })
             | Err(HandshakeError::Refused(ConnectionRefusal::WrongCluster { .. })) => {
-                strangers.push(addr);
+                foreign.push(addr);
             }
             _ => {}
         }
     }
-    if strangers.len() > total / 2 {
-        return Err(io::Error::other(IdentityError::Foreign(strangers[0].clone())));
+    if foreign.len() > total / 2 {
+        return Err(io::Error::other(IdentityError::Foreign(foreign[0].clone())));
     }
     Ok(false)
 }

@@ -4,10 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Id, ValueEnum, value_parser};
 
-use crate::{
-    config::{Addresses, HostPort},
-    error::CliError,
-};
+use crate::{config::HostPort, endpoints::Endpoints, error::CliError};
 
 /// The longest run of `bench` or `chaos`, in seconds.
 const MAX_SECONDS: f64 = 86_400.0;
@@ -56,15 +53,15 @@ pub(crate) fn typed_store(typed: &[Id], store: StoreKind) -> Result<Option<Store
 /// The flags for connecting to a store.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct StoreFlags {
-    /// Connect to these replicas (for --store kv): 1=127.0.0.1:7001,2=...
+    /// Connect to these replicas (for --store kv): HOST:PORT,... or 1=HOST:PORT,2=...
     #[arg(long, global = true, env = "SYNOD_PEERS")]
-    pub(crate) peers: Option<Addresses>,
+    pub(crate) peers: Option<Endpoints>,
     /// Connect to this view service (for --store pb): HOST:PORT.
     #[arg(long, global = true, env = "SYNOD_VIEW", value_name = "ADDR")]
     pub(crate) view: Option<HostPort>,
-    /// Connect to these shardmaster replicas (for --store shard): 1=127.0.0.1:7001,2=...
+    /// Connect to this shardmaster (for --store shard): HOST:PORT,... or 1=HOST:PORT,2=...
     #[arg(long, global = true, env = "SYNOD_MASTER")]
-    pub(crate) master: Option<Addresses>,
+    pub(crate) master: Option<Endpoints>,
     #[command(flatten)]
     pub(crate) client: ClientFlags,
 }

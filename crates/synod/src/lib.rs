@@ -43,6 +43,7 @@ pub mod cli;
 pub mod commands;
 pub mod config;
 mod dispatch;
+pub mod endpoints;
 pub mod error;
 pub mod flags;
 mod line_editor;

@@ -11,6 +11,7 @@ use txn2pc::{MiniTransaction, Op, OpResult};
 
 use crate::{
     config::Addresses,
+    endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{StoreFlags, StoreKind},
 };
@@ -46,14 +47,19 @@ pub enum StoreAddr {
 
 impl StoreAddr {
     /// Reads the address from the flags. Fails if the flag for this kind of store is missing.
-    pub(crate) fn from_flags(kind: StoreKind, flags: &StoreFlags) -> Result<Self, CliError> {
-        let StoreFlags { peers, view, master, .. } = flags.clone();
-        let store_addr = match kind {
-            StoreKind::Kv => peers.map(|peers| Self::Kv { peers }).ok_or(MISSING_PEERS),
-            StoreKind::Pb => view.map(|view| Self::Pb { view: view.0 }).ok_or(MISSING_VIEW),
-            StoreKind::Shard => master.map(|master| Self::Shard { master }).ok_or(MISSING_MASTER),
+    pub(crate) async fn from_flags(kind: StoreKind, flags: &StoreFlags) -> Result<Self, CliError> {
+        let resolve = async |endpoints: &Option<Endpoints>, missing: &str| {
+            endpoints.as_ref().ok_or(CliError::usage(missing))?.resolve(flags.timeout()).await
         };
-        store_addr.map_err(CliError::usage)
+        Ok(match kind {
+            StoreKind::Kv => Self::Kv { peers: resolve(&flags.peers, MISSING_PEERS).await? },
+            StoreKind::Pb => {
+                Self::Pb { view: flags.view.clone().ok_or(CliError::usage(MISSING_VIEW))?.0 }
+            }
+            StoreKind::Shard => {
+                Self::Shard { master: resolve(&flags.master, MISSING_MASTER).await? }
+            }
+        })
     }
 
     /// Creates connections to the store. `seed` should be different for each client.

@@ -10,7 +10,7 @@
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
-use protocol::mutants;
+use protocol::{RosterStore, mutants};
 
 use crate::disk::DiskFile;
 use crate::{ClusterId, Disk, StreamId};
@@ -36,8 +36,9 @@ pub type ReadPayload<T> = fn(Header, &mut SnapshotReader<'_>) -> T;
 /// Where a snapshot comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// A replica wrote it to replace records of this log stream.
-    Stream(StreamId),
+    /// A replica wrote it to replace records of this log stream. The cluster is `None` if the
+    /// replica was not founded yet.
+    Stream(StreamId, Option<ClusterId>),
     /// It was exported from this cluster.
     Export(ClusterId),
 }
@@ -56,7 +57,9 @@ impl Header {
     pub fn write(self, output: &mut dyn Write, payload: WritePayload<'_>) -> io::Result<()> {
         let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, Checksummed::new(output));
         let (is_export, origin) = match self.origin {
-            Origin::Stream(stream) => (0, u128::from(stream.0)),
+            Origin::Stream(stream, cluster) => {
+                (0, u128::from(cluster.map_or(0, |id| id.0)) << 64 | u128::from(stream.0))
+            }
             Origin::Export(cluster) => (1, cluster.0.into()),
         };
         let (version, index) = (VERSION.to_le_bytes(), self.index.to_le_bytes());
@@ -101,8 +104,9 @@ impl Header {
         }
         let index = u64::from_le_bytes(bytes[12..20].try_into().expect("8 bytes"));
         let origin = u128::from_le_bytes(bytes[21..].try_into().expect("16 bytes"));
+        let cluster = Some(ClusterId((origin >> 64) as u64)).filter(|id| id.0 != 0);
         let origin = match bytes[20] {
-            0 => Origin::Stream(StreamId(origin as u32)),
+            0 => Origin::Stream(StreamId(origin as u32), cluster),
             _ => Origin::Export(ClusterId(origin as u64)),
         };
         let header = Self { index, origin };
@@ -209,10 +213,10 @@ impl SnapshotId {
         format!("snap-{:03}-{:020}", self.stream.0, self.index)
     }
 
-    /// Returns the header of the file.
+    /// Returns the header of the file, without a cluster.
     #[must_use]
     pub fn header(&self) -> Header {
-        Header { index: self.index, origin: Origin::Stream(self.stream) }
+        Header { index: self.index, origin: Origin::Stream(self.stream, None) }
     }
 
     fn unfinished_name(&self) -> String {
@@ -238,13 +242,24 @@ pub struct NewestSnapshot<T> {
 /// The snapshot files of all streams on one disk.
 pub struct SnapshotStore {
     disk: Arc<dyn Disk>,
+    roster: Option<Arc<dyn RosterStore>>,
 }
 
 impl SnapshotStore {
     /// Creates a store that keeps its files on `disk`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>) -> Self {
-        Self { disk }
+        Self { disk, roster: None }
+    }
+
+    /// Marks new snapshots with the cluster in `roster`, and refuses those of other clusters.
+    #[must_use]
+    pub fn owned_by(self, roster: Arc<dyn RosterStore>) -> Self {
+        Self { roster: Some(roster), ..self }
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        self.roster.as_ref()?.load().cluster()
     }
 
     /// Atomically saves a snapshot and returns its size in bytes. After an error, no unfinished
@@ -252,7 +267,11 @@ impl SnapshotStore {
     pub fn save(&self, snapshot: &SnapshotId, payload: WritePayload<'_>) -> io::Result<u64> {
         self.discard(snapshot)?;
         let file = self.disk.open(&snapshot.unfinished_name(), true)?;
-        let written = snapshot.header().write(&mut FileCursor { file, offset: 0 }, payload);
+        let header = Header {
+            index: snapshot.index,
+            origin: Origin::Stream(snapshot.stream, self.cluster()),
+        };
+        let written = header.write(&mut FileCursor { file, offset: 0 }, payload);
         if written.is_err() && !mutants::is_enabled("failed-snapshot-stays") {
             drop(self.discard(snapshot));
         }
@@ -343,10 +362,17 @@ impl SnapshotStore {
         let file = self.disk.open(name, false)?;
         let len = file.size()?;
         let (header, decoded) = Header::read(&mut FileCursor { file, offset: 0 }, len, decode)?;
-        if header != id.header() {
-            return Err(corrupt("its stream or index differs from the one in its name"));
+        match header.origin {
+            Origin::Stream(_, Some(other))
+                if self.roster.is_some() && self.cluster() != Some(other) =>
+            {
+                Err(corrupt(&format!("it belongs to another cluster ({other})")))
+            }
+            Origin::Stream(stream, _) if (stream, header.index) == (id.stream, id.index) => {
+                Ok(decoded)
+            }
+            _ => Err(corrupt("its stream or index differs from the one in its name")),
         }
-        Ok(decoded)
     }
 
     /// Returns a snapshot file's total length and up to `len` bytes from `offset`.

@@ -124,7 +124,8 @@ impl Storage {
             });
         }
         let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, config)?;
-        let (wal, snapshots) = (Arc::new(wal), Arc::new(SnapshotStore::new(disk)));
+        let (wal, snapshots) =
+            (Arc::new(wal), Arc::new(SnapshotStore::new(disk).owned_by(roster.clone())));
         let mut by_group: BTreeMap<Gid, (Lsn, Vec<Vec<u8>>)> = recovered
             .into_iter()
             .map(|stream| (Gid(stream.stream.0), (stream.first_lsn, stream.records)))

@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     commands::status::{self, PROBE_TIMEOUT, RETRY_INTERVAL},
     config::Addresses,
+    endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{ClientFlags, Format},
     output::{self, row},
@@ -42,7 +43,7 @@ pub(crate) struct ClusterFlags {
     command: ClusterCommand,
     /// Connect to these shardmaster replicas: 1=127.0.0.1:7001,2=...
     #[arg(long, global = true, env = "SYNOD_MASTER")]
-    master: Option<Addresses>,
+    master: Option<Endpoints>,
     #[command(flatten)]
     client: ClientFlags,
 }
@@ -143,6 +144,7 @@ pub(crate) enum Scheme {
 pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliError> {
     let seed = u64::from(std::process::id());
     let master = flags.master.ok_or_else(|| CliError::usage(crate::store::MISSING_MASTER))?;
+    let master = master.resolve(Duration::from_millis(flags.client.timeout)).await?;
     let store = shardkv::Connections::new(Arc::new(net::TcpNetwork), master.0, seed);
     let mut master = Client::new(store.master().clone(), seed);
     master.timeout = Duration::from_millis(flags.client.timeout);

@@ -147,7 +147,7 @@ pub(crate) async fn run(
     store: StoreKind,
     format: Format,
 ) -> Result<(), CliError> {
-    let store_addr = StoreAddr::from_flags(store, store_flags)?;
+    let store_addr = StoreAddr::from_flags(store, store_flags).await?;
     let timeout = store_flags.timeout();
     let mut client = store_addr.client(timeout);
     if let KvCommand::Put(pair) | KvCommand::Append(pair) | KvCommand::Cas { pair, .. } =

@@ -68,7 +68,7 @@ pub(crate) async fn run(
     let start = Instant::now();
     // The low bits are left free for each client's number.
     let seed = u64::from(std::process::id()) << 16;
-    let connections = StoreAddr::from_flags(kind, &flags.store_flags)?.connect(seed);
+    let connections = StoreAddr::from_flags(kind, &flags.store_flags).await?.connect(seed);
     let mut writers = JoinSet::new();
     let mut queues = Vec::new();
     for number in 0..flags.clients {

@@ -15,7 +15,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{
     commands::node::ReplicaFlags,
-    config::Addresses,
+    endpoints::Endpoints,
     error::{CliError, Exit},
     flags::Format,
     membership,
@@ -56,9 +56,9 @@ pub(crate) struct ServeFlags {
 /// The flags for connecting to a lock service.
 #[derive(Args)]
 pub(crate) struct LockEndpoints {
-    /// Connect to these replicas of the lock service: 1=HOST:PORT,2=...
+    /// Connect to these replicas of the lock service: HOST:PORT,... or 1=HOST:PORT,2=...
     #[arg(long, env = "SYNOD_LOCKS")]
-    locks: Addresses,
+    locks: Endpoints,
     /// Retry for this many milliseconds, in addition to the wait for a lock.
     #[arg(long, env = "SYNOD_TIMEOUT", default_value_t = 5000, value_name = "MS")]
     timeout: u64,
@@ -100,14 +100,15 @@ pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliErro
         }
         LockCommand::With(with) => run_with(with, format).await,
         LockCommand::List(endpoints) => print_locks(
-            &connect(endpoints).view(Duration::from_millis(endpoints.timeout)).await?,
+            &connect(endpoints).await?.view(Duration::from_millis(endpoints.timeout)).await?,
             format,
         ),
     }
 }
 
-fn connect(endpoints: &LockEndpoints) -> Connections {
-    Connections::new(Arc::new(TcpNetwork), endpoints.locks.0.clone(), std::process::id().into())
+async fn connect(endpoints: &LockEndpoints) -> Result<Connections, CliError> {
+    let nodes = endpoints.locks.resolve(Duration::from_millis(endpoints.timeout)).await?;
+    Ok(Connections::new(Arc::new(TcpNetwork), nodes.0, std::process::id().into()))
 }
 
 fn print_locks(
@@ -219,14 +220,13 @@ impl Signals {
 
 /// Runs `synod lock with`: opens a session, runs the command under the lock, and cleans up.
 async fn run_with(flags: &WithFlags, format: Format) -> Result<(), CliError> {
+    let connections = connect(&flags.endpoints).await?;
     let mut signals = Signals::new()?;
     let options =
         OwnerOptions { lock_delay: flags.lock_delay, ..OwnerOptions::session(flags.lease) };
     let timeout = Duration::from_millis(flags.endpoints.timeout);
     let seed = std::process::id().into();
-    let session = signals
-        .interruptible(Session::open(connect(&flags.endpoints), options, timeout, seed))
-        .await?;
+    let session = signals.interruptible(Session::open(connections, options, timeout, seed)).await?;
     let name = &flags.name;
     let outcome = run_locked(&session, flags, &mut signals).await;
     // A closing terminal may send SIGHUP twice, and the second must not stop the cleanup.

@@ -82,7 +82,7 @@ pub(crate) async fn run(
     store: StoreKind,
     format: Format,
 ) -> Result<(), CliError> {
-    let store_addr = StoreAddr::from_flags(store, &flags.store_flags)?;
+    let store_addr = StoreAddr::from_flags(store, &flags.store_flags).await?;
     let timeout = flags.store_flags.timeout();
     let client = store_addr.client(timeout);
     let commands = commands_of(store);

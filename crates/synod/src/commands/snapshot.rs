@@ -29,7 +29,7 @@ use wal::{
 
 use crate::{
     commands::wal::inspect_error,
-    config::Addresses,
+    endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{Format, StoreKind},
     membership, output, store,
@@ -70,9 +70,9 @@ pub(crate) enum SnapshotCommand {
 pub(crate) struct SaveFlags {
     /// Write the snapshot to this file.
     file: PathBuf,
-    /// Connect to these replicas: 1=127.0.0.1:7001,2=...
+    /// Connect to these replicas: HOST:PORT,... or 1=HOST:PORT,2=...
     #[arg(long, env = "SYNOD_PEERS")]
-    peers: Option<Addresses>,
+    peers: Option<Endpoints>,
     /// Wait this many milliseconds for the nodes, and for each step of the transfer.
     #[arg(long, env = "SYNOD_TIMEOUT", default_value_t = 30_000)]
     timeout: u64,
@@ -277,10 +277,11 @@ fn apply_chosen(state: &mut State, log: wal::RecoveredStream, id: NodeId) -> Res
 }
 
 /// Asks a running node for a snapshot that covers all acknowledged writes, and downloads it.
-async fn download(flags: &SaveFlags, peers: &Addresses) -> Result<(ClusterId, State), CliError> {
-    let connections =
-        Connections::new(Arc::new(TcpNetwork), peers.0.clone(), u64::from(std::process::id()));
+async fn download(flags: &SaveFlags, peers: &Endpoints) -> Result<(ClusterId, State), CliError> {
     let timeout = Duration::from_millis(flags.timeout);
+    let peers = peers.resolve(timeout).await?;
+    let connections =
+        Connections::new(Arc::new(TcpNetwork), peers.0, u64::from(std::process::id()));
     let mut client = Client::new(connections.clone(), u64::from(std::process::id()));
     client.timeout = timeout;
     // Wait until the store serves.

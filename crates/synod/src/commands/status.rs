@@ -66,9 +66,21 @@ pub(crate) async fn run(
     store: StoreKind,
     format: Format,
 ) -> Result<(), CliError> {
-    let store_addr = StoreAddr::from_flags(store, &flags.store_flags)?;
     let start = Instant::now();
     loop {
+        let store_addr = match StoreAddr::from_flags(store, &flags.store_flags).await {
+            Ok(store_addr) => store_addr,
+            Err(error) if error.exit == Exit::Usage => return Err(error),
+            Err(error) if start.elapsed() >= flags.wait => {
+                let reason = error.message.trim_start_matches("not applied: ").to_owned();
+                return Report::of_groups(Health(State::NotServing, reason), &[], "-")
+                    .print(format);
+            }
+            Err(_) => {
+                sleep(WAIT_INTERVAL).await;
+                continue;
+            }
+        };
         let report = inspect(&store_addr, flags.store_flags.timeout()).await;
         if report.health.is_serving() || start.elapsed() >= flags.wait {
             return report.print(format);

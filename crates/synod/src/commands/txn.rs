@@ -64,7 +64,8 @@ pub(crate) enum TxnCommand {
 }
 
 pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError> {
-    let client = StoreAddr::from_flags(StoreKind::Shard, &flags.store_flags)?
+    let client = StoreAddr::from_flags(StoreKind::Shard, &flags.store_flags)
+        .await?
         .client(flags.store_flags.timeout());
     let client = client.txn_client()?;
     match &flags.command {

@@ -92,7 +92,12 @@ fn every_variable_has_one_type() {
     for (path, command) in all_commands() {
         for flag in command.get_arguments() {
             let Some(variable) = flag.get_env() else { continue };
-            let found = flag.get_value_parser().type_id();
+            let mut found = flag.get_value_parser().type_id();
+            // A client accepts every list of nodes that a server does.
+            if found == std::any::TypeId::of::<synod::endpoints::Endpoints>() {
+                found = clap::builder::ValueParser::new(str::parse::<synod::config::Addresses>)
+                    .type_id();
+            }
             let first = *types.entry(variable.to_owned()).or_insert(found);
             assert_eq!(found, first, "{variable:?} in {path}");
         }

@@ -8,7 +8,7 @@ use viewservice::SERVICE_NODE;
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster, assert_fails, command,
-    exit_code,
+    exit_code, stderr, wait_until,
 };
 
 /// Restarts a node with a new, empty directory.
@@ -71,9 +71,7 @@ fn pair_refuses_empty_view_service_and_refills_empty_server() {
     let mut store = TestCluster::launch(Topology::PrimaryBackup { durable: true });
     store.run_ok("put k v");
     for node in NODES {
-        crate::harness::wait_until("the server has registered", || {
-            store.log(node).contains(" in view")
-        });
+        wait_until("the server has registered", || store.log(node).contains(" in view"));
     }
     store.kill(SERVICE_NODE).unwrap();
     let (dir, kept) = (store.data_dir(SERVICE_NODE), store.dir.path().join("kept"));
@@ -94,9 +92,20 @@ fn node_of_another_cluster_is_refused() {
         let mut store = TestCluster::kv();
         store.run_ok(&format!("put bank {name}"));
         store.wait_for_status("3 of 3 nodes up");
+        store.run_ok("snapshot save saved --node 3");
         store.kill(NODES[2]).unwrap();
         store
     });
+    let mixed = format!("1={},2={}", staging.addr(NODES[0]), production.addr(NODES[1]));
+    wait_until("a client notices both clusters", || {
+        stderr(&staging.run(&format!("get bank --peers {mixed}"))).contains("of only one")
+    });
+    for file in fs::read_dir(staging.data_dir(NODES[2])).unwrap().flatten() {
+        if file.file_name().to_string_lossy().starts_with("snap-") {
+            let name = wal::SnapshotId { stream: wal::StreamId(0), index: 5000 }.file_name();
+            fs::copy(file.path(), production.data_dir(NODES[2]).join(name)).unwrap();
+        }
+    }
     let line = format!("kv --data {:?}", staging.data_dir(NODES[2]));
     let (exit, log) = BackgroundProcess::start(&mut production.command(&line)).wait_for_exit();
     assert!(exit == EXIT_ENVIRONMENT && log.contains("another cluster or group"), "{log}");
@@ -105,6 +114,9 @@ fn node_of_another_cluster_is_refused() {
         store.kill(NODES[0]).unwrap();
         assert_eq!(store.run_ok("get bank"), name);
     }
+    wait_until("the copied snapshot is refused", || {
+        production.log(NODES[2]).contains("5000: it belongs to another cluster")
+    });
 }
 
 #[test]
@@ -162,4 +174,17 @@ fn node_does_not_listen_on_loopback_for_remote_peers() {
     let line = format!("kv --id 1 --data a --bootstrap --peers 1=192.0.2.1:1 --listen {listen}");
     let _node = BackgroundProcess::start(&mut host.command(&line));
     host.run_ok(&format!("put k v --peers 1={listen}"));
+}
+
+#[test]
+fn client_learns_the_group_from_one_address() {
+    let store = TestCluster::kv();
+    let seeds = format!("--peers 127.0.0.1:1,{}", store.addr(NODES[1]));
+    store.run_ok(&format!("put k v {seeds}"));
+    assert!(store.run_ok(&format!("status --wait 60s {seeds}")).contains("of 3 nodes up"));
+    assert_fails(
+        &store.run("get k --peers 127.0.0.1:1 --timeout 50"),
+        EXIT_ENVIRONMENT,
+        "127.0.0.1:1",
+    );
 }
