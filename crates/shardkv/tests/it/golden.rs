@@ -377,3 +377,15 @@ fn group_passes_state_machine_conformance_suite() {
         conformance::state_machine(|| group.clone(), &script, &queries);
     }
 }
+
+#[test]
+fn only_commands_that_add_data_need_space() {
+    let group = Group::new(Gid(1));
+    for command in commands() {
+        let adds_data = matches!(
+            command,
+            Command::Exec { .. } | Command::Prepare { .. } | Command::Install { .. }
+        );
+        assert_eq!(group.needs_space(&command), adds_data, "{command:?}");
+    }
+}

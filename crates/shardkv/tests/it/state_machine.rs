@@ -382,3 +382,17 @@ fn full_session_still_accepts_fence_and_oldest_request() {
     assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "the oldest request is accepted");
     assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "so is its retry");
 }
+
+#[test]
+fn retries_and_deletes_need_no_space() {
+    let mut group = group_with_even_shards();
+    let write = exec_command(id(1, 1), 1, append("0k", "value"));
+    assert!(group.needs_space(&write));
+    group.apply(write.clone());
+    assert!(!group.needs_space(&write));
+    let delete = prepare_command(id(1, 2), body(&[("0k", Op::Delete)]), &[0, 1]);
+    assert!(!group.needs_space(&delete));
+    group.apply(delete);
+    decide(&mut group, id(1, 2), 0, true);
+    assert_eq!(group.take_freed_bytes(), 7);
+}
