@@ -20,6 +20,8 @@ use crate::{
 const KILL_INTERVAL_MS: (u64, u64) = (1000, 3000);
 /// The range of a killed node's downtime, in milliseconds.
 const DOWNTIME_MS: (u64, u64) = (200, 1500);
+/// The range of the time from a join until the new group is killed, in milliseconds.
+const JOIN_KILL_DELAY_MS: (u64, u64) = (0, 200);
 /// The time between two shard moves. A slow migration extends it.
 const MOVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of accounts in the bank workload. It is small so that transfers conflict.
@@ -52,9 +54,12 @@ pub(crate) async fn run(
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let can_partition = false;
         let mut testbed = Testbed::new(store, &flags.testbed, dir, can_partition)?;
-        let workload = testbed.start(GROUPS, ACCOUNTS).await?;
+        let workload = testbed.start(GROUPS - 1, ACCOUNTS).await?;
         let connections = testbed.connections.clone();
         let recorder = testbed.recorder.clone();
+        if let Connections::Shard(store) = &connections {
+            kill_new_group(&mut testbed, store).await?;
+        }
         let end = Instant::now() + flags.seconds;
         let moves = move_shards(&connections, &recorder, testbed.seed, end);
         testbed.moves = tokio::try_join!(moves, kill_nodes(&mut testbed, end))?.0;
@@ -65,11 +70,44 @@ pub(crate) async fn run(
     .await
 }
 
+fn random_duration(rng: &mut Rng, (low, high): (u64, u64)) -> Duration {
+    Duration::from_millis(rng.range(low, high))
+}
+
+/// Lets the last group join twice, and kills all its replicas each time.
+async fn kill_new_group(
+    testbed: &mut Testbed,
+    store: &shardkv::Connections,
+) -> Result<(), CliError> {
+    let mut rng = Rng::new(testbed.seed);
+    let gid = Gid(GROUPS);
+    let replicas = Vec::from_iter(testbed.nodes.members(gid).0.into_keys());
+    let join = cluster::join_change(&testbed.nodes, GROUPS..=GROUPS);
+    let mut master = cluster::master_client(store);
+
+    // The group takes no shard over, so the store must stay available and get rid of it.
+    testbed.kill(&replicas, &format!("all of {gid}, as it joins"))?;
+    master.change(join.clone()).await?;
+    sleep(random_duration(&mut rng, DOWNTIME_MS)).await;
+    cluster::reconfigure(store, Change::Leave([gid].into())).await?;
+    testbed.recorder.mark(MarkKind::Note, format!("{gid} left while it was down"));
+    testbed.restart(&replicas).await?;
+
+    // This time it may have taken some shards over, which are unavailable until it is back.
+    cluster::wait_for_leader(&store.group_at(gid, testbed.nodes.members(gid).0), None).await?;
+    let num = master.change(join).await?;
+    sleep(random_duration(&mut rng, JOIN_KILL_DELAY_MS)).await;
+    let role = format!("all of {gid}, just after it joined again");
+    testbed.cause_outage(&replicas, &role, random_duration(&mut rng, DOWNTIME_MS)).await?;
+    let counts = cluster::describe_shard_counts(&cluster::wait_until_installed(store, num).await?);
+    testbed.recorder.mark(MarkKind::Note, format!("{gid} has its shards; {counts}"));
+    Ok(())
+}
+
 /// Kills and restarts nodes until `end`, at least once. Only one node is down at a time, so every
 /// group keeps its majority.
 async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
     let mut rng = Rng::new(testbed.seed).fork(KILL_SALT);
-    let random_duration = |rng: &mut Rng, (low, high)| Duration::from_millis(rng.range(low, high));
     let nodes = testbed.nodes.running();
     sleep_until(end.min(Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS))).await;
     loop {
@@ -119,5 +157,5 @@ async fn move_shards(
 pub(crate) const HELP: &str = "\
 Examples:
   synod chaos                                    kill nodes of one group for a minute
-  synod chaos --store shard                      also move shards and run transactions
+  synod chaos --store shard                      also kill a new group and move shards
   synod chaos --seconds 10 --seed 7 --history run.jsonl";

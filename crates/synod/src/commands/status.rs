@@ -126,7 +126,7 @@ async fn inspect_group<M>(
     let nodes = replica_statuses(&connections, time_limit).await;
     let mut group = Group { gid, nodes, can_read: true };
     let mut result = None;
-    if group.health().0 != State::NotServing {
+    if group.availability().is_serving() {
         let mut client = RetryingClient::new(connections.clone(), SEED);
         result = client.query(query, time_limit.min(READ_TIMEOUT)).await.ok();
         if check_quorum(&group.nodes).is_err() {
@@ -146,7 +146,10 @@ async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> 
         Some(shardmaster::QueryResult::Overview(overview)) => Some(overview),
         _ => None,
     };
-    let map = overview.as_ref().map(|overview| overview.map.clone());
+    let map = match &overview {
+        Some(overview) => Some(overview.map.clone()),
+        None => shardmaster::Client::new(store.master().clone(), SEED).newest_known_map().await,
+    };
     let mut groups = vec![master];
     let mut counts = ShardCounts::default();
     if let Some(map) = &map {

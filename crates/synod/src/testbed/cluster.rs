@@ -6,7 +6,7 @@ use net::{Network, TcpNetwork};
 use paxosrsm::{Codec, RetryingClient};
 use pbservice::ServerRole;
 use protocol::NodeId;
-use shardkv::{Gid, Query, QueryResult, ShardMap};
+use shardkv::{ConfigNum, Gid, Query, QueryResult, ShardMap};
 use shardmaster::Change;
 use tokio::time::timeout;
 use viewservice::{SERVICE_NODE, ViewNum};
@@ -154,7 +154,7 @@ pub(crate) async fn wait_for_healthy_view(
     wait_for("a primary with a backup", poll).await
 }
 
-fn master_client(store: &shardkv::Connections) -> shardmaster::Client {
+pub(crate) fn master_client(store: &shardkv::Connections) -> shardmaster::Client {
     let mut client = shardmaster::Client::new(store.master().clone(), MASTER_CLIENT_SEED);
     client.timeout = TIMEOUT;
     client
@@ -187,9 +187,15 @@ pub(crate) async fn reconfigure(
     store: &shardkv::Connections,
     change: Change,
 ) -> Result<ShardMap, CliError> {
-    let mut master = master_client(store);
-    let num = master.change(change).await?;
-    if !master.wait_until_installed(num, TIMEOUT).await? {
+    wait_until_installed(store, master_client(store).change(change).await?).await
+}
+
+/// Waits until all groups have installed a configuration, and returns the latest one.
+pub(crate) async fn wait_until_installed(
+    store: &shardkv::Connections,
+    num: ConfigNum,
+) -> Result<ShardMap, CliError> {
+    if !master_client(store).wait_until_installed(num, TIMEOUT).await? {
         return Err(check_failed(format!("{num} was not installed within {TIMEOUT:?}")));
     }
     shard_map(store).await

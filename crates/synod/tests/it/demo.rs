@@ -157,7 +157,8 @@ fn bank_workload_survives_kills_and_shard_moves() {
         assert_eq!(report["checks"][check], "pass", "{report}");
     }
     for (name, short_minimum, soak_minimum) in [
-        ("kills", 1, 10),
+        // Six of the kills hit the new group.
+        ("kills", 7, 16),
         ("moves", 2, 15),
         ("ops", 1001, 1001),
         ("transfers", 84, 501),

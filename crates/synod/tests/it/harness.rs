@@ -138,6 +138,11 @@ pub(crate) fn signal(id: u32, signal: Signal) {
     rustix::process::kill_process(pid(id), signal).unwrap();
 }
 
+pub(crate) fn limit_file_size(id: u32, bytes: u64) {
+    let limit = Rlimit { current: Some(bytes), maximum: Some(bytes) };
+    rustix::process::prlimit(Some(pid(id)), Resource::Fsize, limit).unwrap();
+}
+
 /// A cluster of processes in a temporary directory, with helpers to run commands against it.
 pub(crate) struct TestCluster {
     nodes: Processes,
@@ -243,9 +248,7 @@ impl TestCluster {
 
     /// Makes a node's writes fail beyond this offset in any file, as on a full disk.
     pub(crate) fn limit_file_size(&self, node: NodeId, bytes: u64) {
-        let limit = Rlimit { current: Some(bytes), maximum: Some(bytes) };
-        rustix::process::prlimit(Some(pid(self.pid(node).unwrap())), Resource::Fsize, limit)
-            .unwrap();
+        limit_file_size(self.pid(node).unwrap(), bytes);
     }
 }
 

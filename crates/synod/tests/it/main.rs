@@ -1,12 +1,12 @@
 //! End-to-end tests of the `synod` binary, with real processes, sockets and files.
 
+mod as_people_run_it;
 mod bench;
 mod client_retries;
 mod commands;
 mod connections;
 mod demo;
 mod disks;
-mod docs;
 mod flags;
 mod harness;
 mod identity;

@@ -11,7 +11,8 @@ use crate::{
 
 /// Builds a group with one letter for each voter. Node 1 is the leader, unless it is down.
 ///
-/// `u` is up, `d` is down, `?` is not asked, and `c` is cut off from the leader.
+/// `u` is up, `d` is down, `?` is not asked, and `c` is cut off from the leader. `h` has a
+/// hung disk, `f` a full one, and `x` a different state.
 fn group(gid: u32, letters: &str) -> Group {
     let voters = Vec::from_iter((1..).map(NodeId).take(letters.len()));
     let asked = voters.iter().zip(letters.chars()).filter(|(_, letter)| *letter != '?');
@@ -19,6 +20,9 @@ fn group(gid: u32, letters: &str) -> Group {
         let mut status = NodeStatus::default();
         let replica = &mut status.replica;
         replica.me = *node;
+        replica.is_disk_stalled = letter == 'h';
+        replica.is_full = letter == 'f';
+        replica.applied_hash = u64::from(letter == 'x');
         replica.consensus.voters.clone_from(&voters);
         replica.consensus.role = if node.0 == 1 { "leader" } else { "follower" }.to_owned();
         replica.consensus.leader = (letter != 'c').then_some(NodeId(1));
@@ -35,6 +39,11 @@ fn group_is_judged_against_all_voters() {
         ("u", "degraded", "one more failure stops it"),
         ("uud", "degraded", "one more failure stops it"),
         ("uuc", "degraded", "node 3 has no contact with the leader"),
+        ("uuh", "degraded", "the disk of node 3 hangs"),
+        ("udh", "not serving: no majority", "the disk of node 3 hangs"),
+        ("fuu", "alarm: node 1 is out of space", ""),
+        ("fuf", "alarm: node 3 is out of space", ""),
+        ("uux", "alarm: nodes 1 and 3 have different states", ""),
         ("?u?", "serving: node 1 leads, 1 of 3", "node 3 was not asked"),
         ("uuu??", "serving: node 1 leads, 3 of 5", "node 5 was not asked"),
         ("udd", "not serving: no majority", "1 of 3 nodes up"),
@@ -83,7 +92,7 @@ fn nodes_are_listed_while_shardmaster_has_no_majority() {
     NODES[..2].iter().for_each(|node| store.kill(*node).unwrap());
     let output = store.run("status");
     assert_fails(&output, EXIT_CHECK_FAILED, "not serving: the shardmaster has no majority");
-    for row in ["\nmaster\t1\tunreachable", "\nmaster\t3\t"] {
+    for row in ["\nmaster\t1\tunreachable", "\nmaster\t3\t", "\n2\t13\t"] {
         assert!(stdout(&output).contains(row), "{}", stdout(&output));
     }
 }

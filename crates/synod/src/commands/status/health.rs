@@ -19,7 +19,7 @@ pub enum State {
     Degraded,
     /// Some or all requests fail.
     NotServing,
-    /// The replicas have different states, or the store is out of space.
+    /// The replicas have different states, or a node is out of space.
     Alarm,
 }
 
@@ -94,9 +94,27 @@ impl Group {
     /// Returns why a replica that replied is of no use to the leader.
     fn defect(&self, replica: &ReplicaStatus) -> Option<String> {
         let node = replica.me;
+        if replica.is_disk_stalled {
+            return Some(format!("the disk of node {} hangs", node.0));
+        }
         let is_other = |leader| node != leader && replica.consensus.leader != Some(leader);
         let is_cut_off = self.leader().is_some_and(is_other);
         is_cut_off.then(|| format!("node {} has no contact with the leader", node.0))
+    }
+
+    /// Returns a problem that needs an operator even if all nodes are up.
+    fn alarm(&self) -> Option<String> {
+        for first in self.replicas() {
+            if let Some(second) = self.replicas().find(|second| first.differs_from(second)) {
+                let (first, second) = (first.me.0, second.me.0);
+                return Some(format!(
+                    "nodes {first} and {second} have different states at the same index"
+                ));
+            }
+        }
+        // A leader also reports itself as full if one of its followers is.
+        let full = self.replicas().filter(|replica| replica.is_full).map(|replica| replica.me);
+        full.min_by_key(|node| Some(*node) == self.leader()).map(out_of_space)
     }
 
     fn count_up(&self) -> usize {
@@ -115,6 +133,14 @@ impl Group {
     /// Judges the group against all its voters, whichever of them were asked.
     #[must_use]
     pub fn health(&self) -> Health {
+        let health = self.availability();
+        match self.alarm() {
+            Some(alarm) => Health(State::Alarm, format!("{alarm}; {}", health.1)),
+            None => health,
+        }
+    }
+
+    pub(super) fn availability(&self) -> Health {
         let not_asked = self.not_asked();
         let up_at_most = self.count_up() + not_asked.len();
         let count = format!("{} of {} nodes up", self.count_up(), self.voters().len());
@@ -140,6 +166,10 @@ impl Group {
         parts.extend(not_asked.iter().map(|node| format!("node {} was not asked", node.0)));
         Health(state, parts.join("; "))
     }
+}
+
+fn out_of_space(NodeId(node): NodeId) -> String {
+    format!("node {node} is out of space: delete keys, or raise its disk size or quota")
 }
 
 /// The numbers of a sharded store's shards that are not at rest.
@@ -194,7 +224,7 @@ pub(super) fn of_pair(
     };
     let defect = |server: &Server| match reply(server) {
         None => Some(format!("{} is unreachable", name(server))),
-        Some(_) => None,
+        Some(reply) => reply.is_disk_stalled.then(|| format!("the disk of {} hangs", name(server))),
     };
     let primary = match (&status.outage, &status.view.primary) {
         (Some(outage), _) if *outage != Outage::NoServers => {
@@ -205,6 +235,10 @@ pub(super) fn of_pair(
     };
     if let Some(defect) = defect(primary) {
         return Health(State::NotServing, format!("the primary has failed: {defect}"));
+    }
+    let mut pair = std::iter::once(primary).chain(&status.view.backup);
+    if let Some(full) = pair.find(|server| reply(server).is_some_and(|reply| reply.is_full)) {
+        return Health(State::Alarm, out_of_space(full.member.node));
     }
     let primary = name(primary);
     let reason = match status.view.backup.as_ref().map(|backup| (name(backup), defect(backup))) {

@@ -1,0 +1,307 @@
+//! Each kind of store as people run it. The documented commands start it, and it is then put
+//! through crashes, a full disk, a wrong address and a lost disk.
+//!
+//! The commands are the code blocks after `<!-- session: NAME -->` in `README.md` and
+//! `docs/operations.md`.
+
+use std::{collections::BTreeSet, fs, path::Path, process::Command};
+
+use rustix::process::Signal;
+use synod::testbed::processes::free_addresses;
+use tempfile::TempDir;
+
+use crate::{
+    harness::{
+        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, SYNOD, assert_ok, command,
+        limit_file_size, program, signal, stdout, tempdir, wait_until,
+    },
+    load::tsv_lines,
+};
+
+const PAGES: &str =
+    concat!(include_str!("../../../../README.md"), include_str!("../../../../docs/operations.md"));
+
+/// Runs before a session. Stubs out `cargo`, and records the process id and the arguments of each
+/// node. The nodes exit when the shell's standard input closes.
+const PROLOGUE: &str = r#"set -e; exec 3<&0; trap 'echo "session ended with $?"' EXIT
+cargo() { :; }
+synod() {
+    case "$1 $2" in
+    kv\ * | master\ * | shard\ * | view\ * | pb\ * | "lock serve")
+        echo "$BASHPID $*" >>nodes
+        SYNOD_EXIT_WITH_PARENT=1 exec "$0" "$@" <&3 >/dev/null 2>>nodes.log ;;
+    *) "$0" "$@" ;;
+    esac
+}"#;
+const EPILOGUE: &str = "env | grep ^SYNOD_ >variables; echo 'session ended with 0'; read end";
+/// An address at which nothing listens.
+const WRONG_ADDR: &str = "127.0.0.1:1";
+
+struct Node {
+    /// The documented command line, without `--bootstrap`.
+    line: String,
+    /// The process that the session started, until it is killed.
+    first_pid: Option<u32>,
+    restarted: Option<BackgroundProcess>,
+}
+
+impl Node {
+    fn role(&self) -> &str {
+        self.line.split(" --").next().unwrap()
+    }
+
+    fn flag(&self, name: &str) -> Option<&str> {
+        self.line.split(' ').skip_while(|word| *word != name).nth(1)
+    }
+
+    fn kill(&mut self) {
+        self.restarted = None;
+        if let Some(pid) = self.first_pid.take() {
+            signal(pid, Signal::KILL);
+            wait_until("the node has exited", || !Path::new(&format!("/proc/{pid}")).exists());
+        }
+    }
+}
+
+/// A running store. Its nodes are ordered by id, so the last two belong to the same group.
+struct Deployment {
+    nodes: Vec<Node>,
+    shell: BackgroundProcess,
+    /// What the session has exported, as lines of `NAME=VALUE`.
+    variables: String,
+    /// Increments a counter in the store and returns it.
+    increment: fn(&Self) -> usize,
+    counter: usize,
+    dir: TempDir,
+}
+
+impl Deployment {
+    /// Runs sessions in an empty directory, with free ports.
+    fn start(sessions: &[&str], node_count: usize, increment: fn(&Self) -> usize) -> Self {
+        let blocks = String::from_iter(sessions.iter().map(|name| {
+            let (_, rest) =
+                PAGES.split_once(&format!("<!-- session: {name} -->\n```text")).unwrap();
+            rest.split_once("```").unwrap().0
+        }));
+        let mut script = format!("{PROLOGUE}{blocks}{EPILOGUE}");
+        let words = blocks.split([' ', '\n', '=', ',']);
+        let addrs = BTreeSet::from_iter(words.filter(|word| word.starts_with("127.0.0.1:")));
+        let free = free_addresses(0..addrs.len() as u16).unwrap();
+        for (addr, free) in addrs.iter().zip(free.0.values()) {
+            script = script.replace(addr, free.as_str());
+        }
+        let dir = tempdir();
+        let bin = Path::new(SYNOD).parent().unwrap();
+        let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
+        let mut bash = program("bash");
+        bash.args(["-c", &script, SYNOD]).current_dir(&dir).env("PATH", path);
+        let mut shell = BackgroundProcess::start(&mut bash);
+        shell.wait_for_output("session ended");
+        let read = |name| fs::read_to_string(dir.path().join(name)).unwrap();
+        let output = shell.output();
+        assert!(output.contains("session ended with 0"), "{output}{}", read("nodes.log"));
+        wait_until("all nodes have started", || read("nodes").lines().count() == node_count);
+        let mut nodes = Vec::from_iter(read("nodes").lines().map(|line| {
+            let (pid, line) = line.split_once(' ').unwrap();
+            Node {
+                line: line.replace(" --bootstrap", ""),
+                first_pid: pid.parse().ok(),
+                restarted: None,
+            }
+        }));
+        nodes.sort_by_key(|node| node.flag("--id").map(|id| id.parse::<u16>().unwrap()));
+        let mut store =
+            Self { nodes, shell, variables: read("variables"), increment, counter: 0, dir };
+        store.counter = increment(&store);
+        store
+    }
+
+    /// Builds a command as typed in the session's shell.
+    fn command(&self, line: &str) -> Command {
+        let mut command = command(line);
+        command.envs(self.variables.lines().filter_map(|line| line.split_once('=')));
+        command.current_dir(&self.dir);
+        command
+    }
+
+    #[track_caller]
+    fn run(&self, line: &str) -> String {
+        assert_ok(&self.command(line).output().unwrap())
+    }
+
+    #[track_caller]
+    fn assert_printed(&self, text: &str) {
+        assert!(self.shell.output().contains(text), "{}", self.shell.output());
+    }
+
+    /// Asserts that the store accepts a write, and has applied each earlier one exactly once.
+    #[track_caller]
+    fn assert_serves(&mut self) {
+        self.counter += 1;
+        assert_eq!((self.increment)(self), self.counter);
+    }
+
+    fn is_pair(&self) -> bool {
+        self.nodes[0].role() == "view"
+    }
+
+    #[track_caller]
+    fn wait_until_healthy(&self) {
+        // A lock service has no status command.
+        if self.nodes[0].role() != "lock serve" {
+            let status = || stdout(&self.command("status").output().unwrap());
+            wait_until("the store is healthy", || status().starts_with("healthy"));
+        }
+    }
+
+    /// Restarts a node without the session's variables, with only `--data` and `flags`.
+    fn restart(&mut self, index: usize, flags: &str) {
+        let node = &mut self.nodes[index];
+        node.kill();
+        let line = format!("{} --data {} {flags}", node.role(), node.flag("--data").unwrap());
+        let process = BackgroundProcess::start(command(&line).current_dir(&self.dir));
+        node.restarted.insert(process).wait_for_output("is listening on");
+    }
+
+    fn survive_faults(&mut self) {
+        let last = self.nodes.len() - 1;
+        (0..=last).for_each(|index| self.survive_crash(index));
+        self.survive_full_disk(last);
+        self.survive_wrong_address(last);
+        // Now the group needs the node that had those two faults.
+        self.survive_crash(last - 1);
+        self.nodes.iter_mut().for_each(Node::kill);
+        (0..=last).for_each(|index| self.restart(index, ""));
+        self.assert_serves();
+        self.survive_lost_disk(last);
+    }
+
+    fn survive_crash(&mut self, index: usize) {
+        self.wait_until_healthy();
+        self.nodes[index].kill();
+        // A new client needs the view service to find the primary.
+        if self.nodes[index].role() != "view" {
+            self.assert_serves();
+        }
+        self.restart(index, "");
+    }
+
+    fn survive_full_disk(&mut self, index: usize) {
+        if self.is_pair() {
+            // A spare writes nothing, so leave only two servers.
+            self.wait_until_healthy();
+            self.nodes[index - 1].kill();
+        }
+        self.wait_until_healthy();
+        let mut process = self.nodes[index].restarted.take().unwrap();
+        limit_file_size(process.child.id(), 0);
+        wait_until("the node fails to write", || {
+            self.assert_serves();
+            process.child.try_wait().unwrap().is_some()
+        });
+        assert_eq!(process.wait_for_exit().0, EXIT_STORAGE);
+        self.restart(index, "");
+        if self.is_pair() {
+            self.restart(index - 1, "");
+        }
+    }
+
+    /// Gives a node wrong addresses for all others, and then the right ones again.
+    fn survive_wrong_address(&mut self, index: usize) {
+        let (flag, variable) =
+            if self.is_pair() { ("--view", "SYNOD_VIEW=") } else { ("--peers", "SYNOD_PEERS=") };
+        let node = &self.nodes[index];
+        let exported = self.variables.lines().find_map(|line| line.strip_prefix(variable));
+        let right = node.flag(flag).or(exported).unwrap().to_owned();
+        let wrong = Vec::from_iter(right.split(',').map(|peer| match peer.split_once('=') {
+            Some((id, _)) if Some(id) == node.flag("--id") => peer.to_owned(),
+            Some((id, _)) => format!("{id}={WRONG_ADDR}"),
+            None => WRONG_ADDR.to_owned(),
+        }));
+        self.wait_until_healthy();
+        self.restart(index, &format!("{flag} {}", wrong.join(",")));
+        self.nodes[index].restarted.as_mut().unwrap().wait_for_output(WRONG_ADDR);
+        self.assert_serves();
+        self.restart(index, &format!("{flag} {right}"));
+    }
+
+    /// Repeats a node's first start on an empty disk. A pair refills it; a Paxos group refuses it.
+    fn survive_lost_disk(&mut self, index: usize) {
+        self.wait_until_healthy();
+        let node = &mut self.nodes[index];
+        node.kill();
+        fs::remove_dir_all(self.dir.path().join(node.flag("--data").unwrap())).unwrap();
+        let line = format!("{} --bootstrap", node.line);
+        let process = BackgroundProcess::start(&mut self.command(&line));
+        if self.is_pair() {
+            self.nodes[index].restarted = Some(process);
+            // Leave the new disk with the only copy.
+            for other in 1..index {
+                self.wait_until_healthy();
+                self.nodes[other].kill();
+            }
+        } else {
+            let (exit, output) = process.wait_for_exit();
+            assert!(exit == EXIT_ENVIRONMENT && output.contains("must not vote"), "{output}");
+        }
+        self.assert_serves();
+    }
+
+    /// Loads keys, and checks that they survive all faults.
+    fn survive_faults_with_load(&mut self) {
+        let pairs = tsv_lines(100);
+        fs::write(self.dir.path().join("pairs.tsv"), &pairs).unwrap();
+        self.run("load pairs.tsv");
+        self.survive_faults();
+        let mut reader = BackgroundProcess::start(&mut self.command("shell"));
+        let pairs = pairs.lines().filter_map(|line| line.split_once('\t'));
+        let (gets, values): (String, String) =
+            pairs.map(|(key, value)| (format!("get {key}\n"), format!("{value}\n"))).unzip();
+        reader.send_input(&format!("{gets}quit\n"));
+        assert_eq!(reader.wait_for_exit(), (0, values));
+    }
+}
+
+fn append(store: &Deployment) -> usize {
+    store.run("append counter x");
+    store.run("get counter").len()
+}
+
+#[test]
+fn single_group_survives_faults() {
+    let mut store = Deployment::start(&["cluster"], 3, append);
+    store.assert_printed("\ngood morning\n");
+    store.survive_faults_with_load();
+}
+
+#[test]
+fn sharded_store_survives_faults() {
+    // Enough keys that each transaction needs both groups.
+    let mut store = Deployment::start(&["shards", "transfer"], 9, |store| {
+        let steps = String::from_iter((0..12).map(|key| format!(" 'add counter/{key} 1'")));
+        let output = store.run(&format!("txn run{steps}"));
+        let sums = BTreeSet::from_iter(output.lines().filter_map(|line| line.split('\t').nth(1)));
+        assert_eq!(sums.len(), 1, "{output}");
+        sums.first().unwrap().parse().unwrap()
+    });
+    store.assert_printed("\ngood morning\n");
+    store.assert_printed("account/ada\t95\naccount/bob\t5\n");
+    store.survive_faults_with_load();
+}
+
+#[test]
+fn primary_and_backup_survive_faults() {
+    let mut store = Deployment::start(&["pb"], 4, append);
+    store.assert_printed("good morning, all\n");
+    store.survive_faults_with_load();
+}
+
+#[test]
+fn lock_service_survives_faults() {
+    let mut service = Deployment::start(&["locks"], 3, |service| {
+        service.run("lock with printer -- printenv SYNOD_LOCK_TOKEN").parse().unwrap()
+    });
+    service.assert_printed("printing with token 1\n");
+    service.assert_printed("the printer is busy\nlocks: 1,");
+    service.survive_faults();
+}
