@@ -618,11 +618,8 @@ impl<S: SystemUnderTest> World<S> {
 
     fn next_action(&mut self, node: NodeId) -> Result<Option<Action<S::Core>>, Violation> {
         let Some(state) = self.nodes.get_mut(&node) else { return Ok(None) };
-        let (action, twin_output) =
+        let action =
             state.next_action().map_err(|message| Violation { at: self.now, node, message })?;
-        if let Some(output) = twin_output {
-            self.system.on_twin_output(output);
-        }
         let Some(action) = action else { return Ok(None) };
         self.system.check_action(node, &action, &state.durable).map_err(|message| Violation {
             at: self.now,

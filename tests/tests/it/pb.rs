@@ -188,7 +188,11 @@ impl SystemUnderTest for PbStore {
     }
 
     fn size(&self, payload: sim::Payload<'_, Node>) -> u64 {
-        payload.encoded_size()
+        match payload {
+            // These are small, and only the view service's own transport encodes them.
+            sim::Payload::Request(Request::View(_)) | sim::Payload::Reply(Reply::View(_)) => 0,
+            _ => payload.encoded_size(),
+        }
     }
 
     fn call_timeout(&self, request: &Request) -> Option<Duration> {

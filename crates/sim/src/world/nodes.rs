@@ -44,9 +44,6 @@ impl Clock {
     }
 }
 
-/// A node's next action and, if it is an output, the twin's copy of it.
-type NextAction<C> = (Option<Action<C>>, Option<<C as Core>::Output>);
-
 pub(crate) struct SimNode<C: Core> {
     /// `None` while the node is down.
     pub(super) raw_node: Option<RawNode<C>>,
@@ -184,15 +181,12 @@ impl<C: Core> SimNode<C> {
     }
 
     /// Returns the next action that waits for no sync, or an error if the twin's differs.
-    pub(super) fn next_action(&mut self) -> Result<NextAction<C>, String> {
+    pub(super) fn next_action(&mut self) -> Result<Option<Action<C>>, String> {
         let action = self.raw_node.as_mut().and_then(RawNode::next_action);
-        let Some(twin) = &mut self.twin else { return Ok((action, None)) };
+        let Some(twin) = &mut self.twin else { return Ok(action) };
         let twin_action = twin.next_action();
         check_equal(&format_action(action.as_ref()), &format_action(twin_action.as_ref()))?;
-        match twin_action {
-            Some(Action::Output(output)) => Ok((action, Some(output))),
-            _ => Ok((action, None)),
-        }
+        Ok(action)
     }
 }
 

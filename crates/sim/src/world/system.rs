@@ -37,10 +37,6 @@ pub trait SystemUnderTest {
         None
     }
 
-    /// Called for each output of a twin. If `on_output` changes state that the core shares with the
-    /// application, do the same for the twin here.
-    fn on_twin_output(&self, _output: Output<Self::Core>) {}
-
     /// Returns the full state of a core, for comparison with its twin.
     fn full_state(&self, _core: &Self::Core) -> String {
         String::new()
