@@ -374,7 +374,9 @@ impl Admin {
             let nodes = status::replica_statuses(&group, PROBE_TIMEOUT).await;
             match status::check_quorum(&nodes) {
                 Ok((leader, _)) => break leader.replica.clone(),
-                Err(_) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+                Err(_) if Instant::now() < deadline && !group.is_misconfigured() => {
+                    sleep(RETRY_INTERVAL).await
+                }
                 Err(problem) => {
                     let error = nodes.iter().find_map(|(_, status)| status.as_ref().err());
                     let error = error.map_or(String::new(), |error| format!(" ({error})"));
