@@ -21,8 +21,8 @@ pub const MAX_TRAILING_SLOTS: u64 = 8;
 /// Tests a [`Consensus`] implementation in a deterministic simulation of the group `members`.
 ///
 /// `recover` builds one member's core from its id, a seed, the applied index and its log records.
-/// It must fail if the log starts after the applied index. The core must keep at most
-/// [`MAX_TRAILING_SLOTS`] slots behind a snapshot.
+/// If the log starts after the applied index, it must fail or the core must ask for a snapshot. The
+/// core must keep at most [`MAX_TRAILING_SLOTS`] slots behind a snapshot.
 ///
 /// # Panics
 ///
@@ -37,7 +37,7 @@ pub fn consensus<C: Consensus>(
     consensus_checks::query_sees_all_acknowledged_commands(harness());
     consensus_checks::restart_replays_committed_commands(harness());
     consensus_checks::snapshot_replaces_truncated_log(harness());
-    consensus_checks::recovery_fails_on_gap_before_log(harness());
+    consensus_checks::gap_before_log_is_never_skipped(harness());
     consensus_checks::oversized_command_is_rejected(harness());
     if members.len() > 1 {
         consensus_checks::lagging_replica_installs_snapshot(harness());
