@@ -220,8 +220,8 @@ impl fmt::Display for Outage {
         write!(
             f,
             "Reconnect a server that has the data, or restart it with its disk. If it has no \
-             disk, create a new store with a new view service directory; `synod wal export` reads \
-             an older copy of the data from another server's directory"
+             disk, the data is lost: create a new store with a new view service directory. \
+             `synod wal export` may find an older copy in another server's directory"
         )
     }
 }
