@@ -44,6 +44,12 @@ impl TestCluster {
         let mut cluster =
             Self { network, addrs, data_dir, snapshot_bytes, running: BTreeMap::new() };
         cluster.start_all().await;
+        for id in cluster.addrs.keys() {
+            wait_until("the node is founded", async || {
+                cluster.connections().status(*id).await.is_ok()
+            })
+            .await;
+        }
         cluster
     }
 

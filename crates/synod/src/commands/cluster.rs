@@ -380,8 +380,8 @@ impl Admin {
                 Err(problem) => {
                     let error = nodes.iter().find_map(|(_, status)| status.as_ref().err());
                     let error = error.map_or(String::new(), |error| format!(" ({error})"));
-                    let message =
-                        format!("it has {problem}{error}; start its nodes with synod shard");
+                    let hint = "start its nodes with synod shard and this --master";
+                    let message = format!("it has {problem}{error}; {hint}");
                     return Err(CliError::new(Exit::Environment, message));
                 }
             }
@@ -399,7 +399,7 @@ impl Admin {
             return Err(CliError::new(Exit::Environment, "it did not report its configuration"));
         };
         if overview.config > self.master.map(None).await?.num {
-            let cause = "it belongs to another shardmaster, or this one has lost its data";
+            let cause = "the shardmaster may run on an old copy of its data";
             let message =
                 format!("it is at {}, which does not exist here; {cause}", overview.config);
             return Err(CliError::new(Exit::Refused, message));

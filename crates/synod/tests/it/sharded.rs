@@ -83,10 +83,10 @@ fn foreign_or_leaderless_group_cannot_join() {
     let mut store = start_two_groups();
     let other_master = TestCluster::launch(Topology::Sharded(Vec::new()));
     let join = format!("cluster join {}", join_flags(&store, 1));
-    assert_fails(&other_master.run(&join), EXIT_REFUSED, "it belongs to another shardmaster");
+    assert_fails(&other_master.run(&join), EXIT_ENVIRONMENT, "belongs to another cluster");
     let _nodes = store.isolate("shard --groups 1,2", [11, 12, 13].map(NodeId));
     store.wait_for_status("not serving: group 1 has no leader");
-    let join = || stderr(&other_master.run(&format!("{join} --timeout 0")));
+    let join = || stderr(&store.run(&format!("{join} --timeout 300")));
     wait_until("a majority replies in time", || join().contains("cannot join: it has no leader"));
     assert_eq!(other_master.run_json("cluster members")["groups"], 0);
 }
