@@ -27,12 +27,17 @@ const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// only one in this many attempts is.
 const MAX_REDIRECTS: u32 = 8;
 
+/// How long a request waits for a newer map before it tries the cached one again. The cached map
+/// may be right, so a slow shardmaster must not hold the request up. The fetch goes on meanwhile.
+pub const MAX_MAP_WAIT: Duration = Duration::from_millis(100);
+
 /// The next thing that the caller must do for a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// Send this attempt and pass its result to [`Clerk::on_result`].
     Send(Attempt),
     /// Wait for the delay, fetch a map newer than this configuration, then call [`Clerk::step`].
+    /// If a map is cached, wait for the new one no longer than [`MAX_MAP_WAIT`].
     FetchMap(ConfigNum, Duration),
     /// Get a new client id from the shardmaster, then call [`Clerk::step`]. Carries the old id, if
     /// there is one.
@@ -606,7 +611,7 @@ impl Clerk {
         let Some(map) = &self.map else { return self.retry(pending) };
         let Some(members) = map.members(pending.gid) else { return self.retry(pending) };
         let current = self.leaders.get(&pending.gid).copied();
-        let hint = leader.filter(|leader| members.contains_key(leader) && Some(*leader) != current);
+        let hint = leader.filter(|leader| members.contains_key(leader) && *leader != pending.to);
         if let Some(leader) = hint {
             self.leaders.insert(pending.gid, leader);
             let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
@@ -614,7 +619,8 @@ impl Clerk {
         }
         let next =
             members.keys().find(|node| Some(**node) > current).or_else(|| members.keys().next());
-        if let Some(node) = next.copied() {
+        // Requests that fail together move on by one replica, not by one each.
+        if let Some(node) = next.copied().filter(|_| current == Some(pending.to)) {
             self.leaders.insert(pending.gid, node);
         }
         pending.failed_attempts += 1;

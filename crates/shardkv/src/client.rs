@@ -481,6 +481,12 @@ impl Client {
                     }
                     continue;
                 }
+                Step::FetchMap(known, delay) if self.shared.clerk().map().is_some() => {
+                    sleep(delay).await;
+                    self.refresh_map(known).await;
+                    step = self.shared.clerk().step(&mut guard.pending);
+                    continue;
+                }
                 Step::FetchMap(known, delay) => {
                     sleep(delay).await;
                     MasterRequest::FetchMap(known)

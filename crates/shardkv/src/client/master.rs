@@ -9,6 +9,7 @@ use shardmaster::{ConfigNum, TICK_INTERVAL, client_registry::LIFETIME_TICKS};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{Client, lock};
+use crate::clerk::MAX_MAP_WAIT;
 
 /// How long the client asks the leader for a map before it takes that of any replica.
 const MAP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -123,6 +124,13 @@ impl Client {
         if is_stale && timeout(RENEW_INTERVAL, attempt).await.is_err() {
             self.stop_waiting_for_renewal();
         }
+    }
+
+    /// Fetches a map newer than `known` in the background, and waits briefly for it.
+    pub(super) async fn refresh_map(&self, known: ConfigNum) {
+        let client = self.clone();
+        let fetch = async move { client.call_or_share(MasterRequest::FetchMap(known)).await };
+        let _ = timeout(MAX_MAP_WAIT, tokio::spawn(fetch)).await;
     }
 
     fn stop_waiting_for_renewal(&self) {

@@ -378,6 +378,17 @@ fn transaction_left_open_is_never_declared_finished() {
 }
 
 #[test]
+fn requests_that_fail_together_try_the_same_next_replica() {
+    let mut clerk = clerk(first_map());
+    let requests = [(); 3].map(|()| clerk.exec(put("0a"), StartTimestamp(1)));
+    let failed = expect_send(requests[0].1.clone()).to;
+    let next = requests.map(|(mut pending, _)| {
+        expect_send(clerk.on_result(&mut pending, AttemptResult::NoReply)).to
+    });
+    assert!(next[0] != failed && next == [next[0]; 3], "{failed}, then {next:?}");
+}
+
+#[test]
 fn blocked_command_is_retried_after_backoff() {
     let mut clerk = clerk(first_map());
     let (mut pending, step) = clerk.exec(put("0a"), StartTimestamp(1));

@@ -7,7 +7,7 @@ use paxosrsm::{ClientRequest, Codec, clerk::Attempt, sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{
     AbortReason, Clerk, Compare, MiniTransaction, Op, OpResult, Response, StartTimestamp, Version,
-    clerk::{PendingRequest, RefusalReason, ShardReply, Step},
+    clerk::{MAX_MAP_WAIT, PendingRequest, RefusalReason, ShardReply, Step},
     session::RequestOutcome,
 };
 use shardmaster::{Command, Query, QueryResult};
@@ -109,6 +109,12 @@ impl ShardedStore {
                 self.probes.add("client used a stale shard map", (known_config.0 > 0).into());
                 self.clients[client].parked.push(call);
                 self.fetch_map(io, client, pause);
+                if self.clients[client].clerk.map().is_some() {
+                    self.schedule(io, pause + MAX_MAP_WAIT, move |store, io| {
+                        let parked = std::mem::take(&mut store.clients[client].parked);
+                        store.resume(io, parked);
+                    });
+                }
             }
             // Another call has obtained a new id in the meantime.
             Step::Register(old) if self.clients[client].clerk.client_id() != old => {
