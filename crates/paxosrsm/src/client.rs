@@ -141,8 +141,8 @@ impl<V: RequestValidator> Connections<V> {
         Self::with_identity(network, Identity::client(), addrs, seed)
     }
 
-    /// Like [`new`](Self::new), but shares `identity` with other connections. Some services
-    /// accept certain requests only from nodes.
+    /// Like [`new`](Self::new), but presents `identity` in the handshake. Some services accept
+    /// certain requests only from nodes.
     #[must_use]
     pub fn with_identity(
         network: Arc<dyn Network>,

@@ -136,8 +136,8 @@ pub struct NetworkConfig {
     pub parent: Option<net::Parent>,
     /// This node's id.
     pub me: NodeId,
-    /// The listen address of this node, and the addresses of its peers. All of them must list the
-    /// same nodes, and must be up together once to [found](net::Founding) the group.
+    /// The listen address of this node, and the addresses of its peers. Every member must list the
+    /// same nodes. For the group's [founding](net::Founding), all members must be running at once.
     pub addrs: BTreeMap<NodeId, Addr>,
     /// The seed for the jitter of the reconnect backoff.
     pub seed: u64,

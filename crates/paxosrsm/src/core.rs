@@ -35,8 +35,8 @@ pub(crate) use application::{Application, TypedApplication};
 /// The maximum number of forwarded requests that wait for the leader's reply.
 const MAX_FORWARDED: usize = 4096;
 const MAX_FORWARDED_BYTES: usize = 64 << 20;
-/// A replica records its hash at multiples of this index, because replicas under load are rarely
-/// seen at the same index.
+/// A replica records its applied hash every this many slots. That gives `synod status` common
+/// indexes to compare, although replicas under load are rarely at the same index.
 const HASH_INTERVAL_SLOTS: u64 = 256;
 const MAX_RECENT_HASHES: usize = 32;
 

@@ -181,8 +181,8 @@ pub struct ReplicaStatus {
     pub state_bytes: u64,
     /// Whether a record has been waiting too long for the disk.
     pub is_disk_stalled: bool,
-    /// Whether this replica, or a follower of it, is out of space. The group then accepts only
-    /// commands that add no data.
+    /// Whether this replica is out of space, or leads a follower that is. The group then accepts
+    /// only commands that add no data.
     pub is_full: bool,
 }
 

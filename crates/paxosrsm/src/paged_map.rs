@@ -19,7 +19,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::SeqAccess, ser
 
 /// The number of entries in a page.
 const PAGE_LEN: usize = 8;
-/// The number of pages in a directory.
+/// The number of pages in a directory. The array has two levels: directories point to pages, and
+/// pages hold the entries.
 const DIRECTORY_LEN: usize = 256;
 /// The average number of entries in a bucket of the index.
 const BUCKET_LEN: usize = 1024;

@@ -121,8 +121,8 @@ pub enum JobResult {
     Hashed(Digest),
 }
 
-/// A function that hands a decoded state to the replica. Unlike the state, it can be cloned with
-/// the request that carries it.
+/// A function that hands a decoded state to the replica. Requests must implement `Clone` and state
+/// machines need not, so a request carries this function instead of the state.
 #[derive(Clone)]
 pub struct RestoredState(pub Arc<dyn Fn() -> Option<Restored<AnyMachine>> + Send + Sync>);
 

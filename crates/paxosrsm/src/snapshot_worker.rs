@@ -126,8 +126,8 @@ impl SnapshotWorker {
         })
     }
 
-    /// Finishes a download and decodes it. In this order, a node that has no memory for both the
-    /// old and the new state starts from the new one after it was killed.
+    /// Makes a download durable, and only then decodes it. If the old and the new state do not both
+    /// fit in memory and the node is killed, it restarts from the new snapshot.
     fn restore(&self, id: &SnapshotId) -> io::Result<(u64, RestoredState)> {
         let size = self.snapshots.finish(id)?;
         let Some(state) = self.snapshots.read(id, self.decoder)? else {

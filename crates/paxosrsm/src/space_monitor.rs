@@ -15,8 +15,9 @@ pub(crate) type MonitoredReplica<Q, R> = (Inbox<Request<Q>, Reply<R>>, Arc<Wal>,
 
 /// Returns the bytes left on a disk whose replicas have `state_bytes` of state in total.
 ///
-/// Two snapshots are kept while a third is written. A further quarter of the state's size is
-/// reserved for logging the deletes that precede it.
+/// Space is reserved for three snapshots, because two are kept while a third is written. A further
+/// quarter of the state's size is reserved for the log records of deletes, which free no disk space
+/// until the next snapshot.
 fn disk_headroom(space: Space, state_bytes: u64) -> u64 {
     let snapshots = (3 * state_bytes).saturating_sub(space.snapshot_bytes).max(state_bytes);
     space.available_bytes.saturating_sub(snapshots + state_bytes / 4)

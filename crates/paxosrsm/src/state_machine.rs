@@ -144,7 +144,7 @@ pub struct LazySnapshot(WritePayload<'static>);
 
 impl LazySnapshot {
     /// Creates a snapshot from a closure, whose output must not depend on later changes of the
-    /// state. Equal states must produce equal writes.
+    /// state. For equal states, the closure must write the same bytes in the same pieces.
     pub fn new(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static) -> Self {
         Self(Box::new(write))
     }

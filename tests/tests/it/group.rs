@@ -24,8 +24,8 @@ use crate::{
 use invariants::ReplicaChecker;
 use snapshots::{QueueId, SimSnapshots};
 
-/// The request id of a snapshot's report is this base plus the snapshot's index, so that
-/// `check_action` can recognize the reply. The ids of client requests stay below it.
+/// The simulated worker reports a finished snapshot in a request whose id is this base plus the
+/// snapshot's index, so that `check_action` can recognize the reply. Clients use lower ids.
 const SAVED_REQUEST_ID_BASE: u64 = 1 << 40;
 
 type Node<M> = Replica<Paxos, M>;
@@ -179,7 +179,8 @@ impl ReplicaGroup {
         self.timers.schedule(io, delay, queue);
     }
 
-    /// Completes a disk operation unless its node has crashed since. Ignores other timers.
+    /// Runs a job of the snapshot worker, unless the node has crashed since it submitted the job.
+    /// Ignores timers that do not belong to this group.
     pub fn on_timer<M: StateMachine>(
         &mut self,
         token: u64,

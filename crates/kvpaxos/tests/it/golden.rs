@@ -127,7 +127,7 @@ fn encodings_match_golden_bytes() {
         "result too large" => QueryResult::TooLarge,
     );
     golden.add_all(&query_results(), variants, encode, decode);
-    golden.section("snapshot: write count, key count, then each key with its version and value");
+    golden.section("snapshot: format, key count, each key with its value and version, write count");
     let mut store = Store::default();
     for command in commands() {
         store.apply(command);

@@ -32,7 +32,10 @@ fn idle_session_costs_little_memory() {
         let in_snapshot = sessions.snapshot().into_bytes().len() as u64 / CLIENTS;
         assert_eq!((sessions.len() as u64, sessions.machine().len()), (CLIENTS, 1));
         // A snapshot has 29 bytes per session: id (8), seq (8), length (4) and response (9).
-        assert!(in_memory <= 200 && in_snapshot <= 29, "{in_memory} and {in_snapshot} bytes");
+        assert!(
+            in_memory <= 200 && in_snapshot <= 29,
+            "a session takes {in_memory} bytes in memory and {in_snapshot} in a snapshot"
+        );
     });
 }
 

@@ -38,7 +38,10 @@ async fn calls_succeed_at_size_limit_and_fail_above() {
     // The clients start at different servers, so the result must also fit when forwarded.
     for client in &mut clients {
         let actual = client.get_many(keys[..3].to_vec()).await.expect("three values fit");
-        assert!(actual.iter().flatten().all(|(value, _)| *value == third_of_limit), "three values");
+        assert!(
+            actual.iter().flatten().all(|(value, _)| *value == third_of_limit),
+            "a value differs"
+        );
         assert_eq!(client.get_many(keys.clone()).await, Err(Error::ReplyTooLarge));
     }
     let client = &mut clients[0];

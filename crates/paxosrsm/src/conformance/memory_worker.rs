@@ -42,7 +42,7 @@ impl MemoryWorker {
             }
             Job::WriteChunk(request, bytes) => {
                 let range = request.offset as usize..request.offset as usize + bytes.len();
-                // Every download starts with the first chunk.
+                // Offset 0 starts a new download, so drop what an earlier download has left.
                 let kept = if range.start == 0 { 0 } else { self.download.len() };
                 self.download.resize(kept.max(range.end), 0);
                 self.download[range].copy_from_slice(&bytes);

@@ -1,8 +1,8 @@
 //! Downloading and installing a peer's snapshot.
 //!
 //! Chunks go straight to a file. A failed call pauses the download until the consensus core repeats
-//! `NeedSnapshot`. Snapshots with the same index are identical, so it can resume at any peer. The
-//! state is replaced only after the file is verified and durable.
+//! `NeedSnapshot`. Snapshots with the same index are identical, so the download can resume at any
+//! peer. The state is replaced only after the file is verified and durable.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,11 +50,13 @@ struct Download {
     chunk_bytes: u64,
     /// The offset after the last chunk that was requested.
     next_offset: u64,
-    /// The offsets to request before `next_offset`: the first one, and those of failed calls.
+    /// The offsets to request first: initially offset 0, later the offsets of failed calls.
     missing: BTreeSet<u64>,
     /// The offset and start time of each call in flight.
     calls: BTreeMap<CallId, (u64, Time)>,
+    /// The current limit on calls in flight.
     window: usize,
+    /// The number of times that the download has paused since the last chunk arrived.
     failures: u32,
 }
 
@@ -102,6 +104,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             Some(download) if download.upto == upto => {
                 (download.source, download.phase) = (from, Phase::Running);
             }
+            // Another peer offers a different snapshot. Retry the old source before starting over.
             Some(Download { source, total: 1.., failures: ..MAX_FAILURES, phase, .. })
                 if *source != from =>
             {
@@ -117,7 +120,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.continue_download(now, fx);
     }
 
-    /// Fills the window with chunk requests, or has the snapshot restored once it is complete.
+    /// Fills the window with chunk requests. Once all chunks are written, starts the restore job.
     fn continue_download(&mut self, now: Time, fx: &mut Effects<Self>) {
         let unwritten = self.downloader.unwritten;
         let Some(download @ Download { phase: Phase::Running, .. }) = &mut self.downloader.download
@@ -208,7 +211,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.cancel_download(fx);
     }
 
-    /// Cancels the download if the log of another peer has supplied its entries.
+    /// Cancels the download if this replica has caught up from another peer's log in the meantime.
     pub(super) fn cancel_obsolete_download(&mut self, fx: &mut Effects<Self>) {
         if self.downloader.download.as_ref().is_some_and(|download| download.upto <= self.applied)
             && !self.downloader.is_restoring()

@@ -18,11 +18,11 @@ use crate::{
 const MAX_CHUNK_LOADS: usize = 16;
 /// The maximum number of requests that wait for a hash of the state.
 const MAX_DIGEST_REQUESTS: usize = 64;
-/// The log, which stays in memory, may grow as large as the state up to this size. Beyond that it
-/// is limited to a quarter of the state, which still bounds write amplification.
+/// Between snapshots, the log may grow as large as the state. Because the log stays in memory, it
+/// is also limited to this size or a quarter of the state, whichever is larger.
 const LARGE_LOG_BYTES: u64 = 512 << 20;
 /// After a peer has requested a chunk, the log is kept for one second per megabyte of snapshot, but
-/// at most this long. The peer needs that time to decode the snapshot and fetch the log behind it.
+/// at most this long. The peer needs that time to decode the snapshot and fetch the later entries.
 const MAX_LOG_RETENTION: Duration = Duration::from_secs(120);
 
 /// The snapshots that a replica has, is writing, or is serving.
@@ -30,7 +30,7 @@ const MAX_LOG_RETENTION: Duration = Duration::from_secs(120);
 pub(super) struct SnapshotState {
     /// The index of the latest durable snapshot.
     durable: Index,
-    /// The index of the snapshot before it, which peers may still be downloading.
+    /// The index of the second latest snapshot, which peers may still be downloading.
     previous: Index,
     /// Whether the latest snapshot turned out to be corrupt or unreadable.
     is_damaged: bool,
@@ -40,7 +40,7 @@ pub(super) struct SnapshotState {
     /// The index of the snapshot being written.
     writing: Option<Index>,
     /// Bytes applied or freed since the latest snapshot started.
-    applied_bytes: u64,
+    changed_bytes: u64,
     /// Bytes freed since the latest snapshot started, which that snapshot may still contain.
     freed_bytes: u64,
     /// The chunk requests that wait for a disk read, by load id.
@@ -48,7 +48,8 @@ pub(super) struct SnapshotState {
     last_load_id: u64,
     /// The time until which a downloading peer needs the log.
     retain_log_until: Time,
-    /// The worker's report of the latest snapshot, while the truncation of the log is deferred.
+    /// Set while the log is not yet truncated for the latest snapshot. The responder comes from the
+    /// worker's `Saved` report, and is reused for the `Compact` request to the consensus core.
     deferred_compaction: Option<Responder>,
     /// The requests that wait for the hash being computed.
     digest_requests: Vec<Responder>,
@@ -85,18 +86,19 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.space.on_applied(bytes, freed);
         self.snapshots.size = self.snapshots.size.saturating_sub(freed);
         self.snapshots.freed_bytes += freed;
-        self.snapshots.applied_bytes += bytes + freed;
-        if self.snapshots.applied_bytes >= self.snapshot_threshold() {
+        self.snapshots.changed_bytes += bytes + freed;
+        if self.snapshots.changed_bytes >= self.snapshot_threshold() {
             self.start_snapshot(fx);
         }
     }
 
     fn snapshot_threshold(&self) -> u64 {
-        // A node without peers keeps the log of two intervals, so each is half as long.
+        // A node without peers keeps its log back to the previous snapshot, so it takes snapshots
+        // twice as often.
         let size = self.snapshots.size / if self.consensus.has_peers() { 1 } else { 2 };
         let threshold = size.min(LARGE_LOG_BYTES).max(size / 4).max(self.config.snapshot_bytes);
-        // All replicas apply the same bytes. Adding 0 to 3 eighths to the threshold, by node id,
-        // keeps them from writing their snapshots at the same time.
+        // All replicas apply the same bytes, and would write their snapshots at the same time. Each
+        // therefore raises its threshold by up to 3/8, depending on its node id.
         let stagger = u64::from(self.config.me.0.wrapping_sub(1) % 4);
         threshold.saturating_add(threshold / 8 * stagger)
     }
@@ -125,7 +127,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
         let upto =
             Index(self.applied.0 - u64::from(mutants::is_enabled("snapshot-sees-later-writes")));
-        self.snapshots.applied_bytes = 0;
+        self.snapshots.changed_bytes = 0;
         self.snapshots.freed_bytes = 0;
         self.snapshots.writing = Some(upto);
         self.space.on_snapshot_started(upto, self.snapshots.durable);
@@ -139,8 +141,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Handles a report of the snapshot worker.
     ///
-    /// The worker ignores replies. Tests use them: the consensus core answers the report of a
-    /// snapshot that truncates the log, and that of any other snapshot is answered with `Busy`.
+    /// The worker ignores the reply, but tests inspect it. If the reported snapshot truncates the
+    /// log, the consensus core replies. For a failed or superseded snapshot, the reply is `Busy`.
     pub(super) fn on_job_done(
         &mut self,
         now: Time,
@@ -158,7 +160,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 // The log has not shrunk, so try again after an eighth of the usual interval.
                 if !mutants::is_enabled("failed-snapshot-is-retried-late") {
                     let nearly_due = self.snapshot_threshold() / 8 * 7;
-                    self.snapshots.applied_bytes = self.snapshots.applied_bytes.max(nearly_due);
+                    self.snapshots.changed_bytes = self.snapshots.changed_bytes.max(nearly_due);
                 }
             }
             JobResult::Failed(_) => self.reject_download(now, fx),
@@ -203,7 +205,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let Some(responder) = self.snapshots.deferred_compaction.take_if(|_| is_due) else {
             return;
         };
-        // A node without peers can replace a damaged snapshot only from the one before and the log.
+        // If its latest snapshot is damaged, a node without peers must recover from the previous
+        // snapshot and the log since then.
         let has_peers = self.consensus.has_peers();
         let upto = if has_peers { self.snapshots.durable } else { self.snapshots.previous };
         self.request_consensus(now, responder, paxos::Request::Compact(upto), fx);
@@ -229,8 +232,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let upto = request.upto;
         let is_available = if upto == durable { !is_damaged } else { upto == previous };
         if !is_available {
-            // The consensus core may be offering a snapshot that was found damaged at the start.
-            if (durable..=self.applied).contains(&upto) {
+            // If the replacement of a damaged snapshot has failed, try again.
+            if upto == durable {
                 self.start_snapshot(fx);
             }
             return fx.reply_immediately(responder, unavailable(request));

@@ -1,8 +1,8 @@
 //! Refusing writes and compacting early when space runs out.
 //!
 //! A replica's *headroom* is the space left before its disk reserve or its quota. The leader admits
-//! commands by the smallest headroom in its group. It decides before logging, so the state machine
-//! stays deterministic.
+//! commands only while every replica of its group has headroom. It decides before logging, so the
+//! state machine stays deterministic.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,8 @@ use crate::{
 const LOW_HEADROOM_BYTES: u64 = 1 << 30;
 /// The number of the leader's own measurements after which a follower's report expires.
 const REPORT_INTERVALS: u8 = 10;
-/// An early snapshot needs one changed byte for this many bytes of state.
+/// Low headroom triggers a snapshot only if the state is at most this many times larger than the
+/// changes since the last snapshot.
 const MAX_WRITE_AMPLIFICATION: u64 = 32;
 
 /// The space that a replica uses and has left.
@@ -62,7 +63,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.snapshots.size + self.space.bytes_after(self.snapshots.durable())
     }
 
-    /// Charges a command at the leader. Commands that add no data always pass.
+    /// Charges a command to the leader's write budget. Commands that add no data always pass.
     pub(super) fn check_space(&mut self, command: &Bytes) -> Result<(), RequestError> {
         let budget = &mut self.space.budget;
         if budget.try_spend(command.len()) || !self.application.needs_space(command) {

@@ -46,6 +46,7 @@ fn behaves_like_index_map() {
 
 thread_local!(static COPIES: Cell<usize> = const { Cell::new(0) });
 
+/// A value that counts its clones in `COPIES`.
 #[derive(Default)]
 struct Counted;
 
@@ -65,6 +66,6 @@ fn clone_and_write_copy_at_most_two_pages() {
         if number % 3 == 0 {
             map.swap_remove(&key(number / 2));
         }
-        assert!(COPIES.take() <= 16, "at {number} entries");
+        assert!(COPIES.take() <= 16, "round {number} copied more than two pages of 8 entries");
     }
 }

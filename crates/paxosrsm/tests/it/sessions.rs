@@ -111,8 +111,9 @@ fn eviction_is_identical_on_all_replicas() {
                 registered += 1;
                 Command::Register
             } else {
-                // Pick among more recent ids than the table holds, so that some are evicted. Slowly
-                // rising sequence numbers give a mix of new, duplicate and stale commands.
+                // Pick among the latest ids. The range is larger than the table, so some of these
+                // clients are evicted. Slowly rising sequence numbers give a mix of new, duplicate
+                // and stale commands.
                 let client = ClientId(rng.range(registered - registered.min(7), registered + 1));
                 Command::Execute {
                     client,

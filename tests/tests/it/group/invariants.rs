@@ -30,7 +30,7 @@ struct ObservedReplica {
     pending_writes: u32,
     /// The index of the latest snapshot that the replica has acknowledged as durable.
     saved: u64,
-    /// The index of the snapshot before it. A group of one truncates only this far.
+    /// The index of the second latest snapshot. A group of one truncates its log only this far.
     previous: u64,
     /// Bytes applied since the latest snapshot.
     unsaved_bytes: u64,
@@ -99,11 +99,11 @@ impl ReplicaChecker {
         let limit = 2 * params.snapshot_bytes.max(snapshots.max_bytes);
         assert!(
             unsaved_bytes <= limit,
-            "bounded log: {node} has {unsaved_bytes} bytes to snapshot"
+            "bounded log: {node} applied {unsaved_bytes} bytes without taking a snapshot"
         );
         assert!(
             floor.0 + params.trailing_slots >= saved,
-            "bounded log: {node} keeps {floor}..{saved}"
+            "bounded log: {node} keeps slots {floor}..{saved}, which a snapshot covers"
         );
     }
 

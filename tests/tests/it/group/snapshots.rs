@@ -19,6 +19,7 @@ use crate::{code_probes::CodeProbes, group::GroupParams};
 /// One of the two job queues of a node's incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct QueueId {
+    /// The node and its incarnation number.
     pub(crate) issuer: (NodeId, u64),
     is_for_reads: bool,
 }

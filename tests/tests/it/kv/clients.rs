@@ -73,7 +73,7 @@ fn send(next: Attempt) -> Step<Node> {
 fn decode(action: &Action, bytes: &Bytes) -> OperationResult {
     if let Action::Get { .. } = action {
         let Some(QueryResult::One(found)) = QueryResult::decode(bytes) else {
-            panic!("a get found {bytes:?}")
+            panic!("invalid result of a get: {bytes:?}")
         };
         let (value, version) = found.map(|(value, version)| (value.to_vec(), version.0)).unzip();
         return (Outcome::Ok(OpResult::Value(value)), version);

@@ -78,7 +78,7 @@ fn add_leader_churn(seed: u64, params: &Params, plan: &mut FaultPlan) {
     plan.faults.clear();
     let nodes = params.nodes();
     let interval = Duration::from_millis(20 << rng.below(2));
-    // Use pauses only, pauses and link faults, or crashes as well.
+    // Choose the kinds of faults: pauses (1), also link faults (3), or also crashes (4).
     let kind_count = [1, 3, 4][rng.below(3) as usize];
     let mut start = Time::ZERO.plus(Duration::from_millis(100));
     while start < plan.fault_phase_end {

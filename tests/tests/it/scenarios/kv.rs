@@ -190,8 +190,8 @@ fn duplicates_are_detected_by_sequence_number() {
         let leader = cluster.wait_for_leader(&[1, 2, 3]);
         let register = sessions::Command::<Command>::Register.to_bytes();
         cluster.call_raw(leader, Request::command(register));
-        // Two requests with equal contents both apply. Retries of the second do not, at any
-        // replica.
+        // Requests 1 and 2 have equal contents, and both are applied. Retries of request 2 are not,
+        // whichever replica receives them.
         let follower = 1 + leader % 3;
         for (node, seq) in [(leader, 1), (follower, 2), (follower, 2), (leader, 2)] {
             let reply = cluster.call_raw(node, Request::command(raw_append(1, seq, "[x]")));

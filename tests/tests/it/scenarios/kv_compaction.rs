@@ -53,7 +53,8 @@ fn overwrites_keep_log_size_bounded() {
         let mut cluster = compacting_cluster(2000, NO_LOSS, seed);
         let client = cluster.add_client(&NODES);
         let rounds = 100 + seed % 20;
-        // This put exempts the key from the exactly-once check, which needs unique tokens.
+        // The exactly-once check needs every appended string to be unique. It skips keys that were
+        // ever put, so this put allows the repeated appends below.
         cluster.execute(client, put("small", ""));
         let mut appended = String::new();
         for round in 0..rounds {
@@ -227,7 +228,7 @@ fn replicas_restart_from_snapshot_with_bounded_log() {
     });
 }
 
-/// Returns a 1 MB compare-and-swap that always fails, so it grows the log but not the state.
+/// Returns a 1 MB compare-and-set that always fails, so it grows the log but not the state.
 fn large_failing_cas() -> Action {
     let expect = Some(b"an unwritten text".to_vec());
     Action::Cas { key: b"k".to_vec(), expect, value: vec![b'x'; 1_000_000] }
@@ -327,7 +328,7 @@ fn sequential_puts_have_bounded_latency() {
         }
         let elapsed = cluster.world.now().since(start);
         assert_eq!(cluster.get(client, "k"), Some(b"999".to_vec()));
-        assert!(elapsed <= Duration::from_secs(33), "all took {elapsed:?}");
+        assert!(elapsed <= Duration::from_secs(33), "the 1000 puts took {elapsed:?}");
         let taken = cluster.world.system.probes.count("snapshot taken");
         assert!((seed % 2 == 1) == (taken > 20), "{taken} snapshots");
         cluster.quiesce_and_verify();

@@ -156,7 +156,7 @@ fn append_racing_with_crash_is_applied_once() {
         }
         let value = cluster.get(client, "a").unwrap_or_default();
         let expected: String = (0..50).map(|round| format!("[{round}]")).collect();
-        assert!(value == expected.as_bytes(), "{:?} instead", String::from_utf8_lossy(&value));
+        assert!(value == expected.as_bytes(), "read {:?}", String::from_utf8_lossy(&value));
         cluster.quiesce_and_verify();
     });
 }
@@ -172,5 +172,5 @@ fn slots_covered_by_local_snapshot_are_committed() {
     let mut raw_node = RawNode::new(NodeId(1), paxos, Lsn(0));
     raw_node.wake(Time(1));
     assert_eq!(raw_node.core().acceptor().committed(), snapshot_end);
-    assert_eq!(raw_node.drain_records().count(), 1, "the checkpoint");
+    assert_eq!(raw_node.drain_records().count(), 1, "recovery logs one checkpoint record");
 }

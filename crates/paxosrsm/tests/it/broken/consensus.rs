@@ -119,7 +119,7 @@ fn run_suite(flaw: Flaw) {
 
 #[test]
 fn suite_detects_each_consensus_flaw() {
-    // Each flaw, and a part of the message with which the suite must fail.
+    // (flaw, text expected in the panic message)
     let flaws = [
         (Flaw::CommitsTwice, "at the wrong position"),
         (Flaw::LeavesGap, "consensus left a gap"),
