@@ -261,6 +261,10 @@ impl<V> Connections<V> {
                 retries.set_cause(to, format!("{to} cannot reach a leader"));
                 AttemptResult::Error(error)
             }
+            Ok(Reply::Error(RequestError::Busy)) => {
+                retries.set_cause(to, format!("{to} is busy (overloaded, or short of space)"));
+                AttemptResult::Error(RequestError::Busy)
+            }
             Ok(reply) => reply.into(),
             Err(CallError::NotConnected(_)) => AttemptResult::Unreachable,
             Err(CallError::TooLarge) => AttemptResult::Error(RequestError::TooLarge),

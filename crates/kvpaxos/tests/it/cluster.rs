@@ -8,7 +8,7 @@ use net::{Addr, MemoryNetwork, Network};
 use paxosrsm::{
     Config,
     consensus::{MultiPaxos, NetworkConfig},
-    message::NodeStatus,
+    message::{NodeStatus, Request},
     server::ReplicaNode,
     storage::{LogConfig, Storage},
 };
@@ -45,7 +45,7 @@ impl TestCluster {
             Self { network, addrs, data_dir, snapshot_bytes, running: BTreeMap::new() };
         cluster.start_all().await;
         for id in cluster.addrs.keys() {
-            wait_until("the node is founded", async || {
+            wait_until("the node accepts clients", async || {
                 cluster.connections().status(*id).await.is_ok()
             })
             .await;
@@ -234,4 +234,16 @@ async fn lagging_replica_installs_snapshot_over_network() {
     cluster.stop(lagging).await;
     cluster.start(lagging).await;
     wait_for_catch_up(&cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_at_busy_leader_names_cause() {
+    let cluster = in_memory().await;
+    let mut client = cluster.client(1);
+    client.put(b("k"), b("v")).await.expect("put");
+    // After a single report of no headroom, the leader answers writes with `Busy`.
+    let leader = &cluster.running[&cluster.leader().await].handle;
+    leader.request(None, Request::Headroom(0)).await.expect("the leader is running");
+    let error = client.put(b("k"), b("w")).await.expect_err("the leader is busy");
+    assert!(error.to_string().contains("is busy"), "{error}");
 }

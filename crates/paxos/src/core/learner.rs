@@ -250,7 +250,8 @@ impl Paxos {
     /// Truncates the log after the application saved a snapshot of all slots below `upto`. Keeps
     /// some trailing slots for lagging peers.
     pub(super) fn on_compact(&mut self, responder: Responder, upto: Slot, fx: &mut Fx) {
-        if upto <= self.delivered && self.snapshot.is_none_or(|current| current < upto) {
+        // After a restart, the log may not yet be truncated for the current snapshot.
+        if upto <= self.delivered && self.snapshot.is_none_or(|current| current <= upto) {
             self.snapshot = Some(upto);
             self.truncate_log(self.first_trailing_slot(upto), fx);
         }

@@ -243,6 +243,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             self.application.swap_machine(&mut restored.machine);
             (self.applied, self.applied_hash) = (upto, restored.applied_hash);
             self.recent_hashes.clear();
+            self.space.on_snapshot_installed();
             fx.output_immediately(Output::SnapshotInstalled(upto));
             paxos::Request::Install(upto)
         } else {

@@ -23,6 +23,9 @@ const REPORT_INTERVALS: u8 = 10;
 /// Low headroom triggers a snapshot only if the state is at most this many times larger than the
 /// changes since the last snapshot.
 const MAX_WRITE_AMPLIFICATION: u64 = 32;
+/// Without headroom, any change triggers a snapshot after this many measurements, plus one for each
+/// MiB of state.
+const FULL_SNAPSHOT_INTERVALS: u64 = 100;
 
 /// The space that a replica uses and has left.
 #[derive(Debug, Default)]
@@ -37,6 +40,8 @@ pub(super) struct SpaceState {
     /// The index of the latest snapshot that was started, and the bytes of commands between the
     /// durable snapshot and that one.
     started: (Index, u64),
+    /// The consecutive measurements that found no headroom, and changes that are in no snapshot.
+    full_intervals: u64,
 }
 
 impl SpaceState {
@@ -47,6 +52,11 @@ impl SpaceState {
 
     pub(super) fn on_snapshot_started(&mut self, upto: Index, durable: Index) {
         self.started = (upto, self.bytes_after(durable));
+        (self.applied_bytes, self.freed_bytes, self.full_intervals) = (0, 0, 0);
+    }
+
+    /// Forgets the commands applied so far, because a peer's snapshot includes them.
+    pub(super) fn on_snapshot_installed(&mut self) {
         (self.applied_bytes, self.freed_bytes) = (0, 0);
     }
 
@@ -87,7 +97,12 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
         // A snapshot truncates the log, and corrects the estimate of the state's size.
         let changed_bytes = self.space.applied_bytes + self.space.freed_bytes;
-        if changed_bytes > headroom.max(self.state_bytes() / MAX_WRITE_AMPLIFICATION) {
+        let is_due = changed_bytes > headroom.max(self.state_bytes() / MAX_WRITE_AMPLIFICATION);
+        // While writes are refused, that threshold may never be reached, so time counts too.
+        let is_stuck = headroom == 0 && self.space.bytes_after(self.snapshots.durable()) > 0;
+        self.space.full_intervals = if is_stuck { self.space.full_intervals + 1 } else { 0 };
+        let max_intervals = FULL_SNAPSHOT_INTERVALS + (self.state_bytes() >> 20);
+        if is_due || self.space.full_intervals >= max_intervals {
             self.start_snapshot(fx);
         }
     }

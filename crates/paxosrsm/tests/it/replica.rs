@@ -1,5 +1,7 @@
 //! Requests and snapshots of a single replica, driven without I/O.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use paxosrsm::{
     ClientId, Codec, Config, Consensus, Index, Replica, RequestError, Restored, SeqNum, Sessions,
@@ -102,11 +104,14 @@ fn failed_snapshot_is_retried_soon() {
     call(&mut node, Request::JobDone(JobResult::Failed(Index(interval))));
     assert_eq!(node.core().consensus().status().floor, Index(0), "the log is not truncated");
     let retry = commands_until_snapshot(&mut node).unwrap();
-    assert!((interval / 9..interval / 7).contains(&retry), "{retry} of {interval}");
+    assert!(
+        (interval / 9..interval / 7).contains(&retry),
+        "retried after {retry} commands; the usual interval is {interval}"
+    );
     assert_eq!(commands_until_snapshot(&mut node), None, "a write is in progress");
 }
 
-/// The older snapshot and the log can then replace a damaged newer one.
+/// If the latest snapshot is damaged, the node can recover from the previous one and this log.
 #[test]
 fn single_node_keeps_log_since_previous_snapshot() {
     let mut node = start(CommandRecorder::default(), SNAPSHOT_AT_ONCE);
@@ -151,7 +156,11 @@ fn stale_snapshot_ack_is_ignored() {
     call(&mut node, Request::JobDone(JobResult::Saved(Index(1), 1)));
     let reply = call(&mut node, Request::JobDone(JobResult::Saved(Index(1), 1)));
     assert_eq!(reply, Some(Reply::Error(RequestError::Busy)));
-    assert_eq!(node.core().consensus().status().floor, Index(0), "it is not a second snapshot");
+    assert_eq!(
+        node.core().consensus().status().floor,
+        Index(0),
+        "the repeated report truncated the log"
+    );
 }
 
 /// The snapshot covers the requested index, and a repeated request does not start a second one.
@@ -247,4 +256,52 @@ fn status_reports_stalled_disk() {
         let Some(Reply::Status(status)) = node.call(None, Request::Status) else { panic!() };
         assert_eq!(status.replica.is_disk_stalled, !is_healthy);
     }
+}
+
+/// A node that takes only one snapshot between two restarts must still truncate its log.
+#[test]
+fn restarted_group_of_one_truncates_at_first_snapshot() {
+    let config = paxos::Config { trailing_slots: 0, ..paxos::Config::new(ME, vec![ME]) };
+    let (mut records, mut restored) = (Vec::new(), Restored::initial(CommandRecorder::default()));
+    for _ in 0..3 {
+        let (previous, saved) = (restored.applied, Lsn(records.len() as u64));
+        let log = (1..).map(Lsn).zip(records.clone());
+        let paxos = paxos::Paxos::recover(config.clone(), 1, previous, log).unwrap();
+        let replica = Replica::new(Config::new(ME), paxos, restored);
+        let mut node = Driver::new(RawNode::new(ME, replica, saved));
+        node.run_until(Time::ZERO.plus(Duration::from_secs(5)));
+        node.call(None, Request::command("a".into()));
+        node.run_until(node.now.plus(Duration::from_secs(1)));
+        node.call(None, Request::Snapshot { covering: node.core().applied() });
+        let Some(Output::Job(Job::Save { upto, payload, .. })) = node.outputs.pop() else {
+            panic!("no snapshot was started")
+        };
+        node.call(None, Request::JobDone(JobResult::Saved(upto, 1)));
+        assert_eq!(node.core().consensus().status().floor, previous);
+        // This command's record notes that all slots in the snapshot are committed.
+        node.call(None, Request::command("b".into()));
+        node.run_until(node.now.plus(Duration::from_secs(1)));
+        restored = Restored::from_snapshot(&to_file(upto, payload)).unwrap();
+        records.append(&mut node.records);
+    }
+}
+
+/// A full replica refuses writes, so it cannot wait for writes to make the next snapshot due.
+#[test]
+fn full_replica_compacts_without_further_commands() {
+    let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
+    let intervals_until_snapshot = |node: &mut Node| {
+        (1..1000).find(|_| {
+            call(node, Request::Headroom(0));
+            take_pending_snapshot(node).is_some()
+        })
+    };
+    submit(&mut node, "a");
+    assert_eq!(intervals_until_snapshot(&mut node), Some(1));
+    call(&mut node, Request::JobDone(JobResult::Failed(Index(1))));
+    assert_eq!(intervals_until_snapshot(&mut node), Some(100), "the failed snapshot is retried");
+    call(&mut node, Request::JobDone(JobResult::Saved(Index(1), 50 << 20)));
+    assert_eq!(intervals_until_snapshot(&mut node), None, "the state has not changed");
+    submit(&mut node, "b");
+    assert_eq!(intervals_until_snapshot(&mut node), Some(150), "the state may have shrunk");
 }

@@ -8,7 +8,7 @@ use paxosrsm::{
     Config, Index, Replica, RequestError, Restored,
     conformance::CommandRecorder,
     message::{ChunkRequest, Output, Reply, Request, SnapshotChunk},
-    snapshot::{Job, JobResult},
+    snapshot::{Job, JobResult, RestoredState},
 };
 use protocol::{CallId, Lsn, NodeId, RawNode};
 use sim::Driver;
@@ -18,7 +18,7 @@ const LEADER: NodeId = NodeId(2);
 const OTHER: NodeId = NodeId(3);
 /// The index of the peers' snapshot.
 const UPTO: Index = Index(10);
-/// Its size. Each chunk has one byte.
+/// The size of that snapshot in bytes. Each chunk has one byte.
 const TOTAL: u64 = 100;
 
 type ChunkCall = (NodeId, CallId, u64);
@@ -47,8 +47,8 @@ impl Follower {
         self.0.call(None, Request::JobDone(result));
     }
 
-    /// Lets the replica fetch. The peer has truncated below `floor`, and sends the slots from there
-    /// to `end`.
+    /// Makes the replica send a `Fetch`, and answers as a peer whose log holds the slots
+    /// `floor..end`.
     fn answer_fetch(&mut self, floor: Index, end: Index) {
         let watermark = Watermark { end, ..Watermark::default() };
         let ballot = Ballot { round: 1, node: LEADER };
@@ -59,7 +59,8 @@ impl Follower {
         let fetch =
             requests.position(|r| matches!(r, Request::Consensus(paxos::Request::Fetch(_))));
         let (peer, call, _) = self.0.sent.remove(fetch.expect("the replica fetches"));
-        let chosen = (floor.0..end.0).map(|slot| (Index(slot), Value::Noop)).collect();
+        let value = Value::Data(paxos::batch::pack([Bytes::from("a")].iter()));
+        let chosen = (floor.0..end.0).map(|slot| (Index(slot), value.clone())).collect();
         let reply = FetchReply { chosen, committed: end, floor, snapshot: Some(floor) };
         self.reply(peer, call, Reply::Consensus(reply.into()));
     }
@@ -78,7 +79,7 @@ impl Follower {
         calls
     }
 
-    /// Answers the chunk requests in flight, last first, and returns their number.
+    /// Answers the chunk requests in flight in reverse order, and returns their number.
     fn send_chunks(&mut self) -> usize {
         let calls = self.take_chunk_calls();
         for &(peer, call, offset) in calls.iter().rev() {
@@ -95,7 +96,7 @@ impl Follower {
         count
     }
 
-    fn take_job(&mut self) -> Option<Job> {
+    fn take_last_job(&mut self) -> Option<Job> {
         let to_job = |output| if let Output::Job(job) = output { Some(job) } else { None };
         self.0.outputs.drain(..).rev().find_map(to_job)
     }
@@ -104,7 +105,7 @@ impl Follower {
     fn snapshot_at(&mut self, index: u64) -> u64 {
         self.answer_fetch(Index(0), Index(index));
         self.0.call(None, Request::Snapshot { covering: Index(index) });
-        assert!(matches!(self.take_job(), Some(Job::Save { .. })));
+        assert!(matches!(self.take_last_job(), Some(Job::Save { .. })));
         self.report(JobResult::Saved(Index(index), TOTAL));
         self.floor()
     }
@@ -116,7 +117,7 @@ impl Follower {
     /// Serves a chunk of a snapshot of 10 MB to a peer.
     fn serve_chunk(&mut self, index: u64) {
         self.0.call(Some(OTHER), ChunkRequest { upto: Index(index), offset: 0 }.into());
-        let Some(Job::LoadChunk(id, _)) = self.take_job() else { panic!("no chunk is read") };
+        let Some(Job::LoadChunk(id, _)) = self.take_last_job() else { panic!("no chunk is read") };
         self.report(JobResult::ChunkLoaded(id, Some((10_000_000, Bytes::from("x")))));
     }
 }
@@ -143,7 +144,7 @@ fn busy_peer_only_pauses_download() {
     node.offer_snapshot();
     chunks += (0..TOTAL).map(|_| node.round_trip()).sum::<usize>();
     assert_eq!(chunks as u64, TOTAL, "no chunk is sent twice");
-    assert!(matches!(node.take_job(), Some(Job::Restore { upto: UPTO, .. })));
+    assert!(matches!(node.take_last_job(), Some(Job::Restore { upto: UPTO, .. })));
 }
 
 #[test]
@@ -165,7 +166,7 @@ fn obsolete_download_is_discarded() {
     node.offer_snapshot();
     node.round_trip();
     node.answer_fetch(Index(0), UPTO);
-    assert!(matches!(node.take_job(), Some(Job::Discard(UPTO))));
+    assert!(matches!(node.take_last_job(), Some(Job::Discard(UPTO))));
 }
 
 #[test]
@@ -174,7 +175,7 @@ fn source_replaces_damaged_snapshot() {
     node.snapshot_at(5);
     node.snapshot_at(UPTO.0);
     node.0.call(Some(OTHER), Request::SnapshotDamaged(UPTO));
-    assert!(matches!(node.take_job(), Some(Job::Save { upto: UPTO, keep: Index(5), .. })));
+    assert!(matches!(node.take_last_job(), Some(Job::Save { upto: UPTO, keep: Index(5), .. })));
     let reply = node.0.call(Some(OTHER), ChunkRequest { upto: UPTO, offset: 0 }.into());
     assert!(matches!(reply, Some(Reply::Chunk(SnapshotChunk { total: 0, .. }))));
     node.report(JobResult::Saved(UPTO, TOTAL));
@@ -188,9 +189,23 @@ fn log_is_kept_for_downloading_peer() {
     node.serve_chunk(10);
     assert_eq!(node.snapshot_at(20), 10);
     node.serve_chunk(10);
-    assert_eq!(node.snapshot_at(30), 30, "for at most one interval");
+    assert_eq!(node.snapshot_at(30), 30, "truncation is deferred only until the next snapshot");
     node.serve_chunk(30);
     assert_eq!(node.snapshot_at(40), 30);
     node.wait(10_000);
     assert_eq!(node.floor(), 40, "the peer has stopped asking");
+}
+
+/// An overestimate at one follower could make the whole group refuse writes.
+#[test]
+fn installed_snapshot_resets_size_estimate() {
+    let mut node = Follower::new();
+    node.answer_fetch(Index(0), Index(5));
+    node.offer_snapshot();
+    while node.round_trip() > 0 {}
+    let initial = Restored::initial(CommandRecorder::default());
+    let state = Restored { applied: UPTO, size: TOTAL, ..initial }.into_any();
+    node.report(JobResult::Restored(UPTO, RestoredState::once(state)));
+    let Some(Reply::Status(status)) = node.0.call(None, Request::Status) else { panic!() };
+    assert_eq!(status.replica.state_bytes, TOTAL);
 }
