@@ -24,8 +24,8 @@ use crate::{
 use invariants::ReplicaChecker;
 use snapshots::{QueueId, SimSnapshots};
 
-/// The simulated worker reports a finished snapshot in a request whose id is this base plus the
-/// snapshot's index, so that `check_action` can recognize the reply. Clients use lower ids.
+/// The worker reports a finished snapshot in a request whose id is this base plus the snapshot's
+/// index. That lets `check_action` recognize the reply. Clients use lower ids.
 const SAVED_REQUEST_ID_BASE: u64 = 1 << 40;
 
 type Node<M> = Replica<Paxos, M>;
