@@ -433,9 +433,10 @@ impl Immediate for Heartbeat {
 }
 
 /// Confirms that the sender had promised no higher ballot when the [`Heartbeat`] arrived.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatReply {
-    /// The ballot of the heartbeat.
+    /// The ballot of the heartbeat. [`Ballot::NONE`] confirms nothing: the sender has promised a
+    /// higher ballot, but its stalled disk keeps it from sending a [`Nack`].
     pub ballot: Ballot,
     /// The read sequence number of the heartbeat.
     pub read_seq: u64,

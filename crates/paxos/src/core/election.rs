@@ -516,8 +516,7 @@ impl Paxos {
         let Heartbeat { ballot, ref watermark, read_seq, ref done } = *heartbeat;
         self.election.observe_ballot(ballot);
         if ballot < self.acceptor.promised {
-            let nack = self.nack(None);
-            return fx.reply(responder, nack.into());
+            return self.reject_heartbeat(responder, fx);
         }
         self.follow(now, ballot, fx);
         self.merge_done(done, fx);
@@ -528,6 +527,19 @@ impl Paxos {
             responder,
             HeartbeatReply { ballot, read_seq, committed, is_disk_healthy, done },
         );
+    }
+
+    /// Answers a heartbeat whose ballot is below this node's promise.
+    ///
+    /// A `Nack` waits for the disk. Behind a stalled disk, the `Nack`s for all further heartbeats
+    /// would pile up in memory, so the node then sends a reply that the leader ignores.
+    fn reject_heartbeat(&self, responder: Responder, fx: &mut Fx) {
+        if self.election.is_disk_healthy || mutants::is_enabled("nacks-pile-up") {
+            fx.reply(responder, self.nack(None).into());
+        } else {
+            let reply = HeartbeatReply { ballot: Ballot::NONE, ..HeartbeatReply::default() };
+            fx.reply_immediately(responder, reply);
+        }
     }
 
     /// Updates the peer's progress, confirms reads, and resumes replication to it.

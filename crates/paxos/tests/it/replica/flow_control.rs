@@ -58,3 +58,19 @@ fn leader_waits_for_its_own_disk() {
     node.wake(Duration::ZERO);
     assert_eq!(node.proposals().len(), 17);
 }
+
+/// The disk hangs while it writes the node's promise for its own campaign. No peer gets a `Prepare`,
+/// so the leader keeps sending heartbeats at a lower ballot.
+#[test]
+fn rejected_heartbeats_do_not_pile_up_behind_a_stalled_disk() {
+    let mut node = Harness::new(Mode::Append);
+    let leader = ballot(1, N2);
+    node.call(Some(N2), heartbeat(leader, 0));
+    node.auto_sync = false;
+    node.campaign();
+    node.driver.raw_node.on_disk_health(node.driver.now, false);
+    let held = node.driver.raw_node.held_count();
+    let reply = node.call(Some(N2), heartbeat(leader, 0));
+    assert_eq!(node.driver.raw_node.held_count(), held, "no further reply waits for the disk");
+    assert_eq!(reply, Some(HeartbeatReply::default().into()), "the reply confirms no read");
+}
