@@ -59,7 +59,7 @@ impl Role {
 /// One node of a Multi-Paxos group.
 #[derive(Debug)]
 pub struct Paxos {
-    config: Config,
+    pub(crate) config: Config,
     members: Members,
     // State on which agreement depends.
     acceptor: AcceptorState,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use protocol::{Lsn, NodeId};
 
-use crate::{Ballot, Paxos, Record, Reply, Request, Slot, Value, core::Role};
+use crate::{Ballot, Mode, Paxos, Record, Reply, Request, Slot, Value, core::Role};
 
 /// Derives the chosen values from all durable votes, and checks each node against them.
 #[derive(Debug, Default)]
@@ -144,8 +144,11 @@ impl InvariantChecker {
                 let last = Slot(leader.chosen_end.0 - 1);
                 let vote_count =
                     self.votes.get(&(last, leader.ballot)).map_or(0, |(_, voters)| voters.len());
-                // The leader does not propose a value that a promise reported as chosen.
-                let was_reported = vote_count == 0 && self.chosen.contains_key(&last);
+                // In `Explicit` mode, the leader does not propose a value that a promise reported
+                // as chosen.
+                let was_reported = paxos.config.mode == Mode::Explicit
+                    && vote_count == 0
+                    && self.chosen.contains_key(&last);
                 if vote_count < self.majority && !was_reported {
                     return Err(format!(
                         "scoped watermark: {node} claims slot {last} at {} with {vote_count} \

@@ -76,6 +76,7 @@ impl Counter {
 struct CounterSystem {
     nodes: Vec<NodeId>,
     replies_early: bool,
+    record_bytes: u64,
     replies: u64,
     requests: u64,
 }
@@ -109,6 +110,10 @@ impl SystemUnderTest for CounterSystem {
         }
     }
 
+    fn size(&self, _: sim::Payload<'_, Counter>) -> u64 {
+        self.record_bytes
+    }
+
     fn check_action(
         &mut self,
         node: NodeId,
@@ -137,7 +142,13 @@ impl SystemUnderTest for CounterSystem {
 fn world(seed: u64, replies_early: bool) -> World<CounterSystem> {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
     let plan = FaultPlan::random(seed, &nodes, Duration::from_secs(2));
-    let system = CounterSystem { nodes: nodes.clone(), replies_early, replies: 0, requests: 0 };
+    let system = CounterSystem {
+        nodes: nodes.clone(),
+        replies_early,
+        record_bytes: 8,
+        replies: 0,
+        requests: 0,
+    };
     World::new(system, &nodes, plan)
 }
 
@@ -163,6 +174,30 @@ fn reply_before_sync_is_detected() {
 }
 
 #[test]
+fn records_that_pile_up_before_a_slow_disk_are_detected() {
+    let nodes = [NodeId(1)];
+    for (sync_millis, is_detected) in [(1, false), (300, true)] {
+        let mut plan = FaultPlan::fault_free(1, Duration::from_secs(2));
+        plan.profile.sync_latency =
+            [sync_millis, sync_millis + 1].map(Duration::from_millis).into();
+        let system = CounterSystem {
+            nodes: nodes.into(),
+            replies_early: false,
+            record_bytes: 1 << 20,
+            replies: 0,
+            requests: 0,
+        };
+        match World::new(system, &nodes, plan).run(Duration::from_secs(5)) {
+            Ok(()) => assert!(!is_detected, "60 MiB waited for the disk without a violation"),
+            Err(violation) => assert!(
+                is_detected && violation.message.starts_with("bounded memory"),
+                "{violation:?}"
+            ),
+        }
+    }
+}
+
+#[test]
 fn failing_plan_shrinks_to_causing_fault() {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
     let mut plans = (0..).map(|seed| FaultPlan::random(seed, &nodes, Duration::from_secs(9)));
@@ -184,8 +219,13 @@ fn restart_during_pause_delivers_wake_first() {
         (at(120), Fault::Crash(NodeId(1))),
         (at(130), Fault::Restart(NodeId(1))),
     ];
-    let system =
-        CounterSystem { nodes: nodes.clone(), replies_early: false, replies: 0, requests: 0 };
+    let system = CounterSystem {
+        nodes: nodes.clone(),
+        replies_early: false,
+        record_bytes: 8,
+        replies: 0,
+        requests: 0,
+    };
     World::new(system, &nodes, plan).run(Duration::from_secs(5)).expect("a correct counter passes");
 }
 
