@@ -38,15 +38,16 @@ pub struct Config {
     /// Each timeout is randomized to between 1 and 1.5 times this value. Default: 500 ms, because a
     /// sync can take 230 ms on some disks.
     pub election_timeout: Duration,
-    /// The time a pre-vote, which probes all peers, waits for the replies beyond a majority. A first
-    /// campaign waits four times as long. Default: 150 ms.
+    /// The duration of one round of a pre-vote, in which a node probes all peers. The round is
+    /// repeated if no majority has replied by then. The timeout of a first campaign is four times
+    /// this value. Default: 150 ms.
     pub probe_timeout: Duration,
     /// The time a proposal may stay undecided before the leader reports itself unhealthy, not
     /// counting the transfer of large values. A new leader also steps down if its catch-up makes no
     /// progress for this long. Default: 1 s.
     pub stall_timeout: Duration,
-    /// The time a leader waits to piggyback newly chosen slots on an `Accept`. If it sends none in
-    /// that time, it announces them in a heartbeat.
+    /// The time a leader waits to piggyback newly chosen slots on an `Accept`. If no `Accept` is
+    /// sent in that time, a heartbeat announces the slots.
     ///
     /// A node also waits this long for a missing value before it fetches it. Default: 5 ms.
     pub commit_linger: Duration,
@@ -76,7 +77,7 @@ pub struct Config {
     /// The number of extra slots kept when the log is truncated, so that a slightly lagging peer
     /// needs no snapshot. Default: 1,024.
     pub trailing_slots: u64,
-    /// The maximum total size of the values in those slots. Default: 16 MiB.
+    /// The maximum total size of the values in the `trailing_slots`. Default: 16 MiB.
     pub trailing_bytes: usize,
 }
 

@@ -73,8 +73,9 @@ pub struct Paxos {
     record_index: RecordIndex,
     /// All slots below this one were delivered to the application.
     delivered: Slot,
-    /// The ballot of the latest watermark, and the slot below which it was applied to all votes. A
-    /// lagging node would otherwise examine all its uncommitted slots for each message.
+    /// The ballot of the latest [`Watermark`](crate::Watermark), and the slot up to which this
+    /// node's votes have been checked against it. The next check resumes there, so that a lagging
+    /// node does not examine all its uncommitted slots for each message.
     applied_watermark: (Ballot, Slot),
     /// A scratch buffer that `on_watermark` reuses to save an allocation. Empty between steps.
     newly_chosen: Vec<Slot>,
@@ -88,7 +89,7 @@ impl Paxos {
     /// Recovers a node from the `records` of its log, oldest first. A new node has none.
     ///
     /// `applied` is the first slot that the application's snapshot does not cover; delivery resumes
-    /// there. `seed` randomizes timeouts and must differ between incarnations.
+    /// there. `seed` randomizes timeouts and must differ on each start.
     ///
     /// The log may start after `applied`, for example if the newest snapshot was damaged. The node
     /// then votes as usual, and gets the missing values or a snapshot from its peers.
@@ -155,7 +156,8 @@ impl Paxos {
         self.config.members.len() > 1
     }
 
-    /// Directs the next fetch to another peer, because the last one offered an unusable snapshot.
+    /// Directs the next fetch to another peer, because the previous peer offered an unusable
+    /// snapshot.
     pub fn fetch_from_next_peer(&mut self) {
         self.catch_up.rotate_peer();
     }

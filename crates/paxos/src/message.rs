@@ -198,8 +198,8 @@ pub struct Status {
 /// A notification from a node to the application.
 #[derive(Debug)]
 pub enum Output {
-    /// A value was chosen. In `Append` mode, slots are output in order, without gaps, and once
-    /// between restarts.
+    /// A value was chosen. In `Append` mode, slots are output in order, without gaps. A slot is
+    /// output again only after a restart.
     Decided {
         /// The slot.
         slot: Slot,
@@ -356,8 +356,9 @@ pub struct Promise {
 
 /// The slots that were chosen at a leader's own ballot. It plays the role of Raft's commit index.
 ///
-/// In `Explicit` mode it also covers the slots that promises reported as chosen. The leader proposes
-/// nothing there, so no vote matches, and a node that lacks such a value fetches it.
+/// In `Explicit` mode it also covers the slots that promises reported as chosen. The leader
+/// proposes nothing in those slots, so no node has a vote there at the leader's ballot. A node that
+/// does not know the chosen value fetches it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watermark {
     /// Earlier slots are committed, but possibly at other ballots. A node that lacks them must
@@ -383,8 +384,8 @@ pub struct Accept {
     pub value: Value,
     /// The slots chosen so far, piggybacked to save a message.
     pub watermark: Watermark,
-    /// The size of the leader's unanswered proposals to all peers, including this one. It extends
-    /// [`Request::timeout`] and is not sent.
+    /// The size of the leader's unanswered proposals to all peers, including this proposal. The
+    /// field extends [`Request::timeout`] and is not sent.
     #[serde(skip)]
     pub in_flight_kib: usize,
 }
@@ -455,7 +456,8 @@ impl Immediate for HeartbeatReply {
 /// Asks a peer whether it knows a healthy leader. Changes no state on the peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
-    /// Whether this is a pre-vote rather than a follower's periodic check of its leader.
+    /// Whether this is a pre-vote rather than a follower's periodic check of its leader. The reply
+    /// is the same; the flag only labels the probe in traces.
     pub is_pre_vote: bool,
 }
 impl Immediate for Probe {
@@ -485,8 +487,8 @@ impl Immediate for ProbeReply {
 pub struct Fetch {
     /// The first slot requested.
     pub from: Slot,
-    /// The number of failed fetches since the sender fell behind. It extends [`Request::timeout`]
-    /// and is not sent.
+    /// The number of failed fetches since the sender fell behind. The field extends
+    /// [`Request::timeout`] and is not sent.
     #[serde(skip)]
     pub failures: u32,
 }

@@ -14,8 +14,9 @@ use crate::{Config, ConfigError, Output, Paxos, Reply, Request, Slot};
 /// The service name that peers send in the handshake.
 pub const SERVICE: &str = "paxos";
 
-/// Selects the connection that carries `request`. Probes and heartbeats have their own, so that
-/// they do not queue behind large values, which a promise can also carry.
+/// Selects the connection that carries `request`. Probes and heartbeats use the control connection,
+/// so that they do not queue behind large values. `Prepare` uses the bulk connection, because its
+/// reply can carry large values.
 #[must_use]
 pub fn connection_class(request: &Request) -> ConnectionClass {
     match request {

@@ -1,8 +1,8 @@
 //! The timeouts of calls between nodes.
 //!
 //! A call that times out is sent again from its first byte, so a timeout that is too short stops a
-//! group on a slow link for good. These are therefore generous. The shorter timers in
-//! [`Config`](crate::Config) detect a failed leader.
+//! group on a slow link for good. The timeouts here are therefore generous. That does not delay
+//! failover: the shorter timers in [`Config`](crate::Config) detect a failed leader.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::Request;
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a message with values, before the time for their transfer is added.
 const DATA_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout of `Prepare`. It exceeds that of the longest campaign.
+/// The timeout of `Prepare`. It exceeds the longest campaign, which takes 4.8 s by default.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time allowed for sending one KiB. It corresponds to 4 Mbit/s.
 const MILLIS_PER_KIB: u64 = 2;

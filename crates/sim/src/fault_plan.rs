@@ -21,7 +21,8 @@ pub struct LinkProfile {
     pub sync_latency: (Duration, Duration),
     /// The rate of syncs that stall for up to two seconds, per mille.
     pub stalls: u64,
-    /// The time after which an unanswered call fails.
+    /// The time after which an unanswered call fails. On slow [`Hardware`], the real server's
+    /// timeouts apply instead.
     pub call_timeout: Duration,
 }
 
@@ -171,7 +172,8 @@ impl FaultPlan {
         plan
     }
 
-    /// Moves the plan to random [`Hardware`], and stretches its schedule by `factor`.
+    /// Adds random slow [`Hardware`] to the plan. Multiplies the time of each fault and the length
+    /// of the fault phase by `factor`.
     #[must_use]
     pub fn on_slow_hardware(mut self, nodes: &[NodeId], factor: u64) -> Self {
         self.hardware = Some(Hardware::random(self.seed, nodes));
@@ -236,7 +238,7 @@ impl FaultPlan {
         nodes: &[NodeId],
         classes: u64,
     ) {
-        // The four classes from `CRASH` on are timed faults. Chances are per mille.
+        // The four classes from `CRASH` on are timed faults. `chance(n)` is true `n` times in 1000.
         let class = CRASH + rng.below(4);
         if classes & (1 << class) == 0 {
             return;

@@ -1,4 +1,4 @@
-//! The speed of links and disks. Unlike faults, it stays the same for a whole run.
+//! The speed of links and disks. Unlike faults, these limits apply for a whole run.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ pub struct Hardware {
     pub sync_time: Duration,
     /// The write rate of a disk, in bytes per second.
     pub disk_rate: u64,
-    /// The node whose disk has half the speed of the others.
+    /// The node whose disk has half the write rate of the others.
     pub slowest_disk: Option<NodeId>,
     /// Whether calls to a crashed node time out, as after a power cut, instead of being refused.
     pub has_silent_crashes: bool,

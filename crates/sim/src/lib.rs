@@ -39,14 +39,14 @@
 //!
 //! # Limits
 //!
-//! Messages and records are never encoded. Framing and the real log are covered by the tests of
-//! `net` and `wal`, and by the process tests.
+//! Messages and records are passed as Rust values; only their encoded size is computed. Framing and
+//! the real log are covered by the tests of `net` and `wal`, and by the process tests.
 //!
 //! # Where to start reading
 //!
-//! [`world`] for the simulator and [`fault_plan`] for its faults. The other tools are independent
-//! of it: [`script_runner`] for golden scripts, [`golden`] for golden bytes, [`runner`] for seeds
-//! and mutants, [`Driver`] for a single core, and [`explore()`] for model checks.
+//! [`world`] for the simulator and [`fault_plan`] for its faults. The other tools do not use the
+//! simulator: [`script_runner`] for golden scripts, [`golden`] for golden bytes, [`runner`] for
+//! seeds and mutants, [`Driver`] for a single core, and [`explore()`] for model checks.
 
 mod driver;
 mod explore;

@@ -117,7 +117,7 @@ pub struct World<S: SystemUnderTest> {
     lossy: BTreeMap<NodeId, u64>,
     /// The delay range of each delayed link.
     delayed: BTreeMap<(NodeId, NodeId), (Duration, Duration)>,
-    /// The time at which each link of slow hardware has sent its queued messages.
+    /// The time at which each link of slow hardware will have sent its queued messages.
     link_busy_until: BTreeMap<(NodeId, NodeId), Time>,
     /// The caller, its incarnation and the call id of each delivered peer request, by request id.
     peer_requests: BTreeMap<u64, (NodeId, u64, CallId)>,
@@ -307,8 +307,9 @@ impl<S: SystemUnderTest> World<S> {
             }
             Event::Reply { from, to, incarnation, call, reply } => {
                 let is_late = self.outstanding.remove(&(to, incarnation, call)).is_none();
-                // Late replies test safety. But the real transport drops them, so progress on slow
-                // hardware must not depend on them.
+                // A reply that arrives after its call has ended is normally delivered, to test
+                // safety. Runs on slow hardware test progress, so they drop it as the real
+                // transport does.
                 if is_late && self.plan.hardware.is_some() {
                     return Ok(());
                 }
@@ -602,7 +603,7 @@ impl<S: SystemUnderTest> World<S> {
     }
 
     /// Schedules a wake-up at the deadline of `node`. Keeps an earlier wake-up unless `force` is
-    /// set. Set it when the node's clock speed has changed.
+    /// set, which is needed when the node's clock speed has changed.
     fn schedule_wake(&mut self, node: NodeId, force: bool) {
         let Some(state) = self.nodes.get_mut(&node) else { return };
         let Some(at) = state.deadline() else { return };

@@ -288,7 +288,8 @@ impl Paxos {
                 let committed = self.acceptor.committed;
                 let lsn = fx.save(Record::Accepted { ballot, slot, value, committed });
                 self.record_index.insert(slot, lsn);
-                // A watermark may have overtaken this proposal.
+                // The announcement that this slot is chosen may have arrived before the proposal.
+                // Make the next watermark check the slot again.
                 self.applied_watermark.1 = self.applied_watermark.1.min(slot);
             }
         }

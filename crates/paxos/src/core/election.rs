@@ -6,8 +6,8 @@
 //!
 //! On a timeout, a follower first runs a pre-vote (Raft thesis, section 9.6). It campaigns only if
 //! a quorum replies and no reply names a healthy leader. A node that returns from a partition
-//! therefore does not depose the leader. It also lets a running campaign finish, and lets the others
-//! go first if it is far behind.
+//! therefore does not depose the leader. A follower also waits while another node is campaigning.
+//! If its own log is far behind, it gives the other nodes time to campaign first.
 
 use std::time::Duration;
 
@@ -43,8 +43,8 @@ const CAMPAIGN_TIMEOUT_FACTOR: u32 = 4;
 /// the leader it could answer no request until it had caught up.
 const MAX_CANDIDATE_LAG_SLOTS: u64 = 1024;
 
-/// The number of election timeouts for which such a node waits. Without a limit, a group would have
-/// no leader while only lagging nodes can reach a majority.
+/// The number of election timeouts for which a lagging node postpones its campaign. Without a
+/// limit, a group would have no leader while only lagging nodes can reach a majority.
 const MAX_POSTPONEMENTS: u8 = 3;
 
 /// Election timers and this node's view of the leader, which may be stale.
@@ -57,7 +57,8 @@ pub(super) struct Election {
     pub(super) following: Option<Ballot>,
     /// The last time the leader answered a probe and reported itself healthy.
     pub(super) last_leader_contact: Option<Time>,
-    /// Whether the election timeout has expired since that contact, or since the ballot changed.
+    /// Whether the election timeout has expired without such an answer. A new ballot clears the
+    /// suspicion.
     pub(super) is_leader_suspected: bool,
     /// The time at which a follower starts a pre-vote, or a candidate gives up.
     pub(super) timeout_at: Time,
@@ -82,7 +83,7 @@ pub(super) struct Election {
     ballots_without_leader: u32,
     /// Counts up to [`MAX_POSTPONEMENTS`].
     postponements: u8,
-    /// The first slot that a new leader lacks, and when that last changed.
+    /// The first slot that this leader lacks, and the time at which its catch-up last advanced.
     pub(super) last_catch_up_progress: (Slot, Time),
 }
 
@@ -94,7 +95,8 @@ pub(super) struct PreVote {
     replies: Votes,
     has_healthy_leader: bool,
     has_candidate: bool,
-    /// This node is far behind if it lacks a slot below this one.
+    /// The log length that the replies require of a candidate. If this node lacks an earlier slot,
+    /// it postpones its campaign.
     required: Slot,
     /// The time at which the pre-vote ends or, with too few replies, probes again.
     deadline: Time,
@@ -298,8 +300,9 @@ impl Paxos {
         }
     }
 
-    /// Steps down if this leader cannot serve: it does not get the slots below `start`, or it is cut
-    /// off. The checks need no deadline of their own, because heartbeats wake the leader.
+    /// Steps down if this leader cannot serve: it cannot fetch the committed slots below `start`,
+    /// or it is cut off from the majority. The checks need no deadline of their own, because
+    /// heartbeats wake the leader.
     fn tick_leader(&mut self, now: Time, start: Slot, fx: &mut Fx) {
         let needed = self.next_needed();
         let (last_needed, advanced_at) = self.election.last_catch_up_progress;
@@ -318,7 +321,8 @@ impl Paxos {
             self.replication.quorum_lost_at = None;
             return;
         }
-        // Wait once more: this process may have been paused, and so have sent no heartbeats.
+        // Wait for another election timeout. If this process was paused, the peers are silent only
+        // because they got no heartbeats to answer.
         let lost_at = *self.replication.quorum_lost_at.get_or_insert(now);
         if now.since(lost_at) >= self.config.election_timeout {
             self.step_down(RoleChangeReason::QuorumLost, None, fx);
@@ -335,7 +339,8 @@ impl Paxos {
             if is_conclusive || mutants::is_enabled("pre-vote-ignores-late-replies") {
                 self.finish_pre_vote(now, fx);
             } else {
-                // The probes may be lost, or the link long. Replies to the earlier ones still count.
+                // The probes may be lost, or the round trip may exceed the timeout. Probe again,
+                // but still count late replies to the earlier probes.
                 self.send_pre_vote(now, fx);
             }
         }
@@ -592,7 +597,7 @@ impl Paxos {
         self.is_quorum_with(self.replication.peers.iter().filter(is_active).count())
     }
 
-    /// Returns whether this node and that many peers form a quorum.
+    /// Returns whether this node and `peers` other nodes form a quorum.
     fn is_quorum_with(&self, peers: usize) -> bool {
         peers + 1 >= self.members.majority()
     }

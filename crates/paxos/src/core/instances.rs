@@ -1,6 +1,7 @@
 //! Independent Paxos instances ([`Mode::Explicit`]), as in the 6.824 lab.
 //!
-//! `Start` and `Done` keep their names; `Fate` is the lab's Status, and `Bounds` its Min and Max.
+//! `Start` and `Done` are named as in the lab. `Fate` corresponds to the lab's `Status`, and
+//! `Bounds` to its `Min` and `Max`.
 //!
 //! A follower forwards the value of a `Start` to the leader, which replies with the chosen value.
 //! A slot that is never started stays undecided: a no-op would be a value that no caller proposed.

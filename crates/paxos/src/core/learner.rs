@@ -188,7 +188,8 @@ impl Paxos {
         let mut bytes = 0;
         for (slot, entry) in self.acceptor.entries_from(fetch.from) {
             if fetch.from < self.acceptor.floor {
-                break; // The peer needs a snapshot first, and values would slow its download.
+                // The peer needs a snapshot first. Sending values would only slow that download.
+                break;
             }
             if !entry.is_chosen {
                 continue;

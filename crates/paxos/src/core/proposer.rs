@@ -136,8 +136,8 @@ impl Candidate {
                 }
             }
             Mode::Explicit => {
-                // A slot that is never started leaves any number of chosen ones above `start`.
-                // They need no new votes.
+                // The committed prefix ends at the first unused slot, so any number of chosen slots
+                // can lie above `start`. Proposing them all again would take too long.
                 for (slot, ReportedVote { value, is_chosen, .. }) in self.highest_accepted {
                     if is_chosen {
                         tallies.insert(slot, Tally { value, votes: Votes::default(), is_chosen });
@@ -299,7 +299,7 @@ impl Paxos {
     /// Phase 1a: becomes a candidate with a ballot above all that this node has seen.
     ///
     /// The node saves its own promise first, and `fx.send` holds each `Prepare` until that record
-    /// is durable. No later incarnation can therefore reuse the ballot.
+    /// is durable. The node therefore cannot reuse the ballot after a restart.
     pub(super) fn campaign(&mut self, now: Time, fx: &mut Fx) {
         let mut round = self.election.highest_round.max(self.acceptor.promised.round) + 1;
         if mutants::is_enabled("ballot-reused-after-restart") {

@@ -20,9 +20,9 @@ use crate::{
 };
 
 /// A leader stops proposing while this many bytes of its own votes wait for its disk. Its followers
-/// can form a majority without it, so nothing else would limit them.
+/// can form a majority without it, so its unsynced votes could otherwise grow without bound.
 const MAX_UNSYNCED_BYTES: usize = 16 << 20;
-/// The bytes that each such vote counts for, besides its value.
+/// The estimated memory of an unsynced vote in bytes, besides its value.
 const UNSYNCED_VOTE_OVERHEAD: usize = 1024;
 
 /// A client that waits for its command to be committed.
@@ -49,7 +49,7 @@ pub(super) struct Progress {
     pub(super) committed: Slot,
     pub(super) is_disk_healthy: bool,
     /// Set when an `Accept` call fails. The peer gets only heartbeats until it reports a healthy
-    /// disk, because further values would pile up in front of a stalled one.
+    /// disk, because further values would pile up in its memory while its disk is stalled.
     pub(super) is_paused: bool,
 }
 
@@ -106,12 +106,14 @@ impl Replication {
         self.peers.iter_mut().find(|peer| peer.node == node)
     }
 
-    /// Returns the size of the values in all unanswered `Accept` calls. They may share one uplink.
+    /// Returns the size of the values in all unanswered `Accept` calls. The calls to all peers
+    /// count, because they may share the leader's uplink.
     fn in_flight_bytes(&self) -> usize {
         self.peers.iter().flat_map(|peer| &peer.in_flight).map(|(_, _, bytes)| bytes).sum()
     }
 
-    /// Removes an answered call from its acceptor's window.
+    /// Removes an answered call from the peer's window or, if the leader answered itself, from
+    /// `unsynced`.
     fn on_reply(&mut self, now: Time, origin: &PeerReply<()>) {
         if let Some(peer) = self.progress_mut(origin.from()) {
             peer.last_reply_at = now;
@@ -376,7 +378,8 @@ impl Paxos {
         }
     }
 
-    /// Pauses replication to `to` after a failed `Accept`, and asks for its health.
+    /// Pauses replication to `to` after a failed `Accept`, and sends a heartbeat to learn whether
+    /// that peer's disk is healthy.
     pub(super) fn on_accept_failed(&mut self, to: NodeId, call: CallId, fx: &mut Fx) {
         let Some(peer) = self.replication.progress_mut(to) else { return };
         let before = peer.in_flight.len();
@@ -549,8 +552,8 @@ impl Paxos {
         leader.or(self.catch_up.most_advanced.map(|(_, node)| node))
     }
 
-    /// Turns to the preferred peer after a change of leader. A fetch from the old leader may take
-    /// seconds to fail.
+    /// Abandons the fetch in flight after a change of leader, unless it went to the preferred peer.
+    /// A fetch from a dead leader may take seconds to fail.
     pub(super) fn redirect_catch_up(&mut self) {
         let preferred = self.preferred_source();
         self.catch_up.in_flight.take_if(|(_, to)| Some(*to) != preferred);

@@ -351,7 +351,8 @@ fn overlapping_majorities_agree_in_every_interleaving() {
     let (path, is_exhaustive) =
         search(&first_command_in_flight, deliveries, |world| world.acked_slot(FIRST).is_some());
     assert!(is_exhaustive);
-    // The same leader commits a second command while messages of the first are still in flight.
+    // The same leader commits a second command while messages about the first command are still in
+    // flight.
     let after_first = || replay(first_command_in_flight(), &path);
     let same_leader = || replay(after_first(), &[Choice::AppendSecond(0)]);
     let (_, is_exhaustive) =
@@ -417,7 +418,8 @@ fn node_that_needs_a_snapshot_does_not_win_the_election() {
     assert!(is_exhaustive);
 }
 
-/// Slot 1 is chosen above a gap without node 2, which then starts a different value there.
+/// Slot 0 stays unused, and slot 1 is chosen while node 2 is isolated. Node 2 then starts a
+/// different value in slot 1, and must learn the chosen one.
 #[test]
 fn value_reported_as_chosen_reaches_all_nodes() {
     let start = |text: &'static str| Request::Start(Slot(1), Bytes::from(text));

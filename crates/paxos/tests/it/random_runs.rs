@@ -59,7 +59,10 @@ pub fn check_validity(world: &World<SimCluster>) {
     let cluster = &world.system;
     for (slot, value) in cluster.checker.decisions().filter(|_| cluster.mode == Mode::Explicit) {
         let Value::Data(bytes) = value else { panic!("a no-op in slot {slot}") };
-        assert!(cluster.started.contains(&(slot, bytes.clone())), "{value:?} in slot {slot}");
+        assert!(
+            cluster.started.contains(&(slot, bytes.clone())),
+            "{value:?} was chosen in slot {slot}, but never started there"
+        );
     }
 }
 
@@ -91,7 +94,7 @@ fn log_survives_random_faults() {
         // Whether this run did enough work.
         events >= 2000 && cluster.acknowledged.len() >= 50
     });
-    assert!(did_enough_work(&runs));
+    assert!(did_enough_work(&runs), "most runs had too few events or acknowledged commands");
     assert!(
         !sim::is_soak() || sim::is_replay() || missing == [None; 7],
         "never reached: {missing:?}"

@@ -73,7 +73,7 @@ fn vote(ballot: Ballot, slot: u64) -> Accepted {
     Accepted { ballot, slot: Slot(slot), committed: Slot(0) }
 }
 
-/// Returns a page with a chosen value for each of `slots`.
+/// Returns a reply to `Fetch` with a chosen value for each of `slots`.
 fn page(slots: std::ops::Range<u64>) -> FetchReply {
     let committed = Slot(slots.end);
     let chosen = slots.map(|slot| (Slot(slot), value("v"))).collect();

@@ -456,7 +456,7 @@ fn cluster_with_short_timeout() -> SimCluster {
     cluster
 }
 
-/// Figure 8 of the Raft paper.
+/// Leaders fail with partly replicated commands, as in figure 8 of the Raft paper.
 #[test]
 fn chosen_value_survives_leader_changes() {
     let mut recovered = 0;

@@ -1,6 +1,7 @@
 //! The instance API on standalone servers with real connections and files.
 //!
-//! The API is that of the 6.824 Paxos lab: `Fate` is its Status, and `Bounds` its Min and Max.
+//! The API is that of the 6.824 Paxos lab: `Fate` corresponds to the lab's `Status`, and `Bounds`
+//! to its `Min` and `Max`.
 
 use std::{
     collections::BTreeMap,

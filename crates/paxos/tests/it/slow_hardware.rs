@@ -1,4 +1,5 @@
-//! Groups on long or narrow links and on slow disks, with the production timeouts.
+//! Groups with the production timeouts on slow disks, *long* links (high latency) and *narrow*
+//! links (low bandwidth).
 
 use std::time::Duration;
 
@@ -93,7 +94,7 @@ fn large_values_on_a_narrow_link_do_not_depose_the_leader() {
         let (mut group, leader) = start(seed, 20, 8, 1);
         let elections = group.system.elections;
         (1..=10).for_each(|request_id| group.submit(leader, request_id, large_command()));
-        // Sending each value once takes 10.5 s.
+        // Sending the ten values takes 10.5 s, so the limit leaves almost no time for resending.
         wait_until(&mut group, 12, &|group| has_delivered(group, 10));
         assert!(
             group.system.replies.values().all(|reply| matches!(reply, LocalReply::Appended(_)))

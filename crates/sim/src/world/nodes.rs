@@ -240,9 +240,9 @@ pub struct FaultStats {
 
 /// A message of at most this size skips its link's queue, as if it had a connection of its own.
 const PACKET_BYTES: u64 = 1500;
-/// The longest time that a reply waits in its link's queue.
+/// The longest time that a reply may wait in its link's queue. Beyond that, the reply is dropped.
 const MAX_REPLY_WAIT: Duration = Duration::from_secs(10);
-/// The rate of incarnations that get a twin, if the system under test provides twins.
+/// The chance that a node gets a twin when it starts, if the system under test provides twins.
 const TWIN_PER_MILLE: u64 = 40;
 
 impl<S: SystemUnderTest> World<S> {

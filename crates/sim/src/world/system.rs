@@ -52,13 +52,14 @@ pub trait SystemUnderTest {
         false
     }
 
-    /// Returns the encoded size of a message or record in bytes.
+    /// Returns the encoded size of a message or record in bytes. With the default of 0, neither
+    /// bandwidth nor the bound on unsynced bytes applies.
     fn size(&self, _payload: Payload<'_, Self::Core>) -> u64 {
         0
     }
 
     /// Returns the timeout that the real server gives `request`. On slow
-    /// [`Hardware`](crate::Hardware), it replaces the fault plan's.
+    /// [`Hardware`](crate::Hardware), this timeout replaces the fault plan's `call_timeout`.
     fn call_timeout(&self, _request: &<Self::Core as Core>::Request) -> Option<Duration> {
         None
     }

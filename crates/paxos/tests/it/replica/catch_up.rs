@@ -19,7 +19,7 @@ fn fetch_from_dead_leader_is_abandoned() {
         node.call(Some(N2), heartbeat(ballot(1, N2), 10));
         node.run_millis(100);
         node.reply(N2, is_probe, ProbeReply { committed: Slot(20), ..ProbeReply::default() });
-        // Node 2 loses power, so the call neither fails nor returns.
+        // Node 2 loses power, so the fetch sent to it neither fails nor returns.
         if is_elected {
             let ballot = node.campaign();
             node.reply(N3, is_prepare, promise(ballot, 10));
@@ -32,7 +32,7 @@ fn fetch_from_dead_leader_is_abandoned() {
 }
 
 #[test]
-fn failed_fetch_goes_to_the_next_peer_with_twice_the_time() {
+fn failed_fetch_goes_to_the_next_peer_with_twice_the_timeout() {
     let mut node = Harness::new(Mode::Append);
     node.call(Some(N3), heartbeat(ballot(1, N3), 10));
     for (peer, seconds) in [(N3, 2), (N2, 4), (N3, 8), (N2, 16), (N3, 16)] {
@@ -84,7 +84,7 @@ fn state_older_than_the_log_is_completed_from_a_peers_log() {
     );
     let offer = FetchReply { floor: Slot(5), snapshot: Some(Slot(2)), ..page(6..6) };
     let reply = node.call(Some(N3), Fetch { from: Slot(0), failures: 0 }.into());
-    assert_eq!(reply, Some(offer.into()), "the lost snapshot is not offered");
+    assert_eq!(reply, Some(offer.into()), "the node offers the older snapshot that it still has");
     for slots in [2..4, 4..5] {
         node.run_millis(10);
         node.reply(N2, is_fetch, page(slots));
@@ -95,7 +95,7 @@ fn state_older_than_the_log_is_completed_from_a_peers_log() {
 #[test]
 fn state_older_than_the_log_is_replaced_by_a_peers_snapshot() {
     let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(2), truncated_log());
-    assert_eq!(node.pre_vote(&ProbeReply::default()), None, "the others go first");
+    assert_eq!(node.pre_vote(&ProbeReply::default()), None, "the node postpones its campaign");
     node.reply(N2, is_fetch, FetchReply { floor: Slot(4), snapshot: Some(Slot(5)), ..page(6..6) });
     assert!(matches!(node.driver.outputs[..], [Output::NeedSnapshot { from: N2, upto: Slot(5) }]));
     node.call(None, Request::Install(Slot(5)));

@@ -45,7 +45,7 @@ fn slots_behave_like_btree_map() {
         let mut rng = Rng::new(seed);
         let (mut slots, mut model, mut base) = (Slots::default(), BTreeMap::new(), 0);
         for step in 0..300 {
-            // Slots within one row, and beyond the 1,024 at which storage becomes sparse.
+            // Mix nearby slots with slots over 1,024 ahead, which `Slots` stores separately.
             let span = [8, 1500, 5000][rng.below(3) as usize];
             let index = base + rng.below(span);
             match rng.below(8) {

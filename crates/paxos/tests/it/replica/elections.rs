@@ -27,7 +27,11 @@ fn leader_that_cannot_catch_up_yields() {
     assert_eq!(node.core().role().ballot(), None);
     node.driver.sent.clear();
     node.run_millis(800);
-    assert_eq!(node.recipients(is_probe), [], "the followers time out first");
+    assert_eq!(
+        node.recipients(is_probe),
+        [],
+        "the former leader starts no pre-vote before its followers time out"
+    );
 }
 
 #[test]
@@ -114,8 +118,8 @@ fn failed_prepare_is_sent_again() {
     assert_eq!(node.recipients(is_prepare), [N2, N3, N2]);
 }
 
-/// Heartbeats are answered, but the proposal is not. Another leader would not help if the cause is
-/// the size of the value or the follower's disk.
+/// Heartbeats are answered, but the proposal is not. The leader still counts as healthy if the
+/// cause is a large value or the follower's disk, because another leader would do no better.
 #[test]
 fn leader_with_stalled_proposal_reports_itself_unhealthy() {
     for (bytes, is_disk_healthy, is_healthy) in

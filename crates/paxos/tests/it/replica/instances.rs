@@ -16,7 +16,8 @@ fn waiting_forwards_are_bounded() {
     let limited = Config { max_undecided_slots: 4, ..config(Mode::Explicit) };
     let mut node = Harness::recover(limited, Vec::new());
     let ballot = node.campaign();
-    // The leader has to fetch these slots, so it neither proposes nor replies.
+    // Node 2 has committed slots 0 to 9. A `Forward` for one of them must wait until the leader has
+    // fetched the value.
     node.reply(N2, is_prepare, promise(ballot, 10));
     for slot in (0..10).cycle().take(50) {
         for peer in [N2, N3] {
@@ -28,7 +29,11 @@ fn waiting_forwards_are_bounded() {
     node.run_millis(10);
     node.reply(N2, is_fetch, page(0..1));
     let chosen = Reply::from(ForwardReply::Chosen(Slot(0), value("v")));
-    assert_eq!(node.driver.replies, [(81, chosen.clone()), (82, chosen)], "the latest calls");
+    assert_eq!(
+        node.driver.replies,
+        [(81, chosen.clone()), (82, chosen)],
+        "only the latest Forward of each peer gets the value"
+    );
 }
 
 #[test]
@@ -61,8 +66,9 @@ fn values_reported_as_chosen_are_announced_without_new_votes() {
     assert_eq!(heartbeat.watermark.ranges, [(Slot(1), Slot(5)), (Slot(7), Slot(8))]);
 }
 
-/// The follower never learns slot 0. Compares the fastest of the first and of the last hundred slots,
-/// which other load on the machine hardly affects.
+/// The follower never learns slot 0. The test compares the time per slot in the first and the last
+/// hundred slots. It takes the minimum of each hundred, which other load on the machine hardly
+/// affects.
 #[test]
 fn timing_cost_of_a_slot_does_not_grow_above_a_gap() {
     for mode in [Mode::Explicit, Mode::Append] {
@@ -91,6 +97,6 @@ fn timing_cost_of_a_slot_does_not_grow_above_a_gap() {
         assert!(follower.core().acceptor().chosen(Slot(9_999)).is_some());
         let [first, last] =
             [&times[..100], &times[9_900..]].map(|part| *part.iter().min().expect("times"));
-        assert!(last < first * 5, "{mode:?}: from {first:?} to {last:?}");
+        assert!(last < first * 5, "{mode:?}: the time per slot grew from {first:?} to {last:?}");
     }
 }

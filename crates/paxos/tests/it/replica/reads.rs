@@ -1,4 +1,5 @@
-//! Reads during a change of leader. In a group of five, one reply is only half of the confirmation.
+//! Reads during a change of leader. The group has five nodes, so a read needs heartbeat replies
+//! from two peers. With one reply it is *half confirmed*.
 
 use super::*;
 
@@ -24,6 +25,7 @@ fn read(node: &mut Harness) -> u64 {
     node.last_request_id
 }
 
+/// Delivers a heartbeat reply from each of `peers`.
 fn confirm(node: &mut Harness, peers: &[u16], ballot: Ballot, read_seq: u64) {
     for peer in peers {
         node.reply(NodeId(*peer), is_heartbeat, heartbeat_reply(ballot, read_seq));
@@ -59,7 +61,8 @@ fn read_does_not_join_a_round_that_has_started() {
     assert_eq!(node.reply_to(second), Some(ready(0)));
 }
 
-/// Each ballot numbers its rounds from 1. Node 2's old reply arrives in time, and two others late.
+/// `read_seq` restarts at 1 with each ballot, so replies to the old ballot carry the number that
+/// the new read waits for. Node 2 replies before the change of ballot, and nodes 4 and 5 after it.
 #[test]
 fn replies_to_an_earlier_ballot_do_not_confirm_a_read() {
     let (mut node, old) = leader_of_five(&[]);

@@ -166,7 +166,8 @@ fn promise_and_later_votes_survive_truncation() {
     }
 }
 
-/// Otherwise the vote that lost would count as chosen after a restart.
+/// If the fetched value were not saved, recovery would find only the older vote in a committed
+/// slot, and take its value for the chosen one.
 #[test]
 fn fetched_value_replaces_an_older_vote_on_disk() {
     let mut node = Harness::new(Mode::Append);
@@ -181,7 +182,7 @@ fn fetched_value_replaces_an_older_vote_on_disk() {
 }
 
 #[test]
-fn repeated_requests_wait_for_the_first_ones_record() {
+fn reply_to_a_duplicate_request_also_waits_for_the_sync() {
     for request in [prepare(ballot(1, N2)), accept(ballot(1, N2), 0, "v")] {
         let mut node = Harness::new(Mode::Append);
         node.auto_sync = false;
@@ -205,7 +206,7 @@ fn leader_proposes_and_announces_only_above_committed_slots() {
     assert!(matches!(node.proposals()[..], [(Slot(5), _), (Slot(8), _)]));
     node.reply(N2, is_accept, vote(ballot, 8));
     node.driver.sent.clear();
-    node.run_millis(5); // An idle leader does not wait for its next regular heartbeat.
+    node.run_millis(5); // After `commit_linger`, a heartbeat announces the chosen slot.
     let watermark = Watermark { start: Slot(8), end: Slot(9), ranges: Vec::new() };
     assert_eq!(
         node.driver.sent[0].2,
