@@ -123,7 +123,6 @@ impl Paxos {
         if delivered < acceptor.floor && members.len() == 1 {
             return Err(ConfigError::LogTruncated { floor: acceptor.floor, applied });
         }
-        // The snapshot that the last checkpoint names may have been replaced or damaged since.
         let snapshot = (applied > Slot(0)).then_some(applied);
         Ok(Self {
             members,

@@ -578,8 +578,6 @@ pub enum Record {
         floor: Slot,
         /// The end of the committed prefix.
         committed: Slot,
-        /// The end (exclusive) of the application's snapshot, if it has one.
-        snapshot: Option<Slot>,
     },
 }
 

@@ -181,7 +181,7 @@ impl AcceptorState {
                     self.on_entry_chosen(*slot);
                 }
             }
-            Record::Checkpoint { promised, floor, committed, .. } => {
+            Record::Checkpoint { promised, floor, committed } => {
                 self.promised = self.promised.max(*promised);
                 self.truncate_below(*floor);
                 self.commit_up_to(*committed);

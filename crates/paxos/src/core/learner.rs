@@ -301,7 +301,6 @@ impl Paxos {
             promised: self.acceptor.promised,
             floor: self.acceptor.floor,
             committed: self.acceptor.committed,
-            snapshot: self.snapshot,
         });
         fx.truncate_log(self.record_index.first_needed(lsn));
     }

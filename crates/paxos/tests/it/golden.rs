@@ -27,8 +27,8 @@ fn records_match_golden_bytes() {
         Record::Accepted { ballot, slot, value: data(), committed },
         Record::Accepted { ballot, slot: Slot(0), value: Value::Noop, committed: Slot(0) },
         Record::Learned { slot, value: data() },
-        Record::Checkpoint { promised: ballot, floor: Slot(4), committed, snapshot: Some(Slot(4)) },
-        Record::Checkpoint { promised: Ballot::NONE, floor: Slot(4), committed, snapshot: None },
+        Record::Checkpoint { promised: ballot, floor: Slot(4), committed },
+        Record::Checkpoint { promised: Ballot::NONE, floor: Slot(4), committed },
     ];
     let variants = sim::variants!(Record:
         "promised" => Record::Promised { .. },

@@ -449,12 +449,7 @@ fn write_initial_state(mut storage: Storage, state: &State) -> io::Result<()> {
     let floor = state.applied;
     let id = SnapshotId { stream: StreamId(0), index: floor.0 };
     storage.snapshots.save(&id, state.to_payload().into_payload())?;
-    let checkpoint = Record::Checkpoint {
-        promised: Ballot::NONE,
-        floor,
-        committed: floor,
-        snapshot: Some(floor),
-    };
+    let checkpoint = Record::Checkpoint { promised: Ballot::NONE, floor, committed: floor };
     let mut bytes = Vec::new();
     record::encode(&checkpoint, &mut bytes);
     storage.log.append(&bytes);

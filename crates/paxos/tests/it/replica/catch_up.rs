@@ -7,7 +7,7 @@ use paxos::{ConfigError, Fetch};
 fn truncated_log() -> Vec<Record> {
     let (promised, floor) = (ballot(1, N2), Slot(5));
     vec![
-        Record::Checkpoint { promised, floor, committed: floor, snapshot: Some(floor) },
+        Record::Checkpoint { promised, floor, committed: floor },
         Record::Learned { slot: floor, value: value("v") },
     ]
 }

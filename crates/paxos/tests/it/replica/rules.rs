@@ -167,7 +167,7 @@ fn promise_and_later_votes_survive_truncation() {
 }
 
 /// If the fetched value were not saved, recovery would find only the older vote in a committed
-/// slot, and take its value for the chosen one.
+/// slot. It would take the value of that vote for the chosen one.
 #[test]
 fn fetched_value_replaces_an_older_vote_on_disk() {
     let mut node = Harness::new(Mode::Append);
