@@ -85,7 +85,7 @@ pub enum OpenError {
     },
     /// Acknowledged records are corrupt or missing. The log was not truncated.
     #[error(
-        "acknowledged data is corrupt in {dir}: {corruption}; nothing was changed: run `synod wal verify`, then restore the file or replace the node"
+        "acknowledged data is corrupt in {dir}: {corruption}; nothing was changed: run `synod wal verify`, and do not start the node from an older copy"
     )]
     Corrupt {
         /// Data directory.

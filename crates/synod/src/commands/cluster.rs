@@ -184,11 +184,11 @@ pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliEr
             let plan = admin.master.overview().await?.rebalance_plan;
             let moves =
                 plan.map_err(|reason| shardmaster::Error::from(Refusal::NoRebalance(reason)))?;
-            for (shard, to) in moves {
+            let printed = moves.into_iter().try_for_each(|(shard, to)| {
                 let text = format!("{shard} to {to}");
-                output::print_result(format, &json!({"shard": shard.0, "to": to.0}), &text, &text)?;
-            }
-            if dry_run { Ok(()) } else { admin.reconfigure(Change::Rebalance, false).await }
+                output::print_result(format, &json!({"shard": shard.0, "to": to.0}), &text, &text)
+            });
+            if dry_run { printed } else { admin.reconfigure(Change::Rebalance, false).await }
         }
         ClusterCommand::Init { shards, scheme } => {
             let scheme = match scheme {

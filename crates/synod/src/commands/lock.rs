@@ -237,11 +237,8 @@ async fn run_with(flags: &WithFlags, format: Format) -> Result<(), CliError> {
         );
     }
     let (code, loss) = outcome?;
-    if format == Format::Json {
-        output::print_json(
-            &json!({"name": name, "exit": code, "held_throughout": loss.is_none()}),
-        )?;
-    }
+    let report = json!({"name": name, "exit": code, "held_throughout": loss.is_none()});
+    let printed = output::print_if_json(format, &report);
     if let Some(reason) = loss {
         let message = format!("the command may have run without the lock on `{name}`: {reason}");
         if code == 0 {
@@ -250,7 +247,7 @@ async fn run_with(flags: &WithFlags, format: Format) -> Result<(), CliError> {
         eprintln!("synod: {message}");
     }
     crate::logging::flush();
-    if code == 0 { Ok(()) } else { std::process::exit(code) }
+    if code == 0 { printed } else { std::process::exit(code) }
 }
 
 /// Returns the command's exit code, and the reason if the lock may not have been held throughout.

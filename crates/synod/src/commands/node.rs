@@ -55,7 +55,7 @@ pub(crate) struct InitFlags {
 #[derive(Args)]
 pub struct NodeFlags {
     /// Use this data directory, created by `synod init` or --bootstrap. After the first start,
-    /// it supplies the id and the addresses.
+    /// the directory supplies the id, the addresses and the size limits.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// Create the data directory first. Fails if it already holds a node.
@@ -292,6 +292,8 @@ impl ReplicaFlags {
             ("id", Some(self.id.to_string())),
             ("peers", Some(self.peers.to_string())),
             ("listen", self.listen.as_ref().map(|listen| listen.0.to_string())),
+            ("snapshot-bytes", self.snapshot_bytes.map(|bytes| bytes.to_string())),
+            ("quota-bytes", self.quota_bytes.map(|bytes| bytes.to_string())),
         ]
     }
 

@@ -186,8 +186,14 @@ impl Shell {
                 Ok(Continue(())) if !text.is_empty() => {}
                 // `quit`, or the end of the input.
                 Ok(_) => break,
-                // A silent error, such as a closed output pipe, ends even a --keep-going script.
-                Err(error) if error.message.is_empty() => return Err(error),
+                // The output pipe is closed. This ends even a --keep-going script.
+                Err(error) if error.exit == Exit::Ok => {
+                    if blocking(read_command).await?.is_empty() {
+                        break;
+                    }
+                    let message = format!("standard output is closed: stopped after line {line}");
+                    return Err(CliError::new(Exit::Unknown, message));
+                }
                 Err(CliError { exit, message }) => {
                     CliError::new(exit, format!("line {line}: {message}")).report();
                     result = result.and(Err(CliError::silent(exit)));

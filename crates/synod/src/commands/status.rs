@@ -160,11 +160,19 @@ async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> 
         for (group, result) in
             join_all(map.groups.keys().copied().chain(draining).map(inspect)).await
         {
+            let gid = group.gid;
             groups.push(group);
             if let Some(shardkv::QueryResult::Overview(own)) =
                 result.as_ref().and_then(Codec::decode)
             {
                 served.extend(own.serving.iter().map(|(shard, _)| *shard));
+                // The group once reported its join as installed, but no longer knows of the join.
+                if let (Some(overview), Some(info)) = (&overview, map.groups.get(&gid))
+                    && overview.installed.get(&gid) >= Some(&info.joined_at)
+                    && own.config < info.joined_at
+                {
+                    counts.lost += map.shards_of(gid).count();
+                }
             }
         }
         counts.unassigned = map.shards_of(Gid::NONE).count();
@@ -314,7 +322,10 @@ fn pb_reports(
         let details = status.as_ref().map(|status| {
             let details = &status.server;
             let syncs = status.log.as_ref().map_or(0, |log| log.syncs);
-            let role = format!("{:?}", details.role).to_lowercase();
+            let role = match details.role {
+                pbservice::ServerRole::PairedPrimary => "paired".to_owned(),
+                role => format!("{role:?}").to_lowercase(),
+            };
             let state =
                 row![role, details.view.number, details.keys, details.bytes, details.sessions];
             (json!(status), [state, row![details.last.0, details.acked.0, syncs]].concat())

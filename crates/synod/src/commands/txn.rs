@@ -1,6 +1,6 @@
 //! `synod txn`: runs, inspects and resolves transactions.
 
-use std::path::PathBuf;
+use std::{collections::BTreeSet, path::PathBuf};
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use crate::{
     flags::{Format, StoreFlags, StoreKind},
     line_editor::split_commands,
     output::{self, row},
-    store::StoreAddr,
+    store::{Connections, StoreAddr},
 };
 
 /// The arguments of `synod txn`.
@@ -64,9 +64,8 @@ pub(crate) enum TxnCommand {
 }
 
 pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError> {
-    let client = StoreAddr::from_flags(StoreKind::Shard, &flags.store_flags)
-        .await?
-        .client(flags.store_flags.timeout());
+    let store_addr = StoreAddr::from_flags(StoreKind::Shard, &flags.store_flags).await?;
+    let client = store_addr.client(flags.store_flags.timeout());
     let client = client.txn_client()?;
     match &flags.command {
         TxnCommand::Run { steps, file } => {
@@ -84,7 +83,7 @@ pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError
         TxnCommand::Resolve { handle } => {
             print_status(handle, client.resolve(handle).await?, format)
         }
-        TxnCommand::Pending => print_pending(client, format).await,
+        TxnCommand::Pending => print_pending(client, &store_addr, format).await,
     }
 }
 
@@ -231,15 +230,33 @@ fn print_status(
 }
 
 /// Prints the prepared transactions of each group that answers.
-async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> {
+async fn print_pending(
+    client: &Client,
+    store_addr: &StoreAddr,
+    format: Format,
+) -> Result<(), CliError> {
     let store = client.store();
+    let mut map = store.latest_map().await?;
+    // A group that has left holds transactions while it is draining. After that it may be down.
+    let seed = std::process::id().into();
+    if !map.removed.is_empty()
+        && let Connections::Shard(connections) = store_addr.connect(seed)
+    {
+        let mut master = shardmaster::Client::new(connections.master().clone(), seed);
+        master.timeout = store.timeout;
+        if let Ok(overview) = master.overview().await {
+            let draining = overview.draining_groups();
+            map.removed.retain(|gid, _| draining.contains(gid));
+        }
+    }
+    let gids = BTreeSet::from_iter(map.groups.into_keys().chain(map.removed.into_keys()));
     let (mut rows, mut silent) = (Vec::new(), Vec::new());
     let query = |gid| {
         let (store, request) = (store.clone(), ShardRequest::GroupQuery(gid, Query::PreparedTxns));
         (gid, tokio::spawn(async move { store.request(request).await }))
     };
     // Start all queries before waiting for the first.
-    let queries = Vec::from_iter(store.latest_map().await?.groups.into_keys().map(query));
+    let queries = Vec::from_iter(gids.into_iter().map(query));
     for (gid, query) in queries {
         let reply = query.await.expect("a query does not panic");
         let Ok(ShardReply::QueryResult(QueryResult::PreparedTxns(prepared))) = reply else {

@@ -4,6 +4,7 @@
 
 use std::{
     fmt::Debug,
+    io::ErrorKind,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -48,8 +49,7 @@ pub(crate) enum WalCommand {
         #[arg(long, env = "SYNOD_STREAM")]
         stream: Option<u32>,
     },
-    /// Check the log and list its streams and snapshots. Exits with 1 on corruption; a torn tail is
-    /// not an error.
+    /// Check the log and the snapshots. Exits with 1 on corruption; a torn tail is not an error.
     #[command(after_help = "Example:\n  synod wal verify data/1")]
     Verify {
         /// Read this data directory. The node may be running.
@@ -121,7 +121,7 @@ fn describe_verdict(dir: &Path, report: &Report) -> Result<String, CliError> {
              acknowledged"
         )),
         Verdict::Corrupt(corruption) => {
-            let hint = "restore the file from a copy, or replace the node";
+            let hint = "treat its disk as lost, and do not start it from an older copy";
             let message = format!("the log in {} is corrupt: {corruption}; {hint}", dir.display());
             Err(CliError::new(Exit::CheckFailed, message))
         }
@@ -141,6 +141,7 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
     ];
     let store = SnapshotStore::new(Arc::new(RealDisk::read_only(dir)));
     let mut streams = Vec::new();
+    let mut damage = None;
     for &StreamReport { stream, first_lsn, records, live_bytes } in &report.streams {
         lines.push(format!(
             "{stream}: {records} records from {}, {live_bytes} live bytes",
@@ -148,30 +149,44 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
         ));
         let mut snapshots = Vec::new();
         for snapshot in store.list(stream)? {
-            let state = store
-                .read(&snapshot, |_, _| ())
-                .map_or_else(|error| error.to_string(), |_| "intact".into());
+            let state = match store.read(&snapshot, |_, _| ()) {
+                Ok(()) => "intact".to_owned(),
+                // The running node has deleted the file since it was listed.
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                Err(error) => {
+                    // The log continues from the newest snapshot, which is listed first.
+                    if snapshots.is_empty() {
+                        damage = Some((snapshot.file_name(), error.to_string()));
+                    }
+                    error.to_string()
+                }
+            };
             lines.push(format!("  snapshot below slot {}: {state}", snapshot.index));
             snapshots.push(json!({"below": snapshot.index, "state": state}));
         }
         streams.push(json!({"stream": stream.0, "first": first_lsn.0, "records": records,
             "live_bytes": live_bytes, "snapshots": snapshots}));
     }
+    let summary = describe_verdict(dir, &report).and_then(|summary| {
+        let Some((file, reason)) = &damage else { return Ok(summary) };
+        let hint = "to restart, the node may need a snapshot from a peer";
+        let message = format!("{} is corrupt ({reason}): {hint}", dir.join(file).display());
+        Err(CliError::new(Exit::CheckFailed, message))
+    });
     if format != Format::Json {
-        return output::print_line(format!(
-            "{}\n{}",
-            describe_verdict(dir, &report)?,
-            lines.join("\n")
-        ));
+        return output::print_line(format!("{}\n{}", summary?, lines.join("\n")));
     }
-    let (verdict, location) = match &report.verdict {
-        Verdict::Clean => ("clean", json!(null)),
-        Verdict::TornTail { file, offset } => ("torn", json!({"file": file, "offset": offset})),
-        Verdict::Corrupt(corruption) => {
+    let (verdict, location) = match (&report.verdict, damage) {
+        (Verdict::Corrupt(corruption), _) => {
             ("corrupt", json!({"file": corruption.file, "offset": corruption.offset}))
         }
+        (_, Some((file, _))) => ("corrupt", json!({"file": file})),
+        (Verdict::Clean, None) => ("clean", json!(null)),
+        (Verdict::TornTail { file, offset }, None) => {
+            ("torn", json!({"file": file, "offset": offset}))
+        }
     };
-    output::print_json(&json!({
+    let printed = output::print_json(&json!({
         "verdict": verdict,
         "location": location,
         "node": node,
@@ -183,8 +198,8 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
         "position": position,
         "live_bytes": report.live_bytes(),
         "streams": streams,
-    }))?;
-    describe_verdict(dir, &report).map(drop)
+    }));
+    summary.and(printed)
 }
 
 fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), CliError> {

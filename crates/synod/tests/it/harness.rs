@@ -3,7 +3,9 @@
 use std::{
     fs,
     io::{Seek, Write},
+    net::Shutdown,
     ops::{Deref, DerefMut},
+    os::{fd::OwnedFd, unix::net::UnixStream},
     path::{Path, PathBuf},
     process::{Child, ChildStdin, Command, Output, Stdio},
     time::{Duration, Instant},
@@ -193,6 +195,17 @@ impl TestCluster {
 
     pub(crate) fn run(&self, line: &str) -> Output {
         self.command(line).output().unwrap()
+    }
+
+    /// Runs a command whose output nothing reads, as in `synod ... | head -0`.
+    pub(crate) fn run_with_closed_stdout(&self, line: &str, input: &str) -> Output {
+        let (stdin, mut writer) = std::io::pipe().unwrap();
+        writer.write_all(input.as_bytes()).unwrap();
+        drop(writer);
+        // Unlike a pipe, a socket that is shut down stays closed if another test forks meanwhile.
+        let (stdout, _) = UnixStream::pair().unwrap();
+        stdout.shutdown(Shutdown::Write).unwrap();
+        self.command(line).stdin(stdin).stdout(OwnedFd::from(stdout)).output().unwrap()
     }
 
     /// Runs a command with this standard input.

@@ -188,3 +188,17 @@ fn client_learns_the_group_from_one_address() {
         "127.0.0.1:1",
     );
 }
+
+#[test]
+fn quota_survives_restart_with_only_data() {
+    let mut host = TestCluster::unstarted(Topology::Kv);
+    host.peers.0.retain(|node, _| *node == NODES[0]);
+    let line = "kv --id 1 --data node-1 --bootstrap --quota-bytes 1000";
+    let node = BackgroundProcess::start(&mut host.command(line));
+    let put = format!("put k {}", "v".repeat(2000));
+    let is_full = |host: &TestCluster| stderr(&host.run(&put)).contains("out of space");
+    wait_until("the quota is reached", || is_full(&host));
+    drop(node);
+    let _node = restart(&mut host, "kv", NODES[0]);
+    wait_until("the quota applies again", || is_full(&host));
+}

@@ -48,6 +48,7 @@ fn lock_with_forwards_token_and_exit_code_and_releases() {
     let report = json!({"name": "k", "exit": 0, "held_throughout": true});
     assert_eq!(json_lines(&service.run_ok("lock with k -o json -- true"))[0], report);
     assert_eq!(exit_code(&service.run("lock with k -- sh -c 'exit 7'")), 7);
+    assert_eq!(exit_code(&service.run_with_closed_stdout("lock with k -o json -- false", "")), 1);
     assert_eq!(
         exit_code(&service.run("lock with k --lock-delay 1h -- sh -c 'kill -9 $$'")),
         128 + 9

@@ -92,6 +92,7 @@ fn pb_store_supports_only_basic_commands() {
             .iter()
             .all(|role| status.iter().any(|node| node["server"]["role"] == *role))
     });
+    store.wait_for_status("\tpaired\t");
     check_limits(&store, pbservice::MAX_VALUE);
     for line in ["cas k v --if-absent", "mget k", "mset k v", "scan", "snapshot save f"] {
         assert_fails(&store.run(line), EXIT_USAGE, "a primary/backup store does not support");

@@ -3,8 +3,8 @@
 use std::{fs, os::unix::fs::PermissionsExt};
 
 use crate::harness::{
-    BackgroundProcess, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_USAGE, TestCluster, assert_fails,
-    assert_ok, command, json_lines, stderr, wait_until,
+    BackgroundProcess, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, EXIT_USAGE, TestCluster,
+    assert_fails, assert_ok, command, json_lines, stderr, wait_until,
 };
 
 #[test]
@@ -33,6 +33,9 @@ fn script_stops_at_first_failure() {
         assert_fails(&script(text), exit, message);
     }
     assert_fails(&store.run_with_stdin("shell", b"put l 1\nget \xFF\n"), EXIT_USAGE, "UTF-8");
+    assert_ok(&store.run_with_closed_stdout("shell", "get k\n"));
+    let cut_short = store.run_with_closed_stdout("shell", "get k\nput k 4\n");
+    assert_fails(&cut_short, EXIT_UNKNOWN, "stopped after line 1");
     store.wait_for_status("healthy");
     let json = json_lines(&assert_ok(&script("output json\nget k\n\\status\n")));
     assert!(json[0]["value"] == "3" && json[4]["healthy"] == true, "{json:?}");

@@ -78,9 +78,7 @@ fn exit_code_tells_whether_store_serves() {
     store.kill(NODES[1]).unwrap();
     let waiting = BackgroundProcess::start(&mut store.command("status --wait 1m"));
     assert_fails(&store.run("status --wait 300ms"), EXIT_CHECK_FAILED, "not serving: no majority");
-    // As in `synod status | head -0`.
-    let closed = std::io::pipe().unwrap().1;
-    let output = store.command("status").stdout(closed).output().unwrap();
+    let output = store.run_with_closed_stdout("status", "");
     assert_fails(&output, EXIT_CHECK_FAILED, "not serving");
     store.start(NODES[0]).unwrap();
     assert_eq!(waiting.wait_for_exit().0, 0);
@@ -95,4 +93,16 @@ fn nodes_are_listed_while_shardmaster_has_no_majority() {
     for row in ["\nmaster\t1\tunreachable", "\nmaster\t3\t", "\n2\t13\t"] {
         assert!(stdout(&output).contains(row), "{}", stdout(&output));
     }
+}
+
+#[test]
+fn group_created_again_on_empty_disks_raises_alarm() {
+    let mut store = start_two_groups();
+    let nodes = [11, 12, 13].map(NodeId);
+    nodes.iter().for_each(|node| store.kill(*node).unwrap());
+    for node in nodes {
+        std::fs::remove_dir_all(store.data_dir(node)).unwrap();
+        store.start(node).unwrap();
+    }
+    store.wait_for_status("alarm: the group of 256 shards has lost its data");
 }

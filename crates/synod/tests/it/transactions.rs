@@ -48,10 +48,14 @@ fn pending_lists_reachable_groups_while_one_is_away() {
     // The keys cover both shards.
     let steps: String = (0..16).map(|key| format!("put key{key} v\n")).collect();
     assert_eq!(exit_code(&store.run_with_stdin("txn run --timeout 2000", steps)), EXIT_UNKNOWN);
-    wait_until("group 2 lists the transaction", || {
+    let is_listed = || {
         let output = store.run("txn pending --timeout 500 -o json");
         assert_eq!(exit_code(&output), EXIT_ENVIRONMENT);
         stderr(&output).contains("group 1 did not answer")
             && stdout(&output).contains(r#""group":2"#)
-    });
+    };
+    wait_until("group 2 lists the transaction", is_listed);
+    // Group 2 cannot hand its shard over to the dead group, so it keeps the transaction.
+    store.run_ok("cluster leave --group 2");
+    wait_until("the draining group lists the transaction", is_listed);
 }

@@ -58,7 +58,9 @@ fn verify_distinguishes_corruption_from_torn_tail() {
     let file = fs::File::options().write(true).open(data.join(name)).unwrap();
     // Damage to an early record is corruption, because later records prove that it was durable.
     file.write_all_at(b"damage", records[1]["offset"].as_u64().unwrap()).unwrap();
-    assert_fails(&store.run(&verify), EXIT_CHECK_FAILED, "is corrupt");
+    assert_fails(&store.run(&verify), EXIT_CHECK_FAILED, "do not start it from an older copy");
+    let unread = store.run_with_closed_stdout(&format!("{verify} -o json"), "");
+    assert_fails(&unread, EXIT_CHECK_FAILED, "is corrupt");
     assert_fails(&store.run(&dump), EXIT_CHECK_FAILED, name);
     let output = store.run(&format!("{verify} -o json"));
     assert_fails(&output, EXIT_CHECK_FAILED, "is corrupt");
@@ -130,4 +132,14 @@ fn saved_store_is_restored_as_new_cluster() {
         }
     }
     assert_eq!(new.run_json(&format!("snapshot save rescued --from {from:?}"))["keys"], 2);
+}
+
+#[test]
+fn verify_fails_if_newest_snapshot_is_corrupt() {
+    let store = TestCluster::kv();
+    store.run_ok("put k v");
+    let index = store.run_json("snapshot save saved --node 1")["slot"].as_u64().unwrap();
+    let name = wal::SnapshotId { stream: wal::StreamId(0), index }.file_name();
+    fs::write(store.data_dir(NODES[0]).join(&name), "damage").unwrap();
+    assert_fails(&store.run("wal verify node-1"), EXIT_CHECK_FAILED, &name);
 }

@@ -19,7 +19,7 @@ pub enum State {
     Degraded,
     /// Some or all requests fail.
     NotServing,
-    /// The replicas have different states, or a node is out of space.
+    /// The replicas have different states, a group has lost its data, or a node is out of space.
     Alarm,
 }
 
@@ -177,6 +177,8 @@ fn out_of_space(NodeId(node): NodeId) -> String {
 pub struct ShardCounts {
     /// The shards that the configuration assigns to no group.
     pub unassigned: usize,
+    /// The shards assigned to a group whose nodes were all created again with empty directories.
+    pub lost: usize,
     /// The shards that no group was seen to serve. Each migration has such a moment.
     pub unserved: usize,
     /// The shards that their new owner has not installed yet, if the shardmaster has replied.
@@ -201,6 +203,11 @@ pub fn of_sharded(groups: &[Group], shards: ShardCounts) -> Health {
     }
     if shards.unassigned > 0 {
         findings.push((State::NotServing, format!("{} shards have no group", shards.unassigned)));
+    }
+    if shards.lost > 0 {
+        let hint = "start its nodes with their original --data";
+        let text = format!("the group of {} shards has lost its data: {hint}", shards.lost);
+        findings.push((State::Alarm, text));
     }
     if findings.is_empty() {
         let tolerated = groups.iter().map(Group::tolerated).min().unwrap_or_default();
