@@ -115,7 +115,8 @@ fn node_directory(mut matches: &ArgMatches) -> Option<(String, &PathBuf)> {
     Some((service, matches.try_get_one("data").ok()??))
 }
 
-/// Adds the settings in `file`, which was read from `path`, that `args` and the environment lack.
+/// Adds each setting in `file` to `args`, unless `args` or the environment already sets it. `path`
+/// names the file in errors.
 fn insert_settings(
     root: &mut Command,
     parse_leniently: &mut dyn FnMut(&[OsString]) -> ArgMatches,

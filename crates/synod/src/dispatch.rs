@@ -49,7 +49,7 @@ fn run() -> Result<(), CliError> {
     }
 
     let (matches, typed) = config::parse(cli::command(), std::env::args_os().collect())?;
-    // These commands serve requests or renew a lease, so they must never wait for their log.
+    // These commands serve requests or renew a lease, so they must never block on standard error.
     if let Some("kv" | "master" | "shard" | "view" | "pb" | "lock") = matches.subcommand_name() {
         logging::write_in_background()?;
     }

@@ -14,17 +14,17 @@ use crate::{
     error::{CliError, Exit},
 };
 
-/// The time that nodes get to tell their cluster. A hung node delays each command by this much.
+/// The time limit for a node to report its cluster id. A hung node delays each command this long.
 const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_millis(100);
 /// The delay before asking again when no node has replied.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A client's way to a group.
+/// The addresses through which a client reaches a group.
 #[derive(Clone, Debug)]
 pub enum Endpoints {
     /// The nodes to use: `1=db1:7001,2=db2:7001`.
     Nodes(Addresses),
-    /// Addresses to ask for the group's nodes: `db1:7001,db2:7001`.
+    /// Addresses without ids. The first to reply lists the group's nodes: `db1:7001,db2:7001`.
     Seeds(Vec<Addr>),
 }
 

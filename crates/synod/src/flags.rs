@@ -31,7 +31,8 @@ pub enum StoreKind {
     Shard,
 }
 
-/// Returns the kind of store that the `typed` flags name, if any. `store` is the `--store` setting.
+/// Returns the kind of store that the flags `typed` on the command line imply, if any. `store` is
+/// the value of `--store`.
 ///
 /// A typed address must win over exported settings, which may describe a different store.
 pub(crate) fn typed_store(typed: &[Id], store: StoreKind) -> Result<Option<StoreKind>, CliError> {

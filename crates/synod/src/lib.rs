@@ -31,8 +31,8 @@
 //! [`commands::node`] runs servers, and [`store`] is the client for all kinds of store. [`testbed`]
 //! runs the local clusters of `demo`, `chaos` and `bench`. This crate contains no protocol logic.
 
-/// Replaces `std::eprintln!`, which panics if standard error is closed, and blocks a node if it is
-/// not read.
+/// Replaces `std::eprintln!`, which panics if standard error is closed, and blocks if nothing
+/// reads standard error.
 macro_rules! eprintln {
     ($($arguments:tt)*) => {
         $crate::logging::write_line((format!($($arguments)*) + "\n").as_bytes())

@@ -18,7 +18,7 @@ use crate::{
     output,
 };
 
-/// The file's name. It has the format of a `--config` file, with the additional key `service`.
+/// The settings file. It has the format of a `--config` file, with the additional key `service`.
 const FILE_NAME: &str = "settings.toml";
 const SERVICE_KEY: &str = "service";
 

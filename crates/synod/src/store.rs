@@ -124,7 +124,7 @@ pub enum Connections {
 }
 
 impl Connections {
-    /// Deletes the keys that begin with `prefix`, not atomically, and returns their number.
+    /// Deletes the keys that begin with `prefix`, not atomically, and returns the count.
     pub(crate) async fn delete_prefix(
         &self,
         prefix: Bytes,

@@ -31,7 +31,7 @@ use crate::{
 const CLIENTS_PER_CONNECTION: u16 = 64;
 /// The time limit for a request, including retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The prefix of all keys and locks, which keeps them apart from the user's.
+/// The prefix of all keys and locks, which keeps them apart from the user's own keys and locks.
 const KEY_PREFIX: &str = "synod-bench/";
 /// The default of `--groups`.
 const DEFAULT_GROUPS: u32 = 3;
@@ -82,8 +82,9 @@ pub(crate) struct BenchFlags {
     /// Run this workload.
     #[arg(value_enum, default_value_t = WorkloadKind::Put, value_name = "WORKLOAD")]
     workload: WorkloadKind,
-    /// Measure a running store, given by its replicas or its shardmaster. Writes keys with the
-    /// prefix `synod-bench/`, even for the workload `get`, and deletes them after the run.
+    /// Measure a running store, given by its replicas or, with --store shard, its shardmaster.
+    /// Writes keys with the prefix `synod-bench/`, even for the workload `get`, and deletes them
+    /// after the run.
     #[arg(long, conflicts_with_all = ["groups", "shards", "colocated", "round_trip"])]
     peers: Option<Addresses>,
     /// Start a sharded store with this many groups of three replicas [default: 3].

@@ -85,7 +85,8 @@ async fn kill_new_group(
     let join = cluster::join_change(&testbed.nodes, GROUPS..=GROUPS);
     let mut master = cluster::master_client(store);
 
-    // The group takes no shard over, so the store must stay available and get rid of it.
+    // The group is dead before it can take over a shard. So the store must stay available, and
+    // the group must be able to leave while it is down.
     testbed.kill(&replicas, &format!("all of {gid}, as it joins"))?;
     master.change(join.clone()).await?;
     sleep(random_duration(&mut rng, DOWNTIME_MS)).await;

@@ -153,7 +153,7 @@ pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliEr
         ClusterCommand::Members => admin.print_members().await,
         ClusterCommand::Config { number } => admin.print_config(number.map(ConfigNum)).await,
         ClusterCommand::Join { group, peers, wait } => {
-            // Learn the shardmaster's cluster first, so that a group of another one is refused.
+            // Learn the shardmaster's cluster first, so that a group of another cluster is refused.
             admin.master.map(None).await?;
             let joining = admin.prepare_join(group, peers).await?;
             admin.reconfigure(Change::Join(joining), wait).await
@@ -343,8 +343,8 @@ impl Admin {
     }
 
     /// Returns the configuration in which the last of `gids` left, so that a repeated `leave
-    /// --drain` can wait for it. Unless all have left, fails with an error about `absent`, the
-    /// group that the shardmaster did not find.
+    /// --drain` can wait for it. Fails if one of `gids` is not listed as having left. The error
+    /// then names `absent`, the group that the shardmaster did not find.
     async fn find_leave_config(
         &mut self,
         gids: &BTreeSet<Gid>,
@@ -363,8 +363,8 @@ impl Admin {
         })
     }
 
-    /// Checks that a group has a leader, consists of `peers`, and does not belong to another
-    /// shardmaster.
+    /// Checks that a group has a leader, consists of `peers`, and has no newer configuration than
+    /// the shardmaster.
     async fn check_can_join(&mut self, gid: Gid, peers: &Addresses) -> Result<(), CliError> {
         let group = self.store.group_at(gid, peers.0.clone());
         let timeout = self.master.timeout;
@@ -401,7 +401,7 @@ impl Admin {
         if overview.config > self.master.map(None).await?.num {
             let cause = "the shardmaster may run on an old copy of its data";
             let message =
-                format!("it is at {}, which does not exist here; {cause}", overview.config);
+                format!("it is at {}, which the shardmaster lacks; {cause}", overview.config);
             return Err(CliError::new(Exit::Refused, message));
         }
         Ok(())

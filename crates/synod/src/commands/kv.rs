@@ -38,7 +38,7 @@ pub(crate) enum KvCommand {
         /// Delete this key.
         #[arg(value_parser = raw_bytes())]
         key: Bytes,
-        /// Delete every key that begins with KEY, and print their number.
+        /// Delete every key that begins with KEY, and print how many were deleted.
         #[arg(long)]
         prefix: bool,
         /// Read KEY as base64, as `scan -o json` prints a key that is not text.

@@ -171,7 +171,7 @@ fn read_batches(
     result
 }
 
-/// Reads a line with its line end, or enough of it to exceed the limit.
+/// Reads a line with its line end. Stops one byte beyond [`MAX_LINE_BYTES`].
 fn read_line(input: &mut impl BufRead) -> std::io::Result<Vec<u8>> {
     let mut line = Vec::new();
     input.take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
@@ -180,7 +180,8 @@ fn read_line(input: &mut impl BufRead) -> std::io::Result<Vec<u8>> {
 
 /// Returns the whole input again, and whether every line end in it has a carriage return.
 ///
-/// Reads ahead up to the first line without one, into a temporary file if that is far.
+/// Reads ahead until a line lacks the carriage return. These lines are buffered in memory, or in a
+/// temporary file if there are many.
 fn detect_line_ends(mut input: impl BufRead) -> std::io::Result<(impl BufRead, bool)> {
     let mut ahead = BufWriter::new(tempfile::spooled_tempfile(MAX_LINE_BYTES));
     let mut is_crlf = false;

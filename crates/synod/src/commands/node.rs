@@ -80,7 +80,7 @@ pub(crate) struct ReplicaFlags {
     /// Take a snapshot after this many bytes of commands.
     #[arg(long, env = "SYNOD_SNAPSHOT_BYTES", value_name = "BYTES")]
     pub(crate) snapshot_bytes: Option<u64>,
-    /// Set the size of a group's data at which only deletes are accepted. Default: 8 GiB.
+    /// Set the size of a group's data beyond which writes are refused [default: 8 GiB].
     #[arg(long, env = "SYNOD_QUOTA_BYTES", value_name = "BYTES")]
     pub(crate) quota_bytes: Option<u64>,
 }
@@ -131,8 +131,9 @@ pub(crate) struct PbFlags {
     node: NodeFlags,
 }
 
-/// Refuses an address of this node that only its own machine can reach, if one of `others` is
-/// elsewhere. Many systems resolve their own host name to a loopback address.
+/// Fails if `own` is a loopback address while one of `others` is on another machine.
+///
+/// Many systems resolve their own host name to a loopback address.
 fn check_reachable(own: &Addr, others: &[&Addr], hint: &str) -> Result<(), CliError> {
     let is_loopback = |addr: &Addr| {
         Some(addr.as_str().to_socket_addrs().ok()?.next()?.ip().to_canonical().is_loopback())
@@ -146,7 +147,7 @@ fn check_reachable(own: &Addr, others: &[&Addr], hint: &str) -> Result<(), CliEr
     Ok(())
 }
 
-/// Explains why a node of `service` was refused, and names the way back.
+/// Explains why a node of `service` was refused, and how the operator can recover.
 fn identity_error(error: &IdentityError, service: &str) -> CliError {
     let hint = match (error, service) {
         (IdentityError::Foreign(_), _) => "correct the addresses or --data",
@@ -197,7 +198,7 @@ impl NodeFlags {
         let groups = groups.iter().copied().collect();
         let storages = Storage::open_shared(data, id, wal::Config::default(), &groups)?;
         membership::claim(data, service, settings)?;
-        // Nodes of different services must not found a group.
+        // Only nodes with the same origin form a group, so this keeps different services apart.
         let roster = storages[0].roster.load();
         if roster.origin.is_empty() && roster.disks.is_empty() {
             storages[0]

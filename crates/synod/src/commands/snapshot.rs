@@ -346,7 +346,8 @@ async fn choose_source(
     let mut retries = net::Retries::new(timeout);
     for &server in connections.servers().iter().cycle().take_while(|_| Instant::now() < deadline) {
         // Only the node that has evaluated a linearizable read is known to have applied every
-        // acknowledged write. If it no longer leads, it may have restarted since.
+        // acknowledged write. Its applied index is trusted only if it still leads, because a
+        // restart after the read could have lowered that index.
         let result = connections.attempt(server, read.clone(), &mut retries).await;
         if let AttemptResult::Done(_, hint) = result {
             let leader = hint.unwrap_or(server);
@@ -419,7 +420,7 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     let temporary = tempfile::tempdir_in(dir).map_err(io_error("create", dir))?;
     Storage::init(temporary.path(), NodeId(id), &wal::Config::default())?;
     let storage = Storage::open(temporary.path(), NodeId(id), wal::Config::default())?;
-    // Nodes that were restored from different files must not found a group.
+    // Only nodes with the same origin form a group, so all must be restored from the same file.
     let origin = format!("snapshot {:016x}", export.checksum());
     storage
         .roster
@@ -433,7 +434,8 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Moves a node's files durably. The identity goes last, so that no node starts on a part of them.
+/// Moves a node's files durably. The identity file goes last, so that a node cannot start from an
+/// incomplete directory.
 fn move_files(from: &Path, to: &Path) -> io::Result<()> {
     let mut names = wal::Disk::list(&RealDisk::read_only(from))?;
     names.sort_by_key(|name| name == IDENTITY_FILE);

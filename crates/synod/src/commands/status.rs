@@ -367,5 +367,5 @@ not serving or raises an alarm.
 
 COMMITTED, APPLIED and TRUNCATED are slots of the node's log, and LAG is COMMITTED minus
 APPLIED. BATCH is the mean number of commands per proposal, SYNC-US the duration of the last
-sync in microseconds, and HASH a hash of all applied commands. docs/operations.md explains the
-columns of a primary/backup store.";
+sync in microseconds, and HASH a hash of all applied commands and their responses.
+docs/operations.md explains the columns of a primary/backup store.";

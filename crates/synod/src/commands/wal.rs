@@ -56,7 +56,7 @@ pub(crate) enum WalCommand {
         #[arg(env = "SYNOD_DATA")]
         dir: PathBuf,
     },
-    /// Print the last complete copy of the data that a primary/backup server has, for `synod load`.
+    /// Print a primary/backup server's last complete copy of the data, as input for `synod load`.
     #[command(after_help = "Example:\n  synod wal export data/2 > old.jsonl")]
     Export {
         /// Read this data directory.

@@ -66,7 +66,7 @@ pub fn connect(nodes: &Processes, seed: u64) -> Connections {
     store_addr(nodes, nodes.endpoints()).connect(seed)
 }
 
-/// Returns the address of a store at `peers`, with the kind of `nodes`.
+/// Returns the address of a store at `peers`. The topology of `nodes` gives the kind of store.
 pub(crate) fn store_addr(nodes: &Processes, peers: Addresses) -> StoreAddr {
     match nodes.topology {
         Topology::Sharded(_) => StoreAddr::Shard { master: peers },

@@ -19,8 +19,8 @@ use crate::{
     store::{Client, Connections},
 };
 
-/// The time limit for an operation. It exceeds every injected outage, so that most outcomes are
-/// known.
+/// The time limit for an operation. It exceeds the usual injected outages, so that most outcomes
+/// are known.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The history of a run: client operations and injected faults.

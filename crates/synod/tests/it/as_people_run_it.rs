@@ -225,7 +225,8 @@ impl Deployment {
         self.restart(index, &format!("{flag} {right}"));
     }
 
-    /// Repeats a node's first start on an empty disk. A pair refills it; a Paxos group refuses it.
+    /// Repeats a node's first start on an empty disk. A primary/backup store sends the node the
+    /// state, while a Paxos group refuses the node.
     fn survive_lost_disk(&mut self, index: usize) {
         self.wait_until_healthy();
         let node = &mut self.nodes[index];
@@ -235,7 +236,7 @@ impl Deployment {
         let process = BackgroundProcess::start(&mut self.command(&line));
         if self.is_pair() {
             self.nodes[index].restarted = Some(process);
-            // Leave the new disk with the only copy.
+            // Kill the other servers, so that the new disk holds the only copy.
             for other in 1..index {
                 self.wait_until_healthy();
                 self.nodes[other].kill();

@@ -202,7 +202,7 @@ impl Client {
             Self::Pb(client) => client.put(key, value).await?,
             Self::Shard(client) => _ = client.put(key, value).await?,
             Self::Txn(client) => {
-                // Further keys bring in the other group.
+                // The extra keys make the transaction span both groups.
                 let others = (0..4).map(|number| (format!("{name}/{number}").into(), Op::Delete));
                 let ops = others.chain([(key, Op::Put(value))]).collect();
                 client.txn(MiniTransaction { compares: Vec::new(), ops }).await?;
@@ -231,7 +231,7 @@ fn large_value() -> Bytes {
     vec![7; kvpaxos::MAX_VALUE].into()
 }
 
-/// Each client's time ends at another step of its write: connecting, registering or sending.
+/// Each client times out at a different step of its write: connecting, registering or sending.
 #[tokio::test(start_paused = true)]
 async fn not_applied_is_true_whenever_the_time_ends() {
     let latency = SECOND / 50;
@@ -259,7 +259,7 @@ async fn not_applied_is_true_whenever_the_time_ends() {
         for expected in [Exit::Ok, Exit::Unknown, Exit::Environment] {
             assert!(
                 outcomes.iter().any(|(_, exit, _)| *exit == expected),
-                "{kind:?}: {expected:?}"
+                "no {kind:?} client ended with {expected:?}"
             );
         }
     }

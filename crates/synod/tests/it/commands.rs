@@ -48,8 +48,8 @@ fn commands_print_plain_text_and_json() {
     assert_eq!((exit_code(&output), stderr(&output)), (0, String::new()));
 }
 
-/// Checks the errors that all stores share: missing keys, size limits and a wrong cluster id. The
-/// key `a` must not exist.
+/// Checks the errors that all stores share: missing keys and size limits. The key `a` must not
+/// exist.
 pub(crate) fn check_limits(store: &TestCluster, max_value: usize) {
     assert_fails(&store.run("get a"), EXIT_NOT_FOUND, "key not found");
     assert_fails(&store.run("delete a"), EXIT_NOT_FOUND, "key not found");

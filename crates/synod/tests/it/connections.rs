@@ -1,4 +1,4 @@
-//! Nodes with too many clients or an unread log, what they log, and clients with wrong addresses.
+//! Connection limits, log output (also when nothing reads it), and clients with wrong addresses.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -36,7 +36,7 @@ fn start_node(store: &TestCluster, node: NodeId) -> BackgroundProcess {
     BackgroundProcess::start(&mut node_command(store, node))
 }
 
-/// Opens more connections than the node has files. A third of them skip the handshake.
+/// Opens more connections than the node has file descriptors. A third of them skip the handshake.
 async fn idle_clients(store: &TestCluster, node: NodeId) -> Vec<Connection> {
     let hello = net::Identity::client().hello(kvpaxos::Store::SERVICE);
     let mut clients = Vec::new();

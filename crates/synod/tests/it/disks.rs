@@ -18,6 +18,7 @@ use crate::harness::{
 
 /// A file system in a private mount namespace, which disappears even if the test is killed.
 struct Mount {
+    /// The shell that keeps the namespace alive until its standard input closes.
     holder: Child,
     path: PathBuf,
 }

@@ -159,15 +159,17 @@ impl TestCluster {
         Self { nodes: nodes.with_program(Path::new(SYNOD)), dir }
     }
 
-    /// Starts a cluster and waits until all its nodes listen and are founded.
+    /// Starts a cluster and waits until all its nodes listen and know their cluster id.
     pub(crate) fn launch(topology: Topology) -> Self {
         let mut cluster = Self::unstarted(topology);
         cluster.start_all().unwrap();
         for node in cluster.running() {
             wait_until("the node listens", || cluster.log(node).contains("is listening on"));
-            // A view service is founded before it listens.
+            // A view service has its cluster id before it listens.
             if node != viewservice::SERVICE_NODE {
-                wait_until("the node is founded", || cluster.log(node).contains("now belongs to"));
+                wait_until("the node knows its cluster", || {
+                    cluster.log(node).contains("now belongs to")
+                });
             }
         }
         cluster

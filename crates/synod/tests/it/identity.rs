@@ -100,12 +100,14 @@ fn node_of_another_cluster_is_refused() {
     wait_until("a client notices both clusters", || {
         stderr(&staging.run(&format!("get bank --peers {mixed}"))).contains("of only one")
     });
+    // Plant a snapshot of staging in a node of production, as that node's newest snapshot.
     for file in fs::read_dir(staging.data_dir(NODES[2])).unwrap().flatten() {
         if file.file_name().to_string_lossy().starts_with("snap-") {
             let name = wal::SnapshotId { stream: wal::StreamId(0), index: 5000 }.file_name();
             fs::copy(file.path(), production.data_dir(NODES[2]).join(name)).unwrap();
         }
     }
+    // Start a node of staging with the peer addresses of production.
     let line = format!("kv --data {:?}", staging.data_dir(NODES[2]));
     let (exit, log) = BackgroundProcess::start(&mut production.command(&line)).wait_for_exit();
     assert!(exit == EXIT_ENVIRONMENT && log.contains("another cluster or group"), "{log}");

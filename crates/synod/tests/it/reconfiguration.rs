@@ -58,7 +58,8 @@ fn group_that_dies_before_taking_over_can_be_removed() {
 #[test]
 fn new_client_reads_while_shardmaster_has_no_majority() {
     let mut store = start(&[1]);
-    // Without node 3, a write's client id proves that node 1 has the join in its log.
+    // A write needs a client id from the shardmaster. With node 3 down, node 1 must log that
+    // request, so it also has the earlier join.
     store.kill(NodeId(3)).unwrap();
     store.run_ok("put k w");
     store.kill(NodeId(2)).unwrap();

@@ -44,7 +44,7 @@ impl Operator {
         self.runtime.block_on(self.client.put_many(pairs.collect())).unwrap();
     }
 
-    /// Writes more than a log keeps behind a snapshot.
+    /// Writes more than the log retains after a snapshot, so a lagging node needs the snapshot.
     fn outrun_trailing_log(&mut self) {
         (0..18).for_each(|_| self.put([0], &vec![b'v'; 1 << 20].into()));
     }
@@ -72,7 +72,7 @@ impl Operator {
         nodes
     }
 
-    /// Has each of `nodes` take a snapshot of all that any of them has applied.
+    /// Makes each of `nodes` take a snapshot that reaches the highest applied index among them.
     fn snapshot(&self, nodes: &[NodeId]) {
         let applied = nodes.iter().map(|node| self.status(*node).replica.applied).max().unwrap();
         for node in nodes {
@@ -159,7 +159,8 @@ fn damaged_snapshots_are_replaced() {
 fn backup_needs_leader_and_restores_into_new_file_system() {
     let store = TestCluster::kv();
     let mut operator = Operator::new(&store);
-    // A follower cannot tell whether it has every acknowledged write. It may get elected, though.
+    // A follower cannot tell whether it has every acknowledged write. Retry if the chosen
+    // follower has meanwhile become the leader.
     wait_until("a follower alone is refused", || {
         let [.., node] = operator.leader_first();
         let peers = format!("{}={}", node.0, store.addr(node));

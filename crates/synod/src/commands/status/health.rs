@@ -79,8 +79,8 @@ impl Group {
         self.voters().into_iter().filter(|voter| !is_asked(voter)).collect()
     }
 
-    /// Returns the leader with the highest ballot. A follower's word counts only for a node that
-    /// did not reply itself.
+    /// Returns the leader with the highest ballot. The leader that a follower names counts only
+    /// if that leader did not reply itself.
     fn leader(&self) -> Option<NodeId> {
         let has_no_reply = |node: &NodeId| self.replicas().all(|replica| replica.me != *node);
         let claims = self.nodes.iter().flat_map(|(_, status)| status).filter_map(|status| {
@@ -91,7 +91,7 @@ impl Group {
         claims.max().map(|(_, leader)| leader)
     }
 
-    /// Returns why a replica that replied is of no use to the leader.
+    /// Returns why a replica does not count as up, although it replied.
     fn defect(&self, replica: &ReplicaStatus) -> Option<String> {
         let node = replica.me;
         if replica.is_disk_stalled {
@@ -130,7 +130,7 @@ impl Group {
         self.count_up().saturating_sub(self.majority())
     }
 
-    /// Judges the group against all its voters, whichever of them were asked.
+    /// Judges the group against all its voters, including those that were not asked.
     #[must_use]
     pub fn health(&self) -> Health {
         let health = self.availability();
@@ -172,14 +172,14 @@ fn out_of_space(NodeId(node): NodeId) -> String {
     format!("node {node} is out of space: delete keys, or raise its disk size or quota")
 }
 
-/// The numbers of a sharded store's shards that are not at rest.
+/// Counts of the shards that are unavailable or migrating.
 #[derive(Clone, Copy, Default)]
 pub struct ShardCounts {
     /// The shards that the configuration assigns to no group.
     pub unassigned: usize,
     /// The shards assigned to a group whose nodes were all created again with empty directories.
     pub lost: usize,
-    /// The shards that no group was seen to serve. Each migration has such a moment.
+    /// The shards that no group was seen to serve. This happens briefly in every migration.
     pub unserved: usize,
     /// The shards that their new owner has not installed yet, if the shardmaster has replied.
     pub moving: Option<usize>,
