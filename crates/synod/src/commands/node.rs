@@ -150,9 +150,15 @@ fn check_reachable(own: &Addr, others: &[&Addr], hint: &str) -> Result<(), CliEr
 /// Explains why a node of `service` was refused, and how the operator can recover.
 fn identity_error(error: &IdentityError, service: &str) -> CliError {
     let hint = match (error, service) {
+        (IdentityError::Foreign(_), membership::PB_SERVICE) => {
+            "correct --view or --data or, if the view service has lost its directory, see \
+             `synod wal export --help`"
+        }
         (IdentityError::Foreign(_), _) => "correct the addresses or --data",
         (IdentityError::AddressInUse, _) => {
-            "use the original --data, or stop these servers to create a new store"
+            "use the original --data or, if it is lost, stop these servers, run `synod wal export` on \
+             the directory of the last primary, and `synod load` the output into a new store; \
+             servers without --durable cannot be exported"
         }
         (IdentityError::ReplacedWhileFounding(_), _) => {
             "use the original --data or, if the group has never served, create all its nodes again"

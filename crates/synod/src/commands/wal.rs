@@ -29,6 +29,18 @@ use crate::{
 /// The length at which `dump` cuts off a printed record, except in JSON output.
 const MAX_RECORD_CHARS: usize = 400;
 
+const EXPORT_HELP: &str = "\
+Examples:
+  synod wal export data/2 > old.jsonl
+  synod --store pb load old.jsonl --format json --view 127.0.0.1:7100
+
+Use this if the view service or the only up-to-date server has lost its disk. Stop all servers,
+export one, start a view service and servers in new directories, and load the file.
+
+Export the last primary if its disk survives: it has every acknowledged write. Each server prints
+its views as `view N {PRIMARY, BACKUP}`; look for the highest N. Other servers may hold much older
+copies. To help compare copies, an export reports how many operations it includes.";
+
 /// The arguments of `synod wal`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct WalFlags {
@@ -57,7 +69,7 @@ pub(crate) enum WalCommand {
         dir: PathBuf,
     },
     /// Print a primary/backup server's last complete copy of the data, as input for `synod load`.
-    #[command(after_help = "Example:\n  synod wal export data/2 > old.jsonl")]
+    #[command(after_help = EXPORT_HELP)]
     Export {
         /// Read this data directory.
         #[arg(env = "SYNOD_DATA")]
@@ -90,8 +102,10 @@ fn export(dir: &Path) -> Result<(), CliError> {
     for (key, value) in state.iter() {
         output::print_json(&json!({"key": bytes_to_json(key), "value": bytes_to_json(value)}))?;
     }
+    let (_, operations) = state.sessions().counters();
     eprintln!(
-        "exported {} keys; writes that the store acknowledged without this server are missing",
+        "exported {} keys, the result of {operations} operations; unless this server was the last \
+         primary, acknowledged writes may be missing",
         state.len()
     );
     Ok(())

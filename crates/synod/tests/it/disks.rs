@@ -146,13 +146,26 @@ fn hung_disk_does_not_count_as_healthy() {
 }
 
 #[test]
-fn exported_copy_of_pair_can_be_loaded() {
-    let store = TestCluster::launch(Topology::PrimaryBackup { durable: true });
-    store.run_ok("put k old");
-    let exports = NODES.map(|node| store.run(&format!("wal export node-{}", node.0)));
-    let copy = exports.iter().find(|output| !output.stdout.is_empty()).unwrap();
-    store.run_ok("delete k");
-    assert_ok(&store.run_with_stdin("load - --format json", &copy.stdout));
-    assert_eq!(store.run_ok("get k"), "old");
+fn pair_that_lost_its_view_service_is_exported_to_new_store() {
+    let [mut old, store] =
+        [(); 2].map(|()| TestCluster::launch(Topology::PrimaryBackup { durable: true }));
+    old.run_ok("put k v");
+    let service = viewservice::SERVICE_NODE;
+    old.kill(service).unwrap();
+    fs::remove_dir_all(old.data_dir(service)).unwrap();
+    old.start(service).unwrap();
+    old.wait_for_exit(service);
+    assert!(old.log(service).contains("synod wal export"), "{}", old.log(service));
+    NODES.into_iter().for_each(|node| old.kill(node).unwrap());
+    // Find the highest `view N {nPRIMARY#...` in the servers' output, as the help advises.
+    let logs = NODES.map(|node| old.log(node)).concat();
+    let views = logs.split("view ").filter_map(|text| {
+        let (number, members) = text.split_once(" {n")?;
+        Some((number.parse::<u64>().ok()?, members.split_once('#')?.0))
+    });
+    let (_, primary) = views.max().expect("the servers print their views");
+    let copy = old.run_ok(&format!("wal export node-{primary}"));
+    assert_ok(&store.run_with_stdin("load - --format json", copy));
+    assert_eq!(store.run_ok("get k"), "v");
     assert_fails(&store.run("wal export node-0"), EXIT_NOT_FOUND, "no complete copy");
 }
