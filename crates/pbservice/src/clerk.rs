@@ -229,7 +229,8 @@ impl Clerk {
         }
     }
 
-    /// Caches a newer view. The failures that lengthened the backoff belong to the old one.
+    /// Caches a newer view and resets the backoff, since failures in the old view say nothing about
+    /// the new one.
     fn adopt(&mut self, view: View) {
         self.view = view;
         self.backoff = MIN_BACKOFF;

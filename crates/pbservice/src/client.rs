@@ -274,8 +274,8 @@ impl Client {
         Err(error)
     }
 
-    /// Asks for the current view. The timeout does not grow, because the primary may be serving
-    /// while the view service hangs.
+    /// Asks for the current view. Unlike calls to a server, this call gets no longer timeout on
+    /// retries: if the view service hangs, the client should soon try the cached primary again.
     async fn fetch_view(&self, retries: &mut Retries) -> AttemptResult {
         match tokio::time::timeout_at(retries.deadline(), self.connections.view()).await {
             Ok(Ok(view)) => {

@@ -24,7 +24,7 @@ pub const MAX_PENDING_BYTES: usize = 32 << 20;
 pub const FORWARD_BACKOFF: Duration = Duration::from_millis(10);
 /// The time without progress after which the primary reports its backup lost.
 ///
-/// Longer than a typical disk stall, because a false report costs a full state transfer.
+/// It is longer than a typical disk stall, because a false report costs a full state transfer.
 pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the timeout for a forward of `bytes`: [`BACKUP_TIMEOUT`] plus the transmission time at

@@ -1,7 +1,7 @@
 //! The protocol core of a server: dispatch and view changes.
 //!
-//! `primary` orders requests and queues them in a `stream`, `backup` applies that stream, and
-//! `persistence` logs it on both sides. `timing` affects only liveness.
+//! The module `primary` orders requests and queues them in a `stream`, `backup` applies that
+//! stream, and `persistence` logs it on both sides. `timing` affects only liveness.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -192,8 +192,8 @@ impl Replica {
                 }
                 PingerEvent::Error(error) => {
                     if error == viewservice::RequestError::NeverIssued {
-                        // A different view service now runs at this address. It may appoint a
-                        // primary without regard to this one.
+                        // The view service has lost records, for example to a restored disk image.
+                        // It may appoint a second primary.
                         self.fence(now, self.view.number, fx);
                     }
                     fx.output_immediately(Output::Rejected(error));
@@ -243,7 +243,8 @@ impl Replica {
             self.state = State::empty();
             self.persister.log_init(fx);
         }
-        // A store is empty in view 1, so existing data was written under a different view service.
+        // A store is empty in view 1, so existing data means that the view service has forgotten
+        // its views.
         // Other servers may have newer data, so an operator has to decide.
         let has_foreign_state = self.view.number == FIRST_VIEW && !self.state.is_unused();
         if !self.state.is_complete() || has_foreign_state {

@@ -85,7 +85,8 @@ pub const MAX_CHUNK_ROWS: usize = 2_048;
 pub const PAIR_OVERHEAD: usize = 16;
 /// An upper bound on the encoding overhead of an item or session row, in bytes.
 pub const ITEM_OVERHEAD: usize = 48;
-/// The largest counter value accepted from a peer. Leaves enough headroom to rule out overflow.
+/// The largest counter value accepted from a peer. It is low enough that counting on from it cannot
+/// overflow.
 const MAX_CLOCK: u64 = u64::MAX / 2;
 
 /// A position in the replication stream of one view, starting at 1.
@@ -305,7 +306,7 @@ pub enum RequestError {
     /// Not applied: the session was evicted or never opened.
     #[error("the session has expired; open a new one")]
     SessionExpired,
-    /// Not applied: the session has already applied a higher sequence number.
+    /// Not applied: the session has already applied a higher sequence number, or the number is 0.
     #[error("stale request: the session has applied a newer one")]
     StaleRequest,
     /// Not applied: the primary's disk is nearly full. Deletes are still accepted.
@@ -320,8 +321,6 @@ pub enum EarlyRejection {
     NotPrimary(ViewNum),
     /// [`RequestError::Busy`].
     Busy,
-    /// [`RequestError::NoSpace`].
-    NoSpace,
 }
 
 impl Immediate for EarlyRejection {
@@ -333,7 +332,6 @@ impl From<EarlyRejection> for Reply {
         Self::Client(Err(match rejection {
             EarlyRejection::NotPrimary(known) => RequestError::NotPrimary(known),
             EarlyRejection::Busy => RequestError::Busy,
-            EarlyRejection::NoSpace => RequestError::NoSpace,
         }))
     }
 }
@@ -434,7 +432,8 @@ pub enum Request {
     /// An outgoing request to the view service.
     #[serde(skip)]
     View(viewservice::Request),
-    /// Local: reports the [available bytes](wal::space::Space::available_bytes) of the disk.
+    /// Sent by the server to its own core: reports the [available
+    /// bytes](wal::space::Space::available_bytes) of the disk.
     #[serde(skip)]
     Space(u64),
 }

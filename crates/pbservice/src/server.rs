@@ -203,11 +203,13 @@ fn output_handler(
     }
 }
 
-/// Returns the timeout of a call to the backup.
+/// Returns the timeout of a call to the backup or the view service.
 #[must_use]
 pub fn call_timeout(request: &Request) -> Duration {
-    let Request::Forward(forward) = request else { return forward_timeout(0) };
-    forward_timeout(forward.items.iter().map(Item::size).sum())
+    match request {
+        Request::Forward(forward) => forward_timeout(forward.items.iter().map(Item::size).sum()),
+        _ => viewservice::client::CALL_TIMEOUT,
+    }
 }
 
 /// Connections to current and former backups.

@@ -17,7 +17,7 @@ pub enum RequestStatus {
     /// The session has applied a newer request, so the client no longer waits for this one.
     /// Sequence number 0, which precedes the first request, is always stale.
     StaleRequest,
-    /// The session is unknown, and so is whether the request was applied.
+    /// The session is not in the table, so the server cannot tell whether the request was applied.
     SessionExpired,
 }
 

@@ -112,7 +112,7 @@ pub struct State {
 }
 
 impl State {
-    /// Returns an incomplete state of which nothing has been received.
+    /// Returns the state of a server that has received no chunk yet.
     #[must_use]
     pub fn missing() -> Self {
         Self {
@@ -205,8 +205,8 @@ impl State {
 
     /// Applies the next item of a stream or log.
     ///
-    /// An operation affects only the covered part of the state. Its other effects arrive in a later
-    /// chunk.
+    /// During a transfer, an operation affects only the keys and sessions that the chunks have
+    /// covered so far. Its other effects arrive in a later chunk.
     pub fn apply(&mut self, item: &Item) -> Outcome {
         match item {
             Item::Probe => Outcome::NoResponse,
@@ -353,7 +353,7 @@ impl State {
         if value.len() + suffix.len() > MAX_VALUE {
             return Response::TooLarge;
         }
-        // In place, unless a reply still refers to the old bytes.
+        // Append in place, unless a reply still refers to the old bytes.
         let mut grown = BytesMut::from(std::mem::take(value));
         grown.extend_from_slice(suffix);
         *value = grown.freeze();

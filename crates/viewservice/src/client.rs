@@ -10,17 +10,11 @@ use crate::{
     view::{SERVICE_NODE, View},
 };
 
-/// Returns the RPC timeout for `request`.
+/// The timeout of a call to the view service.
 ///
-/// Pings time out quickly so that a dead connection is soon replaced: three timeouts in a row close
-/// it.
-#[must_use]
-pub fn call_timeout(request: &Request) -> Duration {
-    match request {
-        Request::Join(_) | Request::Ping(_) => Duration::from_millis(300),
-        Request::Get | Request::Status => Duration::from_secs(1),
-    }
-}
+/// It covers a round trip and two syncs of 300 ms each: a reply may wait for the sync in progress
+/// and then for the sync of its own record.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns a connection to the view service at `addr`, established on first use.
 ///
@@ -36,7 +30,14 @@ pub fn connect(
     let addrs = BTreeMap::from([(SERVICE_NODE, addr)]);
     Peers::new(
         network,
-        PeersConfig { identity, service, addrs, limits: LIMITS, call_timeout, seed },
+        PeersConfig {
+            identity,
+            service,
+            addrs,
+            limits: LIMITS,
+            call_timeout: |_| CALL_TIMEOUT,
+            seed,
+        },
     )
 }
 

@@ -24,8 +24,8 @@ pub const CHECKPOINT_INTERVAL: u64 = 1_000;
 
 /// The I/O-free core of the view service.
 ///
-/// There is no timer. A view changes only while a ping is handled, so a live server is there to
-/// receive it.
+/// There is no timer. A view changes only while a ping is handled, so the ping's sender receives
+/// the new view in the reply.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ViewService {
     state: ViewState,

@@ -53,7 +53,7 @@
 //! # Where to start reading
 //!
 //! [`view`] and [`message`] for the types, `core/succession.rs` for the safety rules, [`pinger`]
-//! for the server's side. `docs/viewservice.md` explains each rule.
+//! for the code that runs in each server. `docs/viewservice.md` explains each rule.
 
 pub mod view;
 

@@ -39,7 +39,8 @@ pub struct Ping {
     /// The sender's previous incarnations whose acknowledged writes are on its disk; at most
     /// [`MAX_INHERITED`].
     ///
-    /// Each is listed, because an incarnation in between may have run with another disk or none.
+    /// A range would not do, because an incarnation in between may have run with another disk or
+    /// none.
     /// Empty if the sender started without state.
     pub inherited: Vec<Incarnation>,
     /// Set by a primary whose backup has timed out.

@@ -77,7 +77,8 @@ impl Pinger {
     /// Returns the request to send now, if any: a [`Join`] until the server has an incarnation,
     /// then a [`Ping`].
     ///
-    /// A call is abandoned after [`PING_INTERVAL`], but its late reply is still processed.
+    /// The next request is due after [`PING_INTERVAL`] even if this one is unanswered. A late reply
+    /// is still processed.
     pub fn poll(
         &mut self,
         now: Time,

@@ -62,7 +62,7 @@ pub async fn open(options: NodeOptions) -> Result<Service, OpenError> {
 }
 
 /// Fails if a server of another cluster calls before any server has registered. The service has then
-/// probably lost its disk, and would show the clients of the old store an empty one.
+/// probably lost its disk, and would present an empty store to clients that expect the old data.
 async fn stop_if_replaced(identity: Identity, handle: Inbox<Request, Reply>) -> io::Result<()> {
     identity.wait_for_foreign_node().await;
     match handle.request(None, Request::Status).await {

@@ -144,7 +144,7 @@ impl SystemUnderTest for PbStore {
         self.hosts.on_start(node, &mut self.probes);
         let is_restart = self.hosts.incarnations[&node] > 1;
         self.disks.apply_durable(node, &records);
-        // A finished checkpoint truncates the log, and so becomes its first record.
+        // A finished checkpoint truncates the log, so the log then starts with that checkpoint.
         let was_checkpointing = records
             .iter()
             .skip(1)
@@ -189,7 +189,7 @@ impl SystemUnderTest for PbStore {
 
     fn size(&self, payload: sim::Payload<'_, Node>) -> u64 {
         match payload {
-            // These are small, and only the view service's own transport encodes them.
+            // Messages of the view service are small, and cannot be encoded as this type.
             sim::Payload::Request(Request::View(_)) | sim::Payload::Reply(Reply::View(_)) => 0,
             _ => payload.encoded_size(),
         }

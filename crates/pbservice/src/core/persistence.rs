@@ -20,10 +20,12 @@ use crate::{
 /// The bytes of operations logged between two chunks of a checkpoint.
 const CHUNK_INTERVAL: usize = MAX_CHUNK_BYTES / 4;
 
-/// The number of checkpoint chunks that each measurement adds while space is short.
+/// The number of checkpoint chunks written after each measurement of the disk space, while space is
+/// short.
 const CHUNKS_PER_MEASUREMENT: usize = 8;
 
-/// The owner of a copy from which no server may inherit. The view service never issues this number.
+/// The incarnation under which the old copy is logged again. It tells recovery that the copy is out
+/// of date, so the server inherits no role. The view service never issues this number.
 const STALE_COPY: Incarnation = Incarnation(0);
 
 /// Writes a server's log records. Does nothing for an in-memory server.
@@ -43,11 +45,14 @@ pub(super) struct Persister {
     checkpoint: Option<(TransferProgress, Lsn)>,
     /// Bytes of operations logged since the checkpoint's last chunk.
     bytes_since_chunk: usize,
+    /// The last complete state, kept until a new one has arrived.
     old_copy: Option<State>,
     /// The latest [`Record::Wiped`], while the old copy precedes it in the log.
     wiped_lsn: Option<Lsn>,
     /// Bytes of unfinished transfers between the old copy and the latest [`Record::Wiped`].
     abandoned_bytes: usize,
+    /// The disk space beyond the log's reserve, at the latest measurement.
+    available_bytes: u64,
 }
 
 impl Persister {
@@ -64,6 +69,7 @@ impl Persister {
             old_copy: None,
             wiped_lsn: None,
             abandoned_bytes: 0,
+            available_bytes: u64::MAX,
         }
     }
 
@@ -102,7 +108,7 @@ impl Persister {
         }
     }
 
-    /// Logs that the state was given up for a transfer.
+    /// Logs that this server has given up its state in order to receive the primary's.
     pub(super) fn log_wipe(&mut self, fx: &mut Effects<Replica>) {
         let Some(incarnation) = self.reset() else { return };
         let start_lsn = fx.save(Record::Wiped(incarnation));
@@ -114,10 +120,13 @@ impl Persister {
         else {
             return self.drop_old_copy(fx);
         };
-        if self.abandoned_bytes <= self.checkpoint_bytes.max(old_copy.transfer_bytes()) {
+        let copy_bytes = old_copy.transfer_bytes();
+        let has_space = copy_bytes as u64 <= self.available_bytes;
+        if !has_space || self.abandoned_bytes <= self.checkpoint_bytes.max(copy_bytes) {
             return;
         }
-        // Failed transfers must not fill the disk, so the old copy moves past them.
+        // Failed transfers must not fill the disk, so log the old copy again and truncate
+        // everything before it.
         fx.save(Record::Wiped(STALE_COPY));
         fx.save(Record::Items(vec![old_copy.begin_transfer()]));
         let mut progress = TransferProgress::start();
@@ -225,10 +234,12 @@ impl Replica {
         if self.state.is_complete() { Some(&self.state) } else { self.persister.old_copy.as_ref() }
     }
 
-    /// Refills the write budget, and frees log space if it is short.
+    /// Refills the write budget, and shrinks the log if disk space is short.
     pub(super) fn on_space(&mut self, available_bytes: u64, fx: &mut Effects<Self>) {
         let (persister, state_bytes) = (&mut self.persister, self.state.transfer_bytes());
-        // Reserve a checkpoint and the operations between its chunks.
+        persister.available_bytes = available_bytes;
+        // Keep space for the unwritten part of a checkpoint, and for the operations that are logged
+        // between its chunks.
         let written = persister.checkpoint.as_ref().map_or(0, |_| persister.bytes_since_checkpoint);
         let reserve = state_bytes.saturating_sub(written) + state_bytes / 2;
         let headroom = available_bytes.saturating_sub(reserve as u64);
@@ -237,14 +248,15 @@ impl Replica {
             return;
         }
         if !self.state.is_complete() {
-            // Without the old copy's space, the transfer could never finish.
+            // On a full disk, the transfer can finish only if the old copy is deleted.
             if available_bytes == 0 && persister.bytes_since_checkpoint > 0 {
                 persister.drop_old_copy(fx);
             }
         } else if headroom < persister.bytes_since_checkpoint.max(state_bytes) as u64
             && available_bytes >= state_bytes.saturating_sub(written) as u64
         {
-            // Writes may be refused, so they cannot be relied on to advance the checkpoint.
+            // Space is short, but a checkpoint still fits. Client writes normally drive it; they
+            // may now be refused, so write some chunks here.
             persister.bytes_since_chunk += CHUNKS_PER_MEASUREMENT * CHUNK_INTERVAL;
             let max_garbage = (headroom as usize).max(state_bytes / 8).max(CHUNK_INTERVAL);
             persister.advance_checkpoint(state_bytes + max_garbage, &self.state, fx);

@@ -217,16 +217,15 @@ impl Replica {
             Request::Submit(submit) => match self.state.classify(submit.session, submit.seq) {
                 RequestStatus::New => {
                     let is_admitted = self.budget.try_spend(ITEM_OVERHEAD + submit.command.size());
-                    if !is_admitted && !matches!(submit.command, Command::Delete(_)) {
-                        let rejection = match self.budget.is_full() {
-                            true => EarlyRejection::NoSpace,
-                            false => EarlyRejection::Busy,
-                        };
-                        return fx.reply_immediately(responder, rejection);
+                    if is_admitted || matches!(submit.command, Command::Delete(_)) {
+                        let (session, seq, command) = (submit.session, submit.seq, submit.command);
+                        let item = Item::Apply { session, seq, command };
+                        return self.apply_and_forward(now, responder, item, fx);
                     }
-                    let (session, seq, command) = (submit.session, submit.seq, submit.command);
-                    let item = Item::Apply { session, seq, command };
-                    return self.apply_and_forward(now, responder, item, fx);
+                    if !self.budget.is_full() {
+                        return fx.reply_immediately(responder, EarlyRejection::Busy);
+                    }
+                    Err(RequestError::NoSpace)
                 }
                 RequestStatus::Duplicate(response) => Ok(ClientReply::Applied(response)),
                 RequestStatus::StaleRequest => Err(RequestError::StaleRequest),
@@ -320,9 +319,9 @@ impl Replica {
         }
         let (chunk, progress) = self.state.next_chunk(progress);
         if progress == TransferProgress::Complete && primary.stream.has_chunk() {
-            // Replies wait for the backup once the last chunk is queued, so first let it
-            // acknowledge the others. Otherwise each unreachable backup would block clients until
-            // it times out.
+            // Replies wait for the backup once the last chunk is queued, so first let the backup
+            // acknowledge the earlier chunks. Otherwise each unreachable backup would block clients
+            // until it times out.
             return;
         }
         primary.stream.push(now, chunk);

@@ -230,7 +230,7 @@ async fn first_primary_logs_initialization_once() {
     let count_inits = |records: &[Record]| records.iter().filter(|record| is_init(record)).count();
     let first = records(&pair.disks[1], 1);
     assert_eq!((count_inits(&first), is_init(&first[0])), (1, true), "{first:?}");
-    // The backup truncated its own record when it discarded its state.
+    // The backup's `Initialized` record was truncated when it discarded its empty state.
     let second = records(&pair.disks[2], 2);
     assert!(!second.iter().any(is_init), "{second:?}");
     pair.cluster.shutdown().await;

@@ -140,8 +140,8 @@ async fn pair_serves_without_view_service() {
     cluster.shutdown().await;
 }
 
-/// Only the link between the servers is cut. The backup is dropped, retried periodically, and
-/// synced once the link heals.
+/// Only the link between the servers is cut. The backup is dropped from the view, reappointed
+/// periodically, and synced once the link heals.
 #[tokio::test(start_paused = true)]
 async fn partitioned_pair_keeps_serving_and_resyncs() {
     let (mut cluster, mut client) = pair_with_value().await;
@@ -264,4 +264,24 @@ async fn run_workload(mut client: RecordingClient, number: u64, deadline: Instan
         }
         tokio::time::sleep(Duration::from_millis(rng.below(20))).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pair_forms_and_fails_over_with_round_trips_above_300_ms() {
+    let mut cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
+    let labels = [VIEW_LABEL, "n1", "n2", "c1"];
+    for from in labels {
+        for to in labels {
+            cluster.faults.delay(from, to, Duration::from_millis(155));
+        }
+    }
+    cluster.start(1).await;
+    cluster.wait_for_members(1, None).await;
+    cluster.start(2).await;
+    cluster.wait_for_members(1, Some(2)).await;
+    let mut client = cluster.client(1);
+    client.put(b("k"), b("v")).await.expect("put");
+    cluster.kill(1);
+    assert_eq!(client.get(b("k")).await, Ok(Some(b("v"))));
+    cluster.shutdown().await;
 }

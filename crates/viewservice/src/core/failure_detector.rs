@@ -66,6 +66,8 @@ struct ServerEntry {
     reported_view: Option<ViewNum>,
     /// The primary that reported this server lost, and the end of the cooldown.
     cooldown: Option<(NodeId, Time)>,
+    /// Whether its last ping reported that it has recovered the primary's state from disk.
+    has_primary_state: bool,
 }
 
 impl ServerEntry {
@@ -81,7 +83,16 @@ impl FailureDetector {
         let servers = view.servers().map(|server| {
             let server = server.clone();
             let node = server.member.node;
-            (node, ServerEntry { server, last_ping: now, reported_view: None, cooldown: None })
+            (
+                node,
+                ServerEntry {
+                    server,
+                    last_ping: now,
+                    reported_view: None,
+                    cooldown: None,
+                    has_primary_state: false,
+                },
+            )
         });
         let servers: BTreeMap<NodeId, ServerEntry> = servers.collect();
         let timeouts_start = if servers.is_empty() { now } else { now.plus(RESTART_GRACE) };
@@ -129,8 +140,15 @@ impl FailureDetector {
             None => None,
         };
         let server = ping.server.clone();
-        let entry =
-            ServerEntry { server, last_ping: now, reported_view: Some(ping.view), cooldown };
+        let has_primary_state =
+            view.primary.as_ref().is_some_and(|primary| ping.inherits_from(primary.member));
+        let entry = ServerEntry {
+            server,
+            last_ping: now,
+            reported_view: Some(ping.view),
+            cooldown,
+            has_primary_state,
+        };
         self.servers.insert(member.node, entry);
         Ok(())
     }
@@ -207,8 +225,9 @@ impl FailureDetector {
         if !self.is_dead(now, primary.member) {
             return None;
         }
-        let has_restarted = |entry: &ServerEntry| entry.server.member.supersedes(primary.member);
-        let has_lost_state = self.servers.get(&primary.member.node).is_some_and(has_restarted);
+        let has_lost_state = self.servers.get(&primary.member.node).is_some_and(|entry| {
+            entry.server.member.supersedes(primary.member) && !entry.has_primary_state
+        });
         if !state.is_acknowledged {
             return Some(Outage::Unacknowledged { view, primary, has_lost_state });
         }

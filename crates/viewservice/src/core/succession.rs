@@ -132,10 +132,10 @@ impl ViewState {
         let backup = self.view.backup.as_ref();
         let live_backup = backup.filter(|_| !suspicions.is_backup_dead);
 
-        // The primary has restarted. With its disk it needs no acknowledgment. Without its disk
-        // the backup takes over, if known to be synced.
+        // The primary has restarted with its disk. It has all the data, so it may resume even if
+        // the view is not acknowledged.
         if ping.inherits_from(primary.member) {
-            // A synced backup that kept running is the better source: the primary's disk may be
+            // But a synced backup that kept running is the safer choice: the primary's disk may be
             // failing, or restored from an old image. The backup takes over at its next ping.
             if is_acknowledged
                 && live_backup.is_some()
@@ -146,6 +146,7 @@ impl ViewState {
             let backup = live_backup.cloned().or_else(candidate);
             return Some((ping.server.clone(), backup));
         }
+        // The primary has restarted without its data. The backup takes over, if known to be synced.
         if sender.supersedes(primary.member) && is_acknowledged && live_backup.is_some() {
             let successor = live_backup.cloned()?;
             return Some((successor, candidate().or_else(|| Some(ping.server.clone()))));

@@ -32,8 +32,8 @@ fn checkpoint_never_splits_records_of_one_ping() {
         checkpoints += usize::from(matches!(disk[0].1, Record::Checkpoint(_)));
         for end in 1..=disk.len() {
             let recovered = ViewService::recover(disk[..end].to_vec());
-            let recovered =
-                recovered.unwrap_or_else(|error| panic!("{joins} joins, {end}: {error}"));
+            let recovered = recovered
+                .unwrap_or_else(|error| panic!("{joins} joins, first {end} records: {error}"));
             assert!(recovered.state().last_incarnation.0 > 0);
         }
         let state = harness.core().state().clone();
@@ -44,7 +44,7 @@ fn checkpoint_never_splits_records_of_one_ping() {
 }
 
 #[test]
-fn primary_restarted_with_disk_stays_primary() {
+fn primary_restarted_with_disk_resumes_if_view_is_unacknowledged() {
     // The view is unacknowledged, so no other server could take over.
     let mut harness = Harness::unacknowledged_pair();
     harness.ping(2, 2);
@@ -59,7 +59,7 @@ fn primary_restarted_with_disk_stays_primary() {
 }
 
 #[test]
-fn restarted_primary_yields_to_synced_backup_unless_it_is_silent() {
+fn restarted_primary_yields_only_to_live_synced_backup() {
     for (is_backup_alive, expected) in [(true, (3, 2, 1)), (false, (3, 1, 0))] {
         let mut harness = Harness::pair();
         let inherited = vec![harness.member(1).incarnation];
@@ -223,4 +223,14 @@ fn inconsistent_log_fails_recovery() {
     rewound.push(stale_checkpoint);
     assert!(ViewService::recover(rewound).is_err(), "a checkpoint must match the replayed state");
     assert!(harness.now == Time::ZERO);
+}
+
+#[test]
+fn primary_restarted_with_disk_is_not_reported_as_empty() {
+    let mut harness = Harness::pair();
+    harness.restart_with_disk(1);
+    // Both servers go silent before the backup has taken over.
+    harness.advance_ms(1000);
+    let outage = harness.status().outage.expect("an outage is reported").to_string();
+    assert!(outage.contains("is unreachable"), "{outage}");
 }

@@ -1,8 +1,8 @@
 //! The state that each server would recover if it lost power now.
 //!
 //! Every record is applied to a shadow state as it becomes durable. The shadow ignores log
-//! truncation, so it serves as the reference for recovery and for checking that replies are backed
-//! by the disk.
+//! truncation, so it serves as the reference for recovery and for checking that every acknowledged
+//! write is on disk.
 
 use std::collections::BTreeMap;
 

@@ -139,7 +139,7 @@ impl PbChecker {
             let on_disk = disks.state(node);
             if on_disk.is_none_or(|state| lacks_request(state, session, seq)) {
                 return Err(format!(
-                    "durability: {node} acknowledged {session:?} {seq:?} too early"
+                    "durability: {node} acknowledged {session:?} {seq:?} before its sync"
                 ));
             }
         }
@@ -173,7 +173,7 @@ impl PbChecker {
                 };
                 match self.streams.last_request(forwarded.view, forwarded.up_to) {
                     Some((session, seq)) if lacks_request(state, session, seq) => Err(format!(
-                        "durability: {node} acknowledged {:?} of view {} too early",
+                        "durability: {node} acknowledged {:?} of view {} before its sync",
                         forwarded.up_to, forwarded.view
                     )),
                     _ => Ok(()),

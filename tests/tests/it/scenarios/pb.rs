@@ -95,7 +95,7 @@ fn view_service_load_is_independent_of_request_count() {
             cluster.world.now().since(start).as_secs_f64() / PING_INTERVAL.as_secs_f64();
         let total = (calls(&cluster) - before) as f64;
         // Allow one ping per server and interval, and a few lookups by the client.
-        assert!(total <= 2.0 * intervals + 20.0, "{total} in {intervals}");
+        assert!(total <= 2.0 * intervals + 20.0, "{total} calls in {intervals} ping intervals");
         assert_eq!(cluster.get(client, "a"), Some("99".into()));
         cluster.quiesce_and_verify();
 

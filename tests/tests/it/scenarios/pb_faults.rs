@@ -203,7 +203,7 @@ fn assert_values_survive_failover(cluster: &mut PbCluster, client: usize, keys: 
     cluster.crash(primary);
     for (key, value) in values {
         let local = cluster.local_value(backup, key);
-        assert!(local == value, "{key}: {value:?} was read, {local:?} is left");
+        assert!(local == value, "{key}: {value:?} was read, but the backup has {local:?}");
         let reread = cluster.get(client, key);
         assert!(reread == value, "{key}: first {value:?}, then {reread:?}");
     }

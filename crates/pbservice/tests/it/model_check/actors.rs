@@ -150,7 +150,7 @@ impl Client {
 /// Simplifications that keep an exhaustive search small enough to finish.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Reductions {
-    /// Deliver pings, and ping replies without new information, immediately.
+    /// Deliver pings immediately. Do the same for their replies, unless they carry new information.
     pub(crate) instant_pings: bool,
     /// Drop replies to abandoned calls unless they carry new information.
     pub(crate) drop_stale_replies: bool,

@@ -52,7 +52,7 @@ impl History {
             return;
         }
         // Extend each linearization by pending operations until it includes this client's.
-        // Keep it if it then gives the observed result.
+        // Keep the linearization if it then gives the observed result.
         let mut frontier = std::mem::take(&mut self.possible);
         while let Some((value, mut results)) = frontier.pop_first() {
             if let Some(result) = results.remove(&client) {

@@ -74,8 +74,8 @@ fn random_command(rng: &mut Rng) -> Command {
     }
 }
 
-/// Runs random commands on a primary without a backup. The returned map leads from each command's
-/// last LSN to its sequence number.
+/// Runs random commands on a primary without a backup. The returned map holds each command's
+/// sequence number, keyed by the last LSN that the command wrote.
 fn run_workload(seed: u64, operations: u64) -> (Harness, StateHistory, BTreeMap<Lsn, u64>) {
     let mut rng = Rng::new(seed);
     let mut harness = Harness::durable(member(1), CHECKPOINT_BYTES, Vec::new());
@@ -137,7 +137,10 @@ fn checkpoints_bound_log_size() {
     let state = harness.core().state().transfer_bytes();
     // The retained log is bounded by the checkpoint threshold plus one checkpoint, and is a small
     // fraction of all bytes written.
-    assert!(retained < 4 * CHECKPOINT_BYTES.max(2 * state), "{retained} bytes for {state}");
+    assert!(
+        retained < 4 * CHECKPOINT_BYTES.max(2 * state),
+        "the log has {retained} bytes, the state {state}"
+    );
     assert!(written > 10 * retained, "{written} bytes were written, {retained} are kept");
     assert!(harness.truncations.len() > 3);
 }
@@ -267,12 +270,15 @@ fn old_copy_survives_failed_transfers_in_bounded_log() {
         server.deliver_view(view(number, &[member(2), member(1)]));
         let keys = Item::Keys { pairs: vec![(b("new"), vec![0; 30_000].into())], up_to: None };
         deliver(&mut server, 1, vec![Item::Begin { sessions_opened: 1, clock: 1 }, keys]);
-        assert!(log_bytes(&server) < max_bytes, "view {number}");
+        assert!(log_bytes(&server) < max_bytes, "the log is too large in view {number}");
     }
     for (up_to, _) in &server.disk[start..] {
         let restarted = Harness::durable(member(1), CHECKPOINT_BYTES, retained(&server, *up_to));
         assert_eq!(restarted.last_ping().inherited, []);
-        assert!(restarted.core().last_complete_state() == Some(&old_copy), "up to {up_to:?}");
+        assert!(
+            restarted.core().last_complete_state() == Some(&old_copy),
+            "the log up to {up_to:?} lacks the old copy"
+        );
     }
     deliver(&mut server, 3, vec![Item::Sessions { rows: Vec::new(), up_to: None }]);
     assert!(log_bytes(&server) < 31_000, "only the new state is left");
@@ -310,4 +316,38 @@ fn status_reports_stalled_disk_without_waiting_for_it() {
     driver.collect();
     let reply = driver.take_reply(request_id);
     assert!(matches!(reply, Some(Reply::Status(status)) if status.server.is_disk_stalled));
+}
+
+#[test]
+fn old_copy_is_not_logged_again_without_space_for_it() {
+    let (mut server, ..) = run_workload(1, 30);
+    let old_copy = server.core().state().clone();
+    for number in 2..20 {
+        server.send(Request::Space(old_copy.transfer_bytes() as u64 / 2));
+        let start = server.disk.len();
+        server.deliver_view(view(number, &[member(2), member(1)]));
+        assert_eq!(server.disk.len(), start + 1, "only `Wiped` may be logged");
+        let keys = Item::Keys { pairs: vec![(b("new"), vec![0; 30_000].into())], up_to: None };
+        let items = vec![Item::Begin { sessions_opened: 1, clock: 1 }, keys];
+        let forward = Forward { view: ViewNum(number), from: member(2), first: Position(1), items };
+        server.deliver_forward(Some(NodeId(2)), forward).expect("the forward is accepted");
+    }
+    assert!(server.core().last_complete_state() == Some(&old_copy));
+    server.send(Request::Space(0));
+    assert!(log_bytes(&server) < 31_000, "a full disk must keep only the current transfer");
+}
+
+/// A client does not retry after `NoSpace`, so it would never look for the new primary.
+#[test]
+fn deposed_primary_does_not_report_store_as_full() {
+    let mut primary = paired_primary();
+    for _ in 0..wal::space::GRACE_INTERVALS {
+        primary.send(Request::Space(0));
+    }
+    let write = primary.send(submit(1, put("k", "v")));
+    assert_eq!(primary.reply_to(write), None);
+    let (call, _) = primary.take_forward();
+    let error = ForwardError::StaleView { stale: ViewNum(2), known: ViewNum(3) };
+    primary.deliver_forward_reply(call, Err(error));
+    assert_eq!(primary.reply_to(write), Some(Err(RequestError::Interrupted)));
 }

@@ -15,7 +15,7 @@ pub const NODES: u16 = 3;
 const MAX_RESTARTS: u8 = 2;
 /// One incarnation for each server start, and one whose reply is lost.
 const MAX_INCARNATIONS: u64 = NODES as u64 + MAX_RESTARTS as u64 + 1;
-/// Two writes: one that only a primary has, and one that may diverge from it.
+/// Two writes suffice: one that only a primary has, and a conflicting one at its successor.
 const MAX_WRITES: u8 = 2;
 
 /// The current process of one server.
