@@ -390,7 +390,9 @@ impl Migrator {
         let source = Source { shard, config, gid: from };
         let active = self.pulls.keys().filter(|source| source.gid == from).count();
         if active < MAX_PULLS_PER_GROUP && !self.pulls.contains_key(&source) {
-            let members = self.latest_map.members(from).cloned().unwrap_or(members);
+            // A map from before `config` may list an earlier group with the same id.
+            let refreshed = self.latest_map.members(from).filter(|_| self.latest_map.num > config);
+            let members = refreshed.cloned().unwrap_or(members);
             // `last_id` is unique per attempt, because every attempt sends a request.
             let pull = ShardPull {
                 attempt: self.last_id,

@@ -260,7 +260,8 @@ fn timeout_refreshes_addresses_from_latest_map() {
         "a refresh is in flight"
     );
     let moved = GroupInfo { members: members(9), ..GroupInfo::default() };
-    let map = ShardMap { groups: BTreeMap::from([(Gid(1), moved)]), ..ShardMap::default() };
+    let groups = BTreeMap::from([(Gid(1), moved)]);
+    let map = ShardMap { num: ConfigNum(3), groups, ..ShardMap::default() };
     assert!(migrator.on_reply(NOW, latest, MigratorReply::LatestConfig(map)).is_empty());
     let again = fetches(poll(&mut migrator, &migrations));
     let uses_new_addrs = |request: &MigratorRequest| match request {
@@ -271,6 +272,22 @@ fn timeout_refreshes_addresses_from_latest_map() {
         again.len() == 2 && again.iter().all(|(_, request)| uses_new_addrs(request)),
         "{again:?}"
     );
+}
+
+/// Group 1 is replaced after a refresh. Its old nodes may keep answering, so no timeout would
+/// trigger another refresh.
+#[test]
+fn newer_configuration_overrides_refreshed_addresses() {
+    let mut migrator = Migrator::new(Gid(2));
+    let (id, _) = only(fetches(poll(&mut migrator, &waiting_for(vec![incoming(0, 1)]))));
+    let (id, _) = only(migrator.on_reply(NOW, id, MigratorReply::Timeout));
+    let groups = [(Gid(1), GroupInfo { members: members(1), ..GroupInfo::default() })].into();
+    let map = ShardMap { num: ConfigNum(2), groups, ..ShardMap::default() };
+    migrator.on_reply(NOW, id, MigratorReply::LatestConfig(map));
+    let later = IncomingShard { config: ConfigNum(5), members: members(9), ..incoming(1, 1) };
+    let (_, request) = only(fetches(poll(&mut migrator, &waiting_for(vec![later]))));
+    let query = Query::Chunk { shard: ShardId(1), config: ConfigNum(5), from: Cursor::Start };
+    assert_eq!(request, MigratorRequest::RemoteQuery(Gid(1), members(9), query));
 }
 
 #[test]
