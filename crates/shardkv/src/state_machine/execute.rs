@@ -191,13 +191,14 @@ impl Group {
         start_ts: StartTimestamp,
     ) -> Response {
         let shards = self.map.shards_of_keys(body.keys());
+        // Checked first, because a group without a configuration does not know which shards exist.
+        if let Some(wrong_group) = self.reject_if_none_served(&shards) {
+            return wrong_group;
+        }
         // A nonexistent participant could never vote, so the transaction could not be resolved.
         let all_exist = participants.iter().all(|shard| self.map.assignment(*shard).is_some());
         if !all_exist || !shards.iter().all(|shard| participants.binary_search(shard).is_ok()) {
             return Response::Refused;
-        }
-        if let Some(wrong_group) = self.reject_if_none_served(&shards) {
-            return wrong_group;
         }
         let is_expired = self.expired.contains(id.client);
         // Repeating an existing vote needs no new record.

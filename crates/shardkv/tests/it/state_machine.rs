@@ -146,6 +146,15 @@ fn request_to_wrong_group_changes_nothing() {
     assert_eq!(exec(&mut unconfigured, id(1, 1), append("0k", "a")), wrong_group(0));
 }
 
+/// A client can learn of a join before the new group does. That group does not know yet which
+/// shards exist.
+#[test]
+fn group_without_configuration_redirects_prepare() {
+    let response = prepare(&mut Group::new(Gid(2)), id(1, 1), &[("1k", Op::Delete)], &[1, 2]);
+    let wrong_group = WrongGroup { config: ConfigNum(0), previous_owner: Gid::NONE };
+    assert_eq!(response, Response::WrongGroup(wrong_group));
+}
+
 #[test]
 fn abort_is_remembered_after_its_cause_disappears() {
     let mut group = group_with_all_shards(4);
