@@ -24,7 +24,8 @@ const SET_CLOCK_TAG: u8 = 11;
 /// A change to a group's state.
 ///
 /// `Exec` is a client request. `Prepare`, `Decide`, `Fence` and `Forget` implement two-phase
-/// commit. `Identify` precedes a join. The rest come from [migrators](crate::migrator).
+/// commit. `synod cluster join` sends `Identify` before it adds the group. The rest come from
+/// [migrators](crate::migrator).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Executes a transaction whose keys are all in this group.
@@ -111,7 +112,7 @@ pub enum Command {
         /// The configuration that assigned the shard to this group.
         config: ConfigNum,
     },
-    /// Gives the group this identity, unless it has one.
+    /// Gives the group this identity, unless it already has one. Returns the identity in effect.
     Identify(GroupIdentity),
 }
 
@@ -273,10 +274,11 @@ pub enum QueryResult {
     Chunk(TransferChunk),
     /// The group has not reached the query's configuration yet.
     ConfigNotReached,
-    /// The group has dropped the requested shard, or never had it.
+    /// The group has no copy of the shard to offer: it has dropped it, or has not received it.
     NoSuchShard,
-    /// The group has held the shard under a later assignment. If the owner in the requested
-    /// configuration has not received the shard, it never will.
+    /// This group held the shard, unfrozen, when a configuration after the requested one reassigned
+    /// it. A group that still waits for the shard under the requested configuration will never
+    /// receive it.
     Superseded,
     /// The migrator's outstanding work.
     PendingMigrations(Box<PendingMigrations>),
@@ -323,7 +325,7 @@ pub struct PendingMigrations {
     pub expired: ExpiredClients,
     /// Whether no shard is incoming, so that the group may advance to the next configuration.
     pub can_reconfigure: bool,
-    /// The shards to pull, once for each group that may have them.
+    /// The shards to pull. A shard has one entry for each old owner that may have it.
     pub incoming: Vec<IncomingShard>,
     /// Frozen shards that await dropping, each with the configuration that reassigned it and its
     /// new owner.

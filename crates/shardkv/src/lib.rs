@@ -21,8 +21,9 @@
 //!   have installed all its shards.
 //! - **Complete migration.** Sessions, locks and prepared transactions move with their shard. Other
 //!   shards stay available meanwhile.
-//! - **A dead new owner is skipped.** Until the freeze, the old owner serves the shard and follows
-//!   later configurations.
+//! - **A dead new owner is skipped.** The old owner serves a shard until the new owner has nearly
+//!   copied it and *freezes* it. Before that, a later configuration can give the shard to another
+//!   group.
 //!
 //! # Assumptions
 //!

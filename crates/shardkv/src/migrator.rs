@@ -15,7 +15,8 @@
 //! `Chunk` and `Freeze` go to the old owner. The other commands go to the migrator's own group.
 //!
 //! A shard that was reassigned before it had arrived is pulled from all its recent owners at once.
-//! At most one of them offers it. If the shard has skipped this group, the pull ends in `Abandon`.
+//! At most one of them offers it. If the shard is reassigned again before this group has frozen it,
+//! it *skips* this group, and the pull ends in `Abandon`.
 
 use std::time::Duration;
 
@@ -107,8 +108,8 @@ struct Source {
 
 /// Identifies one attempt to pull a shard.
 ///
-/// Replies to an abandoned attempt must be ignored. Deletions reorder the old owner's keys, so
-/// mixing chunks of two attempts could lose a key.
+/// Replies to an earlier attempt must be ignored. Deletions reorder the old owner's keys, so mixing
+/// chunks of two attempts could lose a key.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct PullId {
     source: Source,
@@ -128,7 +129,7 @@ struct ShardPull {
     catch_up_rounds: u32,
 }
 
-/// A request of a pull.
+/// The step of a pull that a request performs.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum PullStep {
     Fetch,
@@ -161,7 +162,8 @@ pub struct Migrator {
     in_flight: Map<RequestId, Purpose>,
     next_poll: Time,
     pulls: Map<Source, ShardPull>,
-    /// Fetched when a group does not answer: its addresses may have changed.
+    /// The configuration that was the latest when a pull last timed out. It has the old owner's new
+    /// addresses, if they have changed.
     latest_map: ShardMap,
     /// The configuration last reported to the shardmaster as installed.
     reported: Option<ConfigNum>,
@@ -229,7 +231,8 @@ impl Migrator {
                     let expire = MigratorRequest::LocalCommand(Command::ExpireClients(expired));
                     self.send(Purpose::Reconfigure, expire, &mut requests);
                 }
-                // A group that joins anew no longer waits for the shards of its earlier membership.
+                // A group that has left, drained and joined again starts over, so shards that were
+                // incoming before it left do not hold it back.
                 if let Some(map) = map
                     && (can_reconfigure || map.since(self.gid) == Some(map.num))
                 {
@@ -337,13 +340,13 @@ impl Migrator {
         let is_reconfiguring =
             |purpose: &Purpose| matches!(purpose, Purpose::NextConfig(..) | Purpose::Reconfigure);
         if !self.in_flight.values().any(is_reconfiguring) {
-            // A group that cannot advance still needs the expired client ids from the reply.
-            let from = migrations.config;
-            let from =
-                if mutants::is_enabled("skips-a-configuration") { from.next() } else { from };
+            // Ask even if the group cannot advance: the reply also has the expired client ids.
+            let current = migrations.config;
+            let current =
+                if mutants::is_enabled("skips-a-configuration") { current.next() } else { current };
             self.send(
                 Purpose::NextConfig(migrations.expired, migrations.can_reconfigure),
-                MigratorRequest::NextConfig(self.gid, from, migrations.identity),
+                MigratorRequest::NextConfig(self.gid, current, migrations.identity),
                 requests,
             );
         }
@@ -425,7 +428,7 @@ impl Migrator {
             }
             (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Superseded)) => {
                 let abandon = Command::Abandon { shard: source.shard, config: source.config };
-                // Like the last chunk, this ends the pull.
+                // Handle the reply like that to the last `Install`, which also ends the pull.
                 let purpose = Purpose::Pull(pull_id, PullStep::Install(Cursor::End, false));
                 self.send(purpose, MigratorRequest::LocalCommand(abandon), requests);
             }

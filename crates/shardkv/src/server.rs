@@ -1,5 +1,6 @@
-//! Runs a node that hosts replicas of one or more groups. Each replica has two background tasks: a
-//! [`Migrator`] moves shards, and an [`IntentResolver`] finishes stuck transactions.
+//! Runs a node that hosts replicas of one or more groups. Each replica has three background tasks:
+//! a [`Migrator`] moves shards, an [`IntentResolver`] finishes stuck transactions, and a timer
+//! tells the replica the wall-clock time.
 
 use std::{
     collections::BTreeMap,
@@ -46,7 +47,8 @@ const CLOCK_INTERVAL: Duration = Duration::from_millis(250);
 pub struct NodeOptions {
     /// The network, and the addresses of this node and its peers.
     pub network_config: NetworkConfig,
-    /// The shardmaster's replicas. A new node waits for one of them, and joins its cluster.
+    /// The shardmaster's replicas. At its first start, the node waits until one of them answers,
+    /// and adopts its cluster id.
     pub master: BTreeMap<NodeId, Addr>,
     /// The bytes of applied commands after which a group takes a snapshot.
     pub snapshot_bytes: u64,
@@ -219,7 +221,8 @@ struct MigratorTransport<E: ConsensusEngine> {
     is_leader: Arc<AtomicBool>,
 }
 
-/// Tells a replica the wall-clock time until it stops. A core cannot read that clock itself.
+/// Sends the wall-clock time to a replica until the replica stops. Its deterministic core may not
+/// read a clock.
 fn run_clock<E: ConsensusEngine>(handle: ReplicaHandle<E>, me: NodeId) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let query = || Request::query(Query::SetClock(crate::clock::wall_clock()).to_bytes());
@@ -312,8 +315,8 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
     }
 
     /// Returns `false` if the reply holds a configuration that lists this group without this node.
-    /// That happens if the group was removed and other nodes have joined under its id, without
-    /// an identity.
+    /// That happens if the group was removed and other nodes have joined under its id. The
+    /// shardmaster detects this itself only if that join named a group identity.
     fn is_for_this_replica(&self, reply: &Bytes) -> bool {
         match shardmaster::QueryResult::decode(reply) {
             Some(shardmaster::QueryResult::NextConfig(Some(map), _)) => {

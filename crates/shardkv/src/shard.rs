@@ -67,7 +67,7 @@ const MAX_TRACKED_DELETIONS: usize = 65_536;
 
 const VERSIONS_PER_PAGE: u64 = 1024;
 
-/// A part of the changed keys, which snapshots share until it changes.
+/// The changed keys in one range of versions. Copy-on-write, so that taking a snapshot is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct ChangePage(Arc<BTreeMap<Version, Bytes>>);
 

@@ -89,11 +89,12 @@ pub struct OwnedShard {
 /// and then *dropped* until its memory is freed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetiredShard {
-    /// The new owner, or [`Gid::NONE`] while the shard is unassigned.
+    /// The new owner. [`Gid::NONE`] if the shard is unassigned or the copy was abandoned.
     pub to: Gid,
     /// The shard's data when it was frozen.
     pub shard: Shard,
-    /// Whether the new owner has installed the shard, so that this copy can be freed.
+    /// Whether this copy can be freed: the new owner has installed the shard, or the copy is an
+    /// abandoned partial one.
     pub is_dropped: bool,
 }
 
@@ -109,6 +110,7 @@ pub struct Group {
     /// is freed.
     retired: BTreeMap<(ShardId, ConfigNum), RetiredShard>,
     /// For each shard, the last configuration that reassigned it while this group held it unfrozen.
+    /// It proves to a group that waits under an earlier configuration that the shard will not come.
     last_held: Map<ShardId, ConfigNum>,
     /// Bytes freed by deletes and from dropped shards since the last call of `take_freed_bytes`.
     #[serde(skip)]
@@ -148,8 +150,8 @@ impl Group {
         self.owned.iter().map(|(shard, owned)| (*shard, owned))
     }
 
-    /// Returns the frozen shards that are not freed yet, each with the configuration that
-    /// reassigned it.
+    /// Returns the frozen and dropped shards that are not freed yet, each with the configuration
+    /// that reassigned it.
     pub fn retired(&self) -> impl Iterator<Item = (ShardId, ConfigNum, &RetiredShard)> {
         self.retired.iter().map(|((shard, config), retired)| (*shard, *config, retired))
     }
@@ -249,7 +251,8 @@ impl StateMachine for Group {
                 body.ops.iter().any(|(_, op)| !matches!(op, Op::Get | Op::Delete))
                     && !self.has_record(*id, body)
             }
-            // The old owner still serves a shard while its keys are copied.
+            // Refusing these chunks blocks no key, because the old owner still serves the shard.
+            // Later chunks may follow the freeze, and must be accepted.
             Command::Install { from, .. } => matches!(from, Cursor::Start | Cursor::Keys(..)),
             _ => false,
         }

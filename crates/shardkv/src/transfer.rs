@@ -94,7 +94,7 @@ impl Shard {
             is_full: false,
             is_caught_up: false,
         };
-        // A shard without a tracker was frozen before the copy began, so nothing has changed.
+        // Without a change tracker, there are no changes to send after the keys.
         let tracked_since = self.changes.as_ref().map_or(self.clock, |changes| changes.since);
         let is_outdated = match from {
             Cursor::Keys(_, since) => since != tracked_since,

@@ -117,7 +117,8 @@ impl Client {
         let ask = |server: &NodeId| connections.query_once(*server, Query::LocalMap.to_bytes());
         let results = join_all(connections.servers().iter().map(ask)).await;
         let maps = results.iter().flatten().filter_map(|bytes| match QueryResult::decode(bytes)? {
-            // Before the first join, even the number of shards may be outdated.
+            // A map from before the first join may have the wrong number of shards, so a client
+            // would compute wrong shard ids from it.
             QueryResult::Map(map) if !map.groups.is_empty() => Some(map),
             _ => None,
         });

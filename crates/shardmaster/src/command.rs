@@ -34,8 +34,9 @@ pub enum Change {
 pub struct JoiningGroup {
     /// The group's replicas.
     pub members: Members,
-    /// The identity in the group's log. Without it, an earlier group with the same group id and
-    /// node ids must be shut down before the join.
+    /// The identity in the group's log. If it is `None`, the shardmaster cannot tell this group
+    /// from an earlier one with the same group id and node ids, so shut that one down before the
+    /// join.
     pub identity: Option<GroupIdentity>,
 }
 
@@ -110,7 +111,7 @@ pub enum Refusal {
     /// The change names no group, or too many.
     #[error("a change must name 1 to 64 groups")]
     InvalidGroupCount,
-    /// The configuration history is full, and this group still needs its oldest entry.
+    /// The configuration history is full, and this group still needs the oldest configuration.
     #[error("{0} is too many configurations behind: check that it is running")]
     HistoryFull(Gid),
     /// [`Change::Rebalance`] moved no shard.
@@ -176,8 +177,8 @@ pub enum Query {
     Installed(Vec<(Gid, ConfigNum)>),
     /// Returns an [`Overview`].
     Overview,
-    /// Returns the newest configuration at the replica that is asked. It needs no leader, and may
-    /// be outdated.
+    /// Returns the newest configuration at the replica that is asked. The query needs no leader,
+    /// and its result may be outdated.
     LocalMap,
 }
 

@@ -151,7 +151,7 @@ impl LoadBalancer {
         if self.imbalanced_ticks < MIN_IMBALANCE_TICKS {
             return Err(NoRebalance::ImbalanceTooRecent);
         }
-        // A migration from or to a dead group would keep the other group from reconfiguring.
+        // A migration from or to a dead group would never finish.
         let is_overdue = |gid: &Gid| {
             self.last_report
                 .get(gid)

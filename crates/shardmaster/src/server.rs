@@ -85,7 +85,7 @@ impl RequestValidator for ShardMaster {
         match command {
             // Only the leader advances the clock.
             Command::Tick => Err(RequestError::Malformed),
-            // Old owners delete their copies because of reports.
+            // A false report could make an old owner delete the only copy of a shard.
             Command::Report(_) if node.is_none() => Err(RequestError::Malformed),
             _ => Ok(()),
         }

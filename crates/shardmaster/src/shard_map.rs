@@ -41,7 +41,8 @@ protocol::display_newtype!(ConfigNum, "configuration {}");
 /// The replicas of a group and their addresses as `HOST:PORT`.
 pub type Members = BTreeMap<NodeId, String>;
 
-/// A random number in a group's log, which tells it from an earlier group with the same ids.
+/// A random number in a group's log. It distinguishes the group from an earlier one with the same
+/// group id and node ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GroupIdentity(pub u64);
 
@@ -49,7 +50,7 @@ pub struct GroupIdentity(pub u64);
 pub const MAX_MEMBERS: usize = 9;
 /// The maximum length of an address in bytes.
 pub const MAX_ADDRESS_LEN: usize = 255;
-/// The highest group id. A node's log has one stream for each id.
+/// The highest group id. The id also numbers the group's stream in a node's write-ahead log.
 pub const MAX_GID: Gid = Gid(255);
 /// The maximum number of groups in one join or leave.
 pub const MAX_GROUPS_PER_CHANGE: usize = 64;
@@ -161,8 +162,8 @@ impl ShardMap {
         self.shards().filter(move |(_, assignment)| assignment.gid == gid).map(|(shard, _)| shard)
     }
 
-    /// Iterates over the other groups that may have `shard` until its owner has received it, newest
-    /// first.
+    /// Iterates over the *sources* of `shard`, newest first: the earlier owners, one of which has
+    /// the shard until its current owner receives it.
     pub fn sources(&self, shard: ShardId) -> impl Iterator<Item = Gid> {
         let ShardAssignment { gid: owner, previous_owner, .. } =
             self.assignment(shard).unwrap_or_default();
@@ -171,7 +172,7 @@ impl ShardMap {
         owners.filter(move |gid| *gid != owner && self.group_info(*gid).is_some())
     }
 
-    /// Iterates over the shards whose owner has not reported that it has them.
+    /// Iterates over the shards that their owners have not yet reported as installed.
     fn moving_shards(&self, installed: &BTreeMap<Gid, ConfigNum>) -> impl Iterator<Item = ShardId> {
         self.shards().filter_map(|(shard, ShardAssignment { gid, since, .. })| {
             installed.get(&gid).is_none_or(|num| *num < since).then_some(shard)
@@ -253,7 +254,8 @@ impl ShardMap {
         let has_installed = |gid: Gid, num: ConfigNum| {
             installed.get(&gid).is_some_and(|installed| *installed >= num)
         };
-        // Whether `gid` may still ask a group that is needed until `until`.
+        // Whether `gid` may still ask for a shard of a removed group whose `needed_until` is
+        // `until`.
         let may_need = |gid: Gid, joined_at: ConfigNum, until: ConfigNum| {
             !has_installed(gid, until.max(joined_at))
         };

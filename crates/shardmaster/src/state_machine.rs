@@ -170,7 +170,8 @@ impl ShardMaster {
             }
             let joined_at = latest.num.next();
             let mut info = GroupInfo { since: joined_at, joined_at, members, identity };
-            // A group that rejoins while draining must be the same one, and continues where it was.
+            // A group that rejoins while draining must have the same node ids and identity. It
+            // continues from its current configuration.
             if let Some(before) = latest.group_info(gid).filter(|_| draining.contains(&gid)) {
                 (info.since, info.identity) = (before.since, identity.or(before.identity));
                 let has_same_nodes = before.members.keys().eq(info.members.keys());
@@ -185,7 +186,8 @@ impl ShardMaster {
         Ok(())
     }
 
-    /// Returns whether the latest configuration lists this group, and not another with its id.
+    /// Returns whether the latest configuration lists group `gid` with this identity. A group that
+    /// joined without an identity matches any.
     fn is_listed(&self, gid: Gid, identity: Option<GroupIdentity>) -> bool {
         self.latest().group_info(gid).is_some_and(|group| {
             group.identity.is_none()
@@ -262,8 +264,8 @@ impl ShardMaster {
     /// A new group starts with the configuration in which it joined. An unknown group gets none.
     fn next_config(&self, gid: Gid, current: ConfigNum) -> Option<&ShardMap> {
         let since = self.latest().since(gid)?;
-        // A group that is behind its own report has lost state. If it started over, it would serve
-        // its shards as empty.
+        // A group that is at an earlier configuration than it has reported has lost its state. If
+        // it started over, it would serve its shards as empty.
         let installed = self.installed.get(&gid);
         if installed.is_some_and(|installed| *installed >= since && *installed > current) {
             return None;

@@ -13,8 +13,8 @@ use paxosrsm::{
 use protocol::NodeId;
 use wal::{SimDisk, Storage, storage::SnapshotExecutor};
 
-const SMALL_BYTES: u64 = 600 << 10;
-const LARGE_BYTES: u64 = 1 << 40;
+const SMALL_DISK_BYTES: u64 = 600 << 10;
+const UNLIMITED_BYTES: u64 = 1 << 40;
 const VALUE: Bytes = Bytes::from_static(&[7; 2000]);
 
 fn log_config() -> wal::Config {
@@ -49,13 +49,13 @@ async fn fill_and_recover(disk_bytes: [u64; 3], quota_bytes: u64) {
     let key = |number: u32| Bytes::from(number.to_string());
     let (nodes, mut client) = start(&disks, quota_bytes).await;
     client.get(key(0)).await.unwrap();
-    // Let the followers report their space to the new leader.
+    // Let the followers report their free space to the new leader.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let mut count = 0;
     while count < 100 && client.put(key(count), VALUE).await.is_ok() {
         count += 1;
     }
-    assert!((50..75).contains(&count), "{count} values fit");
+    assert!((50..75).contains(&count), "the store was full after {count} values");
     assert_eq!(client.put(key(count), VALUE).await, Err(ClientError::NoSpace));
     for node in nodes {
         node.shutdown().await.expect("the log has not failed");
@@ -68,7 +68,10 @@ async fn fill_and_recover(disk_bytes: [u64; 3], quota_bytes: u64) {
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     for _ in 0..400 {
-        client.put(key(0), VALUE).await.expect("snapshots keep up");
+        client
+            .put(key(0), VALUE)
+            .await
+            .expect("snapshots free the log as fast as overwrites fill it");
     }
     for node in nodes {
         node.shutdown().await.expect("the log has not failed");
@@ -77,19 +80,19 @@ async fn fill_and_recover(disk_bytes: [u64; 3], quota_bytes: u64) {
 
 #[tokio::test(start_paused = true)]
 async fn full_disks_refuse_puts_until_keys_are_deleted() {
-    fill_and_recover([SMALL_BYTES; 3], LARGE_BYTES).await;
+    fill_and_recover([SMALL_DISK_BYTES; 3], UNLIMITED_BYTES).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn smallest_disk_limits_group() {
     for small in 0..3 {
-        let mut disk_bytes = [LARGE_BYTES; 3];
-        disk_bytes[small] = SMALL_BYTES;
-        fill_and_recover(disk_bytes, LARGE_BYTES).await;
+        let mut disk_bytes = [UNLIMITED_BYTES; 3];
+        disk_bytes[small] = SMALL_DISK_BYTES;
+        fill_and_recover(disk_bytes, UNLIMITED_BYTES).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn quota_refuses_puts_until_keys_are_deleted() {
-    fill_and_recover([LARGE_BYTES; 3], 120_000).await;
+    fill_and_recover([UNLIMITED_BYTES; 3], 120_000).await;
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use histcheck::{Action, OpResult, Operation, Outcome, Verdict, exactly_once::check_appends};
 use protocol::Rng;
 
-/// The time limit of the checker, which needs a few milliseconds.
+/// The time limit of the linearizability check. It usually takes a few milliseconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The outcome of an operation, and the version of the key if the store reported one.
@@ -79,7 +79,8 @@ impl History {
             return Action::Get { key };
         }
         if mix.large_rate > 0 && rng.chance(mix.large_rate) {
-            // Large values have keys of their own, because nothing could be appended to them.
+            // Large values have keys of their own, because an append to such a value would exceed
+            // the size limit.
             let value = [vec![b'x'; (1 << 20) - value.len()], value].concat();
             return Action::Put { key: [&key[..], b"-large"].concat(), value };
         }

@@ -9,6 +9,8 @@
 //!
 //! Start reading at `sim_cluster`, which drives a store. The tests are in `random_runs`, where the
 //! seed determines sizes, workload and faults, and in `scenarios`, which follow scripts.
+//! `slow_hardware` has random runs on slow links and disks. `combinations` and `full_disks` run
+//! real servers instead of the simulator.
 #![allow(unreachable_pub, reason = "a test program exports nothing")]
 
 mod clients;

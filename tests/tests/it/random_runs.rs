@@ -124,7 +124,8 @@ pub fn run<S: SimStore>(params: &S::Params, plan: FaultPlan) -> RunSummary {
     })
 }
 
-/// Prints the smallest plan found for which `violation` names the same invariant.
+/// Prints the smallest plan found that violates the same invariant as `plan`. `violation` runs a
+/// plan and returns the name of the violated invariant.
 fn shrink(plan: FaultPlan, violation: &dyn Fn(&FaultPlan) -> Option<String>) {
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|_| {}));
@@ -248,7 +249,7 @@ fn eight_groups_survive_faults() {
     });
 }
 
-/// Addresses and the order of hash maps differ between processes, and must not affect a run.
+/// Memory addresses and the order of hash maps differ between processes, and must not affect a run.
 #[test]
 fn same_seed_gives_same_run_in_another_process() {
     const EXPECTED: &str = "SYNOD_EXPECTED_RUNS";

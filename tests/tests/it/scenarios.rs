@@ -1,3 +1,5 @@
+//! Simulations that follow a script, each over several seeds.
+//!
 //! The first argument of `scenario` and `scenario_on` is the number of seeds. Loss rates are per
 //! mille. The argument of `Rng::fork` is an arbitrary label for an independent random sequence.
 

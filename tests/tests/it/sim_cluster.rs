@@ -12,7 +12,8 @@ use crate::{
 
 /// How long a store may take to become idle after the faults have ended.
 const QUIESCENCE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same limit on slow hardware, where one large value occupies a link for a second.
+/// Replaces `QUIESCENCE_TIMEOUT` on slow hardware, where one large value occupies a link for a
+/// second.
 const SLOW_QUIESCENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a script waits for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);

@@ -37,7 +37,7 @@ fn workload(seed: u64) -> WorkloadParams {
 }
 
 /// Returns the production defaults, except that half of the runs take frequent snapshots.
-fn group(seed: u64, replicas: u16) -> GroupParams {
+fn group_params(seed: u64, replicas: u16) -> GroupParams {
     let defaults = GroupParams { max_in_flight_batches: 2, ..GroupParams::new(replicas) };
     if seed.is_multiple_of(2) {
         return defaults;
@@ -55,7 +55,7 @@ fn run<S: SimStore>(params: &S::Params, nodes: &[NodeId], plan: FaultPlan) {
 fn kv_makes_progress() {
     scenario(30, |seed| {
         let replicas = if seed.is_multiple_of(5) { 5 } else { 3 };
-        let (group, workload) = (group(seed, replicas), workload(seed));
+        let (group, workload) = (group_params(seed, replicas), workload(seed));
         let params = kv::Params { group, workload, ..kv::Params::new(replicas) };
         let plan = FaultPlan::random(seed, &params.nodes(), Duration::from_secs(2));
         run::<KvStore>(&params, &params.nodes(), plan);
@@ -75,7 +75,7 @@ fn pb_makes_progress() {
 fn shards_and_transactions_make_progress() {
     scenario(10, |seed| {
         let params = shard::Params {
-            group: group(seed, 3),
+            group: group_params(seed, 3),
             workload: workload(seed),
             change_interval: Some(Duration::from_secs(4)),
             txn_clients: 2,

@@ -65,7 +65,8 @@ pub struct Workload {
     pub history: History,
     /// The operations that a script has submitted and that have not begun, by client.
     pub scripted: BTreeMap<usize, Action>,
-    /// The clients that have random operations left. Each ends with a get after the fault phase.
+    /// The clients that have random operations left. Each client's last operation is a get, after
+    /// the fault phase.
     pub random_clients: BTreeSet<usize>,
     pub fault_phase_end: Time,
 }

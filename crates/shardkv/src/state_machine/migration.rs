@@ -3,8 +3,9 @@
 //! A group starts and stops serving a shard only through entries in its log, so safety does not
 //! depend on clocks.
 //!
-//! The old owner's log decides who gets a shard. If the freeze comes first, only that new owner can
-//! have it. If the next reassignment comes first, that new owner is skipped.
+//! The old owner's log decides who gets a shard. Suppose that a configuration assigns it to group
+//! B. If B's `Freeze` is logged first, only B can receive the shard. If a later configuration that
+//! reassigns the shard is logged first, the shard *skips* B, and B abandons its partial copy.
 
 use kvpaxos::Version;
 use protocol::mutants;
@@ -67,7 +68,7 @@ impl Group {
             self.owned.insert(shard, OwnedShard { phase: Phase::Serving, shard: retired.shard });
         }
         if let Some(owned) = self.owned.get_mut(&shard) {
-            // If the shard was outgoing, this skips the group that it was meant for.
+            // If the shard was outgoing, the group that was copying it can no longer freeze it.
             self.last_held.insert(shard, config);
             (owned.phase, owned.shard.changes) = (Phase::Serving, None);
             if to == Gid::NONE {
@@ -85,7 +86,8 @@ impl Group {
         }
     }
 
-    /// Returns whether this group has held `shard` under a later assignment than that of `config`.
+    /// Returns whether this group held `shard`, unfrozen, when a configuration after `config`
+    /// reassigned it.
     pub(super) fn is_superseded(&self, shard: ShardId, config: ConfigNum) -> bool {
         self.last_held.get(&shard).is_some_and(|held| *held > config)
             || mutants::is_enabled("abandons-shard-without-proof") && self.map.num > config
@@ -135,7 +137,7 @@ impl Group {
                 self.retire(shard, to, config, mutants::is_enabled("drops-shard-on-freeze"));
                 Response::Ok
             }
-            // A duplicate.
+            // A repeated `Freeze`: the shard is already frozen for this configuration.
             _ if self.retired.get(&(shard, config)).is_some_and(|copy| copy.to.is_some()) => {
                 Response::Ok
             }

@@ -154,7 +154,7 @@ async fn scan_finds_every_key_despite_migration() {
     cluster.shutdown().await;
 }
 
-/// Prepares an append of `x` to `a`. Returns its id and the request that commits it.
+/// Prepares an append of `x` to `a`. Returns the transaction id and the request that commits it.
 async fn lock_key_a(client: &Client) -> (TxnId, ShardRequest) {
     let id = client.open_txn().await.expect("an id");
     let shard = client.map().expect("a map").shard_of(b"a");

@@ -184,6 +184,7 @@ impl Harness {
     }
 }
 
+/// Migrates shards with real migrators.
 impl Harness {
     pub fn overview(&self) -> shardmaster::Overview {
         match self.master.query(shardmaster::Query::Overview) {

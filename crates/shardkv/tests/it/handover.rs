@@ -48,7 +48,8 @@ fn shard_skips_dead_group_which_can_join_again() {
     harness.migrate_without(&[2]);
     assert!(harness.overview().is_installed(ConfigNum(3)));
     assert_eq!(value(harness.group(3), "0k"), Some(b("ab")));
-    // Group 2 still waits for group 1, which is gone for good.
+    // Group 2 restarts, still waiting for the shard from group 1, which is gone for good. Joining
+    // again must end that wait.
     harness.change(joining(&[2]));
     harness.assign(0, 2);
     harness.migrate_without(&[1]);
@@ -73,6 +74,7 @@ fn replaced_group_gets_no_configuration_and_cannot_report() {
     let mut harness = Harness::new(1, &[1, 2]);
     exec(harness.group(1), id(1, 1), append("0k", "a"));
     let [old, new] = [7, 8].map(GroupIdentity);
+    // Only the first `Identify` takes effect.
     for identity in [old, new] {
         assert_eq!(harness.group(1).apply(Command::Identify(identity)), Response::Identity(old));
     }
@@ -84,6 +86,7 @@ fn replaced_group_gets_no_configuration_and_cannot_report() {
     harness.migrate();
     assert_eq!(harness.group(1).map().num, ConfigNum(2));
     assert_eq!(harness.overview().installed.get(&Gid(1)), None);
+    // Now the replacement takes the place of the old group 1.
     *harness.group(1) = Group::new(Gid(1));
     harness.group(1).apply(Command::Identify(new));
     harness.migrate();

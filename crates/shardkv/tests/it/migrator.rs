@@ -146,7 +146,7 @@ fn migrator_polls_group_then_requests_next_configuration() {
         migrator
             .on_reply(NOW, id, MigratorReply::NextConfig(Some(map), migrations.expired))
             .is_empty(),
-        "nothing new"
+        "the group cannot advance, and no further client id has expired"
     );
 }
 
@@ -188,7 +188,7 @@ fn next_chunk_is_prefetched_during_install() {
 }
 
 #[test]
-fn chunk_of_abandoned_pull_is_ignored() {
+fn chunk_of_failed_pull_is_ignored() {
     let mut migrator = Migrator::new(Gid(2));
     let migrations = waiting_for(vec![incoming(0, 1)]);
     let (id, _) = only(fetches(poll(&mut migrator, &migrations)));

@@ -188,8 +188,8 @@ impl<'a> State<'a> {
         Ok(())
     }
 
-    /// Checks that all shards reach their owners from here, although each group is shut down as
-    /// soon as it has drained.
+    /// Checks that from this state all shards reach their owners, even if each group is shut down
+    /// as soon as it has drained.
     fn check_progress(&self) -> Result<(), String> {
         let mut state = self.clone();
         state.harness.migrate_without(&[]);
@@ -204,7 +204,8 @@ impl<'a> State<'a> {
         Err(format!("progress: the migrations never finish: {overview:?}"))
     }
 
-    /// Returns a message to deliver. Half of them were just sent, so that migrations make progress.
+    /// Returns a message to deliver. Half of the time it is one that a migrator has just sent, so
+    /// that migrations make progress.
     fn random_message(&self, rng: &mut Rng) -> Message {
         let messages: Vec<_> = match rng.chance(500) && !self.latest.is_empty() {
             true => self.latest.iter().collect(),
@@ -326,7 +327,8 @@ fn invariants_hold_when_shard_skips_a_group() {
     search_joined(Scenario { groups: 3, shards: 1, clients: 0, requests: 0, changes: &changes });
 }
 
-/// Configurations change faster than shards move, and one group at a time stands still.
+/// Configurations change faster than shards move, and the messages of one group at a time are held
+/// back.
 #[test]
 fn invariants_hold_while_changes_overtake_migrations() {
     let scenario = Scenario { groups: 4, shards: 2, clients: 2, requests: 3, changes: &[] };

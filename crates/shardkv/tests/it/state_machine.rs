@@ -346,7 +346,11 @@ fn fence_blocks_prepare_and_is_kept_until_expiry() {
     let ops = [("0a", Op::Put(b("x"))), ("2a", Op::Put(b("y")))];
     let preempted = || Vote::No(AbortReason::Preempted);
     let no = votes(&[(0, preempted()), (2, preempted())]);
-    assert_eq!(prepare(&mut group, txn, &ops, &[0, 2]), no, "one no is enough");
+    assert_eq!(
+        prepare(&mut group, txn, &ops, &[0, 2]),
+        no,
+        "the fence in shard 0 makes shard 2 vote no too"
+    );
     let forget = || Command::Forget(vec![(txn, ShardId(0)), (txn, ShardId(2))]);
     assert_eq!(group.apply(forget()), Response::Ok);
     assert_eq!(txn_status(&group, txn, 0), TxnStatus::Aborted, "the client may still ask");
@@ -389,7 +393,7 @@ fn full_session_still_accepts_fence_and_oldest_request() {
     let put = [("0w", Op::Put(b("x")))];
     let yes = votes(&[(0, Vote::Yes(vec![OpResult::Written(Version(0))]))]);
     assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "the oldest request is accepted");
-    assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "so is its retry");
+    assert_eq!(prepare(&mut group, id(1, 1), &put, &[0, 2]), yes, "its retry is accepted");
 }
 
 #[test]

@@ -164,7 +164,8 @@ impl TestCluster {
     }
 }
 
-/// Picks a free address for each node. All stay bound until the end, so that they differ.
+/// Picks a free address for each node. The listeners stay open until the function returns, so that
+/// no address is picked twice.
 async fn addresses(
     network: &Arc<dyn Network>,
     nodes: impl IntoIterator<Item = u16>,

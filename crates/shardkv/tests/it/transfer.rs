@@ -83,7 +83,7 @@ impl Writers {
     }
 }
 
-/// Installs the latest chunk or a random earlier one in group 2. A chunk with the wrong cursor must
+/// Sends group 2 the latest chunk or a random earlier one. A chunk with the wrong cursor must
 /// change nothing.
 fn install_random_chunk(
     harness: &mut Harness,

@@ -7,7 +7,7 @@ use shardmaster::{Change, Response, Scheme, ShardId, ShardMap, ShardMaster};
 
 use crate::fixture::{apply, join, leave};
 
-/// Returns the number of shards that moved, and the minimum that had to.
+/// Returns the number of shards that moved, and the minimum number that had to move.
 ///
 /// At best each group keeps shards up to its share, and the largest groups get the larger shares.
 fn count_moves(before: &[Gid], after: &[Gid], groups: &BTreeSet<Gid>) -> (usize, usize) {

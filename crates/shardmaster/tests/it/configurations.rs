@@ -140,8 +140,8 @@ fn group_with_only_copy_keeps_draining() {
     assert_applied(&mut master, leave(&[1]));
     report(&mut master, 1, 2, &[]);
     assert!(!is_installed(&master, 2));
-    // Group 2 leaves before it has the shard. It must still fetch the shard from group 1, because
-    // group 3 will fetch it from group 2.
+    // Group 2 leaves before it has the shard. Both groups 1 and 2 are draining, because either may
+    // turn out to be the one that hands the shard to group 3.
     assert_applied(&mut master, join(&[2]));
     assert!(!is_installed(&master, 2), "group 2 has not fetched the shard yet");
     assert_applied(&mut master, join(&[3]));
@@ -161,7 +161,7 @@ fn group_with_only_copy_keeps_draining() {
 
 /// A node id cannot have two addresses, and a draining group cannot rejoin with different nodes.
 #[test]
-fn conflicting_node_or_group_identity_is_refused() {
+fn join_with_conflicting_nodes_is_refused() {
     let mut master = ShardMaster::new(Scheme::HashTag, 10);
     assert_applied(&mut master, join(&[1, 2]));
     (1..=2).for_each(|gid| report(&mut master, gid, 1, &[]));

@@ -1,4 +1,4 @@
-//! Golden bytes of all encodings. Logs, snapshots and older clients depend on them.
+//! Golden bytes of all encodings. Logs, snapshots and clients depend on them.
 
 use bytes::Bytes;
 use paxosrsm::{ClientId, StateMachine, conformance};

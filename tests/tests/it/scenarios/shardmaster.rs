@@ -44,14 +44,14 @@ fn past_configurations_are_stable_with_any_replica_down() {
         for num in 0..=6 {
             let result = query_config(cluster, num);
             let is_expected = matches!(&result, QueryResult::Map(map) if map.num == ConfigNum(num));
-            assert!(is_expected, "{num} is {result:?}");
+            assert!(is_expected, "configuration {num} is {result:?}");
             configs.push(result);
         }
         for node in 1..=3 {
             cluster.crash(node);
             for (num, before) in (0..).zip(&configs) {
                 let after = query_config(cluster, num);
-                assert!(after == *before, "{num} was {before:?}, is {after:?}");
+                assert!(after == *before, "configuration {num} was {before:?}, is {after:?}");
             }
             cluster.restart(node);
         }

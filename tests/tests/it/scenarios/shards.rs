@@ -226,8 +226,8 @@ fn latency_is_bounded_under_rolling_crashes() {
     });
 }
 
-/// The load on two shards of each group. Balancing it moves one shard each from group 1 to 2, from
-/// 2 to 3, and from 3 to 1.
+/// The operations per second on two shards of each group. Balancing this load moves one shard each
+/// from group 1 to 2, from 2 to 3, and from 3 to 1.
 const UNEVEN_LOAD: [[u32; 2]; 3] = [[80, 80], [50, 5], [20, 50]];
 
 fn shards_lost_and_gained(gid: Gid, before: &ShardMap, after: &ShardMap) -> (usize, usize) {

@@ -1,4 +1,5 @@
-//! The sharded store with stopped groups and replicas, its disk usage and its throughput.
+//! The availability of the sharded store while groups or replicas are stopped, and its disk usage
+//! and throughput.
 //!
 //! Group 0 is the shardmaster. Replica `r` of group `g` is node `10 * g + r`. The first argument of
 //! a scenario is its number of seeds. Loss rates are per mille.
@@ -116,7 +117,7 @@ fn migrated_shards_are_deleted_from_disk() {
                 let two_groups = total_bytes(&disk_usage(cluster));
                 assert!(
                     two_groups <= one_group + 10_000,
-                    "one had {one_group} bytes, two together have {two_groups}"
+                    "{one_group} bytes before the migration, but {two_groups} after it"
                 );
             }
         }
@@ -229,7 +230,7 @@ fn unmoved_shards_are_served_during_migration() {
                 max_latency.max(Duration::from_nanos(if is_measured { latency } else { 0 }));
             answered += u64::from(is_measured && matches!(operation.outcome, Outcome::Ok(_)));
         }
-        assert!(answered >= 2000, "only {answered} were answered");
+        assert!(answered >= 2000, "only {answered} gets were answered");
         assert!(max_latency < Duration::from_millis(200), "a get took {max_latency:?}");
     });
 }
@@ -275,7 +276,7 @@ fn throughput(seed: u64, groups: u32) -> u64 {
                 // Each client writes to one group only.
                 let gid = protocol::Gid(1 + *client as u32 % groups);
                 let shard = before.shards_of(gid).next().map_or(0, |shard| shard.0);
-                // The byte '0' is 48, so key "0" is in shard 8.
+                // A key's shard is its first byte modulo 10. '0' is 48, so key "2" is in shard 0.
                 let key = KEYS[usize::from(shard + 2) % 10];
                 cluster.submit(*client, put(key, format!("{client}")));
             }
@@ -294,7 +295,10 @@ fn throughput(seed: u64, groups: u32) -> u64 {
             _ => false,
         };
         let (owned, total) = (history.iter().filter(is_owned).count(), history.len());
-        assert!(owned * 2 * groups as usize > total, "{gid} did {owned} of {total}");
+        assert!(
+            owned * 2 * groups as usize > total,
+            "{gid} served only {owned} of {total} operations"
+        );
     }
     let acknowledged = history.len() as u64;
     cluster.quiesce_and_verify();
@@ -307,7 +311,7 @@ fn throughput_scales_with_group_count() {
         let one_group = throughput(seed, 1);
         let three_groups = throughput(seed, 3);
         let percent = 100 * three_groups / one_group.max(1);
-        assert!(percent >= 220, "one group did {one_group}, three did {three_groups}");
+        assert!(percent >= 220, "{one_group} operations with one group, {three_groups} with three");
     });
 }
 
