@@ -114,6 +114,8 @@ pub struct PendingRequest {
     failed_attempts: usize,
     /// How many times the new owner did not have the shard yet.
     redirects: u32,
+    /// The group that last answered `WrongGroup`.
+    last_wrong_group: Option<Gid>,
     /// The group of the last attempt.
     gid: Gid,
     /// The replica of the last attempt.
@@ -130,6 +132,14 @@ impl PendingRequest {
                 Some(id)
             }
             _ => None,
+        }
+    }
+
+    /// Returns whether the caller has listed the shards, and so can send one request to each group.
+    fn can_be_split(&self) -> bool {
+        match &self.request {
+            ShardRequest::Command(shards, _) | ShardRequest::Query(shards, _) => !shards.is_empty(),
+            ShardRequest::GroupQuery(..) => false,
         }
     }
 
@@ -311,6 +321,7 @@ impl Clerk {
             backoff: MIN_BACKOFF,
             failed_attempts: 0,
             redirects: 0,
+            last_wrong_group: None,
             gid: Gid::NONE,
             to: NodeId(0),
             leader_time: None,
@@ -329,6 +340,15 @@ impl Clerk {
             && let ShardRequest::Command(_, Command::Exec { id, .. }) = &pending.request
         {
             self.open_txns.remove(id);
+        }
+    }
+
+    /// Handles the end of a request's time. If it ended before all replicas of a silent group were
+    /// tried, later requests go to an old owner, which they would otherwise never reach.
+    pub fn on_deadline(&mut self, pending: &PendingRequest) {
+        let members = self.map.as_ref().and_then(|map| map.members(pending.gid));
+        if members.is_some_and(|members| (1..members.len()).contains(&pending.failed_attempts)) {
+            self.redirect_to_next_source(pending);
         }
     }
 
@@ -359,16 +379,15 @@ impl Clerk {
             _ => shards.first().map_or(Gid::NONE, |shard| self.owner(map, *shard)),
         };
         if shards.iter().skip(1).any(|shard| self.owner(map, *shard) != gid) {
+            // The caller repeats the request in parts, which is safe because they keep its id.
+            if pending.can_be_split() {
+                return Step::Refused(RefusalReason::MultipleGroups);
+            }
             // The shards seem to be in different groups, but a stale redirect may be the cause.
             if self.clear_redirects(&shards) {
                 return self.attempt(pending, delay);
             }
-            // A caller that assigns its own id can safely repeat the request shard by shard.
-            return if pending.is_id_assigned_by_clerk {
-                self.refuse(pending, RefusalReason::MultipleGroups)
-            } else {
-                Step::Refused(RefusalReason::MultipleGroups)
-            };
+            return self.refuse(pending, RefusalReason::MultipleGroups);
         }
         if pending.is_id_assigned_by_clerk && shards.len() > MAX_PARTICIPANTS {
             return self.refuse(pending, RefusalReason::TooLarge);
@@ -555,16 +574,21 @@ impl Clerk {
         let shards = self.shards_of(pending);
         let was_redirected =
             shards.iter().any(|shard| self.redirects.get(shard) == Some(&pending.gid));
+        let is_second_wrong_group =
+            pending.last_wrong_group.replace(pending.gid).is_some_and(|gid| gid != pending.gid);
         if was_redirected {
             // This old owner has frozen the shard, or never received it.
-            let is_split = self.redirect_to_next_source(pending);
+            self.redirect_to_next_source(pending);
             // Two-phase commit commands are answered shard by shard.
             let is_per_shard = match &pending.request {
                 ShardRequest::Command(_, command) => !matches!(command, Command::Exec { .. }),
                 _ => false,
             };
-            let can_refuse = !(pending.may_have_applied && pending.is_id_assigned_by_clerk);
-            if is_split || shards.len() > 1 && !is_per_shard && can_refuse {
+            // The answer of one old owner does not show that the shards are in different groups:
+            // the new owner may have them all, and merely be electing a leader.
+            let can_refuse =
+                pending.can_be_split() || is_second_wrong_group && !pending.may_have_applied;
+            if shards.len() > 1 && !is_per_shard && can_refuse {
                 // Some shards may have migrated and others not, so that no group serves them all.
                 // Let the caller split the request.
                 return self.finish(pending, Step::Refused(RefusalReason::MultipleGroups));
@@ -632,8 +656,8 @@ impl Clerk {
         // If each attempt runs into its timeout, a second round would outlast the request.
         let should_redirect = should_refresh || pending.failed_attempts == members.len();
         let delay = self.next_backoff(pending);
-        if should_redirect && self.redirect_to_next_source(pending) {
-            return Step::Refused(RefusalReason::MultipleGroups);
+        if should_redirect {
+            self.redirect_to_next_source(pending);
         }
         if should_refresh {
             return Step::FetchMap(cached_config, delay);
@@ -643,16 +667,13 @@ impl Clerk {
 
     /// Routes each shard to the next group that may serve it: from the owner back through the
     /// earlier owners, and then to the owner again.
-    ///
-    /// Returns whether the shards now go to different groups, and the caller can split the request.
-    fn redirect_to_next_source(&mut self, pending: &PendingRequest) -> bool {
-        let (Some(map), shards) = (&self.map, self.shards_of(pending)) else { return false };
-        for &shard in &shards {
+    fn redirect_to_next_source(&mut self, pending: &PendingRequest) {
+        let (Some(map), shards) = (&self.map, self.shards_of(pending)) else { return };
+        for shard in shards {
             let candidates = std::iter::once(map.owner(shard)).chain(map.sources(shard));
             let next = candidates.skip_while(|gid| *gid != pending.gid).nth(1);
             self.redirects.swap_remove(&shard);
             self.redirects.extend(next.map(|gid| (shard, gid)));
         }
-        !pending.is_id_assigned_by_clerk && self.group_by_owner(&shards).len() > 1
     }
 }

@@ -24,7 +24,7 @@ use tokio::{
 use crate::{
     AbortReason, Clerk, Compare, Group, MiniTransaction, Op, OpResult, Query, QueryResult,
     ReadResult, Response, StartTimestamp, TxnId, TxnStart,
-    clerk::{Attempt, PendingRequest, RefusalReason, ShardReply, ShardRequest, Step},
+    clerk::{Attempt, MAX_MAP_WAIT, PendingRequest, RefusalReason, ShardReply, ShardRequest, Step},
     clock::{Correction, wall_clock},
     server::addrs,
     session::RequestOutcome,
@@ -417,6 +417,21 @@ impl Client {
         self.map().ok_or(Error::Malformed)
     }
 
+    /// Returns the groups that may serve shards: the current ones, and those still draining.
+    ///
+    /// # Errors
+    ///
+    /// If the shardmaster cannot be reached.
+    pub async fn serving_groups(&self) -> Result<Vec<Gid>, Error> {
+        let ShardMap { groups, mut removed, .. } = self.latest_map().await?;
+        if !removed.is_empty()
+            && let Some(draining) = self.draining_groups().await
+        {
+            removed.retain(|gid, _| draining.contains(gid));
+        }
+        Ok(groups.into_keys().chain(removed.into_keys()).collect())
+    }
+
     /// Returns the deadline of an operation that starts now.
     fn deadline(&self) -> Instant {
         deadline_after(self.timeout)
@@ -460,6 +475,13 @@ impl Client {
                 Step::Refused(RefusalReason::Malformed) => return Err(Error::Malformed),
                 // Checked after the final steps, so that a late reply is still returned.
                 _ if Instant::now() >= deadline => {
+                    let mut clerk = self.shared.clerk();
+                    clerk.on_deadline(&guard.pending);
+                    // The group may have left, and been powered off. Each attempt then takes so
+                    // long that the time ends before the clerk asks for a newer map.
+                    if let Some(map) = clerk.map() {
+                        self.spawn_map_fetch(map.num);
+                    }
                     return Err(retries.give_up(guard.pending.may_have_applied()).widen());
                 }
                 Step::Send(attempt) => {
@@ -483,7 +505,7 @@ impl Client {
                 }
                 Step::FetchMap(known, delay) if self.shared.clerk().map().is_some() => {
                     sleep(delay).await;
-                    self.refresh_map(known).await;
+                    let _ = timeout(MAX_MAP_WAIT, self.spawn_map_fetch(known)).await;
                     step = self.shared.clerk().step(&mut guard.pending);
                     continue;
                 }

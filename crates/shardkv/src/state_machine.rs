@@ -248,8 +248,10 @@ impl StateMachine for Group {
         match command {
             // A retry only asks for the recorded result.
             Command::Exec { id, body, .. } | Command::Prepare { id, body, .. } => {
-                body.ops.iter().any(|(_, op)| !matches!(op, Op::Get | Op::Delete))
-                    && !self.has_record(*id, body)
+                // For a shard that is served elsewhere, the client must get `WrongGroup`.
+                body.ops.iter().any(|(key, op)| {
+                    !matches!(op, Op::Get | Op::Delete) && self.shard_for_key(key).is_some()
+                }) && !self.has_record(*id, body)
             }
             // Refusing these chunks blocks no key, because the old owner still serves the shard.
             // Later chunks may follow the freeze, and must be accepted.

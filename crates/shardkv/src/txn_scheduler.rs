@@ -60,6 +60,9 @@ pub const QUEUE_TIMEOUT: Duration = Duration::from_millis(500);
 pub const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// The age at which a prepared transaction is considered abandoned. Most last a few milliseconds.
 pub const ABANDON_TIMEOUT: Duration = Duration::from_millis(300);
+/// A retried transaction that blocks no request gets more time than [`ABANDON_TIMEOUT`], up to this
+/// limit. Otherwise a prepare that is slow to reach another group would be fenced in every attempt.
+const MAX_ABANDON_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long an idle client keeps the locks of a [`Query::ReadForUpdate`].
 pub const LOCK_LEASE: Duration = Duration::from_secs(3);
 /// The longest interval between two checks of a transaction that blocks a request.
@@ -135,6 +138,8 @@ struct TrackedTxn {
     participants: Vec<ShardId>,
     start_ts: StartTimestamp,
     since: Time,
+    /// The age at which the transaction is considered abandoned even if it blocks no request.
+    abandon_timeout: Duration,
     check_interval: Duration,
     next_check: Time,
 }
@@ -430,9 +435,13 @@ impl TxnScheduler {
         }
     }
 
+    fn wall_time(&self) -> Duration {
+        self.epoch + self.now.since(Time::ZERO)
+    }
+
     /// Returns the encoded refusal of a new transaction whose timestamp is too old.
     fn check_clock(&self, start: TxnStart, kind: &RequestKind) -> Option<Bytes> {
-        let time = self.epoch + self.now.since(Time::ZERO);
+        let time = self.wall_time();
         let is_behind = start.should_check
             && Duration::from_micros(start.timestamp.0) + MAX_CLOCK_LAG < time
             && !mutants::is_enabled("accepts-slow-clocks");

@@ -456,7 +456,7 @@ impl Client {
 
     /// Returns a transaction's participants, if any group has a record of it.
     async fn find_participants(&self, id: TxnId) -> Result<Option<Vec<ShardId>>, Error> {
-        let groups = self.store.latest_map().await?.groups.into_keys();
+        let groups = self.store.serving_groups().await?.into_iter();
         let query =
             |gid| self.store.request(ShardRequest::GroupQuery(gid, Query::Participants(id)));
         let mut replies: FuturesUnordered<_> = groups.map(query).collect();

@@ -1,15 +1,17 @@
 //! The client's calls to the shardmaster: it fetches shard maps and renews its client id.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::BoxFuture;
 use paxosrsm::ClientId;
 use protocol::mutants;
-use shardmaster::{ConfigNum, TICK_INTERVAL, client_registry::LIFETIME_TICKS};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use shardmaster::{ConfigNum, Gid, TICK_INTERVAL, client_registry::LIFETIME_TICKS};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep, timeout, timeout_at},
+};
 
 use super::{Client, lock};
-use crate::clerk::MAX_MAP_WAIT;
 
 /// How long the client asks the leader for a map before it takes that of any replica.
 const MAP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -126,11 +128,16 @@ impl Client {
         }
     }
 
-    /// Fetches a map newer than `known` in the background, and waits briefly for it.
-    pub(super) async fn refresh_map(&self, known: ConfigNum) {
+    /// Fetches a map newer than `known` in the background.
+    pub(super) fn spawn_map_fetch(&self, known: ConfigNum) -> JoinHandle<Result<(), String>> {
         let client = self.clone();
-        let fetch = async move { client.call_or_share(MasterRequest::FetchMap(known)).await };
-        let _ = timeout(MAX_MAP_WAIT, tokio::spawn(fetch)).await;
+        tokio::spawn(async move { client.call_or_share(MasterRequest::FetchMap(known)).await })
+    }
+
+    /// Returns the groups that have left but may still have shards, if the shardmaster answers.
+    pub(super) async fn draining_groups(&self) -> Option<BTreeSet<Gid>> {
+        let overview = self.shared.master.maps.lock().await.master.overview().await;
+        Some(overview.ok()?.draining_groups())
     }
 
     fn stop_waiting_for_renewal(&self) {

@@ -13,9 +13,9 @@ use protocol::{Responder, Rng, Time, mutants};
 use shardmaster::ShardId;
 
 use super::{
-    ABANDON_TIMEOUT, LOCK_LEASE, MAX_CHECK_INTERVAL, MAX_IDLE_CHECK_INTERVAL, MAX_LISTED_WAITERS,
-    MAX_QUEUED_BYTES, MIN_CHECK_INTERVAL, PROPOSAL_TIMEOUT, QUEUE_TIMEOUT, QueuedRequest,
-    RequestKind, StuckTxn, TrackedTxn, TxnScheduler,
+    ABANDON_TIMEOUT, LOCK_LEASE, MAX_ABANDON_TIMEOUT, MAX_CHECK_INTERVAL, MAX_IDLE_CHECK_INTERVAL,
+    MAX_LISTED_WAITERS, MAX_QUEUED_BYTES, MIN_CHECK_INTERVAL, PROPOSAL_TIMEOUT, QUEUE_TIMEOUT,
+    QueuedRequest, RequestKind, StuckTxn, TrackedTxn, TxnScheduler,
 };
 use crate::{Group, MiniTransaction, TxnId, TxnStart};
 
@@ -119,7 +119,10 @@ impl TxnScheduler {
             }
             RequestKind::Prepare(participants, start_ts) => {
                 self.table.apply(self.now, LockCommand::Prepare(lock_owner(id)), events);
-                self.track_prepared(id, participants, start_ts);
+                // A retry keeps its start timestamp, so this timeout grows with each attempt.
+                let elapsed = self.wall_time().saturating_sub(Duration::from_micros(start_ts.0));
+                let timeout = (2 * elapsed).clamp(ABANDON_TIMEOUT, MAX_ABANDON_TIMEOUT);
+                self.track_prepared(id, participants, start_ts, timeout);
             }
             RequestKind::ReadForUpdate => {}
         }
@@ -134,11 +137,19 @@ impl TxnScheduler {
         id: TxnId,
         participants: Vec<ShardId>,
         start_ts: StartTimestamp,
+        abandon_timeout: Duration,
     ) {
         let (since, check_interval) = (self.now, MIN_CHECK_INTERVAL);
         let next_check = since.plus(check_interval);
         self.checks.insert((next_check, id));
-        let txn = TrackedTxn { participants, start_ts, since, check_interval, next_check };
+        let txn = TrackedTxn {
+            participants,
+            start_ts,
+            since,
+            abandon_timeout,
+            check_interval,
+            next_check,
+        };
         if let Some(previous) = self.prepared.insert(id, txn)
             && previous.next_check != next_check
         {
@@ -260,7 +271,7 @@ impl TxnScheduler {
             // The lock table has another holder. The state machine's locks are authoritative.
             self.step_table(Some(LockCommand::Close(lock_owner(id))));
         }
-        self.track_prepared(id, participants, start_ts);
+        self.track_prepared(id, participants, start_ts, ABANDON_TIMEOUT);
     }
 
     fn is_being_decided(&self, id: TxnId) -> bool {
@@ -333,9 +344,10 @@ impl TxnScheduler {
         }
         let waiter = self.table.state().oldest_waiter_behind(lock_owner(id));
         let blocks_read = self.readers.iter().any(|reader| reader.blocker == id);
-        let should_fence =
-            age >= ABANDON_TIMEOUT || waiter.is_some_and(|waiter| waiter.start_ts < txn.start_ts);
         let is_blocking = waiter.is_some() || blocks_read;
+        let timeout = if is_blocking { ABANDON_TIMEOUT } else { txn.abandon_timeout };
+        let should_fence =
+            age >= timeout || waiter.is_some_and(|waiter| waiter.start_ts < txn.start_ts);
         if should_fence || is_blocking {
             let participants = txn.participants.clone();
             self.notifications.push_back(StuckTxn { id, participants, should_fence });

@@ -248,17 +248,58 @@ fn request_goes_back_through_earlier_owners() {
 }
 
 #[test]
+fn old_owner_is_tried_after_request_ran_out_of_time() {
+    let mut clerk = clerk(second_map());
+    let (mut pending, _) = clerk.read(vec![b("0a")]);
+    assert_eq!(expect_send(clerk.on_result(&mut pending, AttemptResult::NoReply)).gid, Gid(2));
+    clerk.on_deadline(&pending);
+    assert_eq!(expect_send(clerk.read(vec![b("0a")]).1).gid, Gid(1));
+}
+
+#[test]
 fn request_to_dead_group_is_split_between_old_owners() {
     let mut harness = Harness::new(2, &[1, 2, 3]);
     (0..2).for_each(|shard| harness.assign(shard, 3));
     let mut clerk = clerk(harness.master.latest().clone());
-    let (mut pending, mut step) = clerk.read(vec![b("0a"), b("1a")]);
+    let query = Query::Read(vec![b("0a"), b("1a")]);
+    let read = ShardRequest::Query(vec![ShardId(0), ShardId(1)], query);
+    let (mut concurrent, _) = clerk.submit(read.clone());
+    let (mut pending, mut step) = clerk.submit(read);
     for _ in 0..3 {
         assert_eq!(expect_send(clerk.step(&mut pending)).gid, Gid(3));
         step = clerk.on_result(&mut pending, AttemptResult::Unreachable);
     }
     assert_eq!(step, Step::Refused(RefusalReason::MultipleGroups));
+    assert_eq!(clerk.step(&mut concurrent), step, "another request must not undo the redirects");
     assert_eq!(["0a", "1a"].map(|key| expect_send(clerk.read(vec![b(key)]).1).gid.0), [1, 2]);
+}
+
+/// Both shards have arrived at group 3, which is electing a leader. Shard 2 came from the same old
+/// owner as shard 0, and shard 1 from another.
+#[test]
+fn election_does_not_split_keys_of_one_group() {
+    let mut harness = Harness::new(4, &[1, 2]);
+    harness.change(shardmaster::Change::Join([(Gid(3), members(3).into())].into()));
+    for shard in 0..3 {
+        if harness.master.latest().owner(ShardId(shard)) != Gid(3) {
+            harness.assign(shard, 3);
+        }
+    }
+    let details = WrongGroup { config: harness.master.latest().num, previous_owner: Gid::NONE };
+    for second_key in ["2a", "1a"] {
+        let mut clerk = clerk(harness.master.latest().clone());
+        let (mut pending, mut step) = clerk.read(vec![b("0a"), b(second_key)]);
+        for _ in 0..20 {
+            if let Step::FetchMap(..) = step {
+                step = clerk.step(&mut pending);
+            }
+            let result = match expect_send(step).gid {
+                Gid(3) => AttemptResult::Error(RequestError::NotLeader(None)),
+                _ => AttemptResult::Done(QueryResult::WrongGroup(details).to_bytes(), None),
+            };
+            step = clerk.on_result(&mut pending, result);
+        }
+    }
 }
 
 #[test]

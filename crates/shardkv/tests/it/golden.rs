@@ -380,7 +380,7 @@ fn group_passes_state_machine_conformance_suite() {
 
 #[test]
 fn only_commands_that_add_data_need_space() {
-    let group = Group::new(Gid(1));
+    let group = Harness::new(1, &[1]).group(1).clone();
     for command in commands() {
         let adds_data = matches!(
             command,

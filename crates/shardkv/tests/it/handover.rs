@@ -5,7 +5,7 @@ use shardkv::{Command, ConfigNum, Gid, Group, Response, ShardId};
 use shardmaster::{Change, GroupIdentity, JoiningGroup};
 
 use crate::{
-    fixture::{append, b, exec, id, value, written},
+    fixture::{append, b, exec, exec_command, id, prepare_command, value, written},
     harness::{Harness, joining, members},
 };
 
@@ -96,4 +96,16 @@ fn replaced_group_gets_no_configuration_and_cannot_report() {
 sim::mutants! {
     "handover::old_owner_keeps_shard_when_dead_group_leaves" => [waits_for_dead_new_owner],
     "handover::replaced_group_gets_no_configuration_and_cannot_report" => [ignores_group_identity],
+}
+
+/// A client that got `NoSpace` instead of `WrongGroup` would never look for the right group.
+#[test]
+fn full_group_redirects_writes_to_shards_that_it_does_not_serve() {
+    let mut harness = Harness::new(1, &[1, 2]);
+    harness.assign(0, 2);
+    harness.migrate();
+    let body = append("0a", "x");
+    for write in [exec_command(id(7, 1), 1, body.clone()), prepare_command(id(7, 2), body, &[0])] {
+        assert_eq!([1, 2].map(|gid| harness.group(gid).needs_space(&write)), [false, true]);
+    }
 }

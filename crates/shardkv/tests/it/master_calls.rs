@@ -1,4 +1,4 @@
-//! A client that cannot reach the shardmaster, in virtual time.
+//! A client's calls to the shardmaster, for maps and client ids.
 
 use std::time::Duration;
 
@@ -41,4 +41,21 @@ async fn failed_renewal_does_not_make_id_younger() {
     }
     sleep(Duration::from_secs(30)).await;
     assert!(client.is_stale(), "the next request would use an id that is about to expire");
+}
+
+/// If a group that has left is powered off, every request times out after only a few attempts.
+#[tokio::test]
+async fn request_that_times_out_refreshes_map() {
+    let cluster = TestCluster::new(&[&[1]]).await;
+    let mut client = cluster.client(1);
+    let stale = client.latest_map().await.expect("a map").num;
+    cluster.join(1).await;
+    client.timeout = Duration::ZERO;
+    let started = Instant::now();
+    while client.map().is_some_and(|map| map.num == stale) {
+        assert!(started.elapsed() < Duration::from_secs(10), "the client keeps its stale map");
+        assert!(client.get("key".into()).await.is_err());
+        sleep(Duration::from_millis(10)).await;
+    }
+    cluster.shutdown().await;
 }

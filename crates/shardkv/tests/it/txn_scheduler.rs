@@ -9,7 +9,8 @@ use paxosrsm::{
 use protocol::{Lsn, NodeId, RawNode};
 use shardkv::{
     Command, Group, Query, QueryResult, ReadResult, Response, ShardId, StartTimestamp, Version,
-    command::Decision, txn_scheduler::QUEUE_TIMEOUT,
+    command::Decision,
+    txn_scheduler::{QUEUE_TIMEOUT, StuckTxn},
 };
 use sim::Driver;
 
@@ -151,5 +152,29 @@ fn stuck_transaction_is_reported_rarely_until_a_request_waits() {
             leader.prepare(2, "0a");
         }
         assert!(leader.count_reports(QUEUE_TIMEOUT) > 0, "the request waited in vain");
+    }
+}
+
+/// The prepare for another group may take a second on a slow link, in every attempt.
+#[test]
+fn retried_transaction_gets_more_time_unless_a_request_waits() {
+    for has_waiter in [false, true] {
+        let mut leader = Leader::new();
+        leader.commit(1);
+        leader.0.run_until(leader.0.now.plus(Duration::from_secs(1)));
+        // This start timestamp is a second old, like that of a retry.
+        leader.prepare(2, "0a");
+        if has_waiter {
+            leader.read(&["0a"]);
+        }
+        let mut is_fenced_within = |millis| {
+            leader.count_reports(Duration::from_millis(millis));
+            leader.0.outputs.iter().any(|output| {
+                matches!(output, Output::Notification(bytes)
+                    if StuckTxn::decode(bytes).is_some_and(|stuck| stuck.should_fence))
+            })
+        };
+        assert_eq!(is_fenced_within(1500), has_waiter);
+        assert!(is_fenced_within(3000));
     }
 }

@@ -10,15 +10,15 @@ use shardkv::{
 };
 use tokio::time::{Instant, sleep};
 use txn2pc::{
-    AckAt, Client, Coordinator, Error, Op, OutgoingRequest, RecoveryManager, RequestDriver,
-    RequestResult, ShardId, StartTimestamp, client::FINISH_TIMEOUT,
+    AckAt, Client, Coordinator, Error, GlobalTxnStatus, Op, OutgoingRequest, RecoveryManager,
+    RequestDriver, RequestResult, ShardId, StartTimestamp, TxnHandle, client::FINISH_TIMEOUT,
 };
 
 use crate::{
     direct::{deliver, expire, id, on_each_key, shards_of},
     end_to_end::start_cluster,
     harness::Harness,
-    test_cluster::b,
+    test_cluster::{TestCluster, b},
 };
 
 /// The only shard of group 3.
@@ -119,4 +119,24 @@ async fn coordinators_end_while_group_is_away() {
     let started = Instant::now();
     client.drain().await;
     assert_eq!(started.elapsed(), Duration::ZERO, "coordinators are still running");
+}
+
+/// Group 1 has left, but still serves all shards, because group 2 is dead.
+#[tokio::test]
+async fn transaction_is_found_at_group_that_has_left() {
+    let mut cluster = TestCluster::new(&[&[1], &[2]]).await;
+    cluster.join(1).await;
+    for node in cluster.members(2).into_keys() {
+        cluster.stop(node).await;
+    }
+    let mut master = cluster.master();
+    master.join(Gid(2), cluster.members(2)).await.expect("join");
+    master.leave(Gid(1)).await.expect("leave");
+    let client = Client::new(cluster.connections(1), 1);
+    let previous = client.store().open_txn().await.expect("an id");
+    client.txn(on_each_key(&["x", "k"], Op::Put(b("v")))).await.expect("a commit");
+    let id = id(previous.client.0, previous.seq.0 + 1);
+    let status = client.status(&TxnHandle { id, participants: Vec::new() }).await;
+    assert_eq!(status, Ok(Some(GlobalTxnStatus::Committed)));
+    cluster.shutdown().await;
 }
