@@ -23,8 +23,8 @@ const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// The backoff doubles up to this limit.
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How many times one request is redirected to the old owner of a migrating shard. After that,
-/// only one in this many attempts is.
+/// How many times one request is redirected to the old owner of a migrating shard. After that, the
+/// request waits at the new owner, and tries the old one only once in this many attempts.
 const MAX_REDIRECTS: u32 = 8;
 
 /// How long a request waits for a newer map before it tries the cached one again. The cached map
@@ -120,7 +120,8 @@ pub struct PendingRequest {
     gid: Gid,
     /// The replica of the last attempt.
     to: NodeId,
-    /// The time of a leader that refused the start timestamp, until the client takes it.
+    /// The clock reading of a leader that refused the start timestamp. The client removes it and
+    /// corrects its own timestamps.
     pub(crate) leader_time: Option<StartTimestamp>,
 }
 
@@ -153,7 +154,8 @@ impl PendingRequest {
         }
     }
 
-    /// Tells the leader not to check the start timestamp: the request has aged in its queue.
+    /// Tells the leader not to check the start timestamp. The request has waited in the leader's
+    /// queue, so an old timestamp does not indicate a slow clock.
     fn skip_clock_check(&mut self) {
         if let ShardRequest::Command(
             _,
@@ -276,13 +278,14 @@ impl Clerk {
     /// Gives up a transaction whose decision may not have reached every participant. The shards
     /// keep its records until its client id expires.
     pub fn leave_txn_open(&mut self, id: TxnId) {
-        // Only the oldest open transaction of a client id matters.
+        // Only the oldest open transaction of a client id determines `first_incomplete`.
         let oldest = self.left_open.entry(id.client).or_insert(id);
         if *oldest != id {
             self.open_txns.remove(&id.max(*oldest));
             *oldest = id.min(*oldest);
         }
-        // It stops mattering when no later request can be sent under that client id.
+        // That transaction can be dropped too once no later request can be sent under that client
+        // id.
         self.left_open.retain(|client, oldest| {
             let next = self.open_txns.range(*oldest..).nth(1);
             let is_needed =
@@ -653,7 +656,8 @@ impl Clerk {
         // Give up sooner on an old owner: it may have been shut down for good.
         let max_attempts = if is_redirected { members.len() } else { 2 * members.len() };
         let should_refresh = pending.failed_attempts.is_multiple_of(max_attempts);
-        // If each attempt runs into its timeout, a second round would outlast the request.
+        // If each attempt runs into its timeout, the request has no time to try every replica
+        // twice. So turn to an old owner after the first round.
         let should_redirect = should_refresh || pending.failed_attempts == members.len();
         let delay = self.next_backoff(pending);
         if should_redirect {

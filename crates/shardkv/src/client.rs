@@ -112,8 +112,9 @@ pub struct Client {
     pub timeout: Duration,
     /// The source of start timestamps. The default is [`wall_clock`].
     pub clock: fn() -> StartTimestamp,
-    /// Whether this clone serves a transaction that has locked keys. Its requests then do not
-    /// count towards [`MAX_WAITING_CALLS`], because the waiting calls may wait for it.
+    /// Whether this clone serves a transaction that has locked keys. Its requests then do not count
+    /// towards [`MAX_WAITING_CALLS`], because the calls that use up that limit may be waiting for
+    /// this transaction's locks.
     pub has_locks: bool,
 }
 
@@ -279,7 +280,7 @@ impl Client {
             if std::mem::take(&mut can_try_command) {
                 let ops = keys.iter().map(|key| (key.clone(), Op::Get)).collect();
                 let command = self.exec(MiniTransaction { compares: Vec::new(), ops });
-                // The three results are those of the timeout, the request and the transaction.
+                // The three nested `Ok`s belong to the timeout, the request and the transaction.
                 if let Ok(Ok(Ok(results))) = timeout((deadline - Instant::now()) / 2, command).await
                     && !results.contains(&OpResult::Discarded)
                 {
@@ -393,7 +394,8 @@ impl Client {
         result.map_err(Error::Unreachable)
     }
 
-    /// Returns the start timestamp for a new request. It only orders waiting requests.
+    /// Returns the start timestamp for a new request. Leaders use it only to order conflicting
+    /// requests.
     #[must_use]
     pub fn txn_start(&self) -> TxnStart {
         self.corrected(TxnStart { timestamp: (self.clock)(), should_check: true })

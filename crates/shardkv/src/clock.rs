@@ -1,9 +1,9 @@
 //! Start timestamps, and the correction of a client's slow clock.
 //!
 //! The older transaction wins a conflict, so a client with a slow clock would win all of them. A
-//! leader therefore refuses a new transaction whose timestamp is too old, and tells its own time.
-//! Only the client changes the timestamp: wound-wait is free of deadlocks only while all groups
-//! compare the same ones.
+//! leader therefore refuses a new transaction whose timestamp is too old, and replies with its own
+//! time. Only the client changes the timestamp: wound-wait is free of deadlocks only if a
+//! transaction has the same timestamp in every group.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -14,7 +14,8 @@ use tokio::time::Instant;
 /// How far the timestamp of a new transaction may be behind the leader's clock on arrival.
 pub const MAX_CLOCK_LAG: Duration = Duration::from_millis(250);
 
-/// How long a client uses a correction. Either clock may be set right meanwhile.
+/// How long a client uses a correction. The time is limited because the client's or the leader's
+/// clock may be adjusted.
 const CORRECTION_LIFETIME: Duration = Duration::from_secs(10);
 
 /// A transaction's start timestamp, as sent to a leader.
@@ -22,12 +23,12 @@ const CORRECTION_LIFETIME: Duration = Duration::from_secs(10);
 pub struct TxnStart {
     /// The transaction's priority in conflicts. The older one wins.
     pub timestamp: StartTimestamp,
-    /// Whether the leader compares the timestamp with its clock. False in retries, which are
-    /// rightly old, and for a timestamp that is already corrected.
+    /// Whether the leader compares the timestamp with its clock. False in retries, which keep the
+    /// timestamp of the first attempt, and for a timestamp that is already corrected.
     pub should_check: bool,
 }
 
-/// Makes a start that no leader checks.
+/// Wraps a timestamp that no leader checks.
 impl From<StartTimestamp> for TxnStart {
     fn from(timestamp: StartTimestamp) -> Self {
         Self { timestamp, should_check: false }
@@ -42,8 +43,9 @@ pub fn wall_clock() -> StartTimestamp {
 
 /// How far a client's clock is behind that of the last leader that refused it.
 ///
-/// The offset is zero if the request was merely delayed. It still suspends the checks, so that a
-/// slow link or an overloaded leader does not make the client send every transaction twice.
+/// The offset is zero if the request was merely delayed. Even then the client's timestamps go
+/// unchecked while the correction lasts, so that a slow link or an overloaded leader does not make
+/// the client send every transaction twice.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Correction {
     offset_micros: u64,

@@ -17,8 +17,8 @@ use crate::{AbortReason, OpResult, ReadResult, TxnId};
 /// until the client finishes its oldest request.
 pub const MAX_RECORDS: usize = 1024;
 
-/// The maximum total size of the values that one shard keeps for repeated reads. Beyond it, the
-/// oldest become [`OpResult::Discarded`].
+/// The maximum total size of the values that transactions have read and that one shard keeps to
+/// answer retries. Beyond this size, the oldest values become [`OpResult::Discarded`].
 pub const MAX_KEPT_READ_BYTES: usize = 4 << 20;
 
 /// The final outcome of a request.
@@ -196,7 +196,8 @@ impl Sessions {
         self.discard_oldest_reads();
     }
 
-    /// Discards read values until the rest fit into [`MAX_KEPT_READ_BYTES`]. The records stay.
+    /// Discards the oldest stored results of `Get`s until the rest fit into
+    /// [`MAX_KEPT_READ_BYTES`]. The records stay.
     fn discard_oldest_reads(&mut self) {
         while self.kept_reads.bytes > MAX_KEPT_READ_BYTES
             && !mutants::is_enabled("keeps-all-read-values")

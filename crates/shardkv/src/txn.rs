@@ -167,8 +167,8 @@ pub enum OpResult {
     Deleted(bool),
     /// The value after an `Add`.
     Sum(i64),
-    /// Replaces the result of a `Get` whose reply was lost and whose value the shard no longer
-    /// keeps. The transaction has committed.
+    /// The result of a `Get` in a resent request, if the shard no longer keeps the value that was
+    /// read. The transaction has committed.
     Discarded,
 }
 

@@ -163,8 +163,8 @@ pub struct TxnScheduler {
     deciding: Map<TxnId, Time>,
     /// `None` unless this replica is the leader.
     next_sweep: Option<Time>,
-    /// Proposed `Exec` commands that follow a [`Query::ReadForUpdate`]. They keep its locks until
-    /// they are applied.
+    /// Proposed `Exec` commands that follow a [`Query::ReadForUpdate`]. Such a command keeps the
+    /// locks of that read until it is applied.
     executing: BTreeSet<TxnId>,
     /// Sorted by deadline.
     readers: VecDeque<BlockedRead>,
@@ -422,7 +422,8 @@ impl TxnScheduler {
         let table = &self.table;
         self.executing.retain(|id| table.held_by(lock_owner(*id)).next().is_some());
         let prepared = group.prepared();
-        // Look early at a transaction that has got a waiter, or has left with its shard.
+        // Check a transaction sooner if a request now waits for it, or if its shard has migrated
+        // away.
         let has_waiter = |id| {
             !self.queued.is_empty() && table.state().oldest_waiter_behind(lock_owner(id)).is_some()
         };

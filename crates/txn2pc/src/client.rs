@@ -227,7 +227,8 @@ impl Client {
                 Ok(Ok(Outcome::Aborted(AbortReason::NoSpace))) => {
                     Err(shardkv::Error::NoSpace.into())
                 }
-                // A leader refused the timestamp. Begin again, with the corrected one for all groups.
+                // A leader refused the timestamp. Begin again, and send the corrected timestamp to
+                // all groups.
                 Ok(Ok(Outcome::Aborted(AbortReason::Preempted)))
                     if self.store.corrected(start) != start && Instant::now() < deadline =>
                 {
@@ -276,7 +277,8 @@ impl Client {
         let (id, store) = (coordinator.id(), &self.store);
         let by_owner = |shards: &[ShardId]| store.group_by_owner(shards);
         let mut in_flight = FuturesUnordered::new();
-        // First the deadline, then the time to give up.
+        // `wake_at` is the transaction's deadline. Once `is_finishing` is set, it is the time at
+        // which the coordinator gives up.
         let (mut wake_at, mut is_finishing) = (deadline, false);
         let mut was_reported_in_time = false;
         let mut sender = Some(sender);
@@ -315,8 +317,9 @@ impl Client {
             self.keep_outcome(id);
         }
         if !coordinator.is_finished() || !was_reported_in_time {
-            // The shards now keep all later outcomes of this client id too, so switch to a new one.
-            // If that fails, the client switches when a session is full.
+            // This transaction stays open, which makes the shards keep all later outcomes of its
+            // client id. So switch to a new id. If that fails, the client switches when a session
+            // is full.
             let store = store.clone();
             spawn(Box::pin(async move { drop(store.replace_id(id.client).await) }));
         }

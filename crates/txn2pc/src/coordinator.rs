@@ -258,7 +258,8 @@ impl Coordinator {
 
     /// Determines the decision from the participants' statuses, fencing those that have not voted.
     fn resolve(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
-        // Any later prepare only fetches results.
+        // From now on a prepare is sent only to fetch the results of a commit, so no leader should
+        // refuse its timestamp.
         self.start.should_check = false;
         let should_fence = true;
         let resolver = Resolver::new(self.id, self.participants.clone(), should_fence);

@@ -47,8 +47,8 @@ impl std::ops::Deref for OpenTxn {
 struct Inner {
     client: Client,
     start: Mutex<TxnStart>,
-    /// Held by a read for update while a leader may refuse the timestamp, so that no other group
-    /// sees a timestamp that is then replaced.
+    /// Lets only one read for update run until a leader has checked the start timestamp. A refused
+    /// timestamp is replaced, so no other group may have seen it.
     clock_check: tokio::sync::Mutex<()>,
     deadline: Option<Instant>,
     /// Whether every read locks its key.

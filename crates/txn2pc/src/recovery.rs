@@ -344,8 +344,8 @@ pub struct RecoveryManager {
     next_scan: Time,
     /// Whether the last scan found orphans, so that the next one should follow without delay.
     has_more_orphans: bool,
-    /// The last record listed. The next scan starts after it, so that the orphans that need an
-    /// unreachable group do not hide the others.
+    /// The last record listed. The next scan starts after it, because orphans with an unreachable
+    /// participant stay stored and could otherwise fill every page.
     last_orphan: Option<(ShardId, TxnId)>,
     /// The number of resolvers that ran to completion.
     pub resolved: u64,
@@ -423,8 +423,8 @@ impl RecoveryManager {
     ) -> Vec<OutgoingRequest> {
         let entry = self.resolvers.get_mut(&id).filter(|(current, _)| *current == generation);
         let Some((_, resolver)) = entry else { return Vec::new() };
-        // An unreachable group must not tie up a resolver. When it returns, its own recovery
-        // manager determines the decision.
+        // An unreachable group must not tie up a resolver. When that group is back, its own
+        // recovery manager determines the decision.
         let timed_out = matches!(result, RequestResult::Timeout);
         let requests = resolver.on_result(request_id, result, by_owner);
         let (is_finished, has_status) = (resolver.is_finished(), resolver.status().is_some());

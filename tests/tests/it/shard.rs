@@ -51,7 +51,7 @@ pub type Node = Replica<Paxos, Machine>;
 
 type Io = sim::Io<Node>;
 
-/// Continues with the result of a request.
+/// The code to run when the result of a request arrives.
 type Callback<T> = Box<dyn FnOnce(&mut ShardedStore, &mut Io, T)>;
 
 /// The clients, background tasks and checkers of the store. The simulator owns the nodes.

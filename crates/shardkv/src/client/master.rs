@@ -13,7 +13,8 @@ use tokio::{
 
 use super::{Client, lock};
 
-/// How long the client asks the leader for a map before it takes that of any replica.
+/// How long the client waits for a map from the shardmaster's leader. After that it accepts a
+/// possibly outdated map from any replica.
 const MAP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for getting a client id, which includes a write to the shardmaster's log.
@@ -31,7 +32,8 @@ const STALE_AFTER: Duration = TICK_INTERVAL.saturating_mul(LIFETIME_TICKS * 3 / 
 /// The interval between renewal attempts, and the longest time that a request waits for one.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// For this long after a failed renewal, requests do not wait for the next one.
+/// For this long after a failed renewal, requests use the old id without waiting for another
+/// renewal.
 const NO_WAIT_PERIOD: Duration = Duration::from_secs(10);
 
 /// A request from the client to the shardmaster.
@@ -50,7 +52,8 @@ pub(super) struct MasterCalls {
     renewal: std::sync::Mutex<Renewal>,
 }
 
-/// Makes calls of one kind. It is locked for a whole call, so that waiting requests share the result.
+/// Fetches either maps or client ids. Its mutex is held for a whole call, and the requests that
+/// waited for the mutex reuse the call's result.
 struct Caller {
     master: shardmaster::Client,
     last_result: Result<(), String>,
@@ -100,8 +103,9 @@ impl Client {
 
     /// Renews the client id in the background, and waits for that only if the id may have expired.
     ///
-    /// After a failure the old id is used: it stays valid if the shardmaster is down. But it keeps
-    /// aging if only this client is cut off, so the attempts go on until one succeeds.
+    /// After a failure the old id is used: it stays valid if the shardmaster is down. But if only
+    /// this client is cut off, the shardmaster will expire the id, so the attempts go on until one
+    /// succeeds.
     pub(super) async fn renew_id_if_due(&self) {
         let (now, state) = (Instant::now(), &self.shared.master.renewal);
         let is_stale = {

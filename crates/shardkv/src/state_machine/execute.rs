@@ -66,7 +66,8 @@ impl Group {
     }
 
     /// Returns the outcome of a large `Exec` that was already applied, so that a retry does not
-    /// fill the log again. Logging a small retry costs less than decoding every request twice.
+    /// fill the log again. Small commands are not looked up: logging their rare retries costs less
+    /// than decoding every request twice.
     pub(super) fn recorded_outcome(&self, command: &Bytes) -> Option<Response> {
         if command.len() <= net::limits::LARGE_FRAME || !Command::is_exec(command) {
             return None;

@@ -110,8 +110,8 @@ impl TxnScheduler {
         events: &mut Vec<LockEvent>,
     ) {
         match kind {
-            // It follows a `ReadForUpdate`. Keep the locks until the command is applied, so that
-            // the next `ReadForUpdate` sees its writes.
+            // This `Exec` follows a `ReadForUpdate`. Keep the locks until the command is applied,
+            // so that the next `ReadForUpdate` sees its writes.
             RequestKind::Exec if self.executing.contains(&id) => {}
             // Release the locks now: the log orders the next waiter after this command.
             RequestKind::Exec => {
@@ -218,7 +218,7 @@ impl TxnScheduler {
         }
         let (mut request_id, mut reply) = self.acquire(id, start.timestamp, specs.clone());
         if let Reply::Refused(Refusal::Wounded { .. } | Refusal::Shrinking(_)) = reply {
-            // An older transaction took its earlier locks away, so start over.
+            // An older transaction took this transaction's earlier locks away, so start over.
             self.step_table(Some(LockCommand::Close(lock_owner(id))));
             (request_id, reply) = self.acquire(id, start.timestamp, specs.clone());
         }
@@ -357,7 +357,8 @@ impl TxnScheduler {
         }
         let mut delay = txn.check_interval;
         if delay > MAX_CHECK_INTERVAL {
-            // Recovery takes only some transactions at once, so do not report them all together.
+            // The recovery manager runs a limited number of resolvers and ignores further reports,
+            // so spread the reports over time.
             delay = Rng::new(id.client.0 ^ due.0).fork(id.seq.0).between(delay / 2, delay);
         }
         txn.next_check = self.now.plus(delay);

@@ -1,4 +1,4 @@
-//! The budget for the values that a shard keeps for repeated reads.
+//! The budget for the values that transactions have read, which a shard keeps to answer retries.
 
 use kvpaxos::MAX_VALUE;
 use paxosrsm::StateMachine;
@@ -16,13 +16,13 @@ use crate::{
 fn full_budget(clients: [u64; MAX_KEPT_READ_BYTES / MAX_VALUE]) -> Harness {
     let mut harness = Harness::new(2, &[1, 2]);
     exec(harness.group(1), id(99, 1), append("0 large", &"v".repeat(MAX_VALUE)));
-    assert_eq!(clients.map(|client| gets_value(harness.group(1), client)), [true; 4]);
+    assert_eq!(clients.map(|client| reply_has_value(harness.group(1), client)), [true; 4]);
     harness
 }
 
 /// Sends or repeats the first request of `client`, which must commit. Returns whether the reply has
 /// the value that it read.
-fn gets_value(group: &mut Group, client: u64) -> bool {
+fn reply_has_value(group: &mut Group, client: u64) -> bool {
     let body = body(&[("0 large", Op::Get), ("0 log", Op::Append(b("x")))]);
     match exec(group, id(client, 1), body) {
         Response::Outcome(RequestOutcome::Committed(results)) => results[0] != OpResult::Discarded,
@@ -37,8 +37,11 @@ fn oldest_values_are_discarded_but_request_stays_done() {
     harness.assign(0, 2);
     harness.migrate();
     let group = harness.group(2);
-    assert!(gets_value(group, 5));
-    assert_eq!([3, 1, 4, 2].map(|client| gets_value(group, client)), [false, true, true, true]);
+    assert!(reply_has_value(group, 5));
+    assert_eq!(
+        [3, 1, 4, 2].map(|client| reply_has_value(group, client)),
+        [false, true, true, true]
+    );
     assert_eq!(value(group, "0 log"), Some(b("xxxxx")));
 }
 
@@ -48,5 +51,5 @@ fn closed_and_expired_requests_free_their_share() {
     let group = harness.group(1);
     group.apply(Command::ExpireClients(expired(2)));
     group.apply(exec_command(id(2, 2), 2, append("0 log", "y")));
-    assert_eq!([5, 6, 3, 4].map(|client| gets_value(group, client)), [true; 4]);
+    assert_eq!([5, 6, 3, 4].map(|client| reply_has_value(group, client)), [true; 4]);
 }

@@ -32,7 +32,7 @@ async fn failed_renewal_does_not_make_id_younger() {
     let client = cut_off_client().await;
     sleep(Duration::from_secs(29 * 60)).await;
     client.open_txn().await.expect("the old id");
-    // A busy client does not wait for each of its further attempts.
+    // After a failed renewal, requests do not wait for the following renewal attempts.
     for _ in 0..15 {
         let started = Instant::now();
         client.open_txn().await.expect("the old id");
@@ -40,7 +40,7 @@ async fn failed_renewal_does_not_make_id_younger() {
         sleep(Duration::from_secs(1)).await;
     }
     sleep(Duration::from_secs(30)).await;
-    assert!(client.is_stale(), "the next request would use an id that is about to expire");
+    assert!(client.is_stale(), "the id is about to expire, but counts as fresh");
 }
 
 /// If a group that has left is powered off, every request times out after only a few attempts.

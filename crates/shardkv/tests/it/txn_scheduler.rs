@@ -151,7 +151,7 @@ fn stuck_transaction_is_reported_rarely_until_a_request_waits() {
         } else {
             leader.prepare(2, "0a");
         }
-        assert!(leader.count_reports(QUEUE_TIMEOUT) > 0, "the request waited in vain");
+        assert!(leader.count_reports(QUEUE_TIMEOUT) > 0, "a waiting request caused no report");
     }
 }
 

@@ -19,8 +19,8 @@ fn append(text: &str) -> MiniTransaction {
     on_each_key(&KEYS, Op::Append(b(text)))
 }
 
-/// Runs an attempt, and delivers `late` before and after each of its requests. Returns its
-/// requests and its outcome.
+/// Runs an attempt, and delivers the delayed requests `late` before and after each of its own.
+/// Returns the attempt's requests and outcome.
 fn attempt(
     harness: &mut Harness,
     seq: u64,

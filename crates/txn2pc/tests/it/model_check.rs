@@ -73,7 +73,8 @@ enum Action {
     Resolve(Rc<Resolver>),
 }
 
-/// A coordinator or resolver that has not finished. States share it until it changes.
+/// A coordinator or resolver that has not finished. The states of the search share one copy until
+/// it changes.
 struct Active<D> {
     driver: D,
     pending: Vec<OutgoingRequest>,

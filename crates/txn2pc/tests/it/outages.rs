@@ -1,4 +1,5 @@
-//! Groups that are away for a long time. With the `Harness`, a key's first digit is its shard.
+//! Groups that are unreachable for a long time. With the `Harness`, a key's first digit is its
+//! shard.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use crate::{
     test_cluster::{TestCluster, b},
 };
 
-/// The only shard of group 3.
+/// The only shard of group 3, the group that becomes unreachable.
 const AWAY: ShardId = ShardId(2);
 
 /// Begins the first transaction of `client`, and delivers `count` of its requests: first the two

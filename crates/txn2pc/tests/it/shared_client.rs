@@ -39,7 +39,7 @@ async fn commit_overtakes_requests_that_wait_for_it() {
     let client = Client::new(cluster.connections(1), 1);
     let holder = client.begin();
     holder.get_for_update("x").await.expect("the lock");
-    // These are polled only once, so they never give up their places.
+    // These reads are polled only once, so they keep all `MAX_WAITING_CALLS` permits.
     let others = Vec::from_iter((0..2 * MAX_WAITING_CALLS).map(|_| client.begin()));
     let mut waiting = Vec::from_iter(others.iter().map(|txn| txn.get_for_update("x").boxed()));
     for read in &mut waiting {

@@ -335,8 +335,8 @@ fn prepared_transaction_migrates_with_its_shard() {
                 txn_ids.extend(txns.last().map(|txn| txn.id));
             }
             // The client crashes after sending its prepares, just before the shards move. No other
-            // transaction needs its keys, so they stay locked until recovery resolves it after a
-            // timeout.
+            // transaction needs its keys, so they stay locked until a recovery manager resolves its
+            // transaction after a timeout.
             poll_until(&mut cluster, |cluster| cluster.has_begun(txn_ids[0]));
             cluster.run_for(Duration::from_micros(300 + 50 * (seed * 7 % 20)));
             cluster.world.system.kill_client(clients[round], |_| true);

@@ -39,7 +39,7 @@ fn assert_atomic_after_fault(
     cluster.commit(client, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
     cluster.commit(reader, &txn_of(&[("2", put_op("a"))]));
     let txn = cluster.submit_txn(client, txn_of(&[("0", put_op("b")), ("1", put_op("b"))]));
-    // A submitted transaction begins at the next poll.
+    // A submitted transaction begins when the simulation next polls its clients.
     cluster.wait_until(Duration::from_millis(20), "the transaction to begin", |cluster| {
         cluster.has_begun(txn)
     });
@@ -129,9 +129,11 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
         assert!(!is_decided || values[0] == expected, "committed, but read {values:?}");
         assert!(elapsed < 2000, "the keys stayed locked for {elapsed} ms");
         cluster.execute_per_key(&readers, &["0".into(), "1".into()], |key| put(key, "c"));
-        // A resolver counts once its decision is confirmed, which can be after the reads return.
+        // The code probe is hit only when all participants have confirmed the resolver's decision,
+        // which can be after the reads return.
         let resolved = cluster.quiesce_and_verify().count("transaction resolved by recovery");
-        // If undecided, the reads may arrive before any prepare and need no recovery.
+        // If the coordinator died before deciding, the reads may arrive before any prepare and need
+        // no recovery.
         assert!(!is_decided || resolved > 0, "no recovery manager resolved the transaction");
         values[0] == expected && !is_decided
     });

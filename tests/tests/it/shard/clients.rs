@@ -31,7 +31,7 @@ pub struct Client {
     is_dead: bool,
     is_fetching_map: bool,
     is_registering: bool,
-    /// The calls that wait for the shardmaster.
+    /// The calls that wait for a map or a client id from the shardmaster.
     parked: Vec<Call>,
     /// The request ids of the client's attempts.
     sent: Vec<u64>,

@@ -88,7 +88,8 @@ impl MigrationChecker {
             ));
         }
         for shard in after.serving.difference(&before.serving) {
-            // The last owner of an unassigned shard serves it again until the next one takes over.
+            // The last owner of an unassigned shard serves it again while it hands the shard over
+            // to the next owner.
             if !before.unassigned.contains(shard) {
                 self.check_new_owner((gid, *shard), group, map, probes)?;
             }

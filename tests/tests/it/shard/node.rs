@@ -34,7 +34,8 @@ pub enum Machine {
     Group(Box<ObservedGroup>),
 }
 
-/// A group that records a digest of each shard when it stops or starts serving it.
+/// A group that records a digest of each shard at the moment of its freeze or its completed
+/// install.
 #[derive(Debug)]
 pub struct ObservedGroup {
     group: Group,

@@ -1,6 +1,7 @@
 //! Helpers for scripted scenarios with transactions.
 //!
-//! A snapshot read is a read-only transaction without locks or votes, so it has no `AckAt`.
+//! A snapshot read is a read-only transaction without locks or votes, so its `ack_at` (the point at
+//! which a commit is acknowledged) is `None`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -112,7 +113,8 @@ impl SimCluster<ShardedStore> {
         params.workload.loss = loss;
         plan.profile.loss = loss;
         if loss > 0 {
-            // A call takes under 1 ms and a decision two calls, so short timeouts suffice.
+            // A call takes under 1 ms and choosing a value takes two calls, so short timeouts
+            // suffice.
             (plan.profile.call_timeout, params.workload.timeout) = LOSSY_TIMEOUTS;
         }
         let mut cluster = Self::new(params, plan);

@@ -25,7 +25,7 @@ const COUNTER: &str = "counter";
 /// The overdraft limit, tight enough that some transfers fail.
 const MIN_BALANCE: i64 = -20;
 
-/// The counter wraps around at this value by being deleted.
+/// An increment that would reach this value deletes the counter, which then counts as 0.
 const COUNTER_MODULUS: u64 = 5;
 
 #[derive(Clone, Copy, Debug)]
@@ -75,8 +75,8 @@ impl TxnWorkload {
 }
 
 impl ShardedStore {
-    /// Draws a transaction. The flag is true for two-phase commit, and false for a snapshot read,
-    /// which takes no locks. A client's last transaction reads all lists.
+    /// Draws a transaction. The returned `bool` is true for two-phase commit, and false for a
+    /// snapshot read, which takes no locks. A client's last transaction reads all lists.
     fn random_txn(&mut self, io: &mut Io, is_last: bool) -> (TxnKind, MiniTransaction, bool) {
         let (rng, lists) = (&mut io.rng, self.params.workload.mix.keys.clamp(2, 8));
         let index = self.txn_workload.history.len();
