@@ -1,7 +1,8 @@
 //! Limits on a server's incoming connections.
 //!
 //! Clients, nodes and unfinished handshakes have separate pools, so clients cannot displace nodes.
-//! Together the pools stay below the process's limit of open files, so the log can always open one.
+//! Together the pools stay below the process's limit of open files, so the write-ahead log can
+//! always open a file.
 //!
 //! A full pool closes an old connection instead of refusing the new one. An operator therefore
 //! always gets in. The evicted client reconnects with its next request.
@@ -30,7 +31,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 static OPEN_FILE_LIMIT: AtomicUsize = AtomicUsize::new(usize::MAX);
 
 /// Declares how many files this process may open. A server that starts afterwards leaves a quarter
-/// of them for files and outgoing connections.
+/// of the limit for its data files and outgoing connections.
 pub fn set_open_file_limit(limit: usize) {
     OPEN_FILE_LIMIT.store(limit, Relaxed);
 }
@@ -61,7 +62,7 @@ struct Activity {
 }
 
 impl Activity {
-    fn is_used(&self) -> bool {
+    fn has_sent_request(&self) -> bool {
         self.last_request.load(Relaxed) != 0
     }
 
@@ -73,6 +74,7 @@ impl Activity {
 impl Admission {
     pub(crate) fn new(max_connections: usize, counters: Arc<Counters>) -> Self {
         let files = OPEN_FILE_LIMIT.load(Relaxed);
+        // Of the unreserved descriptors, handshakes get 1/8, clients 4/8 and nodes 3/8.
         let eighth = files.saturating_sub((files / 4).max(MIN_RESERVED_FILES)) / 8;
         let handshakes = eighth.min(MAX_HANDSHAKES);
         let clients = (4 * eighth).min(max_connections);
@@ -97,7 +99,7 @@ impl Admission {
         lock(&self.pools)[pool as usize].len() >= self.capacities[pool as usize]
     }
 
-    /// Adds a new connection to the handshakes. Aborting `task` must close the connection.
+    /// Adds a new connection to the handshake pool. Aborting `task` must close the connection.
     pub(crate) fn admit(self: &Arc<Self>, task: AbortHandle) -> Permit {
         let id = self.counters.accepted.fetch_add(1, Relaxed);
         Counters::increment(&self.counters.open);
@@ -125,7 +127,7 @@ impl Admission {
         let limit = connections.len();
         let older_half = connections.iter().take(limit.div_ceil(2));
         let (&id, victim) = older_half
-            .min_by_key(|(_, activity)| (activity.is_used(), activity.idle_since()))
+            .min_by_key(|(_, activity)| (activity.has_sent_request(), activity.idle_since()))
             .expect("a full pool is not empty");
         victim.task.abort();
         connections.remove(&id);
@@ -178,7 +180,7 @@ pub(crate) struct WarningLimiter {
 }
 
 impl WarningLimiter {
-    /// Counts an event. If a warning is due, returns the number of events that it covers.
+    /// Counts an event. If a warning is due, returns the number of events since the last warning.
     pub(crate) fn on_event(&self) -> Option<u64> {
         let (warned_at, count) = &mut *lock(&self.state);
         *count += 1;

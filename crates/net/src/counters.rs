@@ -35,11 +35,11 @@ counters! {
     closed,
     /// Failed `accept` calls.
     accept_errors,
-    /// Closed: a new connection took its place.
+    /// Closed: evicted in favor of a new connection.
     evicted,
     /// Closed: the client sent no request for a long time.
     idle,
-    /// Refused: wrong cluster id.
+    /// Refused: wrong cluster id, or this node's group is not founded yet.
     refused_cluster,
     /// Refused: wrong protocol version.
     refused_version,
@@ -90,8 +90,10 @@ impl Counters {
             HandshakeError::Io(e) if e.kind() != io::ErrorKind::UnexpectedEof => {
                 Self::increment(&self.io_errors);
             }
-            HandshakeError::Io(_) | HandshakeError::Malformed => Self::increment(&self.bad_hello),
-            HandshakeError::UnexpectedPeer => Self::increment(&self.bad_magic),
+            HandshakeError::Io(_)
+            | HandshakeError::Malformed
+            | HandshakeError::WrongNode { .. } => Self::increment(&self.bad_hello),
+            HandshakeError::BadMagic => Self::increment(&self.bad_magic),
             HandshakeError::VersionMismatch { version } => {
                 self.record_refusal(&ConnectionRefusal::WrongVersion { expected: *version });
             }

@@ -8,7 +8,7 @@ use std::{
     io,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll, ready},
@@ -23,7 +23,7 @@ use tokio::{
     time::{Instant, Sleep},
 };
 
-use crate::{Addr, Connection, Listener, Network};
+use crate::{Addr, Connection, Listener, Network, peers::lock};
 
 /// The maximum number of connections that wait for a partition to heal before they close. Further
 /// ones close immediately.
@@ -41,8 +41,8 @@ struct FaultState {
     labels: BTreeMap<Addr, String>,
     cuts: BTreeSet<(String, String)>,
     isolated: BTreeSet<String>,
-    /// Connections dropped during a partition. The other side must not see them close until the
-    /// partition heals.
+    /// Connections that one side closed during a partition. The other side must not notice until
+    /// the partition heals.
     deferred_closes: Vec<(Arc<Link>, Connection)>,
 }
 
@@ -64,11 +64,6 @@ struct Link {
 struct StreamWakers {
     reader: AtomicWaker,
     writer: AtomicWaker,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic cannot leave the state inconsistent, so poisoning is ignored.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Default for FaultInjector {

@@ -1,7 +1,10 @@
-//! Founds a node's group by the rules of [`protocol::roster`], and stops a node that is refused.
+//! Founding: the members of a new group record each other's disk ids before any of them votes.
 //!
-//! A node learns only from the addresses that it was given. Being asked changes nothing, so a stray
-//! caller cannot disturb a new group.
+//! [`protocol::roster`] has the rules. This module exchanges the rosters over the network, and
+//! stops a node whose disk the group does not accept.
+//!
+//! A node reads rosters only from its configured addresses. Incoming connections never change its
+//! roster, so a stray caller cannot disturb a new group.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,26 +31,27 @@ pub struct Parent {
     pub addrs: BTreeMap<NodeId, Addr>,
 }
 
-/// The reason why a node may not take part. [`RunningNode::wait`](crate::RunningNode::wait) returns
+/// The reason why a node must stop. [`RunningNode::wait`](crate::RunningNode::wait) returns
 /// this inside its [`io::Error`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    /// The node's disk is new, and the member at this address was founded without it.
-    #[error("this data directory is new and must not vote, because the group at {0} is older")]
+    /// The node's disk is new, and the member at this address founded the group without that disk.
+    #[error("this data directory is new and must not vote, because the group at {0} predates it")]
     Replaced(Addr),
-    /// The member at this address has noted another disk, but is not founded yet.
+    /// The member at this address has noted another disk for this node, but is not founded yet.
     #[error("this node must not vote, because {0} is founding the group with another directory")]
     ReplacedWhileFounding(Addr),
-    /// At the node's start, most of its peers or of its parent's nodes were foreign, like the one
-    /// at this address.
+    /// The node at this address belongs to another cluster or group. A restarted node reports this
+    /// only if that is true of most of its peers, or of most nodes of its [`Parent`].
     #[error("the node at {0} belongs to another cluster or group than this data directory")]
     Foreign(Addr),
-    /// The service has never been used, and a node of another cluster expects it at its address.
+    /// A view service that has never been used was called by a server of another cluster. It has
+    /// probably replaced the view service of that cluster.
     #[error("this data directory is new, but the servers of an older cluster use this address")]
     AddressInUse,
 }
 
-/// The task that founds a node's group. Until then the node has no connections to any service.
+/// The task that founds a node's group. The node neither makes nor serves calls before that.
 pub struct Founding {
     network: Arc<dyn Network>,
     others: BTreeMap<NodeId, Addr>,
@@ -99,7 +103,8 @@ impl Founding {
         self.identity.clone()
     }
 
-    /// Runs until the node has met its cluster.
+    /// Founds the group. If the group is already founded, checks instead that the configured
+    /// addresses belong to this node's cluster.
     ///
     /// # Errors
     ///
@@ -132,14 +137,21 @@ impl Founding {
         Ok(())
     }
 
-    async fn ask<'a>(&self, addrs: &'a BTreeMap<NodeId, Addr>, service: &str) -> Replies<'a> {
+    async fn fetch_rosters<'a>(
+        &self,
+        addrs: &'a BTreeMap<NodeId, Addr>,
+        service: &str,
+    ) -> Replies<'a> {
         let hello = &self.identity.hello(service);
         let mut calls = Vec::new();
         for (node, addr) in addrs {
             calls.push(async move {
                 match fetch_info(&*self.network, addr, hello).await {
                     Ok(info) if info.roster.node == *node => (addr, Ok(info.roster)),
-                    Ok(_) => (addr, Err(HandshakeError::UnexpectedPeer)),
+                    Ok(info) => {
+                        let (expected, found) = (*node, info.roster.node);
+                        (addr, Err(HandshakeError::WrongNode { expected, found }))
+                    }
                     Err(error) => (addr, Err(error)),
                 }
             });
@@ -152,13 +164,16 @@ impl Founding {
         loop {
             let mut missing = self.learn_parent().await?;
             let (roster, mut others) = (self.roster(), Vec::new());
-            let mut replies = self.ask(&self.others, INFO_SERVICE).await;
-            // The refusal of a founded member says more.
+            let mut replies = self.fetch_rosters(&self.others, INFO_SERVICE).await;
+            // Check founded members first: only their refusal shows that the group may have served.
             replies.sort_by_key(|(_, reply)| !matches!(reply, Ok(other) if other.is_founded));
             for (addr, reply) in replies {
                 match reply {
                     Ok(other) if roster.is_refused_by(&other) => {
                         return Err(io::Error::other(match other.is_founded {
+                            _ if !other.members.contains(&roster.node) => {
+                                IdentityError::Foreign(addr.clone())
+                            }
                             true => IdentityError::Replaced(addr.clone()),
                             false => IdentityError::ReplacedWhileFounding(addr.clone()),
                         }));
@@ -177,11 +192,11 @@ impl Founding {
                 return Ok(());
             }
             *self.identity.missing() = missing.first().cloned().unwrap_or("its peers".to_owned());
-            let is_news = !missing.is_empty() && missing != reported;
-            if is_news && start.elapsed() >= FOUNDING_REPORT_DELAY {
+            let has_changed = !missing.is_empty() && missing != reported;
+            if has_changed && start.elapsed() >= FOUNDING_REPORT_DELAY {
                 let hint = match roster.disks.is_empty() {
                     true => "",
-                    false => "; if a directory was lost before the group served, create all again",
+                    false => "; if one lost its disk before the group served, recreate all nodes",
                 };
                 tracing::warn!("this node is new and waits for {}{hint}", missing.join(", "));
                 reported = missing;
@@ -190,14 +205,15 @@ impl Founding {
         }
     }
 
-    /// Notes the cluster id on which the parent's reachable nodes agree. Returns what is missing.
+    /// Notes the cluster id on which the parent's reachable nodes agree. If there is none, returns
+    /// a description of each node that this node is waiting for.
     async fn learn_parent(&self) -> io::Result<Vec<String>> {
         let roster = self.roster();
         let Some(parent) = self.parent.as_ref().filter(|_| roster.disks.is_empty()) else {
             return Ok(Vec::new());
         };
         let (mut clusters, mut missing) = (BTreeSet::<ClusterId>::new(), Vec::new());
-        for (addr, reply) in self.ask(&parent.addrs, parent.service).await {
+        for (addr, reply) in self.fetch_rosters(&parent.addrs, parent.service).await {
             clusters.extend(reply.as_ref().ok().and_then(Roster::cluster));
             let reason = reply.err().map_or("its nodes disagree".to_owned(), |e| e.to_string());
             missing.push(format!("the {} service at {addr} ({reason})", parent.service));
@@ -211,16 +227,20 @@ impl Founding {
 
     /// Stops a restarted node that was given the addresses of another cluster.
     ///
-    /// The handshake would refuse it anyway, but it would keep running, and clients of that
-    /// cluster could connect to it.
+    /// The other cluster refuses such a node's connections. But without this check the node would
+    /// keep running, and that cluster's clients could connect to it by mistake.
     async fn check_addresses(&self) -> io::Result<()> {
         let (start, roster) = (Instant::now(), self.roster());
         let mut others = self.others.clone();
         let Parent { service, addrs: mut parents } = self.parent.clone().unwrap_or_default();
         loop {
-            let replies = join(self.ask(&others, INFO_SERVICE), self.ask(&parents, service)).await;
-            let has_member = find_own(replies.0, &|other| other.disks == roster.disks)?;
-            let has_parent = find_own(replies.1, &|_| true)?;
+            let replies = join(
+                self.fetch_rosters(&others, INFO_SERVICE),
+                self.fetch_rosters(&parents, service),
+            )
+            .await;
+            let has_member = has_own_node(replies.0, &|other| other.disks == roster.disks)?;
+            let has_parent = has_own_node(replies.1, &|_| true)?;
             others.retain(|_, _| !has_member);
             parents.retain(|_, _| !has_parent);
             if others.is_empty() && parents.is_empty() {
@@ -231,8 +251,9 @@ impl Founding {
     }
 }
 
-/// Returns whether `is_own` accepts one of the replies. Fails if most are from foreign nodes.
-fn find_own(replies: Replies<'_>, is_own: &dyn Fn(&Roster) -> bool) -> io::Result<bool> {
+/// Returns whether a reply comes from this node's own group or cluster, as judged by `is_own`.
+/// Fails if none does and most come from another group or cluster.
+fn has_own_node(replies: Replies<'_>, is_own: &dyn Fn(&Roster) -> bool) -> io::Result<bool> {
     let (total, mut foreign) = (replies.len(), Vec::new());
     for (addr, reply) in replies {
         match reply {

@@ -24,8 +24,8 @@ pub const MAGIC: [u8; 8] = *b"SYNODnet";
 /// The version of the wire protocol.
 pub const VERSION: u16 = 3;
 
-/// The service name that asks only for a node's [`NodeInfo`]. Every caller gets it, and the node
-/// then closes the connection.
+/// The service name with which a caller asks only for a node's [`NodeInfo`]. The node replies to
+/// any caller, even one from another cluster, and then closes the connection.
 pub const INFO_SERVICE: &str = "info";
 
 /// The size of magic, version and length in bytes.
@@ -44,7 +44,7 @@ pub struct Hello {
     pub service: String,
 }
 
-/// What a server tells a caller that it accepts.
+/// A server's description of itself, sent when it accepts a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// The server's durable roster, with its node id, disk and cluster.
@@ -72,7 +72,7 @@ pub enum ConnectionRefusal {
     #[error("the server does not provide this service")]
     UnknownService,
     /// The service accepts only member nodes, and the caller is not one.
-    #[error("not a member")]
+    #[error("the calling node or its data directory is not a member of the server's group")]
     NotAMember,
     /// The server's group is not founded yet. See [`Founding`](crate::Founding).
     #[error("the server is new and waits for {missing}")]
@@ -88,9 +88,17 @@ pub enum HandshakeError {
     /// The stream failed or ended.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// The other side does not use this protocol, or is not the expected node.
-    #[error("the other side is not the expected Synod node or client")]
-    UnexpectedPeer,
+    /// The other side does not use this protocol.
+    #[error("the other side is not a Synod node or client")]
+    BadMagic,
+    /// The address belongs to a node with another id.
+    #[error("the node there is {found}, not {expected}")]
+    WrongNode {
+        /// The node that the caller wanted to reach.
+        expected: NodeId,
+        /// The node that replied.
+        found: NodeId,
+    },
     /// The payload is too long or cannot be decoded.
     #[error("malformed handshake")]
     Malformed,
@@ -205,7 +213,7 @@ where
     let mut magic = [0; MAGIC.len()];
     stream.read_exact(&mut magic).await?;
     if magic != MAGIC {
-        return Err(HandshakeError::UnexpectedPeer);
+        return Err(HandshakeError::BadMagic);
     }
     let version = stream.read_u16().await?;
     let length = usize::from(stream.read_u16().await?);

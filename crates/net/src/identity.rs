@@ -1,4 +1,4 @@
-//! What a node or client tells about itself in the handshake.
+//! The identity that a node or client presents in the handshake: its cluster, node id and disk.
 
 use std::{
     collections::BTreeMap,
@@ -25,12 +25,14 @@ pub struct Identity(Arc<Shared>);
 #[derive(Default)]
 struct Shared {
     node: Option<NodeId>,
-    /// `None` for a caller that serves nothing.
+    /// `None` for a caller that runs no server.
     info: Option<Mutex<NodeInfo>>,
     cluster: OnceLock<ClusterId>,
     /// Cancelled once the group is founded.
     founding: CancellationToken,
+    /// A description of the node that founding is waiting for.
     missing: Mutex<String>,
+    /// Notified when a node of another cluster is refused.
     foreign_node: Notify,
 }
 
@@ -47,7 +49,7 @@ impl Identity {
         Self(Arc::new(Shared { node, ..Shared::default() }))
     }
 
-    /// Creates the identity of a node that stores nothing and is told its cluster.
+    /// Creates the identity of a node with a given cluster id, without founding or a stored roster.
     #[must_use]
     pub fn fixed(cluster: ClusterId, node: NodeId) -> Self {
         let roster = Roster { node, parent: Some(cluster), is_founded: true, ..Roster::default() };
@@ -101,7 +103,7 @@ impl Identity {
         self.0.missing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts to use and show `roster`, which must be durable.
+    /// Makes `roster` the one that handshakes use and send. The roster must be durable.
     pub(crate) fn publish(&self, roster: Roster) {
         let cluster = roster.cluster();
         self.info().roster = roster;
@@ -127,8 +129,10 @@ impl Identity {
     ) -> Result<(), HandshakeError> {
         let remote = handshake::client_handshake(stream, &self.hello(service)).await?.roster;
         // Another node may have taken over the address.
-        let expected = remote.cluster().filter(|_| remote.node == node);
-        let expected = expected.ok_or(HandshakeError::UnexpectedPeer)?;
+        if remote.node != node {
+            return Err(HandshakeError::WrongNode { expected: node, found: remote.node });
+        }
+        let expected = remote.cluster().ok_or(HandshakeError::Malformed)?;
         // Another connection may have learned the cluster since the `Hello` was sent.
         if mutants::is_enabled("client-forgets-its-cluster")
             || *self.0.cluster.get_or_init(|| expected) == expected
@@ -138,7 +142,7 @@ impl Identity {
         Err(HandshakeError::Refused(ConnectionRefusal::WrongCluster { expected }))
     }
 
-    /// Checks that this node is founded, and that the caller is not of another cluster.
+    /// Checks that this node's group is founded, and that the caller is not from another cluster.
     pub(crate) async fn check_caller(&self, hello: &Hello) -> Result<(), ConnectionRefusal> {
         let _ = timeout(FOUNDING_WAIT, self.wait_until_founded()).await;
         let expected = self

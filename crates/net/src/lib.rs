@@ -53,14 +53,15 @@
 //!
 //! # Limits
 //!
-//! A server closes idle clients, and evicts a connection when it is full; see [`admission`]. Unread
-//! replies are bounded only per connection. Calls may be reordered, and there are no one-way
-//! messages. Performance is measured with one current-thread runtime per node.
+//! A server closes idle clients, and evicts an old connection when it has too many; see
+//! [`admission`]. Unread replies are bounded only per connection. Calls may be reordered, and there
+//! are no one-way messages. Performance is measured with one current-thread runtime per node.
 //!
 //! # Where to start reading
 //!
 //! Follow a request: [`peers`] sends it, [`server`] receives it, and [`driver`] passes it to the
-//! core. [`handshake`] and [`codec`] define the wire format.
+//! core. [`handshake`] and [`codec`] define the wire format. [`founding`] gives a new node the
+//! identity that it presents in the handshake.
 //!
 //! ```text
 //! driver ─▶ Peers ─▶ Network ─▶ Server ─▶ RpcService ─▶ Inbox ─▶ driver ─▶ RawNode ─▶ Log

@@ -23,17 +23,19 @@ pub const READ_BUFFER_SIZE: usize = 32 * 1024;
 /// The time that a server allows for the handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time that a server allows between the first and last byte of a frame.
-pub const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that a server allows between the first and last byte of a frame. A shorter time
+/// would cut off requests on a slow link while their clients are still waiting.
+pub const FRAME_TIMEOUT: Duration = MAX_ATTEMPT_TIMEOUT;
 
 /// The longest timeout of an incoming request. Longer ones are clamped, because tarpc panics on
 /// timers beyond about two years.
 pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
 
-/// The maximum number of connections to a server from clients. Nodes may have as many again.
+/// The maximum number of client connections to a server. Connections from other nodes have a
+/// separate limit of the same size.
 pub const MAX_CONNECTIONS: usize = 1024;
 
-/// The maximum number of connections to a server whose handshake is not finished.
+/// The maximum number of unfinished handshakes at a server.
 pub const MAX_HANDSHAKES: usize = 256;
 
 /// The fewest file descriptors that a server leaves for its files and outgoing connections.
@@ -49,7 +51,7 @@ pub const LARGE_FRAME: usize = 64 * 1024;
 /// Nodes have a second budget of this size.
 pub const FRAME_BUDGET: usize = 64 * 1024 * 1024;
 
-/// The time that an attempt gains for every [`LARGE_FRAME`] bytes of its request: 2 s per MiB.
+/// The time added to a call's timeout for every [`LARGE_FRAME`] bytes of its request: 2 s per MiB.
 pub const TIME_PER_LARGE_FRAME: Duration = Duration::from_millis(125);
 
 /// The longest timeout of one attempt of a client.
@@ -89,6 +91,10 @@ pub const MIN_STABLE_UPTIME: Duration = Duration::from_secs(1);
 /// never recovers by itself.
 pub const MAX_CONSECUTIVE_TIMEOUTS: u32 = 3;
 
+/// The timeout above which a call is assumed to transfer much data. Until such a call ends, the
+/// timeouts of later calls do not close its connection.
+pub const LONG_CALL_THRESHOLD: Duration = Duration::from_secs(2);
+
 /// The initial backoff of the accept loop when file descriptors or memory are exhausted.
 pub const MIN_ACCEPT_BACKOFF: Duration = Duration::from_millis(5);
 
@@ -114,7 +120,7 @@ impl ConnectionLimits {
     pub const PEER: Self = Self { max_frame: MAX_PEER_FRAME, max_in_flight: MAX_PEER_IN_FLIGHT };
 }
 
-/// The time that a new node holds a handshake back, in case its group is about to be founded.
+/// The time that a new node waits for its group to be founded before it refuses a connection.
 pub const FOUNDING_WAIT: Duration = Duration::from_millis(200);
 
 /// The initial interval at which a starting node asks for the rosters of its peers.

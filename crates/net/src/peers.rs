@@ -12,7 +12,7 @@
 //! immediately while the peer is down, so that the caller can try another node.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     marker::PhantomData,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -39,8 +39,8 @@ use crate::{
     context_until,
     handshake::HandshakeError,
     limits::{
-        CONNECT_TIMEOUT, FLUSH_THRESHOLD, MAX_BACKOFF, MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF,
-        MIN_STABLE_UPTIME, READ_BUFFER_SIZE,
+        CONNECT_TIMEOUT, FLUSH_THRESHOLD, LONG_CALL_THRESHOLD, MAX_BACKOFF,
+        MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF, MIN_STABLE_UPTIME, READ_BUFFER_SIZE,
     },
     rpc::attempt_timeout,
 };
@@ -105,7 +105,8 @@ struct CallLimits {
     timeout: Duration,
     /// Whether the call got more than the usual time, because it is large or timed out before.
     is_extended: bool,
-    /// The end of the caller's whole operation. Reaching it says nothing about the connection.
+    /// The end of the caller's whole operation. A call that is cut off at this time does not count
+    /// toward [`MAX_CONSECUTIVE_TIMEOUTS`].
     give_up_at: Option<Instant>,
 }
 
@@ -257,7 +258,8 @@ impl ConnectionPool {
         request: Outgoing,
         limits: CallLimits,
     ) -> BoxFuture<'static, Result<Incoming, CallError>> {
-        let deadline = Instant::now() + limits.timeout;
+        let sent_at = Instant::now();
+        let deadline = sent_at + limits.timeout;
         let end = limits.give_up_at.map_or(deadline, |at| at.min(deadline));
         let shared = Arc::clone(&self.shared);
         let route = shared.route(to);
@@ -271,9 +273,8 @@ impl ConnectionPool {
                 },
                 Route::Down(error) => return Err(CallError::NotConnected(error)),
             };
-            if limits.is_extended {
-                connection.keep_open_until(end);
-            }
+            let is_long = limits.is_extended || limits.timeout > LONG_CALL_THRESHOLD;
+            let long_call = is_long.then(|| connection.start_long_call(sent_at));
             // tarpc enforces the deadline only after it has sent the request, which never happens
             // if the peer has stopped reading.
             let call = connection.client.call(context_until(deadline.into_std()), request);
@@ -285,11 +286,13 @@ impl ConnectionPool {
                 }
                 Err(_) => return Err(CallError::TimedOut),
             };
+            drop(long_call);
             if limits.is_extended && matches!(result, Err(RpcError::DeadlineExceeded)) {
-                // Waiting for further, even longer timeouts would keep a dead connection too long.
+                // One extended timeout is enough to close the connection. Waiting for two more,
+                // each twice as long, would keep a dead connection open too long.
                 connection.consecutive_timeouts.fetch_max(MAX_CONSECUTIVE_TIMEOUTS, Relaxed);
             }
-            shared.on_call_result(to, &connection, result)
+            shared.on_call_result(to, &connection, sent_at, result)
         })
     }
 }
@@ -299,7 +302,7 @@ impl Shared {
         lock(&self.table).peers.get(&node)?.last_error.clone()
     }
 
-    /// Logs a problem with a connection: as a warning in a node, and for debugging in a client.
+    /// Logs a problem with a connection: as a warning in a node, and at debug level in a client.
     fn log_problem(&self, peer: NodeId, problem: std::fmt::Arguments<'_>) {
         let service = &self.service;
         match self.identity.node() {
@@ -313,6 +316,7 @@ impl Shared {
         &self,
         to: NodeId,
         connection: &Arc<ClientConnection>,
+        sent_at: Instant,
         result: Result<Incoming, RpcError>,
     ) -> Result<Incoming, CallError> {
         let error = match result {
@@ -331,7 +335,7 @@ impl Shared {
             CallError::TimedOut => {
                 connection.consecutive_timeouts.fetch_add(1, Relaxed) + 1
                     >= MAX_CONSECUTIVE_TIMEOUTS
-                    && Instant::now() >= *lock(&connection.open_until)
+                    && !connection.is_behind_long_call(sent_at)
             }
             CallError::ConnectionLost => true,
             _ => false,
@@ -378,7 +382,8 @@ impl Shared {
         }
         match &mut peer.state {
             PeerState::Connecting { waiters, .. } if is_first_attempt => {
-                // The attempt of a new node lasts until its group is founded.
+                // A new node connects only once its group is founded, which may take any time.
+                // Remove the calls that have given up, so that they do not pile up.
                 if self.identity.cluster().is_none() {
                     waiters.retain(|waiter| !waiter.is_closed());
                 }
@@ -465,10 +470,24 @@ struct ClientConnection {
     client: client::Channel<Outgoing, Incoming>,
     connected_at: Instant,
     consecutive_timeouts: AtomicU32,
-    /// Timeouts do not close the connection before this time.
-    open_until: Mutex<Instant>,
+    /// The start time of each unfinished [`LongCall`], in the order of sending.
+    long_calls: Mutex<VecDeque<Instant>>,
     /// The task that owns the connection.
     dispatch: AbortOnDropHandle<()>,
+}
+
+/// An unfinished call with a long timeout, whose request or reply may be large.
+struct LongCall<'a> {
+    connection: &'a ClientConnection,
+    sent_at: Instant,
+}
+
+impl Drop for LongCall<'_> {
+    fn drop(&mut self) {
+        let mut calls = lock(&self.connection.long_calls);
+        let index = calls.iter().position(|sent_at| *sent_at == self.sent_at);
+        calls.remove(index.expect("every long call is listed"));
+    }
 }
 
 impl ClientConnection {
@@ -487,20 +506,21 @@ impl ClientConnection {
             client,
             connected_at: Instant::now(),
             consecutive_timeouts: AtomicU32::new(0),
-            open_until: Mutex::new(Instant::now()),
+            long_calls: Mutex::default(),
             dispatch,
         }
     }
 
-    /// Protects a long transfer from the timeouts of the calls queued behind it. A connection that
-    /// already appears to be dead gets no more time.
-    fn keep_open_until(&self, deadline: Instant) {
-        if self.consecutive_timeouts.load(Relaxed) < MAX_CONSECUTIVE_TIMEOUTS
+    fn start_long_call(&self, sent_at: Instant) -> LongCall<'_> {
+        lock(&self.long_calls).push_back(sent_at);
+        LongCall { connection: self, sent_at }
+    }
+
+    /// Returns whether a call may have been queued behind a transfer that is still within its time
+    /// limit. Closing the connection would then restart that transfer, again and again.
+    fn is_behind_long_call(&self, sent_at: Instant) -> bool {
+        lock(&self.long_calls).front().is_some_and(|oldest| *oldest <= sent_at)
             && !mutants::is_enabled("queued-calls-end-a-long-transfer")
-        {
-            let mut open_until = lock(&self.open_until);
-            *open_until = deadline.max(*open_until);
-        }
     }
 
     fn is_closed(&self) -> bool {

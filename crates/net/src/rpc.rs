@@ -70,7 +70,8 @@ impl ConnectError {
             HandshakeError::Io(error) => error.kind() == io::ErrorKind::NotFound,
             cause => matches!(
                 cause,
-                HandshakeError::UnexpectedPeer
+                HandshakeError::BadMagic
+                    | HandshakeError::WrongNode { .. }
                     | HandshakeError::Refused(
                         WrongCluster { .. } | WrongVersion { .. } | UnknownService | NotAMember
                     )
@@ -108,15 +109,6 @@ pub enum CallError {
     /// The reply's variant does not match the request.
     #[error("the reply does not match the request")]
     UnexpectedReply,
-}
-
-impl CallError {
-    /// Returns the server's reason if it refused the connection.
-    #[must_use]
-    pub fn refusal(&self) -> Option<&ConnectionRefusal> {
-        let Self::NotConnected(Some(error)) = self else { return None };
-        if let HandshakeError::Refused(refusal) = &error.cause { Some(refusal) } else { None }
-    }
 }
 
 /// The error of a client operation, after all retries. `R` is the service's own refusal type.

@@ -27,6 +27,7 @@ use tokio::{
     task::JoinSet,
     time::{interval, sleep, timeout},
 };
+use tracing::field::display;
 
 use self::transport::ServerTransport;
 use crate::{
@@ -76,7 +77,8 @@ impl Server {
         self
     }
 
-    /// Sets the connection limit for clients, and for nodes. The default is [`MAX_CONNECTIONS`].
+    /// Sets the connection limit, which applies separately to clients and to nodes. The default is
+    /// [`MAX_CONNECTIONS`].
     #[must_use]
     pub fn max_connections(mut self, limit: usize) -> Self {
         self.max_connections = limit;
@@ -166,15 +168,7 @@ async fn serve_connection(server: Arc<Server>, mut stream: Connection, mut permi
     let (hello, service) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(Some(accepted))) => accepted,
         Ok(Ok(None)) => return counters.record_close(Ok(&())),
-        Ok(Err(error)) => {
-            // Health checks connect and close without a handshake, which deserves no warning.
-            if !matches!(error, HandshakeError::Io(_))
-                && let Some(count) = server.refusal_warnings.on_event()
-            {
-                tracing::warn!(count, %error, "refused a connection");
-            }
-            return counters.record_handshake_error(&error);
-        }
+        Ok(Err(error)) => return counters.record_handshake_error(&error),
         Err(_) => return Counters::increment(&counters.slow_hello),
     };
     let (pool, budget) = if hello.node.is_some() && !mutants::is_enabled("nodes-count-as-clients") {
@@ -197,14 +191,20 @@ async fn server_handshake(
     server: &Server,
     stream: &mut Connection,
 ) -> Result<Option<(Hello, RpcService)>, HandshakeError> {
-    let received = handshake::read_hello(stream).await;
-    let result = match received {
+    let result = match handshake::read_hello(stream).await {
         Ok(hello) if hello.service == handshake::INFO_SERVICE => Ok(None),
-        Ok(hello) => server.find_service(&hello).await.map(|service| Some((hello, service))),
-        Err(HandshakeError::VersionMismatch { .. }) => {
+        Ok(hello) => server
+            .find_service(&hello)
+            .await
+            .inspect_err(|refusal| server.log_refusal(Some(&hello), refusal))
+            .map(|service| Some((hello, service))),
+        // Health checks connect and close without a handshake, which deserves no warning.
+        Err(error @ HandshakeError::Io(_)) => return Err(error),
+        Err(error) => {
+            server.log_refusal(None, &error);
+            let HandshakeError::VersionMismatch { .. } = error else { return Err(error) };
             Err(ConnectionRefusal::WrongVersion { expected: handshake::VERSION })
         }
-        Err(error) => return Err(error),
     };
     match result {
         Ok(accepted) => {
@@ -220,6 +220,14 @@ async fn server_handshake(
 }
 
 impl Server {
+    fn log_refusal(&self, hello: Option<&Hello>, reason: &dyn std::error::Error) {
+        let Some(count) = self.refusal_warnings.on_event() else { return };
+        let caller = hello.and_then(|hello| hello.node).map(display);
+        let caller_cluster = hello.and_then(|hello| hello.cluster).map(display);
+        let service = hello.map(|hello| hello.service.as_str());
+        tracing::warn!(count, caller, caller_cluster, service, %reason, "refused a connection");
+    }
+
     async fn find_service(&self, hello: &Hello) -> Result<RpcService, ConnectionRefusal> {
         self.identity.check_caller(hello).await?;
         let service = self.services.get(&hello.service).ok_or(ConnectionRefusal::UnknownService)?;
@@ -277,7 +285,7 @@ impl RpcService {
         self
     }
 
-    /// Restricts the service to the members of this node's group, each on its noted disk.
+    /// Restricts the service to the members of this node's group, each with the disk in the roster.
     #[must_use]
     pub fn members(self, identity: Identity) -> Self {
         self.admit(move |hello| match hello.node.zip(hello.disk) {

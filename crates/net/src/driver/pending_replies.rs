@@ -13,8 +13,8 @@ pub(crate) const MIN_SWEEP: usize = 1024;
 pub(crate) struct PendingReplies<R> {
     pub(crate) waiting: BTreeMap<u64, oneshot::Sender<R>>,
     last_request_id: u64,
-    /// The number of channels that triggers the next sweep. Twice the number left by the last one,
-    /// so that sweeping takes amortized constant time.
+    /// The number of channels that triggers the next sweep. Twice the number that the previous
+    /// sweep left, so that sweeping takes amortized constant time.
     sweep_at: usize,
 }
 

@@ -61,6 +61,7 @@ async fn idle_clients_displace_neither_nodes_nor_active_clients() {
         sleep(MOMENT).await;
     }
     let counts = ["accepted", "open", "evicted"].map(|name| fixture.server.count(name));
+    // Neither the node nor the active client reconnected. The node and four clients remain.
     assert_eq!(counts, [22, 5, 17]);
 }
 
@@ -77,7 +78,7 @@ async fn newcomer_is_served_although_every_place_is_taken() {
     }
     echo(&fixture.client(), "operator").await;
     echo(&fixture.node(), "node").await;
-    // The operator evicted one handshake and one client.
+    // Ten silent connections exceeded the limit. The operator evicted one more, and one client.
     assert_eq!(fixture.server.count("evicted"), 10 + 2);
 }
 
@@ -115,6 +116,7 @@ async fn unfinished_frames_share_one_budget() {
     call(&fixture.node(), large.clone()).await.expect("nodes have their own budget");
     let mut waiting = Box::pin(call(&client, large.clone()));
     assert!(timeout(MOMENT, &mut waiting).await.is_err());
+    // Free the budget for the two frames that are already waiting, and for this call.
     senders.drain(..3);
     waiting.await.expect("closed connections return their reservations");
     for _ in 0..10 {

@@ -68,6 +68,7 @@ impl Model for Histories {
 
 #[test]
 fn no_order_of_events_lets_two_disks_share_an_id() {
+    // Disks 3 and above are second disks for the node ids 0, 1 and 2.
     let new_disk = |disk: u16| {
         let (node, members) = (NodeId(disk % 3), (0..3).map(NodeId).collect());
         vec![Roster { node, disk: DiskId(disk.into()), members, ..Roster::default() }]
@@ -81,10 +82,10 @@ fn no_order_of_events_lets_two_disks_share_an_id() {
             let is_member = voter.disks[&other.node] == other.disk;
             let next = other.advance(std::slice::from_ref(voter)).unwrap_or(other.clone());
             if is_member && (next.disks != voter.disks || next.cluster() != voter.cluster()) {
-                return Err(format!("{other:?} cannot follow {voter:?}"));
+                return Err(format!("member {other:?} cannot finish founding from {voter:?}"));
             }
             if is_member == other.is_refused_by(voter) {
-                return Err(format!("{voter:?} misjudges {other:?}"));
+                return Err(format!("{voter:?} wrongly accepts or refuses {other:?}"));
             }
         }
         Ok(())
@@ -93,8 +94,8 @@ fn no_order_of_events_lets_two_disks_share_an_id() {
     assert_eq!(most_founded, usize::from(disks / 3 * 3), "each group needs three disks of its own");
 }
 
-/// Virtual time that is enough for any founding.
-const LONG: Duration = Duration::from_secs(10);
+/// A virtual time within which every founding completes.
+const FOUNDING_TIME: Duration = Duration::from_secs(10);
 
 struct Disk(Mutex<Roster>);
 
@@ -147,7 +148,7 @@ impl Group {
         for (id, disk) in (1..).zip(disks) {
             nodes.push(self.start(id, disk).await);
         }
-        sleep(LONG).await;
+        sleep(FOUNDING_TIME).await;
         nodes
     }
 
@@ -167,14 +168,14 @@ fn clusters(nodes: &[Node]) -> Vec<Option<ClusterId>> {
 async fn group_waits_for_all_members_and_may_replace_a_disk_until_then() {
     let group = Group::new();
     let (first, lost) = (group.start(1, disk(1)).await, group.start(2, disk(9)).await);
-    sleep(LONG).await;
+    sleep(FOUNDING_TIME).await;
     for hello in [Identity::client().hello("echo"), lost.handle.hello("peer")] {
         let refusal = group.refusal(&first, hello).await.unwrap().to_string();
         assert!(refusal.contains("waits for n3:1"), "{refusal}");
     }
     lost.shutdown().await.unwrap();
     let nodes = [first, group.start(2, disk(2)).await, group.start(3, disk(3)).await];
-    sleep(LONG).await;
+    sleep(FOUNDING_TIME).await;
     assert_eq!(clusters(&nodes), [Some(nodes[0].handle.cluster().unwrap()); 3]);
 }
 
@@ -197,10 +198,21 @@ async fn one_surviving_disk_stops_new_disks_and_unused_copies() {
     for node in nodes.split_off(1) {
         node.shutdown().await.unwrap();
     }
+    // Node 2 returns with a new disk, and node 3 with a copy of its disk from before founding.
     for mut node in [group.start(2, disk(9)).await, group.start(3, disk(3)).await] {
-        let error = timeout(LONG, node.wait()).await.unwrap().unwrap_err();
+        let error = timeout(FOUNDING_TIME, node.wait()).await.unwrap().unwrap_err();
         assert_eq!(error.downcast().ok(), Some(IdentityError::Replaced(nodes[0].addr.clone())));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_node_with_the_address_of_another_group_is_not_told_that_its_disk_is_lost() {
+    let mut group = Group::new();
+    let nodes = group.start_all([1, 2, 3].map(disk)).await;
+    group.addrs = [(NodeId(1), nodes[0].addr.clone()), (NodeId(4), "n4:1".into())].into();
+    let mut misconfigured = group.start(4, disk(4)).await;
+    let error = timeout(FOUNDING_TIME, misconfigured.wait()).await.unwrap().unwrap_err();
+    assert_eq!(error.downcast().ok(), Some(IdentityError::Foreign(nodes[0].addr.clone())));
 }
 
 #[tokio::test(start_paused = true)]
@@ -235,6 +247,6 @@ async fn group_waits_for_its_parent_and_joins_its_cluster() {
     let server = Server::new(Identity::fixed(ClusterId(7), SERVER))
         .mount("echo", echo_service::service(ConnectionLimits::CLIENT));
     let _parent = echo_service::serve_with(&*group.network, &addr, server).await;
-    sleep(LONG).await;
+    sleep(FOUNDING_TIME).await;
     assert_eq!(clusters(&nodes), [Some(ClusterId(7)); 3]);
 }

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use net::{
-    Addr, CallError, Connection, ConnectionLimits, ConnectionRefusal, Hello, MemoryNetwork,
-    Network, PeerStatus, Server,
+    Addr, Connection, ConnectionLimits, ConnectionRefusal, Hello, MemoryNetwork, Network,
+    PeerStatus, Server,
     handshake::{self, HandshakeError},
     limits::{HANDSHAKE_TIMEOUT, MAX_SERVICE_NAME},
 };
@@ -162,7 +162,7 @@ async fn refusal_appears_in_call_error_and_peer_status() {
     let peers = echo_service::peers_with(network, &server.addr, wrong_cluster);
     let refused = echo_service::call(&peers, Request::WhoAmI).await;
     let expected = ConnectionRefusal::WrongCluster { expected: ClusterId(CLUSTER) };
-    assert_eq!(refused.unwrap_err().refusal(), Some(&expected));
+    assert!(refused.unwrap_err().to_string().ends_with(&expected.to_string()));
     let PeerStatus::Down { failures: 1, last_error: Some(error) } = &peers.status()[&SERVER] else {
         panic!("{:?}", peers.status());
     };
@@ -180,8 +180,7 @@ async fn peer_with_wrong_node_id_is_rejected() {
     )
     .await;
     let peers = echo_service::peers(network, &server.addr);
-    assert!(matches!(
-        echo_service::call(&peers, Request::WhoAmI).await,
-        Err(CallError::NotConnected(Some(error))) if error.is_permanent()
-    ));
+    let error = echo_service::call(&peers, Request::WhoAmI).await.unwrap_err();
+    assert!(error.to_string().ends_with("the node there is n9, not n1"), "{error}");
+    assert!(peers.is_misconfigured());
 }

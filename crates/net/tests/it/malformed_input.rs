@@ -178,6 +178,19 @@ async fn slowly_sent_frame_times_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn frame_may_take_as_long_as_its_client_waits() {
+    let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
+    let mut stream = fixture.connect().await;
+    // The pace of one of 30 clients that each send 1 MiB over a shared link of 8 Mbit/s.
+    let frame = request(Request::Echo(vec![0; 3000].into()));
+    for chunk in frame.chunks(frame.len().div_ceil(30)) {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        stream.write_all(chunk).await.expect("the connection stays open");
+    }
+    stream.read_u32().await.expect("the start of a reply");
+}
+
+#[tokio::test(start_paused = true)]
 async fn idle_time_does_not_count_toward_frame_timeout() {
     let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
     let mut stream = fixture.connect().await;

@@ -2,7 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use net::{Addr, CallError, MemoryNetwork, Network, PeerStatus, TcpNetwork};
+use futures_util::future::join_all;
+use net::{Addr, CallError, MemoryNetwork, Network, PeerStatus, Retries, TcpNetwork};
 use tokio::time::Instant;
 
 use crate::echo_service::{self, CountersExt, Request, SERVER};
@@ -183,4 +184,31 @@ async fn calls_follow_address_change() {
         echo_service::call(&peers, Request::WhoAmI).await,
         Err(CallError::NotConnected(None))
     ));
+}
+
+/// A follower forwards a large command over a slow link, then small ones with short timeouts.
+#[tokio::test(start_paused = true)]
+async fn calls_that_time_out_behind_a_long_call_do_not_end_it() {
+    let (faults, _server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    faults.throttle("n2", "n1", 100_000);
+    let long = echo_service::call(&peers, Request::Echo(vec![0; 300_000].into()));
+    let short = join_all([(); 3].map(|()| echo_service::call(&peers, Request::Hang)));
+    let (long, short) = tokio::join!(long, short);
+    long.expect("the connection stays open");
+    assert!(short.iter().all(|result| matches!(result, Err(CallError::TimedOut))), "{short:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_earlier_unfinished_long_calls_keep_a_silent_connection_open() {
+    let (faults, _server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    let mut retries = Retries::new(Duration::from_secs(60));
+    // The declared size gives this call a long timeout, but it finishes at once.
+    peers.attempt(SERVER, Request::WhoAmI, 1 << 20, &mut retries).await.unwrap();
+    faults.isolate("n1");
+    let short = join_all([(); 3].map(|()| echo_service::call(&peers, Request::Hang)));
+    let (_, later_long) = tokio::join!(short, async {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        echo_service::call(&peers, Request::WhoAmI).await
+    });
+    assert!(matches!(later_long, Err(CallError::ConnectionLost)), "{later_long:?}");
 }
