@@ -26,7 +26,7 @@ pub struct Connections {
 
 impl Connections {
     /// Creates connections to the replicas at `addrs`, which must not be empty. Connects on first
-    /// use. `cluster` is the cluster id, and `seed` randomizes the backoff.
+    /// use. `seed` randomizes the backoff.
     #[must_use]
     pub fn new(network: Arc<dyn Network>, addrs: BTreeMap<NodeId, Addr>, seed: u64) -> Self {
         let identity = net::Identity::client();

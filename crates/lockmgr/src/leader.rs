@@ -30,7 +30,7 @@ use crate::{
 /// The longest delay of a reply to [`Query::AwaitOutcome`]. Shorter than a client's attempt
 /// timeout.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_millis(500);
-/// The longest normal gap between two ticks. After a longer one, the process must have been paused
+/// The longest normal gap between two ticks. After a longer gap, the process must have been paused
 /// and may have unread renewals, so the leader restarts all leases.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The shortest delay before the next tick. Not zero, because a core must not leave a deadline that

@@ -33,7 +33,7 @@
 //!   conflicting request that precedes it in a queue. Deadlocks are prevented or broken.
 //! - **Durable and fenced.** The service keeps locks and queues across failovers and restarts,
 //!   never shortens a lease, and gives each grant a [`Token`] larger than all earlier ones.
-//! - **Bounded.** Owners, holds, queue entries and waiting times have limits.
+//! - **Bounded.** The numbers of owners, held locks and waiters are limited, as is each wait.
 //!
 //! # Assumptions
 //!

@@ -30,7 +30,8 @@ pub enum LockLoss {
     /// The session has ended, and all its locks are lost.
     #[error("the session's lease has expired")]
     Expired,
-    /// The deadlock policy revoked this lock. Reported until it is released or acquired again.
+    /// The deadlock policy revoked this lock. Reported until the session releases the lock or
+    /// acquires it again.
     #[error("`{0}` was revoked in favor of another session")]
     Revoked(Name),
 }
@@ -157,7 +158,7 @@ impl Shared {
     /// Renews the lease each time a third of it has passed.
     async fn keep_alive(self: Arc<Self>) {
         let mut client = self.client();
-        // A slow reply is still useful for as long as the lease that it confirms.
+        // Wait up to a whole lease: a reply within that time still extends `valid_until`.
         let is_impatient = mutants::is_enabled("gives-up-slow-renewals");
         let timeout =
             if is_impatient { BACKGROUND_TIMEOUT } else { self.lease.max(BACKGROUND_TIMEOUT) };
@@ -327,8 +328,8 @@ impl Session {
             Ok(ServiceReply::Outcome(Reply::Waiting)) => {
                 requests.await_outcome(limit.saturating_sub(sent_at.elapsed())).await
             }
-            // Keep retrying in the background: the session no longer tracks the lock, and its
-            // renewals would otherwise keep it held forever.
+            // Keep retrying in the background: the session no longer tracks the lock, and
+            // lease renewals would otherwise keep the lock held forever.
             Err(Error::Unreachable(_)) if is_release => Err(Error::OutcomeUnknown),
             reply => reply,
         };

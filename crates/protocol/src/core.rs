@@ -138,7 +138,7 @@ pub struct Effects<C: Core> {
     /// Actions that wait for the log, oldest first.
     pub(crate) held: VecDeque<HeldAction<C>>,
     /// The number of actions that the current step added to `held`. The LSN that they wait for is
-    /// known only when the step ends, because it may still save more records.
+    /// known only when the step ends, because the step may still save more records.
     pub(crate) held_in_step: usize,
     /// Released actions, for the driver.
     pub(crate) ready: VecDeque<Action<C>>,

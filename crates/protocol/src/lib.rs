@@ -52,8 +52,9 @@
 //!
 //! # Limits
 //!
-//! Membership is part of each core's own configuration. There is no effect for reading from disk: a
-//! core emits an output and receives the data in a later local request.
+//! Membership is part of each core's own configuration; [`roster`] only binds each member to one
+//! disk. There is no effect for reading from disk: a core emits an output and receives the data in
+//! a later local request.
 //!
 //! # Where to start reading
 //!

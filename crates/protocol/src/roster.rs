@@ -1,13 +1,15 @@
 //! The roster, which binds each node id of a group to one disk.
 //!
-//! A node that has lost its disk has lost its promises, and must not vote again under its id. An
-//! empty disk cannot tell whether its id has voted, so the members *found* their group before any
-//! of them votes. Each reads the others' durable rosters and takes two steps:
+//! A node that has lost its disk has lost its promises, and must not vote again under its id. A
+//! node with an empty disk cannot tell whether it is new or has voted before. A new group therefore
+//! goes through *founding* before any member votes. Each member reads the others' durable rosters
+//! and takes two steps:
 //!
-//! 1. Once it has seen all members, it notes their disks. It never changes this note.
-//! 2. Once all members show the same note, or one of them has seen that, it is founded.
+//! 1. Once it has seen all members, it saves the list of their disk ids. The list never changes.
+//! 2. It becomes *founded* once all members have saved the same list, or once it sees a founded
+//!    member with that list.
 //!
-//! A founded node exchanges votes only with the noted disks. Every member has the note, so a single
+//! A founded node exchanges votes only with the listed disks. Every member has the list, so one
 //! surviving disk keeps any number of empty ones from founding the group again.
 
 use std::{
@@ -44,7 +46,7 @@ pub struct Roster {
     /// All members, including this node.
     pub members: BTreeSet<NodeId>,
     /// A description of the initial state, such as the kind of store or the restored snapshot.
-    /// Nodes with different origins do not found a group.
+    /// Nodes with different origins cannot form a group.
     pub origin: String,
     /// The cluster that the group joins, or `None` if the group is a cluster of its own.
     pub parent: Option<ClusterId>,
@@ -76,7 +78,8 @@ impl Roster {
     #[must_use]
     pub fn is_refused_by(&self, other: &Self) -> bool {
         let is_noted = other.disks.get(&self.node) == Some(&self.disk);
-        // Founding needed this disk's note. If the note is gone, this is an earlier copy of the disk.
+        // `other` became founded only after every member had saved `disks`. If this node has no
+        // such list, its disk is new or was restored from a copy made before founding.
         let has_forgotten = other.is_founded && self.disks.is_empty();
         has_forgotten || !(other.disks.is_empty() || is_noted)
     }
@@ -89,16 +92,16 @@ impl Roster {
         } else if other.origin != self.origin && !mutants::is_enabled("founds-with-any-origin") {
             Some(format!("it starts as `{}`, and this node as `{}`", other.origin, self.origin))
         } else if other.parent != self.parent {
-            Some("it has not reached the same cluster".to_owned())
+            Some("the two nodes have not reached the same shardmaster".to_owned())
         } else {
             None
         }
     }
 
     /// Returns the roster after the next step of founding, if the rosters of `others` allow one.
-    /// They may be outdated or incomplete.
+    /// Those rosters may be outdated, and some members may be missing.
     ///
-    /// The result must be durable before the node uses or shows it.
+    /// The result must be durable before the node uses it or sends it to a peer.
     #[must_use]
     pub fn advance(&self, others: &[Self]) -> Option<Self> {
         if self.is_founded {
@@ -123,7 +126,8 @@ impl Roster {
     }
 }
 
-/// The storage of a node's [`Roster`]. It must be lost whenever the node's log is lost.
+/// The storage of a node's [`Roster`]. It must be on the same disk as the log: a roster that
+/// outlived the log would let the node vote without its promises.
 pub trait RosterStore: Send + Sync {
     /// Returns the roster last saved, or one that holds only the id of a new disk.
     fn load(&self) -> Roster;

@@ -23,10 +23,10 @@ pub(super) enum Phase {
     Shrinking,
     /// A prepared transaction: it is never wounded and never expires.
     Prepared,
-    /// A transaction that has lost its locks. Kept until it is closed, so that its requests get the
-    /// reason.
+    /// A transaction that has lost its locks. Kept until it is closed, so that later requests are
+    /// refused with this reason.
     Aborted(Refusal),
-    /// The lease is over. The holds remain for the lock delay, only to block others.
+    /// The lease is over. The owner's locks stay in the table for the lock delay, to block others.
     Expired,
 }
 

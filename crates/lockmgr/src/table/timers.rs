@@ -174,7 +174,8 @@ impl Timers {
         new.seq = state.is_waiting().then_some(state.seq);
         if new.seq != old.seq {
             new.timeout = new.seq.map(|_| now.plus(state.timeout));
-            // An owner without locks joins the end of each queue, so it cannot close a cycle.
+            // No request waits for an owner that holds no locks and is last in each queue, so
+            // that owner cannot close a cycle.
             let can_deadlock = table.policy == Policy::Detect && !state.held.is_empty();
             new.search = new.seq.filter(|_| can_deadlock).map(|_| now.plus(DEADLOCK_SEARCH_DELAY));
         }

@@ -65,10 +65,10 @@ fn golden_bytes_are_unchanged() {
     golden.add_messages(&queries, names);
     golden.section("Replies to the entries and queries");
     let names = variants!(ServiceReply:
-        "reply" => ServiceReply::Outcome(_),
+        "outcome reply" => ServiceReply::Outcome(_),
         "renewed" => ServiceReply::Renewed { .. },
         "lock" => ServiceReply::Lock(_),
-        "table" => ServiceReply::View(_),
+        "view reply" => ServiceReply::View(_),
         "policy" => ServiceReply::Policy(_),
         "victims" => ServiceReply::Victims(_),
     );

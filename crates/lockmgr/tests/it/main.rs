@@ -20,7 +20,7 @@ sim::mutants! {
     "service::holder_keeps_its_lock_while_replies_are_slower_than_one_attempt" => [
         gives_up_slow_renewals,
     ],
-    "service::holder_with_slow_replies_doubts_its_lock_before_the_next_grant" => [
+    "service::holder_with_slow_replies_stops_using_its_lock_before_the_next_grant" => [
         lease_counts_from_the_reply,
     ],
     "random::table_matches_reference_model" => [

@@ -301,7 +301,7 @@ async fn holder_keeps_its_lock_while_replies_are_slower_than_one_attempt() {
 
 /// The holder's requests stop arriving while a slow reply may still be on its way.
 #[tokio::test(start_paused = true)]
-async fn holder_with_slow_replies_doubts_its_lock_before_the_next_grant() {
+async fn holder_with_slow_replies_stops_using_its_lock_before_the_next_grant() {
     for delay in [SECOND / 2, SECOND * 3 / 2, 3 * SECOND] {
         let cluster = TestCluster::start(Policy::Detect).await;
         let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
