@@ -24,7 +24,7 @@ pub struct TxnStart {
     /// The transaction's priority in conflicts. The older one wins.
     pub timestamp: StartTimestamp,
     /// Whether the leader compares the timestamp with its clock. False in retries, which keep the
-    /// timestamp of the first attempt, and for a timestamp that is already corrected.
+    /// timestamp of the first attempt, for a corrected timestamp, and for large transactions.
     pub should_check: bool,
 }
 

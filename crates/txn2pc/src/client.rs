@@ -39,6 +39,8 @@ pub const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(1);
 /// The backoff doubles up to this limit.
 const MAX_BACKOFF: Duration = Duration::from_millis(64);
+/// The size of the largest transaction whose start timestamp leaders compare with their clocks.
+const MAX_CLOCK_CHECKED_BYTES: usize = 64 << 10;
 /// After [`Error::OutcomeUnknown`], the outcome stays available to [`Client::status`]. This is the
 /// maximum number of such outcomes per client.
 pub const MAX_UNKNOWN: usize = 64;
@@ -194,12 +196,16 @@ impl Client {
         mut id: Option<TxnId>,
     ) -> Result<Vec<OpResult>, Error> {
         let count = body.compares.len() + body.ops.len();
-        if !(1..=MAX_OPERATIONS).contains(&count) || payload_bytes(&body) > MAX_BYTES {
+        let bytes = payload_bytes(&body);
+        if !(1..=MAX_OPERATIONS).contains(&count) || bytes > MAX_BYTES {
             if let Some(id) = id {
                 self.store.close_txn(id);
             }
             return Err(Error::TooLarge);
         }
+        // A leader would mistake the transfer time of a large transaction for a slow clock, and the
+        // client would have to send all of it again.
+        start.should_check &= bytes <= MAX_CLOCK_CHECKED_BYTES;
         loop {
             let txn_id = match id.take() {
                 Some(id) if !self.store.is_stale() => id,
