@@ -28,16 +28,26 @@ pub(crate) fn free_space_to_start(disk: &dyn Disk) {
     if disk.usage().is_some_and(|usage| usage.free_bytes < SMALL_FILES_BYTES)
         && let Ok(scan) = Identity::peek(disk).and_then(|identity| Scan::read(disk, &identity))
     {
-        remove_unused_files(disk, &scan);
+        let _ = remove_unused_files(disk, &scan);
     }
 }
 
 /// Removes the segment files that are not part of the log. A failed removal is harmless, and is
 /// retried at the next start.
-fn remove_unused_files(disk: &dyn Disk, scan: &Scan) {
-    for name in &scan.unused_files {
-        let _ = disk.remove(name);
+fn remove_unused_files(disk: &dyn Disk, scan: &Scan) -> io::Result<()> {
+    let header = &scan.segments.last().expect("a log has a segment").header;
+    let last = segment_name(header.segment);
+    let (older, newer): (Vec<_>, Vec<_>) = scan.unused_files.iter().partition(|name| **name < last);
+    newer.iter().for_each(|name| drop(disk.remove(name)));
+    if !older.is_empty() {
+        // The last header supersedes the older files. After an interrupted recovery it may exist
+        // only in the page cache, so write it again before removing them.
+        let file = disk.open(&last, false)?;
+        file.write_at(0, &header.encode())?;
+        file.sync()?;
+        older.iter().for_each(|name| drop(disk.remove(name)));
     }
+    Ok(())
 }
 
 /// Creates the first segment of a new log.
@@ -99,7 +109,7 @@ fn resume_in_new_segment(
     config: &Config,
     scan: &mut Scan,
 ) -> io::Result<Writer> {
-    remove_unused_files(&**disk, scan);
+    remove_unused_files(&**disk, scan)?;
     let SegmentHeader { first_position, prev_checksum, .. } =
         scan.segments.last().expect("a log has a segment").header;
     let number = scan.highest_segment + 1;

@@ -251,3 +251,27 @@ fn stale_records_in_recycled_segment_are_ignored() {
         assert_matches_models(&opened.expect("recover after crash").1, &workload.models);
     }
 }
+
+/// A failed recovery can leave a copy of the last segment whose header is only in the page cache.
+/// The next recovery must not remove the original before that header is durable.
+#[test]
+fn crash_during_repeated_recovery_loses_nothing() {
+    let config = tiny_config();
+    for after in 0.. {
+        let disk = SimDisk::new();
+        let mut log = open_sim(&disk, config).0.stream(StreamId(0));
+        log.append(b"vote");
+        log.submit();
+        drop(log);
+        let (op, kind) = (Some(DiskOp::Sync), FaultKind::Eio);
+        disk.inject_fault(Fault { op, after, kind, is_permanent: false });
+        if try_open_sim(&disk, config).is_ok() {
+            break;
+        }
+        disk.start_trace();
+        drop(open_sim(&disk, config));
+        disk.take_trace().unwrap().for_each_crash_image(0, 4, &mut Rng::new(after), |_, image| {
+            assert_eq!(read_records(image).unwrap()[0].records, [b"vote"]);
+        });
+    }
+}
