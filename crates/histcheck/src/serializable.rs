@@ -255,15 +255,21 @@ impl<'a> Checker<'a> {
     fn dependency_graph(&self) -> (Vec<Vec<(usize, Dependency)>>, usize) {
         let count = self.txns.len();
         let mut edges = vec![Vec::new(); count];
+        let writer = |key: Key<'a>, element: &Element| self.appends[&(key, element.clone())].txn;
+        // A transaction of unknown outcome has committed if a read observed any of its appends.
+        let mut observed_writers = BTreeSet::new();
+        for (key, list) in &self.lists {
+            observed_writers.extend(list.iter().map(|element| writer(key, element)));
+        }
         // Committed appends that no read observed must follow all observed ones.
         let mut unobserved: BTreeMap<Key<'_>, Vec<usize>> = BTreeMap::new();
         for ((key, element), append) in &self.appends {
-            let is_committed = matches!(self.txns[append.txn].outcome, Outcome::Ok(_));
+            let is_committed = matches!(self.txns[append.txn].outcome, Outcome::Ok(_))
+                || observed_writers.contains(&append.txn);
             if is_committed && !self.lists.get(key).is_some_and(|list| list.contains(element)) {
                 unobserved.entry(key).or_default().push(append.txn);
             }
         }
-        let writer = |key: Key<'a>, element: &Element| self.appends[&(key, element.clone())].txn;
         for (key, list) in &self.lists {
             for pair in list.windows(2) {
                 edges[writer(key, &pair[0])].push((writer(key, &pair[1]), Dependency::WriteWrite));

@@ -12,6 +12,7 @@ use crate::{
     file::{History, Mark},
     history::{Action, Operation, Outcome, quote},
     linearizable::{Report, Verdict},
+    serializable::{TxnVerdict, check_serializable},
 };
 
 /// Maximum number of operations on a page. Those closest to the violation are kept, or else the
@@ -64,20 +65,7 @@ fn page_data(history: &History, report: &Report) -> Value {
     let times: Vec<u64> = times.chain(history.marks.iter().map(|mark| mark.at)).collect();
     let (from, to) = (times.iter().min().copied(), times.iter().max().copied());
     let (from, to) = (from.unwrap_or(0), to.unwrap_or(0));
-    let kind = match &report.verdict {
-        Verdict::Ok => "ok",
-        Verdict::Illegal(_) => "illegal",
-        Verdict::Unknown(_) => "unknown",
-    };
-    let verdict_text = match &report.verdict {
-        Verdict::Ok => "linearizable".to_owned(),
-        Verdict::Illegal(_) => "not linearizable".to_owned(),
-        Verdict::Unknown(_) => report.verdict.to_string(),
-    };
-    let explanation = match &report.verdict {
-        Verdict::Illegal(violation) => Some(violation.to_string()),
-        Verdict::Ok | Verdict::Unknown(_) => None,
-    };
+    let (kind, verdict_text, explanation) = describe_verdict(history, report);
     let hidden = history.operations.len() - selected.len();
     let note = match hidden {
         0 => String::new(),
@@ -95,6 +83,25 @@ fn page_data(history: &History, report: &Report) -> Value {
         "operations": operations,
         "note": note,
     })
+}
+
+/// Returns the CSS class, text and explanation of the verdict on both keys and transactions.
+fn describe_verdict(history: &History, report: &Report) -> (&'static str, String, Option<String>) {
+    let (class, text, explanation) =
+        match (&report.verdict, check_serializable(&history.operations)) {
+            (Verdict::Illegal(violation), _) => {
+                ("illegal", "not linearizable", Some(violation.to_string()))
+            }
+            (_, TxnVerdict::Illegal(anomaly)) => {
+                ("illegal", "not strictly serializable", Some(anomaly))
+            }
+            (Verdict::Unknown(_), _) => return ("unknown", report.verdict.to_string(), None),
+            (_, TxnVerdict::Incomplete(_)) => ("unknown", "some transactions are unchecked", None),
+            (_, TxnVerdict::Ok(0)) if report.is_vacuous() => ("unknown", "nothing to check", None),
+            (_, TxnVerdict::Ok(0)) => ("ok", "linearizable", None),
+            (_, TxnVerdict::Ok(_)) => ("ok", "strictly serializable", None),
+        };
+    (class, text.to_owned(), explanation)
 }
 
 /// Returns up to [`MAX_DISPLAYED_OPERATIONS`] operations, sorted by call time.

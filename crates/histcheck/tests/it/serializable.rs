@@ -126,3 +126,25 @@ fn unsupported_steps_neither_pass_nor_fail() {
     let same_element = [txn(1, (0, 5), &["a x 1"]), txn(2, (0, 5), &["a x 1"])];
     assert_eq!(check_serializable(&same_element), TxnVerdict::Incomplete(2));
 }
+
+#[test]
+fn half_applied_transaction_of_unknown_outcome_is_detected() {
+    let writer = txn(1, (0, 5), &["a x 1", "a y 1"]);
+    let writer = Operation { outcome: Outcome::Unknown, return_time: None, ..writer };
+    assert_illegal(&[writer.clone(), txn(2, (6, 9), &["r x 1", "r y"])], "did not see");
+    let not_applied = [writer, txn(2, (6, 9), &["r x", "r y"])];
+    assert_eq!(check_serializable(&not_applied), TxnVerdict::Ok(1));
+}
+
+#[test]
+fn timeline_shows_verdict_on_transactions() {
+    let page = |operations: Vec<Operation>| {
+        let report = histcheck::check(&operations, std::time::Duration::MAX);
+        histcheck::timeline(&histcheck::History { operations, ..Default::default() }, &report)
+    };
+    let after_append = |step| page(vec![txn(1, (0, 5), &["a x 1"]), txn(2, (6, 9), &[step])]);
+    assert!(after_append("r x").contains(r#""kind":"illegal""#));
+    assert!(after_append("r x 1").contains(r#""kind":"ok""#));
+    assert!(after_append("a x 1").contains(r#""kind":"unknown""#));
+    assert!(page(Vec::new()).contains(r#""kind":"unknown""#));
+}
