@@ -124,11 +124,11 @@ pub enum ClientError<R = Infallible> {
     /// Not applied: the request, a part of it, or the resulting value exceeds a size limit.
     #[error("not applied: the request exceeds a size limit")]
     TooLarge,
-    /// Not applied: a disk is nearly full, or the store has reached its quota.
+    /// Not applied: the given node has a nearly full disk, or has reached its quota.
     #[error(
-        "not applied: the store is out of space; delete data, or enlarge the disks or the quota"
+        "not applied: node {} is out of space; delete data, or enlarge its disk or quota", .0.0
     )]
-    NoSpace,
+    NoSpace(NodeId),
     /// The values that a read asked for do not fit into one reply.
     #[error("the values do not fit in one reply: read fewer keys at a time")]
     ReplyTooLarge,
@@ -148,7 +148,7 @@ impl ClientError {
             Self::OutcomeUnknown => ClientError::OutcomeUnknown,
             Self::Unreachable(reason) => ClientError::Unreachable(reason),
             Self::TooLarge => ClientError::TooLarge,
-            Self::NoSpace => ClientError::NoSpace,
+            Self::NoSpace(node) => ClientError::NoSpace(node),
             Self::ReplyTooLarge => ClientError::ReplyTooLarge,
             Self::Malformed => ClientError::Malformed,
         }

@@ -143,9 +143,9 @@ pub enum RequestError {
     /// Not applied: the request cannot be decoded, or does not fit the mode of this group.
     #[error("not applied: the request is not valid for this group")]
     Malformed,
-    /// Not applied: the application has no space to store the command. Paxos never reports this.
-    #[error("not applied: the group is out of space")]
-    NoSpace,
+    /// Not applied: the given node has no space to store the command. Paxos never reports this.
+    #[error("not applied: {0} is out of space")]
+    NoSpace(NodeId),
 }
 impl Immediate for RequestError {
     const SAFE_BECAUSE: &'static str = "an error makes no claim about durable state";

@@ -92,7 +92,9 @@ impl RetryingClient {
                 NextStep::Done(bytes) => return Ok(bytes),
                 NextStep::OutcomeUnknown => return Err(ClientError::OutcomeUnknown),
                 NextStep::Error(RequestError::TooLarge) => return Err(ClientError::TooLarge),
-                NextStep::Error(RequestError::NoSpace) => return Err(ClientError::NoSpace),
+                NextStep::Error(RequestError::NoSpace(node)) => {
+                    return Err(ClientError::NoSpace(node));
+                }
                 NextStep::Error(_) => return Err(ClientError::Malformed),
             }
         }

@@ -190,7 +190,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             commands: self.applied_commands,
             state_bytes: self.state_bytes(),
             is_disk_stalled: self.is_disk_stalled,
-            is_full: self.space.budget.is_full(),
+            is_full: self.space.is_full(),
         }
     }
 

@@ -38,7 +38,7 @@ pub enum Request<Q> {
     Digest,
     /// Reports that the downloaded snapshot with this index was corrupt. The replica replaces it.
     SnapshotDamaged(Index),
-    /// Tells the leader that a follower is short of space.
+    /// Tells the leader how much space a follower has left.
     PeerHeadroom(PeerHeadroom),
     /// Local: this many bytes are left before the replica's disk reserve or quota. Sent once per
     /// [`SPACE_INTERVAL`](wal::space::SPACE_INTERVAL).
@@ -181,8 +181,7 @@ pub struct ReplicaStatus {
     pub state_bytes: u64,
     /// Whether a record has been waiting too long for the disk.
     pub is_disk_stalled: bool,
-    /// Whether this replica is out of space, or leads a follower that is. The group then accepts
-    /// only commands that add no data.
+    /// Whether this replica has reached its disk reserve or its quota.
     pub is_full: bool,
 }
 

@@ -32,7 +32,7 @@ pub(crate) async fn run<Q, R>(replicas: Vec<MonitoredReplica<Q, R>>) -> io::Resu
         }
         full_intervals = limit.map_or(0, |_| full_intervals.saturating_add(1));
         if full_intervals == GRACE_INTERVALS {
-            tracing::warn!(limit, "this node is out of space: only deletes are accepted");
+            tracing::warn!(limit, "this node is out of space: delete data, or add space");
         }
         tokio::time::sleep(SPACE_INTERVAL).await;
     }

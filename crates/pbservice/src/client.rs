@@ -262,7 +262,7 @@ impl Client {
                 NextStep::Retry(next) => attempt = next,
                 NextStep::Applied(response) => return Ok(ClientReply::Applied(response)),
                 NextStep::Value(value) => return Ok(ClientReply::Value(value)),
-                NextStep::Error(RequestError::NoSpace) => return Err(Error::NoSpace),
+                NextStep::Error(RequestError::NoSpace(node)) => return Err(Error::NoSpace(node)),
                 NextStep::Error(RequestError::TooLarge) => return Err(Error::TooLarge),
                 // No other permanent error is expected from a correct server, so report the outcome
                 // as unknown.

@@ -1,7 +1,7 @@
 //! Commands, stream items, requests, replies, outputs and log records.
 
 use bytes::Bytes;
-use protocol::Immediate;
+use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 use viewservice::{Incarnation, Member, View, ViewNum};
 
@@ -310,8 +310,8 @@ pub enum RequestError {
     #[error("stale request: the session has applied a newer one")]
     StaleRequest,
     /// Not applied: the primary's disk is nearly full. Deletes are still accepted.
-    #[error("the store is out of space")]
-    NoSpace,
+    #[error("{0} is out of space")]
+    NoSpace(NodeId),
 }
 
 /// A rejection that may be sent without waiting for the log.

@@ -96,8 +96,8 @@ pub enum RefusalReason {
     MultipleGroups,
     /// A key, a value or the whole request exceeds a limit.
     TooLarge,
-    /// The group is out of space.
-    NoSpace,
+    /// The given node of the group is out of space.
+    NoSpace(NodeId),
     /// The request was invalid, or the reply could not be decoded.
     Malformed,
 }
@@ -465,8 +465,8 @@ impl Clerk {
             AttemptResult::Error(RequestError::TooLarge) => {
                 self.refuse(pending, RefusalReason::TooLarge)
             }
-            AttemptResult::Error(RequestError::NoSpace) => {
-                self.refuse(pending, RefusalReason::NoSpace)
+            AttemptResult::Error(RequestError::NoSpace(node)) => {
+                self.refuse(pending, RefusalReason::NoSpace(node))
             }
             AttemptResult::Error(RequestError::Malformed) => {
                 self.refuse(pending, RefusalReason::Malformed)

@@ -473,7 +473,7 @@ impl Client {
                     return Err(Error::Refused(MultipleGroups));
                 }
                 Step::Refused(RefusalReason::TooLarge) => return Err(Error::TooLarge),
-                Step::Refused(RefusalReason::NoSpace) => return Err(Error::NoSpace),
+                Step::Refused(RefusalReason::NoSpace(node)) => return Err(Error::NoSpace(node)),
                 Step::Refused(RefusalReason::Malformed) => return Err(Error::Malformed),
                 // Checked after the final steps, so that a late reply is still returned.
                 _ if Instant::now() >= deadline => {

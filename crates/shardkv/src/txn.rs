@@ -208,9 +208,9 @@ pub enum AbortReason {
     /// The key holds a larger fencing token, so the client has lost its lock.
     #[error("the lock was lost: `{}` holds a newer fencing token", .0.escape_ascii())]
     StaleToken(Bytes),
-    /// A group refused its part because it is out of space.
-    #[error("a group is out of space")]
-    NoSpace,
+    /// A group refused its part because the given node is out of space.
+    #[error("{0} is out of space")]
+    NoSpace(protocol::NodeId),
 }
 
 /// The net effect of a transaction on one key.

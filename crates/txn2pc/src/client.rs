@@ -230,8 +230,8 @@ impl Client {
             return match timeout_at(deadline + ABORT_GRACE, receiver).await {
                 Ok(Ok(Outcome::Committed(results))) => Ok(results),
                 Ok(Ok(Outcome::Aborted(AbortReason::TooLarge))) => Err(Error::TooLarge),
-                Ok(Ok(Outcome::Aborted(AbortReason::NoSpace))) => {
-                    Err(shardkv::Error::NoSpace.into())
+                Ok(Ok(Outcome::Aborted(AbortReason::NoSpace(node)))) => {
+                    Err(shardkv::Error::NoSpace(node).into())
                 }
                 // A leader refused the timestamp. Begin again, and send the corrected timestamp to
                 // all groups.

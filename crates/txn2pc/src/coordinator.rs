@@ -342,7 +342,7 @@ impl RequestDriver for Coordinator {
     ) -> Vec<OutgoingRequest> {
         match result {
             RequestResult::TooLarge => self.abort_reason = AbortReason::TooLarge,
-            RequestResult::NoSpace => self.abort_reason = AbortReason::NoSpace,
+            RequestResult::NoSpace(node) => self.abort_reason = AbortReason::NoSpace(node),
             RequestResult::Reply(ShardReply::Response(Response::SessionFull)) => {
                 self.is_client_id_unusable = true;
             }

@@ -122,8 +122,8 @@ pub enum RequestResult {
     Timeout,
     /// Not applied: the request exceeds a size limit.
     TooLarge,
-    /// Not applied: the group is out of space.
-    NoSpace,
+    /// Not applied: the given node of the group is out of space.
+    NoSpace(protocol::NodeId),
 }
 
 /// A function that partitions shards by the group believed to serve them.

@@ -63,7 +63,7 @@ pub(crate) async fn send_request(
             RequestResult::MultipleGroups
         }
         Err(shardkv::Error::TooLarge) => RequestResult::TooLarge,
-        Err(shardkv::Error::NoSpace) => RequestResult::NoSpace,
+        Err(shardkv::Error::NoSpace(node)) => RequestResult::NoSpace(node),
         Err(_) => RequestResult::Timeout,
     };
     (request_id, result)

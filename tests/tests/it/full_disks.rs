@@ -38,25 +38,40 @@ async fn start(disks: &[SimDisk], quota_bytes: u64) -> (Vec<ReplicaNode<MultiPax
     (nodes, Client::new(Connections::new(network, addrs, 1), 1))
 }
 
-/// Fills the store, restarts it, deletes half of the keys, and then overwrites one key many times.
-async fn fill_and_recover(disk_bytes: [u64; 3], quota_bytes: u64) {
-    let disks = [1, 2, 3].map(|id| {
+fn new_disks(disk_bytes: [u64; 3]) -> [SimDisk; 3] {
+    [1, 2, 3].map(|id| {
         let disk = SimDisk::new();
         disk.set_quota(Some(disk_bytes[usize::from(id) - 1]));
         wal::init(&disk, protocol::DiskId(id.into()), NodeId(id), &log_config()).unwrap();
         disk
-    });
-    let key = |number: u32| Bytes::from(number.to_string());
-    let (nodes, mut client) = start(&disks, quota_bytes).await;
+    })
+}
+
+fn key(number: u32) -> Bytes {
+    Bytes::from(number.to_string())
+}
+
+/// Puts new keys until one is refused. Returns how many fit, and the node that the refusal names.
+async fn fill(client: &mut Client) -> (u32, NodeId) {
     client.get(key(0)).await.unwrap();
-    // Let the followers report their free space to the new leader.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // Let the leader learn which followers are up, and how much space they have.
+    tokio::time::sleep(Duration::from_secs(2)).await;
     let mut count = 0;
     while count < 100 && client.put(key(count), VALUE).await.is_ok() {
         count += 1;
     }
     assert!((50..75).contains(&count), "the store was full after {count} values");
-    assert_eq!(client.put(key(count), VALUE).await, Err(ClientError::NoSpace));
+    match client.put(key(count), VALUE).await {
+        Err(ClientError::NoSpace(node)) => (count, node),
+        other => panic!("the put was not refused: {other:?}"),
+    }
+}
+
+/// Fills the store, restarts it, deletes half of the keys, and then overwrites one key many times.
+async fn fill_and_recover(disk_bytes: [u64; 3], quota_bytes: u64) {
+    let disks = new_disks(disk_bytes);
+    let (nodes, mut client) = start(&disks, quota_bytes).await;
+    let (count, _) = fill(&mut client).await;
     for node in nodes {
         node.shutdown().await.expect("the log has not failed");
     }
@@ -84,12 +99,48 @@ async fn full_disks_refuse_puts_until_keys_are_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn smallest_disk_limits_group() {
+async fn smallest_of_nearly_full_disks_limits_group_until_its_node_stops() {
+    for small in 0..3 {
+        let mut disk_bytes = [SMALL_DISK_BYTES + 50_000; 3];
+        disk_bytes[small] = SMALL_DISK_BYTES;
+        let (mut nodes, mut client) = start(&new_disks(disk_bytes), UNLIMITED_BYTES).await;
+        assert_eq!(fill(&mut client).await.1, NodeId(small as u16 + 1));
+        nodes.remove(small).shutdown().await.expect("the log has not failed");
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        client.put(key(0), VALUE).await.expect("the other nodes have space");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn majority_on_large_disks_accepts_all_puts() {
     for small in 0..3 {
         let mut disk_bytes = [UNLIMITED_BYTES; 3];
         disk_bytes[small] = SMALL_DISK_BYTES;
-        fill_and_recover(disk_bytes, UNLIMITED_BYTES).await;
+        let disks = new_disks(disk_bytes);
+        let (nodes, mut client) = start(&disks, UNLIMITED_BYTES).await;
+        for number in 0..400 {
+            client.put(key(number), VALUE).await.expect("a majority has space");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        for (index, node) in nodes.into_iter().enumerate() {
+            assert_eq!(node.shutdown().await.is_err(), index == small, "only the full node fails");
+        }
+        // With a larger disk, the failed node can be part of a majority again.
+        disks[small].set_quota(Some(UNLIMITED_BYTES));
+        let (mut nodes, mut client) = start(&disks, UNLIMITED_BYTES).await;
+        nodes.remove((small + 1) % 3).shutdown().await.unwrap();
+        assert_eq!(client.delete(key(399)).await, Ok(true));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_node_keeps_its_reserve_if_majority_needs_it() {
+    let disks = new_disks([UNLIMITED_BYTES, SMALL_DISK_BYTES, UNLIMITED_BYTES]);
+    let (mut nodes, mut client) = start(&disks, UNLIMITED_BYTES).await;
+    client.get(key(0)).await.unwrap();
+    nodes.remove(2).shutdown().await.unwrap();
+    assert_eq!(fill(&mut client).await.1, NodeId(2));
+    assert_eq!(client.delete(key(0)).await, Ok(true));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,14 +1,18 @@
 //! Refusing writes and compacting early when space runs out.
 //!
-//! A replica's *headroom* is the space left before its disk reserve or its quota. The leader admits
-//! commands only while every replica of its group has headroom. It decides before logging, so the
-//! state machine stays deterministic.
+//! A replica's *headroom* is the space left before its disk reserve or its quota. Followers report
+//! theirs to the leader, which refuses commands before logging them, so that the state machine
+//! stays deterministic.
+//!
+//! While a majority has ample headroom, the leader ignores the other replicas: a full disk counts
+//! as one failed node. Otherwise the smallest headroom limits the group, so that replicas that fill
+//! up together all keep their reserves.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use protocol::{Effects, NodeId, Responder};
-use wal::space::WriteBudget;
+use wal::space::{GRACE_INTERVALS, WriteBudget};
 
 use super::{Application, ReplicaCore};
 use crate::{
@@ -16,8 +20,8 @@ use crate::{
     message::PeerHeadroom,
 };
 
-/// A follower reports its headroom to the leader only below this many bytes.
-const LOW_HEADROOM_BYTES: u64 = 1 << 30;
+/// A headroom is ample if it exceeds the size of the state, or this many bytes.
+const AMPLE_HEADROOM_BYTES: u64 = 1 << 30;
 /// The number of the leader's own measurements after which a follower's report expires.
 const REPORT_INTERVALS: u8 = 10;
 /// Low headroom triggers a snapshot only if the state is at most this many times larger than the
@@ -30,7 +34,11 @@ const FULL_SNAPSHOT_INTERVALS: u64 = 100;
 /// The space that a replica uses and has left.
 #[derive(Debug, Default)]
 pub(super) struct SpaceState {
-    pub(super) budget: WriteBudget,
+    budget: WriteBudget,
+    /// The replica whose headroom has set the budget.
+    limiting_node: NodeId,
+    /// The number of consecutive intervals in which this replica had no headroom.
+    full_intervals: u8,
     /// The headroom that each follower has reported, and the intervals until the report expires.
     peers: BTreeMap<NodeId, (u64, u8)>,
     /// Bytes of commands since the latest snapshot started.
@@ -45,6 +53,11 @@ pub(super) struct SpaceState {
 }
 
 impl SpaceState {
+    /// Returns whether this replica itself is out of space.
+    pub(super) fn is_full(&self) -> bool {
+        self.full_intervals >= GRACE_INTERVALS
+    }
+
     pub(super) fn on_applied(&mut self, bytes: u64, freed: u64) {
         self.applied_bytes += bytes;
         self.freed_bytes += freed;
@@ -75,23 +88,29 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Charges a command to the leader's write budget. Commands that add no data always pass.
     pub(super) fn check_space(&mut self, command: &Bytes) -> Result<(), RequestError> {
-        let budget = &mut self.space.budget;
+        let (budget, node) = (&mut self.space.budget, self.space.limiting_node);
         if budget.try_spend(command.len()) || !self.application.needs_space(command) {
             return Ok(());
         }
-        Err(if budget.is_full() { RequestError::NoSpace } else { RequestError::Busy })
+        Err(if budget.is_full() { RequestError::NoSpace(node) } else { RequestError::Busy })
     }
 
     /// Handles a measurement of this replica's headroom.
     pub(super) fn on_headroom(&mut self, headroom: u64, fx: &mut Effects<Self>) {
-        let SpaceState { budget, peers, .. } = &mut self.space;
+        let SpaceState { peers, full_intervals, .. } = &mut self.space;
+        *full_intervals = if headroom > 0 { 0 } else { full_intervals.saturating_add(1) };
         peers.retain(|_, (_, intervals)| {
             *intervals -= 1;
             *intervals > 0
         });
-        budget.refill(peers.values().map(|(bytes, _)| *bytes).fold(headroom, u64::min));
+        let (bytes, node) = self.group_headroom(headroom);
+        self.space.limiting_node = node;
+        // A follower's budget never counts as full. If elected, the replica then delays writes
+        // until the reports of the others arrive, instead of refusing them.
+        self.space.budget.refill(if self.is_leader() { bytes } else { bytes.max(1) });
+        // A replica with a hung disk must not count toward the majority.
         if let Some(leader) = self.consensus.leader().filter(|leader| *leader != self.config.me)
-            && headroom < LOW_HEADROOM_BYTES
+            && !self.is_disk_stalled
         {
             fx.send_immediately(leader, PeerHeadroom(headroom));
         }
@@ -105,6 +124,17 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if is_due || self.space.full_intervals >= max_intervals {
             self.start_snapshot(fx);
         }
+    }
+
+    /// Returns the headroom by which the leader admits commands, and the replica that has it.
+    fn group_headroom(&self, own_headroom: u64) -> (u64, NodeId) {
+        let peers = self.space.peers.iter().map(|(node, (bytes, _))| (*bytes, *node));
+        let mut ascending: Vec<_> = peers.chain([(own_headroom, self.config.me)]).collect();
+        ascending.sort_unstable();
+        let majority = self.consensus.status().voters.len() / 2 + 1;
+        let ample_bytes = self.state_bytes().min(AMPLE_HEADROOM_BYTES);
+        let of_majority = ascending.iter().nth_back(majority - 1);
+        *of_majority.filter(|(bytes, _)| *bytes > ample_bytes).unwrap_or(&ascending[0])
     }
 
     /// Notes a follower's headroom. A client cannot report one.

@@ -225,7 +225,7 @@ impl Replica {
                     if !self.budget.is_full() {
                         return fx.reply_immediately(responder, EarlyRejection::Busy);
                     }
-                    Err(RequestError::NoSpace)
+                    Err(RequestError::NoSpace(self.config.me))
                 }
                 RequestStatus::Duplicate(response) => Ok(ClientReply::Applied(response)),
                 RequestStatus::StaleRequest => Err(RequestError::StaleRequest),

@@ -55,7 +55,7 @@ fn abort_reasons() -> Vec<AbortReason> {
         AbortReason::CompareFailed(b("k"), Some(Version(300))),
         AbortReason::CompareFailed(b("k"), None),
         AbortReason::TooLarge,
-        AbortReason::NoSpace,
+        AbortReason::NoSpace(protocol::NodeId(1)),
         AbortReason::NotANumber(b("k")),
         AbortReason::OutOfBounds(b("k")),
         AbortReason::StaleToken(b("k")),

@@ -42,7 +42,7 @@ fn group_is_judged_against_all_voters() {
         ("uuh", "degraded", "the disk of node 3 hangs"),
         ("udh", "not serving: no majority", "the disk of node 3 hangs"),
         ("fuu", "alarm: node 1 is out of space", ""),
-        ("fuf", "alarm: node 3 is out of space", ""),
+        ("uuf", "alarm: node 3 is out of space", ""),
         ("uux", "alarm: nodes 1 and 3 have different states", ""),
         ("?u?", "serving: node 1 leads, 1 of 3", "node 3 was not asked"),
         ("uuu??", "serving: node 1 leads, 3 of 5", "node 5 was not asked"),

@@ -301,7 +301,7 @@ fn full_primary_refuses_puts_until_deletes_free_space() {
     let large = |key: usize| put(&key.to_string(), &"v".repeat(10_000));
     let count = (0..200).take_while(|key| write(large(*key)).is_ok()).count();
     assert!(count > 35, "only {count} values fit");
-    assert_eq!(write(large(count)), Err(RequestError::NoSpace));
+    assert!(matches!(write(large(count)), Err(RequestError::NoSpace(_))));
     (0..count / 3).for_each(|key| assert!(write(Command::Delete(b(&key.to_string()))).is_ok()));
     // Overwriting never fills the disk.
     (0..200).for_each(|_| assert!(write(large(0)).is_ok()));

@@ -112,9 +112,7 @@ impl Group {
                 ));
             }
         }
-        // A leader also reports itself as full if one of its followers is.
-        let full = self.replicas().filter(|replica| replica.is_full).map(|replica| replica.me);
-        full.min_by_key(|node| Some(*node) == self.leader()).map(out_of_space)
+        self.replicas().find(|replica| replica.is_full).map(|replica| out_of_space(replica.me))
     }
 
     fn count_up(&self) -> usize {
