@@ -170,7 +170,8 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Expands `--a 1,2 --b 3` into `--a 1 --b 3` and `--a 2 --b 3`. An override replaces a list.
+/// Expands `--a 1,2 --b 3` into `--a 1 --b 3` and `--a 2 --b 3`. A flag given on the command line
+/// replaces that flag's list of values.
 fn combinations<'a>(grid: &'a str, overrides: &[(&'a str, &'a str)]) -> Vec<Case<'a>> {
     let (mut cases, mut words) = (vec![Vec::new()], grid.split(' '));
     while let (Some(flag), Some(values)) = (words.next(), words.next()) {

@@ -132,7 +132,7 @@ fn fix(workspace: &Workspace) -> Result<bool> {
     let mut clippy = cargo(&workspace.root);
     clippy.args(["clippy", "--workspace", "--all-targets", "--fix"]);
     let fixed = run_inherited(clippy.args(["--allow-dirty", "--allow-staged"]))?;
-    // Last, since a suggestion may have to be formatted.
+    // Format last, since clippy's fixes may need formatting.
     Ok(fixed & run_inherited(cargo(&workspace.root).args(["fmt", "--all"]))?)
 }
 

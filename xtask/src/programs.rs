@@ -73,7 +73,7 @@ pub(crate) fn soak(workspace: &Workspace, hours: u64, only: &[String]) -> Result
     let logs = workspace.target.join("soak");
     fs::create_dir_all(&logs)?;
     let (started, mut failures) = (Instant::now(), 0);
-    // The round number selects the seeds. Starting at the current minute gives each soak new ones.
+    // The round number selects the seeds. Starting at the current minute gives each soak new seeds.
     for round in SystemTime::UNIX_EPOCH.elapsed()?.as_secs() / 60.. {
         for program in &programs {
             let mut failure_output = String::new();

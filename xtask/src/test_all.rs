@@ -27,7 +27,7 @@ const SHOWN_LINES: usize = 200;
 /// The test program that mostly waits for child processes.
 const IO_BOUND_PROGRAM: &str = "synod";
 
-/// The number of its tests that run at once.
+/// The number of tests that run at once in the program that waits for child processes.
 const IO_BOUND_THREADS: &str = "8";
 
 /// The programs that take longest, which therefore start first.
@@ -64,7 +64,8 @@ pub(crate) fn run(workspace: &Workspace, fresh: bool) -> Result<bool> {
     println!("ok     {:>6.1} s  build", started.elapsed().as_secs_f64());
     programs.sort_by_key(|program| !SLOWEST_PROGRAMS.contains(&&*program.name));
 
-    // Each program has a stamp file, dated to the build with which all its tests last passed.
+    // Each program has a stamp file, whose modification time is that of the last build that passed
+    // all tests of the program.
     let stamps = workspace.target.join("test-all");
     fs::create_dir_all(&stamps)?;
     let stamp = |program: &Program| stamps.join(program.path.file_name().unwrap_or_default());

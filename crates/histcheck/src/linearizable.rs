@@ -22,7 +22,7 @@ const FIRST_ROUND_CHOICES: u64 = 200_000;
 /// Maximum number of operations printed for a violation. The latest ones are kept.
 const MAX_PRINTED_OPERATIONS: usize = 24;
 
-/// Longer timeouts are cut to this one year, so that the deadline cannot overflow.
+/// The longest timeout, one year. The limit keeps the deadline from overflowing.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The result of [`check`].

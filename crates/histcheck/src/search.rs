@@ -74,7 +74,7 @@ enum Mode {
     /// Assumes nothing, so both verdicts are reliable.
     Exact,
     /// Linearizes unobserved writes early. A failed compare-and-swap may need such a write to come
-    /// later. If the history has one, only `Linearizable` is reliable.
+    /// later. If the history has a failed compare-and-swap, only `Linearizable` is reliable.
     Eager,
     /// Like `Eager`, and also ignores failed compare-and-swaps. Only `NotLinearizable` is reliable.
     Relaxed,

@@ -86,8 +86,9 @@ fn parse_element(value: &serde_json::Value) -> Option<Element> {
 
 /// Checks the list reads and appends of all transactions for strict serializability.
 ///
-/// Any other step makes the verdict [`TxnVerdict::Incomplete`] at best. So does a step on a key
-/// that is also written in another way.
+/// Other kinds of steps are skipped, as are keys that are written other than by appending unique
+/// elements. If a step was skipped and no anomaly is found, the verdict is
+/// [`TxnVerdict::Incomplete`].
 #[must_use]
 pub fn check_serializable(history: &[Operation]) -> TxnVerdict {
     try_check(history).unwrap_or_else(TxnVerdict::Illegal)
@@ -219,7 +220,8 @@ impl<'a> Checker<'a> {
                 ));
             }
             let last = observed.last().and_then(|last| self.appends.get(&(*key, last.clone())));
-            // An own append further to the front shows up as a cycle.
+            // Checking the last element suffices. If the reader's own append is earlier in the
+            // list, the dependency graph has a cycle.
             if last.is_some_and(|append| append.txn == *txn) {
                 return Err(format!("{reader} read its own later append: {observed:?}"));
             }

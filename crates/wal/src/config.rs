@@ -27,8 +27,8 @@ pub struct Config {
     /// Default: 32 MiB.
     pub segment_bytes: u64,
     /// Number of segments above which the writer frees the oldest one by copying its live
-    /// (untruncated) records. The log exceeds this number only while at least half of it is live.
-    /// Default: 16.
+    /// (untruncated) records. The log exceeds this number only while at least half of its bytes are
+    /// live. When disk space is low, the limit is 2. Default: 16.
     pub max_segments: usize,
     /// Maximum number of free segments kept for reuse. Default: 4, about as many as one snapshot
     /// frees.

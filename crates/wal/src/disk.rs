@@ -24,7 +24,7 @@ pub trait Disk: Send + Sync {
     ///
     /// # Errors
     ///
-    /// Without `create`, `NotFound` if the file is missing. With it, `AlreadyExists` if it exists.
+    /// `NotFound` if the file to open is missing, or `AlreadyExists` if the file to create exists.
     fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>>;
 
     /// Atomically renames `from` to `to`, replacing any existing file.
@@ -40,7 +40,7 @@ pub trait Disk: Send + Sync {
     /// After an error, none of them can be assumed durable.
     fn sync_dir(&self) -> io::Result<()>;
 
-    /// Measures the free and used space. Without a measurement, the disk counts as unlimited.
+    /// Measures the free and used space. If this returns `None`, the disk counts as unlimited.
     fn usage(&self) -> Option<DiskUsage> {
         None
     }

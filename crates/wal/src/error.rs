@@ -50,7 +50,7 @@ pub enum OpenError {
         /// Node that tried to open the file.
         expected: String,
     },
-    /// The identity file is malformed or fails its checksum.
+    /// The identity file or the roster is malformed or fails its checksum.
     #[error(
         "the identity in {dir} is corrupt ({reason}): restore it from a backup, or replace \
          the node; until then it must not vote"
@@ -111,7 +111,7 @@ pub enum OpenError {
     /// The disk failed while the snapshots were read.
     #[error("the snapshots cannot be read: {0}")]
     Snapshots(io::Error),
-    /// The roster cannot be saved, or names other members.
+    /// The roster cannot be saved, or lists members that differ from the configured ones.
     #[error("the roster cannot be updated: {0}")]
     Roster(io::Error),
     /// The server's address is in use or is not local.

@@ -107,7 +107,7 @@ impl Identity {
         let names = disk.list().map_err(OpenError::io(&dir, "list the files"))?;
         let has_log = names.iter().any(|name| segment_number(name).is_some());
         if !names.iter().any(|name| name == IDENTITY_FILE) {
-            // A new node must not take up anything that an earlier one has left.
+            // A new node must not adopt files that an earlier node has left.
             let is_node_file = |name: &&String| {
                 segment_number(name).is_some() || name.starts_with("snap-") || *name == ROSTER_FILE
             };
@@ -158,8 +158,8 @@ impl Identity {
 ///
 /// # Errors
 ///
-/// [`OpenError::AlreadyInitialized`] or [`OpenError::PartiallyInitialized`] if the disk has a log
-/// or an identity.
+/// [`OpenError::AlreadyInitialized`] or [`OpenError::PartiallyInitialized`] if the disk has any
+/// file of a node.
 pub fn init(
     disk: &dyn Disk,
     id: DiskId,

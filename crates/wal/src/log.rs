@@ -86,7 +86,6 @@ impl Wal {
     /// Any error of [`RealDisk::open`], [`Identity::open`] or [`open`](Self::open).
     pub fn open_dir(
         dir: &Path,
-
         node: NodeId,
         config: Config,
     ) -> Result<(Self, Vec<RecoveredStream>), OpenError> {

@@ -19,7 +19,7 @@ use crate::segment_pool::{FreeSegment, SegmentPool, create_segment};
 use crate::writer::{LiveSegment, StreamState, Writer};
 use crate::{Config, Disk, Identity, OpenError};
 
-/// The free bytes that suffice to rewrite the small files of a data directory.
+/// The free space needed to rewrite the small files of a data directory, such as the identity.
 const SMALL_FILES_BYTES: u64 = 1 << 20;
 
 /// Removes the free segments if the disk is too full to rewrite the identity file. Errors are left

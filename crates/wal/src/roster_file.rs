@@ -1,4 +1,5 @@
-//! The file that holds a node's [`Roster`]: a CRC32C, followed by the roster as a record.
+//! The file that holds a node's [`Roster`], which notes the disk id of each member. The file
+//! consists of a CRC32C and the encoded roster.
 
 use std::{
     io,
@@ -22,7 +23,8 @@ pub struct RosterFile {
 }
 
 impl RosterFile {
-    /// Reads the roster. If there is none yet, the disk gets the id `new_id`.
+    /// Reads the roster. If there is no file yet, starts an empty roster with `new_id` as this
+    /// node's disk id.
     ///
     /// # Errors
     ///

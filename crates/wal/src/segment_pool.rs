@@ -135,8 +135,8 @@ impl SegmentPool {
         }
     }
 
-    /// Recycles a segment that is no longer needed, or removes it if the pool is full or its size
-    /// differs. While space is low, one segment fills the pool.
+    /// Recycles a segment that is no longer needed, or removes it if the pool is full or the
+    /// segment has an unusual size. While disk space is low, the pool keeps only one segment.
     pub(crate) fn release(&mut self, old: LiveSegment, is_space_low: bool) {
         let LiveSegment { number: old_number, len, file, .. } = old;
         let capacity = if is_space_low { 1 } else { self.config.pool_segments };

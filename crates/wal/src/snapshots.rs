@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  0 "SYNODSNP"     12 u64 index          21 u128 origin    end-12 u64 length up to here
-//!  8 u32 version    20 u8 1 if exported   37 payload        end-4  u32 checksum of these bytes
+//!  8 u32 version    20 u8 1 if exported   37 payload        end-4  u32 checksum of 0..end-12
 //! ```
 //!
 //! Snapshots are written and read as streams, so no file is ever in memory as a whole.
@@ -29,15 +29,15 @@ const SYNC_INTERVAL_BYTES: u64 = 4 << 20;
 pub type SnapshotReader<'a> = io::Take<&'a mut dyn Read>;
 /// A function that writes a snapshot's payload.
 pub type WritePayload<'a> = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'a>;
-/// A function that decodes a snapshot's payload. It runs before the checksum is known, so it must
-/// tolerate any input.
+/// A function that decodes a snapshot's payload. It runs before the checksum is verified, so it
+/// must tolerate any input.
 pub type ReadPayload<T> = fn(Header, &mut SnapshotReader<'_>) -> T;
 
 /// Where a snapshot comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// A replica wrote it to replace records of this log stream. The cluster is `None` if the
-    /// replica was not founded yet.
+    /// replica did not know its cluster id yet.
     Stream(StreamId, Option<ClusterId>),
     /// It was exported from this cluster.
     Export(ClusterId),
@@ -168,7 +168,7 @@ impl<S: Write> Write for Checksummed<S> {
     }
 }
 
-/// A file as a stream. Reading past its end is an error.
+/// An adapter that reads or writes a file sequentially. Reading past its end is an error.
 struct FileCursor {
     file: Arc<dyn DiskFile>,
     offset: u64,

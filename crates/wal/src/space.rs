@@ -18,14 +18,15 @@ pub const DEFAULT_QUOTA_BYTES: u64 = 8 << 30;
 /// and in three snapshots, and a measurement can be several intervals old.
 const HEADROOM_PER_BYTE: u64 = 16;
 
-/// The number of intervals without headroom after which writes are refused instead of delayed. A
-/// compaction that has just finished shows in the measurements by then.
+/// The number of intervals without headroom after which writes are refused instead of delayed. The
+/// delay lets the measurements catch up with a compaction that has just freed space.
 pub const GRACE_INTERVALS: u8 = 5;
 
 /// A measurement of a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// The bytes beyond the log's reserve. Unfinished snapshots count as available.
+    /// The bytes beyond the log's reserve. Unfinished snapshots count as available, because a store
+    /// subtracts the full size of its next snapshot.
     pub available_bytes: u64,
     /// The total size of the finished snapshots.
     pub snapshot_bytes: u64,
@@ -35,7 +36,8 @@ impl Space {
     /// The space of a disk that cannot be measured.
     pub const UNLIMITED: Self = Self { available_bytes: u64::MAX, snapshot_bytes: 0 };
 
-    /// Computes the space from the size of the segments in use and of their unwritten end.
+    /// Computes the space. `live_bytes` is the total size of the segments in use, and
+    /// `unwritten_bytes` is the unused part of the current segment.
     pub(crate) fn new(
         usage: &DiskUsage,
         segment_bytes: u64,
@@ -56,13 +58,15 @@ impl Space {
         let spare_bytes = u64::saturating_sub(log_bytes, live_bytes).min(segment_bytes);
         let unused_bytes =
             usage.free_bytes.saturating_add(unfinished_bytes + spare_bytes + unwritten_bytes);
-        // One segment to continue in, one to restart in, and a quarter for deletes.
+        // The reserve holds the next segment, the copy of the last segment that a restart makes,
+        // and a quarter of a segment for logging deletes.
         let reserve = 2 * segment_bytes + segment_bytes / 4;
         Self { available_bytes: unused_bytes.saturating_sub(reserve), snapshot_bytes }
     }
 }
 
-/// The bytes of writes that a store admits until the next measurement. Unlimited before the first.
+/// The bytes of writes that a store admits until the next measurement. There is no limit before the
+/// first measurement.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WriteBudget {
     bytes: u64,
@@ -84,7 +88,7 @@ impl WriteBudget {
             if headroom > 0 { 0 } else { self.empty_intervals.saturating_add(1) };
     }
 
-    /// Charges a write. Returns `false` if the budget was already used up.
+    /// Deducts a write from the budget. Returns `false` if the budget was already used up.
     pub fn try_spend(&mut self, bytes: usize) -> bool {
         let is_admitted = self.bytes > 0;
         self.bytes = self.bytes.saturating_sub(bytes as u64);

@@ -38,7 +38,7 @@ pub struct Storage {
     pub recovered: (Lsn, Vec<Vec<u8>>),
     /// Snapshot store, shared by the node's replicas.
     pub snapshots: Arc<SnapshotStore>,
-    /// The disks of this node and its peers, shared by the node's replicas.
+    /// The disk ids of this node and its peers, shared by the node's replicas.
     pub roster: Arc<dyn RosterStore>,
     /// Executor for snapshot I/O.
     pub snapshot_executor: SnapshotExecutor,
@@ -46,7 +46,8 @@ pub struct Storage {
     pub seed: u64,
     /// The node's whole log, if it is on disk. Keeps it open and provides statistics.
     pub wal: Option<Arc<Wal>>,
-    /// The size of the replica's state at which its group refuses writes. Applies only with `wal`.
+    /// The size of the replica's state at which its group refuses writes. Ignored if `wal` is
+    /// `None`.
     pub quota_bytes: u64,
 }
 
@@ -73,7 +74,6 @@ impl Storage {
     /// [`open`](Self::open).
     pub fn open_on(
         disk: Arc<dyn Disk>,
-
         node: NodeId,
         config: LogConfig,
     ) -> Result<Self, OpenError> {
@@ -85,7 +85,6 @@ impl Storage {
     /// [`open_shared_on`](Self::open_shared_on).
     pub fn open_shared(
         path: &Path,
-
         node: NodeId,
         config: LogConfig,
         groups: &BTreeSet<Gid>,
@@ -106,7 +105,6 @@ impl Storage {
     /// If a group id exceeds [`MAX_GROUP`].
     pub fn open_shared_on(
         disk: Arc<dyn Disk>,
-
         node: NodeId,
         config: LogConfig,
         groups: &BTreeSet<Gid>,

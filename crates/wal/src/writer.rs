@@ -374,7 +374,8 @@ impl Writer {
 
 // Space reclamation.
 impl Writer {
-    /// Measures and publishes the disk's [`Space`], and retries a preallocation that lacked it.
+    /// Measures and publishes the disk's [`Space`], and retries a preallocation that failed on a
+    /// full disk.
     pub(crate) fn measure_space(&mut self) {
         let Some(usage) = self.pool.disk.usage() else { return };
         let Config { segment_bytes, max_segments, .. } = self.config;
@@ -387,7 +388,7 @@ impl Writer {
         }
     }
 
-    /// Releases unneeded segments, and compacts while there are too many and it saves space.
+    /// Releases unneeded segments, and compacts while too many remain and compaction saves space.
     fn reclaim(&mut self) -> io::Result<()> {
         self.release_unneeded_segments();
         let max_segments = if self.is_space_low { 2 } else { self.config.max_segments };

@@ -31,8 +31,8 @@ pub(crate) enum Fault {
     StallDisk(NodeId, Duration),
 }
 
-/// Draws the faults of a run, sorted by time. Link faults never overlap each other, but crashes may
-/// overlap them.
+/// Draws the faults of a run, sorted by time. Only one link fault is active at a time, but nodes
+/// may crash during it.
 pub(crate) fn random_plan(rng: &mut Rng) -> Vec<(Duration, Fault)> {
     let mut faults = Vec::new();
     add_link_and_disk_faults(&mut rng.fork(1), &mut faults);

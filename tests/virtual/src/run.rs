@@ -23,14 +23,14 @@ use crate::{
     server::{self, ServerHost},
 };
 
-/// The simulation step. With fractions of a millisecond, the hosts' clocks drift from the
-/// simulation's.
+/// The simulation step. It must be a whole number of milliseconds, or the hosts' clocks drift from
+/// the simulation's.
 const TICK: Duration = Duration::from_millis(1);
 /// The range of network latency.
 const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(5));
 /// After the fault phase, clients must finish and replicas must converge within this time.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
-/// The maximum number of segments in flight on one connection.
+/// The maximum number of TCP segments in flight on one connection.
 const TCP_CAPACITY: usize = 4096;
 
 /// Runs and checks one seed, and prints a summary. It seeds the randomness of the whole process.
@@ -148,7 +148,7 @@ impl World {
             Fault::Crash(nodes) => {
                 for node in nodes {
                     if self.down.insert(node) {
-                        // Cut the disk first, so that destructors cannot write to it.
+                        // Cut the disk's power first, so that destructors cannot write to it.
                         self.server(node).disk.cut_power(at);
                         self.sim.crash(server::host_name(node));
                     }

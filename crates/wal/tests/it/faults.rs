@@ -41,7 +41,7 @@ fn locate_last_record(disk: &SimDisk) -> (String, u64, u64) {
         bytes[40..48] == number.parse::<u64>().unwrap().to_le_bytes()
     });
     let frames: Vec<u64> = (1..=5u64).map(|n| frame_len(30 * n)).collect();
-    // The records follow the segment header directly, since recovery had no tail to copy.
+    // The records follow the segment header directly.
     let start = SEGMENT_HEADER_LEN as u64 + frames[..4].iter().sum::<u64>();
     (name.unwrap(), start, start + frames[4])
 }

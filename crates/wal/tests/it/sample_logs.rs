@@ -58,7 +58,6 @@ impl SampleLog {
     pub(super) fn new(shape: Shape, seed: u64) -> Self {
         let (disk, mut rng) = (SimDisk::new(), Rng::new(seed).fork(shape as u64));
         let mut submitted = vec![Vec::new(); STREAMS];
-        // Each reopen copies the tail, so some records are on disk twice.
         let incarnations = if shape == Shape::Reopened { 4 } else { 1 };
         for incarnation in 0..incarnations {
             let (wal, _) = open_sim(&disk, tiny_config());

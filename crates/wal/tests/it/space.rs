@@ -30,6 +30,7 @@ fn briefly_full_disk_does_not_fail_log_later() {
 fn restart_needs_no_free_space() {
     let disk = SimDisk::new();
     drop(open_sim(&disk, Config::small()));
+    // Shrink the disk to the size of its files. `usage` works only once a quota is set.
     disk.set_quota(Some(0));
     disk.set_quota(Some(disk.usage().unwrap().files.iter().map(|(_, len)| len).sum()));
     for lsn in 1..=20 {
@@ -46,7 +47,7 @@ fn reserve_suffices_to_restart_write_and_reclaim() {
         let disk = SimDisk::new();
         disk.set_quota(Some(quota_kib << 10));
         let (wal, _) = open_sim(&disk, config);
-        // An idle stream has a record in the oldest segment.
+        // An idle stream pins the oldest segment, so only compaction can free that segment.
         write(&mut wal.stream(StreamId(1)), 1);
         let (mut log, mut lsn) = (wal.stream(StreamId(0)), 0);
         while wal.space().available_bytes > 0 {

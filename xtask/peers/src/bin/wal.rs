@@ -2,7 +2,8 @@
 //!
 //! A writer appends a record to its own stream of a shared log and waits until it is durable. The
 //! raw disk gets the best case: one thread writes the records of all writers at once and syncs.
-//! It appends to a file, or overwrites one that is zeroed, where a sync changes no file size.
+//! That thread either appends to a file or overwrites a zero-filled file, whose size a sync need
+//! not update.
 
 use std::{fs::File, future::poll_fn, os::unix::fs::FileExt, path::Path, time::Instant};
 
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 use synod::testbed::{check_failed, measure::measure};
 use wal::{ Config, StreamId, Wal};
 
-/// The size of the zeroed file. Writing wraps around in it.
+/// The size of the zeroed file. At its end, writing continues from the start.
 const ZEROED_BYTES: usize = 64 << 20;
 /// A writer truncates its stream after this many records, as a node does after a snapshot.
 const TRUNCATE_RECORDS: u64 = 1024;

@@ -26,7 +26,8 @@ impl Params {
         self.size == 8 && !self.forces_bytes
     }
 
-    /// Returns the number of entries after which a group is replaced, since no log is truncated.
+    /// Returns the number of entries after which the harness starts a new group. This bounds
+    /// memory, since no log is truncated.
     pub(crate) fn max_entries(&self) -> u64 {
         MAX_ENTRIES.min(MAX_BYTES / self.size.max(1)).max(self.window) as u64
     }

@@ -93,7 +93,7 @@ impl Group for Replicas {
     }
 
     fn quiesce(&mut self) {
-        // Longer than the leader delays announcing a commit.
+        // Wait longer than the leader's delay before it announces a commit.
         self.advance(10);
         assert_eq!(self.appended, self.proposed, "an entry was refused, or not answered");
     }

@@ -27,7 +27,7 @@ impl Drop for Nodes {
     }
 }
 
-/// Starts three nodes, finds the leader, measures, and ends them.
+/// Starts three nodes, finds the leader, measures, and stops the nodes.
 pub(crate) async fn measure(dir: &Path, count: u64) -> Result<Value> {
     let urls = urls()?;
     let (peer, client) = urls.split_at(NODES);
