@@ -49,7 +49,7 @@ pub(super) struct SpaceState {
     /// durable snapshot and that one.
     started: (Index, u64),
     /// The consecutive measurements that found no headroom, and changes that are in no snapshot.
-    full_intervals: u64,
+    stuck_intervals: u64,
 }
 
 impl SpaceState {
@@ -65,7 +65,7 @@ impl SpaceState {
 
     pub(super) fn on_snapshot_started(&mut self, upto: Index, durable: Index) {
         self.started = (upto, self.bytes_after(durable));
-        (self.applied_bytes, self.freed_bytes, self.full_intervals) = (0, 0, 0);
+        (self.applied_bytes, self.freed_bytes, self.stuck_intervals) = (0, 0, 0);
     }
 
     /// Forgets the commands applied so far, because a peer's snapshot includes them.
@@ -119,9 +119,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let is_due = changed_bytes > headroom.max(self.state_bytes() / MAX_WRITE_AMPLIFICATION);
         // While writes are refused, that threshold may never be reached, so time counts too.
         let is_stuck = headroom == 0 && self.space.bytes_after(self.snapshots.durable()) > 0;
-        self.space.full_intervals = if is_stuck { self.space.full_intervals + 1 } else { 0 };
+        self.space.stuck_intervals = if is_stuck { self.space.stuck_intervals + 1 } else { 0 };
         let max_intervals = FULL_SNAPSHOT_INTERVALS + (self.state_bytes() >> 20);
-        if is_due || self.space.full_intervals >= max_intervals {
+        if is_due || self.space.stuck_intervals >= max_intervals {
             self.start_snapshot(fx);
         }
     }
