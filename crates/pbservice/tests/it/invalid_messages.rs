@@ -219,10 +219,10 @@ async fn forged_forward_is_rejected() {
     assert_eq!(as_client.expect("call"), Err(ForwardError::NotFromPrimary));
     // The peer service rejects clients in the handshake, and other servers in the core.
     let anonymous = fixture.connect_as_peer(None).call(n2, forged.clone()).await;
+    let Err(CallError::NotConnected(Some(error))) = anonymous else { panic!("{anonymous:?}") };
     assert!(
-        anonymous.as_ref().err().and_then(CallError::refusal)
-            == Some(&ConnectionRefusal::NotAMember),
-        "{anonymous:?}"
+        matches!(error.cause, handshake::HandshakeError::Refused(ConnectionRefusal::NotAMember)),
+        "{error:?}"
     );
     let as_n3 = fixture.connect_as_peer(Some(3));
     let result = as_n3.call(n2, forged.clone()).await.expect("call");
