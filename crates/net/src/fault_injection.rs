@@ -53,7 +53,7 @@ struct Link {
     delay_nanos: AtomicU64,
     /// The bandwidth, or 0 if it is unlimited.
     bytes_per_second: AtomicU64,
-    /// The time at which a throttled link has sent all earlier bytes.
+    /// The time at which a throttled link will finish sending the bytes queued so far.
     busy_until: Mutex<Option<Instant>>,
     resets: AtomicU64,
     wakers: Mutex<Vec<Weak<StreamWakers>>>,

@@ -53,9 +53,10 @@
 //!
 //! # Limits
 //!
-//! A server closes idle clients, and evicts an old connection when it has too many; see
-//! [`admission`]. Unread replies are bounded only per connection. Calls may be reordered, and there
-//! are no one-way messages. Performance is measured with one current-thread runtime per node.
+//! A server closes idle client connections. At its connection limit, it closes an old connection to
+//! admit a new one; see [`admission`]. Unread replies are bounded only per connection. Calls may be
+//! reordered, and there are no one-way messages. Performance is measured with one current-thread
+//! runtime per node.
 //!
 //! # Where to start reading
 //!

@@ -172,7 +172,7 @@ impl InvariantChecker {
                 self.check_vote(node, *slot, *ballot, value)?;
             }
         }
-        // A crash drops records that were not durable, and their LSNs are reused.
+        // If the log has lost its last records, their LSNs will be reused and need a new check.
         if let Some((last, _)) = durable.last() {
             self.last_checked.insert(node, *last);
         }

@@ -21,8 +21,8 @@ pub const MAX_TRAILING_SLOTS: u64 = 8;
 /// Tests a [`Consensus`] implementation in a deterministic simulation of the group `members`.
 ///
 /// `recover` builds one member's core from its id, a seed, the applied index and its log records.
-/// If the log starts after the applied index, it must fail or the core must ask for a snapshot. The
-/// core must keep at most [`MAX_TRAILING_SLOTS`] slots behind a snapshot.
+/// If the log starts after the applied index, either `recover` must fail or the core must ask for a
+/// snapshot. The core must keep at most [`MAX_TRAILING_SLOTS`] slots behind a snapshot.
 ///
 /// # Panics
 ///

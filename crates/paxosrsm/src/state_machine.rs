@@ -122,8 +122,8 @@ pub trait StateMachine: Sized + Send + 'static {
 
     /// Returns an estimate of the bytes that commands have freed since the last call.
     ///
-    /// Freed bytes count toward the next snapshot, so a large deletion releases its disk space even
-    /// if no further commands arrive.
+    /// Freed bytes count toward the threshold that triggers a snapshot, so a large deletion
+    /// releases its disk space even if no further commands arrive.
     fn take_freed_bytes(&mut self) -> u64 {
         0
     }
@@ -131,7 +131,7 @@ pub trait StateMachine: Sized + Send + 'static {
     /// Reads what [`snapshot`](Self::snapshot) wrote. Returns `None` if the input is invalid.
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self>;
 
-    /// Like [`read_snapshot`](Self::read_snapshot), for exactly one snapshot in memory.
+    /// Like [`read_snapshot`](Self::read_snapshot), but from memory. Rejects trailing bytes.
     fn restore(snapshot: &Bytes) -> Option<Self> {
         let bytes: &mut dyn io::Read = &mut &snapshot[..];
         let mut input = io::Read::take(bytes, snapshot.len() as u64);
@@ -144,7 +144,8 @@ pub struct LazySnapshot(WritePayload<'static>);
 
 impl LazySnapshot {
     /// Creates a snapshot from a closure, whose output must not depend on later changes of the
-    /// state. For equal states, the closure must write the same bytes in the same pieces.
+    /// state. For equal states, the closure must make identical `write` calls, because
+    /// [`into_hash`](Self::into_hash) depends on how the bytes are split.
     pub fn new(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static) -> Self {
         Self(Box::new(write))
     }

@@ -156,13 +156,13 @@ impl Replica {
             Request::OpenSession(_) | Request::Submit(_) | Request::Get(_) => {
                 // `None` if this server is serving as primary. Otherwise, the newest view number
                 // that it knows.
-                let rejecting_view = match &self.role {
+                let not_primary_as_of = match &self.role {
                     RoleState::Primary(primary) => primary.fenced_by(),
                     RoleState::Idle | RoleState::Backup(_) => Some(self.view.number),
                 };
-                match rejecting_view {
-                    Some(known) => {
-                        fx.reply_immediately(responder, EarlyRejection::NotPrimary(known))
+                match not_primary_as_of {
+                    Some(number) => {
+                        fx.reply_immediately(responder, EarlyRejection::NotPrimary(number))
                     }
                     None if self.is_disk_stalled => {
                         fx.reply_immediately(responder, EarlyRejection::Busy)
@@ -192,8 +192,8 @@ impl Replica {
                 }
                 PingerEvent::Error(error) => {
                     if error == viewservice::RequestError::NeverIssued {
-                        // The view service has lost records, for example to a restored disk image.
-                        // It may appoint a second primary.
+                        // The view service has lost records, for example because an old disk image
+                        // was restored. It may appoint a second primary.
                         self.fence(now, self.view.number, fx);
                     }
                     fx.output_immediately(Output::Rejected(error));
@@ -260,8 +260,8 @@ impl Replica {
             primary.stream.push(now, self.state.begin_transfer());
         }
         match old_role {
-            // No other server has been primary in between, and none can be until this server
-            // acknowledges the new view.
+            // The pending replies are safe to send: no other server has been primary since the old
+            // view, and none can be until this server acknowledges the new view.
             RoleState::Primary(old) => old.release_all(fx),
             RoleState::Idle | RoleState::Backup(_) => {}
         }

@@ -17,8 +17,8 @@ use crate::{AbortReason, OpResult, ReadResult, TxnId};
 /// until the client finishes its oldest request.
 pub const MAX_RECORDS: usize = 1024;
 
-/// The maximum total size of the values that transactions have read and that one shard keeps to
-/// answer retries. Beyond this size, the oldest values become [`OpResult::Discarded`].
+/// The maximum total size of the `Get` results that one shard keeps to answer retried
+/// transactions. Beyond this size, the oldest values become [`OpResult::Discarded`].
 pub const MAX_KEPT_READ_BYTES: usize = 4 << 20;
 
 /// The final outcome of a request.
@@ -49,8 +49,8 @@ pub enum RequestRecord {
         outcome: RequestOutcome,
         /// All shards of a two-phase commit. Empty for a single-group request.
         participants: Vec<ShardId>,
-        /// Orders the shard's records that hold read values, oldest first. It is stored here so
-        /// that it migrates with the record.
+        /// The record's place in the order in which `Get` results are discarded, lowest first. It
+        /// is stored here so that it migrates with the record.
         read_order: u64,
     },
 }

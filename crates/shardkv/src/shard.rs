@@ -63,7 +63,7 @@ pub(crate) struct ChangeTracker {
 
 /// How far the number of tracked deletions may exceed the number of live keys. Beyond this the
 /// tracker is reset and the copy restarts.
-const MAX_TRACKED_DELETIONS: usize = 65_536;
+const MAX_EXCESS_DELETIONS: usize = 65_536;
 
 const VERSIONS_PER_PAGE: u64 = 1024;
 
@@ -230,7 +230,7 @@ impl Shard {
         self.clock = new_version;
         if let Some(changes) = &mut self.changes {
             changes.record(key, old_version, new_version, is_deleted);
-            if changes.deleted.len() > self.entries.len() + MAX_TRACKED_DELETIONS {
+            if changes.deleted.len() > self.entries.len() + MAX_EXCESS_DELETIONS {
                 self.track_changes();
             }
         }

@@ -110,8 +110,8 @@ impl Client {
         }
     }
 
-    /// Asks each replica once, and returns the newest configuration that has groups. This needs no
-    /// majority, but the configuration may be outdated.
+    /// Asks each replica once, and returns the newest configuration among the replies, ignoring any
+    /// without groups. This needs no majority, but the configuration may be outdated.
     pub async fn newest_known_map(&mut self) -> Option<ShardMap> {
         let connections = &self.connections;
         let ask = |server: &NodeId| connections.query_once(*server, Query::LocalMap.to_bytes());

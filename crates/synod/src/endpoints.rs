@@ -24,7 +24,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 pub enum Endpoints {
     /// The nodes to use: `1=db1:7001,2=db2:7001`.
     Nodes(Addresses),
-    /// Addresses without ids. The first to reply lists the group's nodes: `db1:7001,db2:7001`.
+    /// Addresses without ids: `db1:7001,db2:7001`. The first node to reply lists the group's nodes.
     Seeds(Vec<Addr>),
 }
 
@@ -67,7 +67,7 @@ async fn discover(seeds: &[Addr], time_limit: Duration) -> Result<Addresses, Cli
     let start = Instant::now();
     loop {
         let mut replies: FuturesUnordered<_> = seeds.iter().map(ask).collect();
-        let (mut causes, mut can_wait) = (Vec::new(), false);
+        let (mut causes, mut should_retry) = (Vec::new(), false);
         while let Some((addr, reply)) = replies.next().await {
             match reply {
                 Ok(NodeInfo { roster, mut addrs }) => {
@@ -77,13 +77,13 @@ async fn discover(seeds: &[Addr], time_limit: Duration) -> Result<Addresses, Cli
                 Err(error) => {
                     if let HandshakeError::Io(error) = &error {
                         // `NotFound` is an unknown host.
-                        can_wait |= error.kind() != io::ErrorKind::NotFound;
+                        should_retry |= error.kind() != io::ErrorKind::NotFound;
                     }
                     causes.push(format!("{addr} ({error})"));
                 }
             }
         }
-        if !can_wait || start.elapsed() >= time_limit {
+        if !should_retry || start.elapsed() >= time_limit {
             let message =
                 format!("not applied: cannot reach {}: is it running?", causes.join(", "));
             return Err(CliError::new(Exit::Environment, message));

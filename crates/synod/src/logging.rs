@@ -65,7 +65,7 @@ pub(crate) fn write_in_background() -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a line, which includes its line end. Errors are ignored.
+/// Writes `line`, which must end with a newline. Errors are ignored.
 pub(crate) fn write_line(line: &[u8]) {
     match &mut *lock_queue() {
         None => drop(io::stderr().write_all(line)),

@@ -58,12 +58,12 @@ pub(crate) fn read_service(dir: &Path) -> String {
 pub(crate) fn noted_flags(dir: &Path, service: &str) -> Result<Table, CliError> {
     let mut noted = read(dir)?;
     match noted.remove(SERVICE_KEY).as_ref().and_then(|owner| owner.as_str()) {
-        Some(owner) if owner != service => Err(belongs_to(dir, &format!("`synod {owner}`"))),
+        Some(owner) if owner != service => Err(wrong_owner_error(dir, &format!("`synod {owner}`"))),
         _ => Ok(noted),
     }
 }
 
-fn belongs_to(dir: &Path, owner: &str) -> CliError {
+fn wrong_owner_error(dir: &Path, owner: &str) -> CliError {
     let message = format!(
         "{} belongs to {owner}: a node cannot change its service or its voters; use the original \
          command and --peers, or another --data",
@@ -83,7 +83,7 @@ pub(crate) fn claim(dir: &Path, service: &str, settings: Settings) -> Result<(),
         Some(output::comma_separated(peers.0.keys().map(|node| node.0)))
     };
     if let Some(old) = voters(&noted).filter(|old| Some(old) != voters(&settings).as_ref()) {
-        return Err(belongs_to(dir, &format!("a group of the nodes {old}")));
+        return Err(wrong_owner_error(dir, &format!("a group of the nodes {old}")));
     }
     if settings != noted {
         settings.insert(SERVICE_KEY.to_owned(), service.into());

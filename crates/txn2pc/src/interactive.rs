@@ -47,8 +47,8 @@ impl std::ops::Deref for OpenTxn {
 struct Inner {
     client: Client,
     start: Mutex<TxnStart>,
-    /// Lets only one read for update run until a leader has checked the start timestamp. A refused
-    /// timestamp is replaced, so no other group may have seen it.
+    /// Makes locking reads run one at a time until a leader has checked the start timestamp. The
+    /// check may change the timestamp, and all groups must see the same one.
     clock_check: tokio::sync::Mutex<()>,
     deadline: Option<Instant>,
     /// Whether every read locks its key.
@@ -246,7 +246,7 @@ impl Txn {
     async fn fetch(&self, key: &Bytes) -> Result<ReadResult, Error> {
         let shard = self.inner.client.map().await?.shard_of(key);
         let request = ShardRequest::Query(vec![shard], Query::Read(vec![key.clone()]));
-        only_read(self.inner.request(request).await?)
+        single_read(self.inner.request(request).await?)
     }
 
     /// Reads a key and locks it at its group's leader.
@@ -279,12 +279,12 @@ impl Txn {
             let reply = read().await?;
             if !matches!(reply, ShardReply::QueryResult(QueryResult::ClockBehind(_))) {
                 lock(&inner.start).should_check = false;
-                return only_read(reply);
+                return single_read(reply);
             }
             *lock(&inner.start) = client.store.corrected(start).timestamp.into();
         }
         drop(clock_check);
-        only_read(read().await?)
+        single_read(read().await?)
     }
 
     fn buffer(&self, key: impl Into<Bytes>, op: Op) {
@@ -385,7 +385,7 @@ impl OpenTxn {
 }
 
 /// Returns the value in the reply to a read of one key.
-fn only_read(reply: ShardReply) -> Result<ReadResult, Error> {
+fn single_read(reply: ShardReply) -> Result<ReadResult, Error> {
     match reply {
         ShardReply::QueryResult(QueryResult::Read(mut read)) if read.len() == 1 => {
             Ok(read.remove(0))

@@ -57,13 +57,13 @@ pub async fn open(options: NodeOptions) -> Result<Service, OpenError> {
     let on_output = |view: View| tracing::info!(%view, "view changed");
     let driver = DriverConfig { me, core, saved, log, transport: NoPeers, inbox_rx, on_output };
     service.tasks.spawn_fallible(Box::pin(drive(driver)));
-    service.tasks.spawn_fallible(Box::pin(stop_if_replaced(founding.identity(), handle.clone())));
+    service.tasks.spawn_fallible(Box::pin(stop_if_disk_lost(founding.identity(), handle.clone())));
     Ok(service.with_handle(handle))
 }
 
-/// Fails if a server of another cluster calls before any server has registered. The service has then
-/// probably lost its disk, and would present an empty store to clients that expect the old data.
-async fn stop_if_replaced(identity: Identity, handle: Inbox<Request, Reply>) -> io::Result<()> {
+/// Fails if a server of another cluster calls before any server has registered. The service has
+/// then probably lost its disk, and would show an empty store to clients that expect the old data.
+async fn stop_if_disk_lost(identity: Identity, handle: Inbox<Request, Reply>) -> io::Result<()> {
     identity.wait_for_foreign_node().await;
     match handle.request(None, Request::Status).await {
         Ok(Reply::Status(status)) if status.last_incarnation.0 == 0 => {

@@ -5,7 +5,7 @@
 //!  8 u32 version    20 u8 1 if exported   37 payload        end-4  u32 checksum of 0..end-12
 //! ```
 //!
-//! Snapshots are written and read as streams, so no file is ever in memory as a whole.
+//! Snapshots are written and read incrementally, so no file is ever in memory as a whole.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;

@@ -20,8 +20,8 @@ use crate::{
 pub enum SnapshotExecutor {
     /// A thread for blocking work.
     Thread,
-    /// An async task, for simulations in virtual time. Each job completes when the future returned
-    /// by this function does.
+    /// An async task, for simulations in virtual time. After each job, it calls this function and
+    /// awaits the result, to simulate the disk's latency.
     Task(Arc<dyn Fn() -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>),
 }
 
@@ -97,8 +97,8 @@ impl Storage {
     ///
     /// # Errors
     ///
-    /// [`OpenError::UnlistedGroup`] if the log has records of another group, or any error of
-    /// [`open`](Self::open).
+    /// [`OpenError::UnlistedGroup`] if the log has records of a group that is not in `groups`, or
+    /// any error of [`open`](Self::open).
     ///
     /// # Panics
     ///
@@ -109,7 +109,7 @@ impl Storage {
         config: LogConfig,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
-        // The log may need the space that an unfinished snapshot takes.
+        // Remove unfinished snapshots first, because the log may need their space.
         SnapshotStore::new(Arc::clone(&disk)).discard_all().map_err(OpenError::Snapshots)?;
         let identity = Identity::open(&*disk, node)?;
         let roster = Arc::new(RosterFile::open(Arc::clone(&disk), identity.disk)?);

@@ -25,7 +25,7 @@ pub struct WorkloadParams {
     pub stragglers: u64,
     /// How long a client waits for a reply before it retries.
     pub timeout: Duration,
-    /// The chance that slow operations are abandoned, per mille.
+    /// The chance that a client gives up on an overdue operation, per mille.
     pub abandon_rate: u64,
 }
 

@@ -18,8 +18,8 @@ pub(crate) const NODES: u16 = 3;
 const PORT: u16 = 7000;
 /// The log stream of the only group.
 const STREAM: StreamId = StreamId(0);
-/// The bytes between snapshots. The value is small, so that snapshots are frequent and log segments
-/// are reused.
+/// The minimum bytes of commands applied between two snapshots. The value is small, so that
+/// snapshots are frequent and log segments are reused.
 const SNAPSHOT_BYTES: u64 = 16 << 10;
 /// How much of the log is kept after a snapshot. The value is small, so that a replica that was
 /// down needs a snapshot to catch up.

@@ -15,8 +15,7 @@ use crate::{
 
 /// A timer fires again after this time if its command has not been applied.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of timers after which [`Timers::fire`] stops, so that its commands fit into a log
-/// entry.
+/// [`Timers::fire`] stops after this many timers, so that its commands fit into a log entry.
 const MAX_FIRED: usize = 32_768;
 /// The maximum number of deadlock searches in one [`Timers::fire`]; the others are postponed by
 /// [`RETRY_INTERVAL`]. A search may visit every waiter, and all searches are due together after
@@ -154,29 +153,29 @@ impl Timers {
     }
 
     /// Makes the owner's timers match its state.
-    fn update(&mut self, table: &State, now: Time, owner: Owner, lease: Lease) {
-        let Some(state) = table.owners.get(&owner) else {
+    fn update(&mut self, state: &State, now: Time, owner: Owner, lease: Lease) {
+        let Some(entry) = state.owners.get(&owner) else {
             return self.set(owner, Deadlines::default());
         };
         let old = self.owners.get(&owner).copied().unwrap_or_default();
         let mut new = old;
-        match state.phase {
+        match entry.phase {
             Phase::Prepared => new.lease = None,
             Phase::Expired => {
                 new.lease = None;
-                new.lock_delay.get_or_insert(now.plus(state.options.lock_delay));
+                new.lock_delay.get_or_insert(now.plus(entry.options.lock_delay));
             }
             _ if old.lease.is_none() || (lease == Lease::Restart && !old.is_expiring) => {
-                new.lease = state.options.lease.map(|length| now.plus(length));
+                new.lease = entry.options.lease.map(|length| now.plus(length));
             }
             _ => {}
         }
-        new.seq = state.is_waiting().then_some(state.seq);
+        new.seq = entry.is_waiting().then_some(entry.seq);
         if new.seq != old.seq {
-            new.timeout = new.seq.map(|_| now.plus(state.timeout));
+            new.timeout = new.seq.map(|_| now.plus(entry.timeout));
             // No request waits for an owner that holds no locks and is last in each queue, so
             // that owner cannot close a cycle.
-            let can_deadlock = table.policy == Policy::Detect && !state.held.is_empty();
+            let can_deadlock = state.policy == Policy::Detect && !entry.held.is_empty();
             new.search = new.seq.filter(|_| can_deadlock).map(|_| now.plus(DEADLOCK_SEARCH_DELAY));
         }
         if new != old {

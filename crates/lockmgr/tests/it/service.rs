@@ -240,7 +240,7 @@ async fn failed_requests_are_cleaned_up_after_outage() {
         sleep(SECOND).await;
         cluster.partition_replicas();
     });
-    assert_eq!(waited, Err(Error::OutcomeUnknown), "the cancellation was not applied");
+    assert_eq!(waited, Err(Error::OutcomeUnknown), "a wait cannot be cancelled without a quorum");
     assert!(matches!(b.release("b".into(), None).await, Err(Error::Unreachable(_))));
     assert!(matches!(a.try_acquire(exclusive("c")).await, Err(Error::Unreachable(_))));
     assert_eq!(a.release("a".into(), None).await, Err(Error::OutcomeUnknown));

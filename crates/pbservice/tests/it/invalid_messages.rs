@@ -214,10 +214,10 @@ async fn forged_forward_is_rejected() {
     };
     let n2 = NodeId(2);
 
-    // The service for clients ignores the node in the handshake.
+    // The client service treats every caller as a client, even one with the primary's node id.
     let as_client = fixture.connect(Some(1), SERVICE).call(n2, forged.clone()).await;
     assert_eq!(as_client.expect("call"), Err(ForwardError::NotFromPrimary));
-    // The peer service rejects clients in the handshake, and other servers in the core.
+    // On the peer service, a client fails the handshake. n3 passes it, but is not the primary.
     let anonymous = fixture.connect_as_peer(None).call(n2, forged.clone()).await;
     let Err(CallError::NotConnected(Some(error))) = anonymous else { panic!("{anonymous:?}") };
     assert!(

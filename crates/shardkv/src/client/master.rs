@@ -73,7 +73,7 @@ impl Renewal {
         Self { issued_at, next_attempt: issued_at + RENEW_AFTER, no_wait_until: issued_at }
     }
 
-    fn is_stale(&self, now: Instant) -> bool {
+    fn should_wait(&self, now: Instant) -> bool {
         now >= self.issued_at + STALE_AFTER && now >= self.no_wait_until
     }
 }
@@ -95,10 +95,10 @@ impl MasterCalls {
 }
 
 impl Client {
-    /// Returns whether the client id may have expired, so that the next request waits for a new one.
+    /// Returns whether the next request waits for a new client id, as this one may have expired.
     #[must_use]
     pub fn is_stale(&self) -> bool {
-        lock(&self.shared.master.renewal).is_stale(Instant::now())
+        lock(&self.shared.master.renewal).should_wait(Instant::now())
     }
 
     /// Renews the client id in the background, and waits for that only if the id may have expired.
@@ -108,17 +108,17 @@ impl Client {
     /// succeeds.
     pub(super) async fn renew_id_if_due(&self) {
         let (now, state) = (Instant::now(), &self.shared.master.renewal);
-        let is_stale = {
+        let should_wait = {
             let mut renewal = lock(state);
-            let is_stale = renewal.is_stale(now);
-            if now < renewal.next_attempt && !is_stale {
+            let should_wait = renewal.should_wait(now);
+            if now < renewal.next_attempt && !should_wait {
                 return;
             }
             renewal.next_attempt = now + RENEW_INTERVAL;
             if mutants::is_enabled("notes-renewal-before-success") {
                 *renewal = Renewal::new(now);
             }
-            is_stale
+            should_wait
         };
         let request = MasterRequest::Register(self.shared.clerk().client_id());
         let client = self.clone();
@@ -127,7 +127,7 @@ impl Client {
                 client.stop_waiting_for_renewal();
             }
         });
-        if is_stale && timeout(RENEW_INTERVAL, attempt).await.is_err() {
+        if should_wait && timeout(RENEW_INTERVAL, attempt).await.is_err() {
             self.stop_waiting_for_renewal();
         }
     }
@@ -195,7 +195,7 @@ impl Client {
                     *lock(&shared.master.renewal) = Renewal::new(started);
                 })
             };
-            // A map may already be outdated for a request that was made during the call.
+            // Requests made during the call share only a failure: they may need a newer map.
             caller.shared_until = if result.is_ok() { started } else { Instant::now() };
             caller.last_result =
                 result.map_err(|error| format!(": shardmaster request failed: {error}"));

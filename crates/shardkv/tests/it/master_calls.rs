@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::test_cluster::TestCluster;
 
-/// Returns a client with a map and an id, whose shardmaster has stopped since.
+/// Lets a client fetch a map and an id, then stops the shardmaster and returns the client.
 async fn cut_off_client() -> Client {
     let cluster = TestCluster::new(&[]).await;
     let mut client = cluster.client(1);
@@ -43,7 +43,8 @@ async fn failed_renewal_does_not_make_id_younger() {
     assert!(client.is_stale(), "the id is about to expire, but counts as fresh");
 }
 
-/// If a group that has left is powered off, every request times out after only a few attempts.
+/// A stale map may name a group that is powered off. Requests to it time out before the clerk asks
+/// for a newer map, so the timeout itself must start the fetch.
 #[tokio::test]
 async fn request_that_times_out_refreshes_map() {
     let cluster = TestCluster::new(&[&[1]]).await;

@@ -155,7 +155,8 @@ fn stuck_transaction_is_reported_rarely_until_a_request_waits() {
     }
 }
 
-/// The prepare for another group may take a second on a slow link, in every attempt.
+/// Without the extra time, a transaction whose prepare is slow to reach another group would be
+/// fenced in every attempt.
 #[test]
 fn retried_transaction_gets_more_time_unless_a_request_waits() {
     for has_waiter in [false, true] {

@@ -35,6 +35,7 @@ fn suite_accepts_schemes_and_rejects_broken_partitioners() {
     assert!(conformance(&OutOfRange).is_err_and(|reason| reason.contains("out of range")));
 }
 
+/// Only the first `{...}` counts. If it is empty or not closed, the whole key is hashed.
 #[test]
 fn only_first_closed_nonempty_tag_is_hashed() {
     for (key, tag) in [

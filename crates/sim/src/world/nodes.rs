@@ -180,7 +180,7 @@ impl<C: Core> SimNode<C> {
         Ok(records)
     }
 
-    /// Returns the next action that waits for no sync, or an error if the twin's differs.
+    /// Returns the next action that is safe to carry out, or an error if the twin's differs.
     pub(super) fn next_action(&mut self) -> Result<Option<Action<C>>, String> {
         let action = self.raw_node.as_mut().and_then(RawNode::next_action);
         let Some(twin) = &mut self.twin else { return Ok(action) };
@@ -389,7 +389,7 @@ impl<S: SystemUnderTest> World<S> {
             Action::Send { to, call, request } => {
                 let incarnation = self.nodes.get(&node).map_or(0, |state| state.incarnation);
                 self.outstanding.insert((node, incarnation, call), (to, self.now));
-                // The failure is ignored if a reply arrives first.
+                // Schedule the call's timeout now. It is ignored if a reply arrives first.
                 let real_timeout =
                     self.plan.hardware.as_ref().and(self.system.call_timeout(&request));
                 let timeout = real_timeout.unwrap_or(self.plan.profile.call_timeout);

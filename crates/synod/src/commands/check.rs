@@ -61,7 +61,7 @@ pub(crate) fn check_history(
     }
     let counts = report.counts;
     let txn_verdict = histcheck::check_serializable(&history.operations);
-    let (linearizable, serializable) = (explain_keys(&report), explain_txns(&txn_verdict));
+    let (linearizable, serializable) = (judge_keys(&report), judge_txns(&txn_verdict));
     let verdict = match (linearizable, serializable) {
         ("fail", _) | (_, "fail") => "fail",
         ("pass", "pass") if report.is_vacuous() && txn_verdict == TxnVerdict::Ok(0) => {
@@ -95,7 +95,7 @@ pub(crate) fn check_history(
 }
 
 /// Returns the verdict on the single-key operations, and prints the reason unless they pass.
-fn explain_keys(report: &histcheck::Report) -> &'static str {
+fn judge_keys(report: &histcheck::Report) -> &'static str {
     match (&report.verdict, report.counts.skipped_keys) {
         (Verdict::Ok, 0) => return "pass",
         (Verdict::Illegal(violation), _) => {
@@ -111,7 +111,7 @@ fn explain_keys(report: &histcheck::Report) -> &'static str {
 }
 
 /// Returns the verdict on the transactions, and prints the reason unless they pass.
-fn explain_txns(verdict: &TxnVerdict) -> &'static str {
+fn judge_txns(verdict: &TxnVerdict) -> &'static str {
     match verdict {
         TxnVerdict::Ok(_) => "pass",
         TxnVerdict::Illegal(violation) => {

@@ -59,7 +59,7 @@ pub(crate) struct LockEndpoints {
     /// Connect to these replicas of the lock service: HOST:PORT,... or 1=HOST:PORT,2=...
     #[arg(long, env = "SYNOD_LOCKS")]
     locks: Endpoints,
-    /// Retry for this many milliseconds, in addition to the wait for a lock.
+    /// Retry for this many milliseconds. When acquiring a lock, --wait is added to this limit.
     #[arg(long, env = "SYNOD_TIMEOUT", default_value_t = 5000, value_name = "MS")]
     timeout: u64,
 }

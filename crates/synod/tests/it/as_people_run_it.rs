@@ -63,7 +63,7 @@ impl Node {
     }
 }
 
-/// A running store. Its nodes are ordered by id, so the last two belong to the same group.
+/// A running store, with nodes sorted by id. The tests assume that the last two share a group.
 struct Deployment {
     nodes: Vec<Node>,
     shell: BackgroundProcess,
@@ -141,7 +141,7 @@ impl Deployment {
         assert_eq!((self.increment)(self), self.counter);
     }
 
-    fn is_pair(&self) -> bool {
+    fn is_pb(&self) -> bool {
         self.nodes[0].role() == "view"
     }
 
@@ -168,7 +168,7 @@ impl Deployment {
         (0..=last).for_each(|index| self.survive_crash(index));
         self.survive_full_disk(last);
         self.survive_wrong_address(last);
-        // Now the group needs the node that had those two faults.
+        // Check that `last` has recovered: crash one of its peers, so that the group needs it.
         self.survive_crash(last - 1);
         self.nodes.iter_mut().for_each(Node::kill);
         (0..=last).for_each(|index| self.restart(index, ""));
@@ -187,7 +187,7 @@ impl Deployment {
     }
 
     fn survive_full_disk(&mut self, index: usize) {
-        if self.is_pair() {
+        if self.is_pb() {
             // A spare writes nothing, so leave only two servers.
             self.wait_until_healthy();
             self.nodes[index - 1].kill();
@@ -201,7 +201,7 @@ impl Deployment {
         });
         assert_eq!(process.wait_for_exit().0, EXIT_STORAGE);
         self.restart(index, "");
-        if self.is_pair() {
+        if self.is_pb() {
             self.restart(index - 1, "");
         }
     }
@@ -209,7 +209,7 @@ impl Deployment {
     /// Gives a node wrong addresses for all others, and then the right ones again.
     fn survive_wrong_address(&mut self, index: usize) {
         let (flag, variable) =
-            if self.is_pair() { ("--view", "SYNOD_VIEW=") } else { ("--peers", "SYNOD_PEERS=") };
+            if self.is_pb() { ("--view", "SYNOD_VIEW=") } else { ("--peers", "SYNOD_PEERS=") };
         let node = &self.nodes[index];
         let exported = self.variables.lines().find_map(|line| line.strip_prefix(variable));
         let right = node.flag(flag).or(exported).unwrap().to_owned();
@@ -234,7 +234,7 @@ impl Deployment {
         fs::remove_dir_all(self.dir.path().join(node.flag("--data").unwrap())).unwrap();
         let line = format!("{} --bootstrap", node.line);
         let process = BackgroundProcess::start(&mut self.command(&line));
-        if self.is_pair() {
+        if self.is_pb() {
             self.nodes[index].restarted = Some(process);
             // Kill the other servers, so that the new disk holds the only copy.
             for other in 1..index {

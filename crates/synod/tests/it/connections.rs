@@ -124,7 +124,7 @@ fn default_log_reports_leaders_peers_and_refusals_with_timestamps() {
     for message in ["became the leader", "follows n", "refused a connection"] {
         wait_until(message, || count(&store, message) > 0);
     }
-    // Followers do not call each other, so leave node 1 with a single peer.
+    // Followers do not call each other. Kill node 2, so that nodes 1 and 3 must connect.
     store.kill(NODES[1]).unwrap();
     wait_until("node 1 is connected", || store.log(NODES[0]).contains(&connected));
     store.kill(NODES[2]).unwrap();

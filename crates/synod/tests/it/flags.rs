@@ -44,13 +44,13 @@ fn every_flag_has_matching_environment_variable() {
                 path.ends_with("bench") && ["peers", "groups", "shards"].contains(&long);
             // An exported variable must not change which keys or files a command affects.
             // `SYNOD_WAIT` is the time to wait for a lock, and nothing else.
-            let is_typed_only = match long {
+            let is_command_line_only = match long {
                 "help" | "version" | "base64" | "to" => true,
                 "prefix" => path.ends_with("delete"),
                 "wait" => !path.ends_with("lock with"),
                 _ => false,
             };
-            if is_typed_only || is_bench_exception {
+            if is_command_line_only || is_bench_exception {
                 assert_eq!(flag.get_env(), None, "{path} --{long}");
                 continue;
             }
@@ -93,7 +93,7 @@ fn every_variable_has_one_type() {
         for flag in command.get_arguments() {
             let Some(variable) = flag.get_env() else { continue };
             let mut found = flag.get_value_parser().type_id();
-            // A client accepts every list of nodes that a server does.
+            // `Endpoints` parses everything that `Addresses` does, so they count as one type.
             if found == std::any::TypeId::of::<synod::endpoints::Endpoints>() {
                 found = clap::builder::ValueParser::new(str::parse::<synod::config::Addresses>)
                     .type_id();

@@ -45,7 +45,7 @@ impl Operator {
     }
 
     /// Writes more than the log retains after a snapshot, so a lagging node needs the snapshot.
-    fn outrun_trailing_log(&mut self) {
+    fn exceed_log_retention(&mut self) {
         (0..18).for_each(|_| self.put([0], &vec![b'v'; 1 << 20].into()));
     }
 
@@ -109,15 +109,15 @@ fn unfinished_snapshot_survives_neither_failure_nor_start() {
     let [leader, _, node] = operator.leader_first();
     operator.put([0], &vec![b'v'; 1 << 20].into());
     operator.wait_until_caught_up(node, leader);
-    let covering = operator.status(node).replica.applied;
-    // The node exits if its log hits the limit first, and is then restarted.
+    let applied = operator.status(node).replica.applied;
+    // If the log hits the file size limit before the snapshot does, the node exits. Restart it.
     wait_until("the write fails", || {
         if store.exit_status(node).is_some() {
             store.start(node).unwrap();
             operator.wait_until_caught_up(node, leader);
         }
         store.limit_file_size(node, 500_000);
-        operator.call(operator.connections.snapshot(node, covering));
+        operator.call(operator.connections.snapshot(node, applied));
         store.log(node).contains("failed to write a snapshot")
     });
     wait_until("no file remains", || {
@@ -137,7 +137,7 @@ fn damaged_snapshots_are_replaced() {
     let mut operator = Operator::new(&store);
     let [leader, other, node] = operator.leader_first();
     store.kill(node).unwrap();
-    operator.outrun_trailing_log();
+    operator.exceed_log_retention();
     operator.snapshot(&[leader, other]);
     damage_newest_snapshot(&store, leader);
     damage_newest_snapshot(&store, other);
@@ -211,7 +211,7 @@ fn large_store_takes_and_installs_snapshots_without_pause() {
     });
     (0..3).for_each(|_| operator.snapshot(&NODES));
     store.kill(lagging).unwrap();
-    operator.outrun_trailing_log();
+    operator.exceed_log_retention();
     operator.snapshot(&[leader, other]);
     store.start(lagging).unwrap();
     operator.wait_until_caught_up(lagging, leader);

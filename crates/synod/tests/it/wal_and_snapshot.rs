@@ -59,8 +59,8 @@ fn verify_distinguishes_corruption_from_torn_tail() {
     // Damage to an early record is corruption, because later records prove that it was durable.
     file.write_all_at(b"damage", records[1]["offset"].as_u64().unwrap()).unwrap();
     assert_fails(&store.run(&verify), EXIT_CHECK_FAILED, "do not start it from an older copy");
-    let unread = store.run_with_closed_stdout(&format!("{verify} -o json"), "");
-    assert_fails(&unread, EXIT_CHECK_FAILED, "is corrupt");
+    let output = store.run_with_closed_stdout(&format!("{verify} -o json"), "");
+    assert_fails(&output, EXIT_CHECK_FAILED, "is corrupt");
     assert_fails(&store.run(&dump), EXIT_CHECK_FAILED, name);
     let output = store.run(&format!("{verify} -o json"));
     assert_fails(&output, EXIT_CHECK_FAILED, "is corrupt");

@@ -23,8 +23,8 @@ pub struct ViewState {
     pub view: View,
     /// Whether the primary has pinged with this view's number.
     pub is_adopted: bool,
-    /// Whether the primary has adopted the view and its backup, if any, is *synced*: it has the
-    /// full state. Only then may another server become primary.
+    /// Whether the view is adopted and the backup, if any, is *synced*: it has the full state.
+    /// Only then may another server become primary.
     pub is_acknowledged: bool,
 }
 

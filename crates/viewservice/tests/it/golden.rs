@@ -100,7 +100,7 @@ fn corrupt_records_round_trip_or_fail_to_decode() {
             decoded += 1;
         }
     }
-    assert!(decoded > 1_000, "a changed address byte should usually still decode");
+    assert!(decoded > 1_000, "too few corrupt records decoded to test the round trip");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Read-only inspection, including that of a log that is being written.
+//! Read-only inspection of a log, even while it is being written.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -21,7 +21,7 @@ use crate::{code_probes::CodeProbes, group::GroupParams};
 pub(crate) struct QueueId {
     /// The node and its incarnation number.
     pub(crate) issuer: (NodeId, u64),
-    is_for_reads: bool,
+    loads_chunks: bool,
 }
 
 /// The snapshots of all nodes.
@@ -59,7 +59,7 @@ impl SimSnapshots {
             Job::Save { .. } | Job::Restore { .. } => params.max_write_time,
             _ => Duration::from_micros(500),
         };
-        let queue = QueueId { issuer, is_for_reads: matches!(job, Job::LoadChunk(..)) };
+        let queue = QueueId { issuer, loads_chunks: matches!(job, Job::LoadChunk(..)) };
         self.queues.entry(queue).or_default().push_back(job);
         (rng.between(Duration::from_micros(100), max_delay), queue)
     }

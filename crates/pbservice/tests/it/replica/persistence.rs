@@ -115,7 +115,7 @@ fn every_primary_log_prefix_recovers_matching_state() {
         // The smallest checkpoint has three chunks: `Begin`, keys and sessions.
         chunks > 3 * harness.truncations.len()
     });
-    // The workload must split the keys over several chunks for more than 5 in 6 seeds.
+    // The workload is too small if the keys fit in one chunk in a sixth of the runs or more.
     let small = is_split.iter().filter(|is_split| !**is_split).count();
     assert!(6 * small < is_split.len() || sim::is_replay(), "{small} states fit in one chunk");
     assert!(
@@ -171,8 +171,8 @@ fn every_backup_log_prefix_recovers_matching_state() {
     });
 }
 
-/// A restarted server *inherits* by listing in its pings the earlier incarnations (runs) whose
-/// state it recovered.
+/// A restarted server *inherits* from the earlier incarnations whose state it recovered. Its pings
+/// list them.
 #[test]
 fn only_complete_state_is_inherited() {
     let (harness, ..) = run_workload(1, 30);

@@ -19,7 +19,7 @@ use serde_json::Value;
 use synod::testbed::{check_failed, cluster, measure::measure, processes::Processes};
 use tokio::task::JoinSet;
 
-/// The clients of both sides use the allocator of `synod`.
+/// The clients of both stores use the same allocator as the `synod` binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -54,14 +54,14 @@ fn main() -> Result<()> {
     })
 }
 
-async fn measure_synod(dir: &Path, count: u64) -> Result<Value> {
+async fn measure_synod(dir: &Path, connection_count: u64) -> Result<Value> {
     let mut nodes = Processes::new(dir, 3)?.with_program(&flag::<PathBuf>("--synod")?);
     cluster::start(&mut nodes, 1, None).await?;
     let connect =
         |seed| kvpaxos::Connections::new(Arc::new(net::TcpNetwork), nodes.peers.0.clone(), seed);
-    let connections: Vec<_> = (1..=count).map(connect).collect();
+    let connections: Vec<_> = (1..=connection_count).map(connect).collect();
     let client = |number: u64| {
-        kvpaxos::Client::new(connections[(number % count) as usize].clone(), number + 1)
+        kvpaxos::Client::new(connections[(number % connection_count) as usize].clone(), number + 1)
     };
     load(&nodes.pids(), client).await
 }
