@@ -22,7 +22,7 @@ pub struct InvariantChecker {
     nodes: BTreeMap<NodeId, NodeState>,
     /// The number of slots chosen after a vote at a lower ballot. Tests use it to confirm that they
     /// exercised recovery.
-    pub takeovers: u64,
+    pub recovered_slots: u64,
 }
 
 /// The state of a node at its previous check.
@@ -207,7 +207,7 @@ impl InvariantChecker {
             }
             None if has_quorum => {
                 let earlier = self.votes.range((slot, Ballot::NONE)..(slot, ballot)).next();
-                self.takeovers += u64::from(earlier.is_some());
+                self.recovered_slots += u64::from(earlier.is_some());
                 // Votes at higher ballots may have come before this one completed its quorum.
                 let conflict = self
                     .votes

@@ -196,7 +196,7 @@ pub enum AbortReason {
     #[error("`{}` is not an integer", .0.escape_ascii())]
     NotANumber(Bytes),
     /// The sum of an `Add` would be outside its bounds.
-    #[error("`{}` would leave its bounds", .0.escape_ascii())]
+    #[error("`{}` would be out of range", .0.escape_ascii())]
     OutOfBounds(Bytes),
     /// Another prepared transaction holds a conflicting lock.
     #[error("conflict with transaction {0}")]

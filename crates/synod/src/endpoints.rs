@@ -99,7 +99,7 @@ fn check_one_cluster<'a>(replies: impl Iterator<Item = Reply<'a>>) -> Result<(),
     if let Some((first, cluster)) = clusters.next()
         && let Some((second, _)) = clusters.find(|(_, other)| *other != cluster)
     {
-        let reason = format!("{second} belongs to another cluster than {first}");
+        let reason = format!("{first} and {second} belong to different clusters");
         return Err(CliError::new(
             Exit::Environment,
             format!("not applied: {reason}: list the nodes of only one"),

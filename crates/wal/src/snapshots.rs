@@ -313,7 +313,7 @@ impl SnapshotStore {
     }
 
     /// Removes the unfinished files that a crash has left.
-    pub fn discard_all(&self) -> io::Result<()> {
+    pub fn discard_unfinished(&self) -> io::Result<()> {
         let parse = |name: &String| SnapshotId::from_file_name(name.strip_suffix(".tmp")?);
         self.disk.list()?.iter().filter_map(parse).try_for_each(|snapshot| self.discard(&snapshot))
     }

@@ -110,7 +110,7 @@ impl Storage {
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
         // Remove unfinished snapshots first, because the log may need their space.
-        SnapshotStore::new(Arc::clone(&disk)).discard_all().map_err(OpenError::Snapshots)?;
+        SnapshotStore::new(Arc::clone(&disk)).discard_unfinished().map_err(OpenError::Snapshots)?;
         let identity = Identity::open(&*disk, node)?;
         let roster = Arc::new(RosterFile::open(Arc::clone(&disk), identity.disk)?);
         if roster.load().disk != identity.disk {

@@ -123,7 +123,7 @@ impl SimStore for KvStore {
 /// Applies the chosen commands to a new machine, and asserts that every snapshot agrees with it.
 pub fn replay(kv: &KvStore) -> (CodeProbes, Sessions<Store>) {
     let (mut probes, mut machine) = (kv.probes.clone(), kv.params.new_machine());
-    probes.add("value chosen by a second leader", kv.group.paxos_checker.takeovers);
+    probes.add("value chosen by a second leader", kv.group.paxos_checker.recovered_slots);
     let mut answered = BTreeSet::new();
     let mut snapshots = kv.group.snapshots.all_snapshots().peekable();
     for (next, (slot, value)) in (0..).map(Slot).zip(kv.group.paxos_checker.decisions()) {

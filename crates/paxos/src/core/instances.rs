@@ -192,7 +192,7 @@ impl Paxos {
             return fx
                 .reply_immediately(responder, ForwardReply::NotLeader(self.election.leader()));
         };
-        let is_bounded = !mutants::is_enabled("forwards-wait-unbounded");
+        let is_bounded = !mutants::is_enabled("forwards-pile-up");
         let is_free = leader.can_propose(slot);
         let waiting = &self.instances.forward_responders;
         let is_full =

@@ -46,7 +46,7 @@ sim::mutants! {
     "replica::flow_control::leader_waits_for_its_own_disk" => [leader_outruns_its_disk],
     "replica::flow_control::rejected_heartbeats_do_not_pile_up_behind_a_stalled_disk"
         => [nacks_pile_up],
-    "replica::instances::waiting_forwards_are_bounded" => [forwards_wait_unbounded],
+    "replica::instances::waiting_forwards_are_bounded" => [forwards_pile_up],
     "replica::reads::half_confirmed_read_fails_when_the_leader_is_deposed"
         => [one_peer_confirms_reads],
     "replica::reads::replies_to_an_earlier_ballot_do_not_confirm_a_read"

@@ -80,7 +80,7 @@ fn log_survives_random_faults() {
             |reason| cluster.role_changes.iter().any(|(_, actual)| *actual == reason);
         // In the order of `RARE_STATES`.
         let reached = [
-            cluster.checker.takeovers > 0,
+            cluster.checker.recovered_slots > 0,
             cluster.checker.decisions().any(|(_, value)| *value == Value::Noop),
             cluster.paged_promises > 0,
             cluster.nacks_with_value > 0,

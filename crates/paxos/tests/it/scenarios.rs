@@ -469,7 +469,7 @@ fn chosen_value_survives_leader_changes() {
             let mut scenario =
                 Scenario::with_cluster(seed, cluster_with_short_timeout(), profile.clone());
             depose_leaders(&mut scenario, rounds);
-            recovered += scenario.world.system.checker.takeovers;
+            recovered += scenario.world.system.checker.recovered_slots;
             scenario.finish();
         });
     }

@@ -37,7 +37,7 @@ fn suite_accepts_schemes_and_rejects_broken_partitioners() {
 
 /// Only the first `{...}` counts. If it is empty or not closed, the whole key is hashed.
 #[test]
-fn only_first_closed_nonempty_tag_is_hashed() {
+fn first_tag_is_hashed_unless_empty_or_unclosed() {
     for (key, tag) in [
         ("user/{7}/name", "7"),
         ("{7}", "7"),

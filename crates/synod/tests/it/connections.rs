@@ -87,7 +87,7 @@ async fn idle_clients_lock_out_neither_replicas_nor_operators() {
 }
 
 #[test]
-fn node_with_unread_log_serves_counts_dropped_lines_and_exits() {
+fn unread_stderr_does_not_block_node() {
     let store = TestCluster::unstarted(Topology::Kv);
     let [(_first, first_log), (mut second, _second_log), _third] = NODES.map(|node| {
         let (reader, writer) = UnixStream::pair().unwrap();

@@ -99,7 +99,7 @@ fn transaction_applies_all_steps_or_none() {
     assert_eq!(moved, "ada\t70\nbob\t130\nada\t70");
     store.run_ok("txn run 'if ada is 70' 'if c absent' then 'token fence 7'");
     for (script, exit, message) in [
-        ("add ada -90 0\nadd bob 90", EXIT_REFUSED, "would leave its bounds"),
+        ("add ada -90 0\nadd bob 90", EXIT_REFUSED, "would be out of range"),
         ("if ada is 100\nput bob 0", EXIT_REFUSED, "a condition on `ada` does not hold"),
         ("token fence 6\nput bob 0", EXIT_REFUSED, "fence"),
         ("", EXIT_USAGE, "needs a step"),

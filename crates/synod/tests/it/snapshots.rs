@@ -103,7 +103,7 @@ fn damage_newest_snapshot(store: &TestCluster, node: NodeId) {
 }
 
 #[test]
-fn unfinished_snapshot_survives_neither_failure_nor_start() {
+fn unfinished_snapshot_is_deleted_after_failure_and_on_restart() {
     let mut store = TestCluster::kv();
     let mut operator = Operator::new(&store);
     let [leader, _, node] = operator.leader_first();

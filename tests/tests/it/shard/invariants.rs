@@ -278,7 +278,7 @@ pub(super) fn verify(world: &World<ShardedStore>) -> CodeProbes {
     }
     let mut probes = store.probes.clone();
     for group in store.groups.values() {
-        probes.add("value chosen by a second leader", group.paxos_checker.takeovers);
+        probes.add("value chosen by a second leader", group.paxos_checker.recovered_slots);
     }
     for group in world.view().cores().filter_map(|(_, core)| core.machine().observed()) {
         probes.add("retry answered after a move", group.retries_after_migration);
