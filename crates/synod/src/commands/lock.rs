@@ -92,8 +92,8 @@ pub(crate) struct WithFlags {
 pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliError> {
     match &flags.command {
         LockCommand::Serve(ServeFlags { replica, policy }) => {
-            let (paxos_config, config, storage, network) =
-                replica.open(membership::LOCKS_SERVICE)?;
+            let (paxos_config, config, storage, network) = replica
+                .open(membership::LOCKS_SERVICE, vec![("policy", Some(policy.to_string()))])?;
             let server =
                 lockmgr::server::open(paxos_config, config, storage, network, *policy).await?;
             replica.node.run_until_signal(replica.id, server.with_handle(()), format).await

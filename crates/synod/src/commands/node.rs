@@ -305,14 +305,16 @@ impl ReplicaFlags {
     }
 
     /// Opens the data directory of a single-group node and returns the arguments for starting its
-    /// server.
+    /// server. `settings` are the service's own flags, which the directory notes too.
     pub(crate) fn open(
         &self,
         service: &str,
+        mut settings: Settings,
     ) -> Result<(paxos::Config, Config, Storage, NetworkConfig), CliError> {
         let id = NodeId(self.id);
         let paxos_config = self.paxos_config()?;
-        let storage = self.node.open(id, service, &[Gid::NONE], self.settings())?.remove(0);
+        settings.extend(self.settings());
+        let storage = self.node.open(id, service, &[Gid::NONE], settings)?.remove(0);
         let mut config = Config::new(id);
         let network = self.network_config(storage.seed);
         config.snapshot_bytes = self.snapshot_bytes.unwrap_or(config.snapshot_bytes);
@@ -325,13 +327,15 @@ impl ReplicaFlags {
 }
 
 pub(crate) async fn run_kv(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (paxos_config, config, storage, network) = flags.open(membership::KV_SERVICE)?;
+    let (paxos_config, config, storage, network) =
+        flags.open(membership::KV_SERVICE, Vec::new())?;
     let server = kvpaxos::server::open(paxos_config, config, storage, network).await?;
     flags.node.run_until_signal(flags.id, server.with_handle(()), format).await
 }
 
 pub(crate) async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (paxos_config, config, storage, network) = flags.open(membership::SHARDMASTER_SERVICE)?;
+    let (paxos_config, config, storage, network) =
+        flags.open(membership::SHARDMASTER_SERVICE, Vec::new())?;
     let initial_state =
         shardmaster::ShardMaster::new(shardmaster::Scheme::default(), shardmaster::DEFAULT_SHARDS);
     let server =

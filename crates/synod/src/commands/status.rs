@@ -12,6 +12,7 @@ use net::CallError;
 use paxosrsm::{Codec, RetryingClient, message::NodeStatus};
 use protocol::{Gid, NodeId};
 use serde_json::{Value, json};
+use shardkv::ShardId;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -27,7 +28,9 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit for the read that tests a group. It is long enough for an election.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// The delay between two inspections under `--wait`.
+/// How long a migration may leave a shard unserved before the store counts as not serving.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay between two inspections.
 const WAIT_INTERVAL: Duration = Duration::from_millis(200);
 /// An arbitrary seed for the retries of the clients.
 const SEED: u64 = 1;
@@ -138,7 +141,29 @@ async fn inspect_group<M>(
     (group, result)
 }
 
+/// Inspects a sharded store. Every migration leaves a shard unserved briefly, so the inspection is
+/// repeated until each shard was seen to be served, or until [`HANDOVER_TIMEOUT`].
 async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> Report {
+    let mut served = BTreeSet::new();
+    let (mut groups, mut counts) = inspect_groups(store, &mut served, time_limit).await;
+    let deadline = Instant::now() + time_limit.min(HANDOVER_TIMEOUT);
+    while counts.unserved > 0 && health::of_sharded(&groups, counts).is_serving() {
+        if Instant::now() >= deadline {
+            counts.stuck = counts.unserved;
+            break;
+        }
+        sleep(WAIT_INTERVAL).await;
+        (groups, counts) = inspect_groups(store, &mut served, time_limit).await;
+    }
+    Report::of_groups(health::of_sharded(&groups, counts), &groups, "master")
+}
+
+/// Inspects the shardmaster and each group once, and adds the shards that they serve to `served`.
+async fn inspect_groups(
+    store: &shardkv::Connections,
+    served: &mut BTreeSet<ShardId>,
+    time_limit: Duration,
+) -> (Vec<Group>, ShardCounts) {
     let query = shardmaster::Query::Overview.to_bytes();
     let (master, result) =
         inspect_group(Gid::NONE, store.master().clone(), query, time_limit).await;
@@ -156,7 +181,6 @@ async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> 
         let draining = overview.iter().flat_map(|overview| overview.draining_groups());
         let query = shardkv::Query::Overview.to_bytes();
         let inspect = |gid| inspect_group(gid, store.group(gid, map), query.clone(), time_limit);
-        let mut served = BTreeSet::new();
         for (group, result) in
             join_all(map.groups.keys().copied().chain(draining).map(inspect)).await
         {
@@ -179,7 +203,7 @@ async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> 
         counts.unserved = map.shards().filter(|(shard, _)| !served.contains(shard)).count();
         counts.moving = overview.map(|overview| count_moving(&overview));
     }
-    Report::of_groups(health::of_sharded(&groups, counts), &groups, "master")
+    (groups, counts)
 }
 
 /// Counts the shards whose new owner has not installed the configuration that assigned them.

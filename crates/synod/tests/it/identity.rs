@@ -192,6 +192,20 @@ fn client_learns_the_group_from_one_address() {
 }
 
 #[test]
+fn lock_policy_survives_restart_before_first_election() {
+    let mut locks = TestCluster::unstarted(Topology::Locks);
+    // Each node is killed before the next one starts, so no policy is logged yet.
+    for NodeId(id) in NODES {
+        let flags = format!("--id {id} --data node-{id} --peers {}", locks.peers);
+        let line = format!("lock serve {flags} --bootstrap --policy wait-die");
+        BackgroundProcess::start(&mut locks.command(&line)).wait_for_output("is listening on");
+    }
+    let _nodes = NODES.map(|node| restart(&mut locks, "lock serve", node));
+    locks.run_ok("lock with a -- true");
+    assert_eq!(locks.run_json("lock list")["policy"], "wait-die");
+}
+
+#[test]
 fn quota_survives_restart_with_only_data() {
     let mut host = TestCluster::unstarted(Topology::Kv);
     host.peers.0.retain(|node, _| *node == NODES[0]);

@@ -2,7 +2,10 @@
 
 use paxosrsm::message::NodeStatus;
 use protocol::{Gid, NodeId};
-use synod::commands::status::health::{self, Group, ShardCounts};
+use synod::{
+    commands::status::health::{self, Group, ShardCounts},
+    testbed::processes::Topology,
+};
 
 use crate::{
     harness::{BackgroundProcess, EXIT_CHECK_FAILED, NODES, TestCluster, assert_fails, stdout},
@@ -39,6 +42,7 @@ fn group_is_judged_against_all_voters() {
         ("u", "degraded", "one more failure stops it"),
         ("uud", "degraded", "one more failure stops it"),
         ("uuc", "degraded", "node 3 has no contact with the leader"),
+        ("udc", "degraded", "node 3 has no contact with the leader"),
         ("uuh", "degraded", "the disk of node 3 hangs"),
         ("udh", "not serving: no majority", "the disk of node 3 hangs"),
         ("fuu", "alarm: node 1 is out of space", ""),
@@ -93,6 +97,18 @@ fn nodes_are_listed_while_shardmaster_has_no_majority() {
     for row in ["\nmaster\t1\tunreachable", "\nmaster\t3\t", "\n2\t13\t"] {
         assert!(stdout(&output).contains(row), "{}", stdout(&output));
     }
+}
+
+#[test]
+fn store_does_not_serve_while_its_group_cannot_learn_its_shards() {
+    let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1]]));
+    let _nodes = [11, 12, 13].map(|id| {
+        store.kill(NodeId(id)).unwrap();
+        let line = format!("shard --data node-{id} --master 1=127.0.0.1:1");
+        BackgroundProcess::start(&mut store.command(&line))
+    });
+    store.run_ok(&format!("cluster join --group 1 --peers {}", store.members(Gid(1))));
+    store.wait_for_status("not serving: no group serves 256 of the shards");
 }
 
 #[test]

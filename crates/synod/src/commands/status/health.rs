@@ -142,8 +142,13 @@ impl Group {
         let not_asked = self.not_asked();
         let up_at_most = self.count_up() + not_asked.len();
         let count = format!("{} of {} nodes up", self.count_up(), self.voters().len());
+        // A node that cannot connect to the leader still votes if the leader can connect to it.
+        // A successful read proves enough such votes, but says nothing about disks.
+        let with_working_disk = self.replicas().filter(|replica| !replica.is_disk_stalled).count();
+        let voting_at_most =
+            if self.can_read { with_working_disk + not_asked.len() } else { up_at_most };
         let (state, text) = match self.leader() {
-            _ if up_at_most < self.majority() => {
+            _ if voting_at_most < self.majority() => {
                 (State::NotServing, format!("no majority, {count}"))
             }
             None => (State::NotServing, format!("no leader, {count}")),
@@ -179,6 +184,8 @@ pub struct ShardCounts {
     pub lost: usize,
     /// The shards that no group was seen to serve. This happens briefly in every migration.
     pub unserved: usize,
+    /// The shards that stayed unserved for longer than a migration needs, with all groups up.
+    pub stuck: usize,
     /// The shards that their new owner has not installed yet, if the shardmaster has replied.
     pub moving: Option<usize>,
 }
@@ -201,6 +208,11 @@ pub fn of_sharded(groups: &[Group], shards: ShardCounts) -> Health {
     }
     if shards.unassigned > 0 {
         findings.push((State::NotServing, format!("{} shards have no group", shards.unassigned)));
+    }
+    if shards.stuck > 0 {
+        let hint = "check that the groups can reach the shardmaster and each other";
+        let text = format!("no group serves {} of the shards: {hint}", shards.stuck);
+        findings.push((State::NotServing, text));
     }
     if shards.lost > 0 {
         let hint = "start its nodes with their original --data";
