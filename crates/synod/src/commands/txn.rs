@@ -18,7 +18,7 @@ use crate::{
     flags::{Format, StoreFlags, StoreKind},
     line_editor::split_commands,
     output::{self, row},
-    store::{Connections, StoreAddr},
+    store::StoreAddr,
 };
 
 /// The arguments of `synod txn`.
@@ -83,7 +83,7 @@ pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError
         TxnCommand::Resolve { handle } => {
             print_status(handle, client.resolve(handle).await?, format)
         }
-        TxnCommand::Pending => print_pending(client, &store_addr, format).await,
+        TxnCommand::Pending => print_pending(client, format).await,
     }
 }
 
@@ -230,26 +230,9 @@ fn print_status(
 }
 
 /// Prints the prepared transactions of each group that answers.
-async fn print_pending(
-    client: &Client,
-    store_addr: &StoreAddr,
-    format: Format,
-) -> Result<(), CliError> {
+async fn print_pending(client: &Client, format: Format) -> Result<(), CliError> {
     let store = client.store();
-    let mut map = store.latest_map().await?;
-    // A group that has left holds transactions while it is draining. After that it may be down.
-    let seed = std::process::id().into();
-    if !map.removed.is_empty()
-        && let Connections::Shard(connections) = store_addr.connect(seed)
-    {
-        let mut master = shardmaster::Client::new(connections.master().clone(), seed);
-        master.timeout = store.timeout;
-        if let Ok(overview) = master.overview().await {
-            let draining = overview.draining_groups();
-            map.removed.retain(|gid, _| draining.contains(gid));
-        }
-    }
-    let gids = BTreeSet::from_iter(map.groups.into_keys().chain(map.removed.into_keys()));
+    let gids = BTreeSet::from_iter(store.serving_groups().await?);
     let (mut rows, mut silent) = (Vec::new(), Vec::new());
     let query = |gid| {
         let (store, request) = (store.clone(), ShardRequest::GroupQuery(gid, Query::PreparedTxns));
