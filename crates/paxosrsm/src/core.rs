@@ -127,10 +127,10 @@ impl<C: Consensus, M: StateMachine> Replica<C, M> {
         Self::with_application(config, consensus, restored.map(TypedApplication::boxed))
     }
 
-    /// Returns the state machine.
+    /// Returns the state machine, or `None` while a downloaded snapshot is being decoded.
     #[must_use]
-    pub fn machine(&self) -> &M {
-        &self.application.machine
+    pub fn machine(&self) -> Option<&M> {
+        self.application.machine.as_ref()
     }
 }
 
@@ -241,6 +241,12 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         responders: Vec<Option<Responder>>,
         fx: &mut Effects<Self>,
     ) {
+        if let Some(backlog) = &mut self.downloader.backlog {
+            for responder in responders.into_iter().flatten() {
+                fx.reply_immediately(responder, RequestError::OutcomeUnknown);
+            }
+            return backlog.push((index, value));
+        }
         assert!(
             index == self.applied || mutants::is_enabled("commits-across-a-gap"),
             "consensus left a gap: it committed {index:?}, but {:?} is next",
@@ -294,6 +300,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             if request.is_command { paxos::Request::Propose } else { paxos::Request::ReadIndex };
         let admitted = match self.consensus.leader() {
             Some(leader) if leader == self.config.me => {
+                if self.downloader.is_decoding() {
+                    return fx.reply_immediately(responder, RequestError::Busy);
+                }
                 if request.is_command
                     && let Err(error) = self.check_space(&request.bytes)
                 {
@@ -529,6 +538,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Answers a query from the current state.
     fn run_query(&mut self, responder: Responder, query: &Bytes, fx: &mut Effects<Self>) {
+        if self.downloader.is_decoding() {
+            return fx.reply_immediately(responder, RequestError::NotLeader(None));
+        }
         if let Some((responder, result)) = self.application.query(responder, query) {
             self.read_queue.result_bytes += result.as_ref().map_or(0, Bytes::len);
             Self::send_result((responder, result), fx);
@@ -540,8 +552,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 const NEXT_STEP_DELAY: Duration = Duration::from_micros(1);
 
 impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+    /// Returns whether this replica leads, and has a state to serve requests from.
     fn is_leader(&self) -> bool {
-        self.consensus.leader() == Some(self.config.me)
+        self.consensus.leader() == Some(self.config.me) && !self.downloader.is_decoding()
     }
 
     /// Notifies the scheduler of a change of leadership, and redirects queued clients on step-down.

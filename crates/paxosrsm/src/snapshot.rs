@@ -88,9 +88,9 @@ pub enum Job {
     WriteChunk(ChunkRequest, Bytes),
     /// Removes the unfinished file of the download with this index.
     Discard(Index),
-    /// Verifies a complete download, makes it durable and decodes it. Ends with `Restored`,
-    /// `Damaged` or `Failed`.
-    Restore {
+    /// Verifies a complete download, makes it durable and removes older snapshots. Ends with
+    /// `Verified`, `Damaged` or `Failed`.
+    Verify {
         /// The index of the snapshot.
         upto: Index,
         /// The one older snapshot to keep.
@@ -98,8 +98,9 @@ pub enum Job {
     },
     /// Hashes the state at this index. Ends with `Hashed`.
     Hash(Index, LazySnapshot),
-    /// Frees a state machine that is no longer used.
-    Free(AnyMachine),
+    /// Frees the old state machine, and then decodes the verified snapshot with this index. Ends
+    /// with `Restored`. A failure stops the node, because the replica has no state left.
+    Decode(Index, AnyMachine),
 }
 
 /// The result of a [`Job`].
@@ -107,11 +108,13 @@ pub enum Job {
 pub enum JobResult {
     /// The snapshot with this index and this size in bytes is durable.
     Saved(Index, u64),
+    /// The downloaded snapshot with this index and this size in bytes is intact and durable.
+    Verified(Index, u64),
     /// The downloaded snapshot with this index is durable and decoded.
     Restored(Index, RestoredState),
     /// The downloaded snapshot with this index was corrupt, and was removed.
     Damaged(Index),
-    /// The snapshot with this index could not be saved or restored.
+    /// The snapshot with this index could not be saved or verified.
     Failed(Index),
     /// The id from the job and, unless the read failed, the size of the snapshot and the chunk.
     ChunkLoaded(u64, Option<(u64, Bytes)>),

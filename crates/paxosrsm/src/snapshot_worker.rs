@@ -67,14 +67,14 @@ impl SnapshotWorker {
     async fn execute(&self, job: Job) -> io::Result<Option<JobResult>> {
         let SnapshotExecutor::Task(wait_for_disk) = &self.executor else {
             let worker = self.clone();
-            return Ok(tokio::task::spawn_blocking(move || worker.run(job)).await?);
+            return tokio::task::spawn_blocking(move || worker.run(job)).await?;
         };
         let result = self.run(job);
         wait_for_disk().await;
-        Ok(result)
+        result
     }
 
-    fn run(&self, job: Job) -> Option<JobResult> {
+    fn run(&self, job: Job) -> io::Result<Option<JobResult>> {
         let (store, group) = (&self.snapshots, self.stream.0);
         let id = |upto: Index| SnapshotId { stream: self.stream, index: upto.0 };
         let log = |action: &'static str, upto: Index| {
@@ -87,7 +87,7 @@ impl SnapshotWorker {
             let removed = store.retain(self.stream, &|index| index >= upto.0 || index == keep.0);
             drop(removed.inspect_err(log("clean up after", upto)));
         };
-        Some(match job {
+        Ok(Some(match job {
             Job::Save { upto, keep, payload } => store
                 .save(&id(upto), payload.into_payload())
                 .inspect(|size| finish("wrote", upto, keep, *size))
@@ -105,11 +105,11 @@ impl SnapshotWorker {
                 let written = store.write_chunk(&id(upto), offset, &bytes);
                 JobResult::ChunkWritten(written.inspect_err(log("download", upto)).is_ok())
             }
-            Job::Restore { upto, keep } => {
-                match self.restore(&id(upto)).inspect_err(log("install", upto)) {
-                    Ok((size, state)) => {
-                        finish("installed", upto, keep, size);
-                        JobResult::Restored(upto, state)
+            Job::Verify { upto, keep } => {
+                match store.finish(&id(upto)).inspect_err(log("install", upto)) {
+                    Ok(size) => {
+                        finish("downloaded", upto, keep, size);
+                        JobResult::Verified(upto, size)
                     }
                     Err(e) if e.kind() == io::ErrorKind::InvalidData => JobResult::Damaged(upto),
                     Err(_) => JobResult::Failed(upto),
@@ -120,20 +120,17 @@ impl SnapshotWorker {
             }
             Job::Discard(upto) => {
                 drop(store.discard(&id(upto)).inspect_err(log("discard", upto)));
-                return None;
+                return Ok(None);
             }
-            Job::Free(_) => return None,
-        })
-    }
-
-    /// Makes a download durable, and only then decodes it. If the old and the new state do not both
-    /// fit in memory and the node is killed, it restarts from the new snapshot.
-    fn restore(&self, id: &SnapshotId) -> io::Result<(u64, RestoredState)> {
-        let size = self.snapshots.finish(id)?;
-        let Some(state) = self.snapshots.read(id, self.decoder)? else {
-            self.snapshots.retain(self.stream, &|index| index != id.index)?;
-            return Err(io::Error::other("the peer runs another version of this program"));
-        };
-        Ok((size, RestoredState::once(state)))
+            Job::Decode(upto, old_machine) => {
+                drop(old_machine);
+                let state =
+                    store.read(&id(upto), self.decoder).inspect_err(log("install", upto))?;
+                let reason = "cannot decode a peer's snapshot: run the same version on all nodes";
+                let state = state.ok_or_else(|| io::Error::other(reason))?;
+                tracing::info!(group, upto = upto.0, bytes = state.size, "installed a snapshot");
+                JobResult::Restored(upto, RestoredState::once(state))
+            }
+        }))
     }
 }

@@ -162,7 +162,7 @@ impl ReplicaGroup {
         let issuer = (node, hosts.incarnations[&node]);
         let (delay, queue) = match output {
             Output::Job(job) => {
-                if matches!(job, Job::Save { .. } | Job::Restore { .. }) {
+                if matches!(job, Job::Save { .. } | Job::Verify { .. } | Job::Decode(..)) {
                     self.checker.on_save(node);
                 }
                 self.snapshots.submit(issuer, job, &self.params, &mut io.rng)
@@ -202,6 +202,7 @@ impl ReplicaGroup {
                 let Some(result) = result else { return };
                 let request_id = match result {
                     JobResult::Saved(upto, _)
+                    | JobResult::Verified(upto, _)
                     | JobResult::Restored(upto, _)
                     | JobResult::Damaged(upto)
                     | JobResult::Failed(upto) => SAVED_REQUEST_ID_BASE + upto.0,
@@ -292,7 +293,10 @@ impl ReplicaGroup {
     pub fn check_quiescent<M: StateMachine>(&self, view: &View<'_, Node<M>>) -> CheckResult {
         let id = self.leader(view);
         let leader = id.and_then(|id| view.core(id)).ok_or("a group has no leader")?;
-        let state = |core: &Node<M>| (core.applied_hash(), core.machine().snapshot().into_bytes());
+        let state = |core: &Node<M>| {
+            let machine = core.machine().ok_or("a replica is decoding a snapshot");
+            machine.map(|machine| (core.applied_hash(), machine.snapshot().into_bytes()))
+        };
         for node in &self.members {
             let core = view.core(*node).ok_or("a replica is down")?;
             let status = core.consensus().status();
@@ -303,7 +307,7 @@ impl ReplicaGroup {
                 return Err(format!("{node} has not caught up with the leader"));
             }
             assert!(
-                state(core) == state(leader),
+                state(core)? == state(leader)?,
                 "deterministic apply: the state of {node} differs from the leader's"
             );
         }

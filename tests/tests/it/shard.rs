@@ -171,14 +171,14 @@ impl ShardedStore {
     /// configurations.
     fn check_migration(&mut self, node: NodeId, core: &Node) -> CheckResult {
         let (gid, upto) = (gid_of(node), core.applied());
-        if let Some(master) = core.machine().master() {
+        let Some(machine) = core.machine() else { return Ok(()) };
+        if let Some(master) = machine.master() {
             let first_new = self.maps.keys().next_back().map_or(0, |num| num.0 + 1);
             let new = (first_new..=master.latest().num.0).map(shardkv::ConfigNum);
             self.maps.extend(new.filter_map(|num| Some((num, master.map(num)?.clone()))));
             return Ok(());
         }
-        let (Some(group), Some(observed)) = (core.machine().group(), core.machine().observed())
-        else {
+        let (Some(group), Some(observed)) = (machine.group(), machine.observed()) else {
             return Ok(());
         };
         self.migration_checker.check_transfers(gid, observed)?;
@@ -195,7 +195,7 @@ impl SystemUnderTest for ShardedStore {
         self.hosts.on_start(node, &mut self.probes);
         self.leaders.remove(&node);
         let core = self.recover_node(node, seed, records);
-        if let Some(group) = core.machine().group()
+        if let Some(group) = core.machine().and_then(Machine::group)
             && group.owned().any(|(_, owned)| !owned.phase.is_serving() && !owned.shard.is_empty())
         {
             self.probes.hit("snapshot restored with a partially received shard");
@@ -219,7 +219,7 @@ impl SystemUnderTest for ShardedStore {
 
     fn describe(&self, _: NodeId, core: &Node) -> String {
         let status = Consensus::status(core.consensus());
-        let group = core.machine().group().map(|group| {
+        let group = core.machine().and_then(Machine::group).map(|group| {
             let owned: Vec<String> = group
                 .owned()
                 .map(|(shard, owned)| format!("{} {:?}", shard.0, owned.phase))
@@ -232,7 +232,10 @@ impl SystemUnderTest for ShardedStore {
                 .collect();
             format!("; {}: {owned:?}, retired {retired:?}", group.map().num)
         });
-        let newest = core.machine().master().map(|master| format!("; {}", master.latest().num));
+        let newest = core
+            .machine()
+            .and_then(Machine::master)
+            .map(|master| format!("; {}", master.latest().num));
         let applied = core.applied().0;
         let details = group.or(newest).unwrap_or_default();
         format!("{} in {}, applied {applied}{details}", status.role, status.ballot)
@@ -314,7 +317,11 @@ impl SystemUnderTest for ShardedStore {
                 if self.migration_checker.is_sending(gid) {
                     self.probes.hit("leader replaced while sending a shard");
                 }
-                if core.machine().group().is_some_and(|group| !group.prepared().is_empty()) {
+                if core
+                    .machine()
+                    .and_then(Machine::group)
+                    .is_some_and(|group| !group.prepared().is_empty())
+                {
                     self.probes.hit("leader replaced with a prepared transaction");
                 }
             }

@@ -63,7 +63,14 @@ impl Harness {
 
     /// Returns the holder of `k` and its token.
     fn holder(&self) -> (u64, Option<Token>) {
-        let lock = self.driver.core().machine().state().inspect(&"k".into()).expect("a held lock");
+        let lock = self
+            .driver
+            .core()
+            .machine()
+            .unwrap()
+            .state()
+            .inspect(&"k".into())
+            .expect("a held lock");
         (lock.holders[0].owner.client, lock.holders[0].token)
     }
 

@@ -95,7 +95,7 @@ impl<'a, C: Consensus> Harness<'a, C> {
     }
 
     pub(super) fn applied_commands(&self, id: NodeId) -> &[Bytes] {
-        &self.replica(id).machine().0
+        self.replica(id).machine().map_or(&[], |recorder| &recorder.0)
     }
 
     pub(super) fn newest_snapshot(&self, id: NodeId) -> Option<Index> {

@@ -26,9 +26,13 @@ impl MemoryWorker {
                 self.store(upto, keep, to_file(upto, payload));
                 JobResult::Saved(upto, self.files[&upto].len() as u64)
             }
-            Job::Restore { upto, keep } => {
+            Job::Verify { upto, keep } => {
                 let file = Bytes::from(std::mem::take(&mut self.download));
-                self.store(upto, keep, file.clone());
+                self.store(upto, keep, file);
+                JobResult::Verified(upto, self.files[&upto].len() as u64)
+            }
+            Job::Decode(upto, _) => {
+                let file = self.files[&upto].clone();
                 // A simulation may deliver the result to two copies of the replica.
                 let decode = move || Restored::<M>::from_snapshot(&file).map(Restored::into_any);
                 JobResult::Restored(upto, RestoredState(Arc::new(decode)))
@@ -51,7 +55,7 @@ impl MemoryWorker {
             Job::Hash(applied, state) => {
                 JobResult::Hashed(Digest { applied, state_hash: state.into_hash() })
             }
-            Job::Discard(_) | Job::Free(_) => return None,
+            Job::Discard(_) => return None,
         })
     }
 

@@ -13,6 +13,8 @@ use crate::{
     state_machine::fingerprint,
 };
 
+const NO_MACHINE: &str = "the state machine is not used while a snapshot is decoded";
+
 /// A responder and its encoded result, which is `None` if the request could not be decoded.
 pub(super) type Completion = (Responder, Option<Bytes>);
 
@@ -37,8 +39,10 @@ pub trait Application {
     fn snapshot(&self) -> LazySnapshot;
     fn take_freed_bytes(&mut self) -> u64;
     fn decoder(&self) -> Decoder;
-    /// Exchanges the state machine with `other`, which the decoder has produced.
-    fn swap_machine(&mut self, other: &mut AnyMachine);
+    /// Removes the state machine. No request may be passed in until `set_machine` is called.
+    fn take_machine(&mut self) -> AnyMachine;
+    /// Installs a state machine that the decoder has produced.
+    fn set_machine(&mut self, machine: AnyMachine);
     fn tick(&mut self, now: Time);
     fn deadline(&self) -> Option<Time>;
     fn on_leader_start(&mut self);
@@ -51,7 +55,8 @@ pub trait Application {
 /// The [`Application`] of a state machine whose type is known.
 #[derive(Debug)]
 pub struct TypedApplication<M: StateMachine> {
-    pub(super) machine: M,
+    /// `None` while a downloaded snapshot is being decoded.
+    pub(super) machine: Option<M>,
     scheduler: M::Scheduler,
     /// A reused buffer for the encoding of the latest response.
     response: Vec<u8>,
@@ -59,13 +64,17 @@ pub struct TypedApplication<M: StateMachine> {
 
 impl<M: StateMachine> TypedApplication<M> {
     pub(crate) fn boxed(machine: M) -> Box<Self> {
-        Box::new(Self { machine, scheduler: M::Scheduler::default(), response: Vec::new() })
+        Box::new(Self {
+            machine: Some(machine),
+            scheduler: M::Scheduler::default(),
+            response: Vec::new(),
+        })
     }
 }
 
 impl<M: StateMachine> Application for TypedApplication<M> {
     fn cached_response(&self, command: &Bytes) -> Option<Bytes> {
-        Some(self.machine.cached_response(command)?.to_bytes())
+        Some(self.machine.as_ref()?.cached_response(command)?.to_bytes())
     }
 
     fn allows_stale_read(&self, query: &Bytes) -> bool {
@@ -73,7 +82,8 @@ impl<M: StateMachine> Application for TypedApplication<M> {
     }
 
     fn needs_space(&self, command: &Bytes) -> bool {
-        M::Command::decode(command).is_some_and(|command| self.machine.needs_space(&command))
+        let machine = self.machine.as_ref().expect(NO_MACHINE);
+        M::Command::decode(command).is_some_and(|command| machine.needs_space(&command))
     }
 
     fn admit(
@@ -81,9 +91,10 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         responder: Responder,
         request: ClientRequest,
     ) -> Option<(Responder, Bytes)> {
+        let machine = self.machine.as_ref().expect(NO_MACHINE);
         match request.is_command {
-            true => self.scheduler.on_command(&self.machine, responder, request.bytes),
-            false => self.scheduler.on_query(&self.machine, responder, request.bytes),
+            true => self.scheduler.on_command(machine, responder, request.bytes),
+            false => self.scheduler.on_query(machine, responder, request.bytes),
         }
     }
 
@@ -94,51 +105,59 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         hash: &mut u64,
     ) -> Option<Completion> {
         let Some(decoded) = M::Command::decode(command) else { return Some((responder?, None)) };
-        let response = self.machine.apply(decoded);
+        let machine = self.machine.as_mut().expect(NO_MACHINE);
+        let response = machine.apply(decoded);
         if !mutants::is_enabled("hash-ignores-responses") {
             self.response.clear();
             response.encode(&mut self.response);
             *hash = fingerprint(*hash, &self.response);
         }
         let (responder, response) =
-            self.scheduler.on_applied(&self.machine, responder?, command, response)?;
+            self.scheduler.on_applied(machine, responder?, command, response)?;
         Some((responder, Some(response.to_bytes())))
     }
 
     fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion> {
         let Some(decoded) = M::Query::decode(query) else { return Some((responder, None)) };
-        let result = self.machine.query(decoded);
+        let machine = self.machine.as_ref().expect(NO_MACHINE);
+        let result = machine.query(decoded);
         let (responder, result) =
-            self.scheduler.on_query_result(&self.machine, responder, query, result)?;
+            self.scheduler.on_query_result(machine, responder, query, result)?;
         Some((responder, Some(result.to_bytes())))
     }
 
     fn snapshot(&self) -> LazySnapshot {
-        self.machine.snapshot()
+        self.machine.as_ref().expect(NO_MACHINE).snapshot()
     }
 
     fn take_freed_bytes(&mut self) -> u64 {
-        self.machine.take_freed_bytes()
+        self.machine.as_mut().map_or(0, M::take_freed_bytes)
     }
 
     fn decoder(&self) -> Decoder {
         |header, input| Restored::<M>::read(header, input).map(Restored::into_any)
     }
 
-    fn swap_machine(&mut self, other: &mut AnyMachine) {
-        std::mem::swap(&mut self.machine, other.downcast_mut().expect("the types are the same"));
+    fn take_machine(&mut self) -> AnyMachine {
+        Box::new(self.machine.take().expect(NO_MACHINE))
+    }
+
+    fn set_machine(&mut self, machine: AnyMachine) {
+        self.machine = Some(*machine.downcast().expect("the types are the same"));
     }
 
     fn tick(&mut self, now: Time) {
-        self.scheduler.tick(now, &self.machine);
+        if let Some(machine) = &self.machine {
+            self.scheduler.tick(now, machine);
+        }
     }
 
     fn deadline(&self) -> Option<Time> {
-        self.scheduler.deadline()
+        self.machine.as_ref().and(self.scheduler.deadline())
     }
 
     fn on_leader_start(&mut self) {
-        self.scheduler.on_leader_start(&self.machine);
+        self.scheduler.on_leader_start(self.machine.as_ref().expect(NO_MACHINE));
     }
 
     fn on_leader_stop(&mut self) -> Vec<Responder> {

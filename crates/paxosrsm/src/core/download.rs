@@ -2,18 +2,20 @@
 //!
 //! Chunks go straight to a file. A failed call pauses the download until the consensus core repeats
 //! `NeedSnapshot`. Snapshots with the same index are identical, so the download can resume at any
-//! peer. The state is replaced only after the file is verified and durable.
+//! peer. Once the file is verified and durable, the old state is freed, and only then is the new one
+//! decoded. In between, the replica votes and forwards requests, but applies and evaluates nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
+use paxos::Value;
 use protocol::{CallId, Effects, NodeId, Responder, Time, mutants};
 
 use super::{Application, ReplicaCore};
 use crate::{
-    consensus::{Consensus, Index},
+    consensus::{Consensus, Index, RequestError},
     message::{ChunkRequest, MAX_CHUNK_BYTES, Output, Request, SnapshotChunk},
     snapshot::{Job, RestoredState},
 };
@@ -37,6 +39,8 @@ pub(super) struct Downloader {
     unwritten: usize,
     /// For each peer, the snapshot to avoid and until when.
     rejected: BTreeMap<NodeId, (Index, Time)>,
+    /// Set while a snapshot is being decoded: the entries that were committed in the meantime.
+    pub(super) backlog: Option<Vec<(Index, Value)>>,
 }
 
 #[derive(Debug, Default)]
@@ -65,11 +69,15 @@ enum Phase {
     #[default]
     Running,
     Paused,
-    /// All chunks are written, and the snapshot worker is decoding them.
+    /// All chunks are written, and the snapshot worker is verifying or decoding them.
     Restoring,
 }
 
 impl Downloader {
+    pub(super) fn is_decoding(&self) -> bool {
+        self.backlog.is_some()
+    }
+
     pub(super) fn is_restoring(&self) -> bool {
         self.download.as_ref().is_some_and(|download| download.phase == Phase::Restoring)
     }
@@ -120,7 +128,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.continue_download(now, fx);
     }
 
-    /// Fills the window with chunk requests. Once all chunks are written, starts the restore job.
+    /// Fills the window with chunk requests. Once all chunks are written, has the file verified.
     fn continue_download(&mut self, now: Time, fx: &mut Effects<Self>) {
         let unwritten = self.downloader.unwritten;
         let Some(download @ Download { phase: Phase::Running, .. }) = &mut self.downloader.download
@@ -143,7 +151,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if download.calls.is_empty() && unwritten == 0 {
             download.phase = Phase::Restoring;
             let keep = self.snapshots.intact();
-            fx.output_immediately(Output::Job(Job::Restore { upto, keep }));
+            fx.output_immediately(Output::Job(Job::Verify { upto, keep }));
         }
     }
 
@@ -227,7 +235,26 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
     }
 
-    /// Replaces the state with a downloaded one, unless the replica has caught up in the meantime.
+    /// Gives up the old state for a durable download, unless the replica has caught up by now.
+    pub(super) fn on_download_verified(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        upto: Index,
+        size: u64,
+        fx: &mut Effects<Self>,
+    ) {
+        if upto <= self.applied {
+            self.downloader.download = None;
+            self.snapshots.on_durable(upto, size);
+            return self.request_consensus(now, responder, paxos::Request::Compact(upto), fx);
+        }
+        self.downloader.backlog = Some(Vec::new());
+        fx.output_immediately(Output::Job(Job::Decode(upto, self.application.take_machine())));
+        fx.reply_immediately(responder, RequestError::Busy);
+    }
+
+    /// Installs a decoded state, and applies the later entries that are already committed.
     pub(super) fn install(
         &mut self,
         now: Time,
@@ -235,21 +262,24 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         state: &RestoredState,
         fx: &mut Effects<Self>,
     ) {
-        let mut restored = (state.0)().expect("a restored state is reported once");
+        let restored = (state.0)().expect("a restored state is reported once");
         let upto = restored.applied;
         self.downloader.download = None;
         self.snapshots.on_durable(upto, restored.size);
-        let request = if upto > self.applied {
-            self.application.swap_machine(&mut restored.machine);
-            (self.applied, self.applied_hash) = (upto, restored.applied_hash);
-            self.recent_hashes.clear();
-            self.space.on_snapshot_installed();
-            fx.output_immediately(Output::SnapshotInstalled(upto));
-            paxos::Request::Install(upto)
-        } else {
-            paxos::Request::Compact(upto)
-        };
-        fx.output_immediately(Output::Job(Job::Free(restored.machine)));
-        self.request_consensus(now, responder, request, fx);
+        self.application.set_machine(restored.machine);
+        (self.applied, self.applied_hash) = (upto, restored.applied_hash);
+        self.recent_hashes.clear();
+        self.space.on_snapshot_installed();
+        fx.output_immediately(Output::SnapshotInstalled(upto));
+        let backlog = self.downloader.backlog.take().expect("a snapshot was being decoded");
+        let has_caught_up = backlog.last().is_some_and(|(index, _)| index.0 + 1 >= upto.0);
+        for (index, value) in backlog.into_iter().filter(|(index, _)| *index >= upto) {
+            self.apply(index, value, Vec::new(), fx);
+        }
+        // A leader's scheduler must be running before `Install` releases entries and reads.
+        self.application.tick(now);
+        self.check_leadership(fx);
+        let request = if has_caught_up { paxos::Request::Compact } else { paxos::Request::Install };
+        self.request_consensus(now, responder, request(upto), fx);
     }
 }

@@ -142,7 +142,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// Handles a report of the snapshot worker.
     ///
     /// The worker ignores the reply, but tests inspect it. If the reported snapshot truncates the
-    /// log, the consensus core replies. For a failed or superseded snapshot, the reply is `Busy`.
+    /// log, the consensus core replies. For any other snapshot, the reply is `Busy`.
     pub(super) fn on_job_done(
         &mut self,
         now: Time,
@@ -165,6 +165,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             }
             JobResult::Failed(_) => self.reject_download(now, fx),
             JobResult::Damaged(_) => self.on_download_damaged(now, fx),
+            JobResult::Verified(upto, size) => {
+                return self.on_download_verified(now, responder, upto, size, fx);
+            }
             JobResult::Restored(_, state) => return self.install(now, responder, &state, fx),
             JobResult::ChunkLoaded(id, chunk) => return self.on_chunk_loaded(now, id, chunk, fx),
             JobResult::ChunkWritten(is_ok) => return self.on_chunk_written(now, is_ok, fx),
@@ -270,7 +273,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Asks the snapshot worker to hash the state. Concurrent requests share one result.
     pub(super) fn on_digest_request(&mut self, responder: Responder, fx: &mut Effects<Self>) {
-        if self.snapshots.digest_requests.len() >= MAX_DIGEST_REQUESTS {
+        if self.snapshots.digest_requests.len() >= MAX_DIGEST_REQUESTS
+            || self.downloader.is_decoding()
+        {
             return fx.reply_immediately(responder, RequestError::Busy);
         }
         if self.snapshots.digest_requests.is_empty() {

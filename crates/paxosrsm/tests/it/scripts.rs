@@ -92,7 +92,7 @@ impl Runner for Harness {
                 self.node.call(None, Request::JobDone(JobResult::Saved(applied, size)));
             }
             "restore" => *self = Self::start(restored?),
-            "state" => return Ok(format!("{:?}", self.node.core().machine().machine())),
+            "state" => return Ok(format!("{:?}", self.node.core().machine().unwrap().machine())),
             name => return Err(format!("invalid command {name}").into()),
         }
         Ok(self.take_events())

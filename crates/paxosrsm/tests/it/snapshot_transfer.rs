@@ -96,6 +96,20 @@ impl Follower {
         count
     }
 
+    /// Downloads the peers' snapshot, and reports the file as verified.
+    fn start_decoding(&mut self) {
+        self.offer_snapshot();
+        while self.round_trip() > 0 {}
+        self.report(JobResult::Verified(UPTO, TOTAL));
+    }
+
+    /// Reports the peers' snapshot as decoded. Its state holds no commands.
+    fn finish_decoding(&mut self) {
+        let initial = Restored::initial(CommandRecorder::default());
+        let state = Restored { applied: UPTO, size: TOTAL, ..initial }.into_any();
+        self.report(JobResult::Restored(UPTO, RestoredState::once(state)));
+    }
+
     fn take_last_job(&mut self) -> Option<Job> {
         let to_job = |output| if let Output::Job(job) = output { Some(job) } else { None };
         self.0.outputs.drain(..).rev().find_map(to_job)
@@ -144,7 +158,7 @@ fn busy_peer_only_pauses_download() {
     node.offer_snapshot();
     chunks += (0..TOTAL).map(|_| node.round_trip()).sum::<usize>();
     assert_eq!(chunks as u64, TOTAL, "no chunk is sent twice");
-    assert!(matches!(node.take_last_job(), Some(Job::Restore { upto: UPTO, .. })));
+    assert!(matches!(node.take_last_job(), Some(Job::Verify { upto: UPTO, .. })));
 }
 
 #[test]
@@ -201,11 +215,47 @@ fn log_is_kept_for_downloading_peer() {
 fn installed_snapshot_resets_size_estimate() {
     let mut node = Follower::new();
     node.answer_fetch(Index(0), Index(5));
-    node.offer_snapshot();
-    while node.round_trip() > 0 {}
-    let initial = Restored::initial(CommandRecorder::default());
-    let state = Restored { applied: UPTO, size: TOTAL, ..initial }.into_any();
-    node.report(JobResult::Restored(UPTO, RestoredState::once(state)));
+    node.start_decoding();
+    node.finish_decoding();
     let Some(Reply::Status(status)) = node.0.call(None, Request::Status) else { panic!() };
     assert_eq!(status.replica.state_bytes, TOTAL);
+}
+
+#[test]
+fn old_state_is_given_up_before_decoding() {
+    let mut node = Follower::new();
+    node.answer_fetch(Index(0), Index(5));
+    node.start_decoding();
+    let Some(Job::Decode(UPTO, old)) = node.take_last_job() else { panic!("nothing is decoded") };
+    assert_eq!(old.downcast::<CommandRecorder>().unwrap().0.len(), 5);
+    assert!(node.0.core().machine().is_none());
+
+    assert_eq!(node.0.call(None, Request::Digest), Some(RequestError::Busy.into()));
+    node.0.call(None, Request::Snapshot { covering: Index(5) });
+    assert!(node.take_last_job().is_none(), "there is no state to hash or save");
+    node.0.call(None, Request::command("b".into()));
+    assert!(node.0.sent.iter().any(|sent| matches!(sent, (LEADER, _, Request::Client(_)))));
+}
+
+#[test]
+fn entries_committed_during_decoding_are_applied_once() {
+    for (end, later_entries) in [(9, 0), (10, 0), (13, 3)] {
+        let mut node = Follower::new();
+        node.start_decoding();
+        node.answer_fetch(Index(0), Index(end));
+        node.finish_decoding();
+        assert_eq!(node.0.core().machine().unwrap().0.len() as u64, later_entries);
+        assert_eq!((node.0.core().applied().0, node.floor()), (UPTO.0 + later_entries, UPTO.0));
+    }
+}
+
+#[test]
+fn replica_that_catches_up_during_verification_keeps_its_state() {
+    let mut node = Follower::new();
+    node.offer_snapshot();
+    while node.round_trip() > 0 {}
+    node.answer_fetch(Index(0), UPTO);
+    node.report(JobResult::Verified(UPTO, TOTAL));
+    assert!(node.0.core().machine().is_some());
+    assert_eq!(node.floor(), UPTO.0);
 }

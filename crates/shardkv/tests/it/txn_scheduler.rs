@@ -71,7 +71,7 @@ fn blocked_reads_run_between_decision_and_next_prepare() {
     leader.prepare(2, "0a");
     let reads = [(); 50].map(|()| leader.read(&["0a"]));
     leader.commit(1);
-    assert_eq!(leader.0.core().machine().prepared(), [id(1, 2)].into());
+    assert_eq!(leader.0.core().machine().unwrap().prepared(), [id(1, 2)].into());
     let found = ReadResult { value: Some(b("x")), version: Version(1) };
     for read in reads {
         assert_eq!(leader.take_result(read), Some(QueryResult::Read(vec![found.clone()])));
@@ -103,7 +103,7 @@ fn retried_write_goes_before_younger_writes() {
     leader.send(&exec_command(id(2, 3), 1, append("0a", " young")));
     leader.send(&old);
     leader.commit(1);
-    assert_eq!(value(leader.0.core().machine(), "0a"), Some(b("x old young")));
+    assert_eq!(value(leader.0.core().machine().unwrap(), "0a"), Some(b("x old young")));
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn slow_clock_does_not_win_conflict() {
     assert_eq!(send(NOW / 2, true, " slow"), Some(Response::ClockBehind(StartTimestamp(NOW))));
     assert_eq!(send(NOW / 3, false, " retry"), None);
     leader.commit(1);
-    assert_eq!(value(leader.0.core().machine(), "0a"), Some(b("x retry punctual")));
+    assert_eq!(value(leader.0.core().machine().unwrap(), "0a"), Some(b("x retry punctual")));
 }
 
 #[test]

@@ -227,4 +227,5 @@ fn large_store_takes_and_installs_snapshots_without_pause() {
     assert!(slowest <= Duration::from_millis(100) + sync);
     let snapshot_mb = KEYS * 280 / 1_000_000;
     assert!(peaks[0] < loaded_mb + snapshot_mb, "a snapshot was built in memory");
+    assert!(peaks[2] < loaded_mb + snapshot_mb, "the old state was kept during the installation");
 }

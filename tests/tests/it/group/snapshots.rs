@@ -56,7 +56,8 @@ impl SimSnapshots {
         rng: &mut Rng,
     ) -> (Duration, QueueId) {
         let max_delay = match job {
-            Job::Save { .. } | Job::Restore { .. } => params.max_write_time,
+            Job::Save { .. } => params.max_write_time,
+            Job::Verify { .. } | Job::Decode(..) => params.max_write_time / 2,
             _ => Duration::from_micros(500),
         };
         let queue = QueueId { issuer, loads_chunks: matches!(job, Job::LoadChunk(..)) };
@@ -79,12 +80,12 @@ impl SimSnapshots {
                 probes.hit("snapshot write failed");
                 JobResult::Failed(upto)
             }
-            Job::Restore { upto, .. } if rng.chance(params.write_failure_rate) => {
+            Job::Verify { upto, .. } if rng.chance(params.write_failure_rate) => {
                 if rng.chance(500) { JobResult::Failed(upto) } else { JobResult::Damaged(upto) }
             }
             job => worker.run::<M>(job, params.chunk_bytes.min(MAX_CHUNK_BYTES))?,
         };
-        if let JobResult::Saved(upto, _) | JobResult::Restored(upto, _) = result {
+        if let JobResult::Saved(upto, _) | JobResult::Verified(upto, _) = result {
             probes.hit("snapshot taken");
             let file = &worker.files[&upto];
             let first = self.all_snapshots.entry(upto).or_insert_with(|| file.clone());

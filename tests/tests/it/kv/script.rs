@@ -68,7 +68,7 @@ impl KvCluster {
     pub fn local_value(&self, node: u16, key: &str) -> Option<Vec<u8>> {
         let view = self.world.view();
         let core = view.core(NodeId(node))?;
-        core.machine().machine().get(key.as_bytes()).map(|(value, _)| value.to_vec())
+        core.machine()?.machine().get(key.as_bytes()).map(|(value, _)| value.to_vec())
     }
 
     /// Returns how many slots `node` has applied, or `None` if it is down.

@@ -152,7 +152,7 @@ fn prepared_transaction_keeps_locks_across_restart() {
         cluster.world.system.kill_client(client, |_| false);
         let prepared = |cluster: &ShardedCluster| {
             let view = cluster.world.view();
-            let groups = view.cores().filter_map(|(_, core)| core.machine().group());
+            let groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
             groups.map(|group| group.prepared().len()).sum::<usize>()
         };
         let before = prepared(cluster);

@@ -224,7 +224,7 @@ fn group_shards(upto: Index, group: &Group) -> GroupShards {
 
 /// Checks that all migrations have finished and no transaction is still prepared.
 pub(super) fn check_quiescent(view: &View<'_, Node>, newest: Option<&ShardMap>) -> CheckResult {
-    for group in view.cores().filter_map(|(_, core)| core.machine().group()) {
+    for group in view.cores().filter_map(|(_, core)| core.machine()?.group()) {
         newest.map_or(Ok(()), |newest| check_migrations_done(group, newest))?;
         if let Some(id) = group.prepared().first() {
             return Err(format!("{}: transaction {id} is still prepared", group.gid()));
@@ -255,7 +255,7 @@ fn check_migrations_done(group: &Group, newest: &ShardMap) -> CheckResult {
 /// Returns the value of `key` at the group that serves it.
 pub(super) fn final_value(world: &World<ShardedStore>, key: &[u8]) -> Bytes {
     let view = world.view();
-    let groups = view.cores().filter_map(|(_, core)| core.machine().group());
+    let groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
     let mut serving = groups.filter_map(|group| group.shard_for_key(key));
     serving.next().and_then(|shard| shard.get(key).0.cloned()).unwrap_or_default()
 }
@@ -280,7 +280,7 @@ pub(super) fn verify(world: &World<ShardedStore>) -> CodeProbes {
     for group in store.groups.values() {
         probes.add("value chosen by a second leader", group.paxos_checker.recovered_slots);
     }
-    for group in world.view().cores().filter_map(|(_, core)| core.machine().observed()) {
+    for group in world.view().cores().filter_map(|(_, core)| core.machine()?.observed()) {
         probes.add("retry answered after a move", group.retries_after_migration);
         probes.add("prepared transaction moved", group.installed_with_prepared);
     }

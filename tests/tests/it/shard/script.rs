@@ -199,9 +199,11 @@ impl ShardedCluster {
 
     fn inspect_master<T>(&self, inspect: impl FnOnce(&ShardMaster) -> T) -> Option<T> {
         let view = self.world.view();
-        let masters = view.cores().filter(|(_, core)| core.machine().master().is_some());
+        let masters = view
+            .cores()
+            .filter(|(_, core)| core.machine().is_some_and(|machine| machine.master().is_some()));
         let (_, most_recent) = masters.max_by_key(|(_, core)| core.applied())?;
-        most_recent.machine().master().map(inspect)
+        most_recent.machine()?.master().map(inspect)
     }
 
     /// Returns the latest configuration.
