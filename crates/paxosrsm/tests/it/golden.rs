@@ -30,7 +30,7 @@ fn decode<T: Codec>(bytes: &[u8]) -> T {
 
 #[test]
 fn stored_formats_match_golden_bytes() {
-    let mut golden = golden_file("forms");
+    let mut golden = golden_file("formats");
     let (client, seq) = (ClientId(0x0102), SeqNum(3));
     golden.section("session commands, which wrap a command of the state machine");
     let variants = sim::variants!(Command<Bytes>:

@@ -188,6 +188,9 @@ fn memory_mb(store: &TestCluster, node: NodeId, field: &str) -> u64 {
 #[ignore = "needs an optimized build, an idle machine, 8 GB of memory and 10 GB of disk"]
 fn large_store_takes_and_installs_snapshots_without_pause() {
     const KEYS: u64 = 3_000_000;
+    if cfg!(debug_assertions) {
+        return println!("skipped: this measurement needs `cargo test --profile dist`");
+    }
     let mut store = TestCluster::kv();
     let mut operator = Operator::new(&store);
     let [leader, other, lagging] = operator.leader_first();
