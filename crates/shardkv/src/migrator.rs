@@ -318,9 +318,9 @@ impl Migrator {
         for incoming in migrations.incoming {
             self.start_pull(incoming, requests);
         }
-        let is_in_flight =
-            self.in_flight.values().any(|purpose| matches!(purpose, Purpose::Installed(_)));
-        if !migrations.frozen.is_empty() && !is_in_flight {
+        let is_dropping =
+            |purpose: &Purpose| matches!(purpose, Purpose::Installed(_) | Purpose::Drop);
+        if !migrations.frozen.is_empty() && !self.in_flight.values().any(is_dropping) {
             let new_owners =
                 migrations.frozen.iter().map(|(_, config, to)| (*to, *config)).collect();
             let ids = migrations

@@ -328,6 +328,19 @@ fn shard_is_dropped_only_after_new_owner_installs() {
     );
 }
 
+/// A slow disk would otherwise get another `Drop` for every frozen shard at each poll.
+#[test]
+fn drop_is_not_repeated_while_in_flight() {
+    let mut migrator = Migrator::new(Gid(1));
+    let frozen = vec![(ShardId(0), ConfigNum(2), Gid(2))];
+    let migrations = PendingMigrations { frozen, ..PendingMigrations::default() };
+    let (id, query) = poll(&mut migrator, &migrations).remove(0);
+    let (id, _) = only(migrator.on_reply(NOW, id, MigratorReply::Installed(vec![true])));
+    assert_eq!(poll(&mut migrator, &migrations), []);
+    migrator.on_reply(NOW, id, MigratorReply::Timeout);
+    assert_eq!(only(poll(&mut migrator, &migrations)).1, query);
+}
+
 #[test]
 fn dropped_shard_is_freed_in_sequential_steps() {
     let mut migrator = Migrator::new(Gid(1));
