@@ -18,6 +18,9 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// Adds these groups and evens out the shard counts.
+    ///
+    /// If a group has already joined with the same identity and node ids, its addresses are updated
+    /// instead. A join that adds no group moves no shard.
     Join(BTreeMap<Gid, JoiningGroup>),
     /// Removes these groups and assigns their shards to the others.
     Leave(BTreeSet<Gid>),
@@ -90,7 +93,8 @@ pub enum Response {
 /// The reason why the shardmaster refused a request. A refusal creates no configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// A joining group is already in the configuration.
+    /// A joining group is already in the configuration. A repeated join is accepted only if it
+    /// names the same identity and node ids, and a new address.
     #[error("{0} has already joined")]
     GroupExists(Gid),
     /// The group is not in the configuration.
@@ -120,7 +124,7 @@ pub enum Refusal {
     /// A joining node's id is in use with a different address.
     #[error(
         "node {} is already registered with another address: choose an unused id, or, if the node \
-         has moved, let all its groups leave and join again together", .0.0
+         has moved, name all its groups in one join", .0.0
     )]
     DuplicateNodeId(NodeId),
     /// A group that is still draining tried to rejoin with other nodes or another identity.

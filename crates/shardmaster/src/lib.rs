@@ -21,8 +21,8 @@
 //!   discarded only after all current and draining groups have passed it.
 //! - **At most once.** An accepted change creates exactly one configuration, even if it is retried.
 //!   A refused change creates none.
-//! - **Balanced.** After a join or leave, shard counts differ by at most one, and as few shards as
-//!   possible have moved.
+//! - **Balanced.** After a group is added or removed, shard counts differ by at most one, and as few
+//!   shards as possible have moved.
 //! - **Unique client ids.** An id is issued once, and expires for all groups after 30 minutes.
 //! - **Bounded.** Configurations, groups, members and client ids have limits.
 //!

@@ -94,7 +94,10 @@ impl ShardMaster {
         match change {
             Change::Join(joining) => {
                 self.join(&mut groups, joining)?;
-                balance(&mut owners, &groups.keys().copied().collect());
+                // A join that only updates addresses moves no shard.
+                if groups.len() > latest.groups.len() {
+                    balance(&mut owners, &groups.keys().copied().collect());
+                }
             }
             Change::Leave(leaving) => {
                 if !(1..=MAX_GROUPS_PER_CHANGE).contains(&leaving.len()) {
@@ -141,7 +144,7 @@ impl ShardMaster {
         self.append_config(&owners, groups)
     }
 
-    /// Validates the `joining` groups and adds them to `groups`.
+    /// Validates the `joining` groups and adds them to `groups`, or updates their addresses there.
     fn join(
         &self,
         groups: &mut BTreeMap<Gid, GroupInfo>,
@@ -152,6 +155,8 @@ impl ShardMaster {
         }
         let latest = self.latest();
         let draining = latest.draining_groups(&self.installed);
+        // The old addresses of the joining groups must not conflict with their new ones.
+        groups.retain(|gid, _| !joining.contains_key(gid));
         let still_draining = draining.iter().filter(|gid| !joining.contains_key(gid));
         let still_draining: Vec<_> = still_draining.map(|gid| &latest.removed[gid].info).collect();
         for (gid, JoiningGroup { members, identity }) in joining {
@@ -168,6 +173,17 @@ impl ShardMaster {
             if let Some((node, _)) = members.iter().find(has_conflict) {
                 return Err(Refusal::DuplicateNodeId(*node));
             }
+            if let Some(before) = latest.groups.get(&gid) {
+                // Only the identity shows that the nodes at the new addresses have the group's data.
+                let is_same_group = identity.is_some()
+                    && identity == before.identity
+                    && members.keys().eq(before.members.keys());
+                if !is_same_group || members == before.members {
+                    return Err(Refusal::GroupExists(gid));
+                }
+                groups.insert(gid, GroupInfo { members, ..*before });
+                continue;
+            }
             let joined_at = latest.num.next();
             let mut info = GroupInfo { since: joined_at, joined_at, members, identity };
             // A group that rejoins while draining must have the same node ids and identity. It
@@ -179,9 +195,7 @@ impl ShardMaster {
                     return Err(Refusal::MembersChanged(gid));
                 }
             }
-            if groups.insert(gid, info).is_some() {
-                return Err(Refusal::GroupExists(gid));
-            }
+            groups.insert(gid, info);
         }
         Ok(())
     }

@@ -119,6 +119,16 @@ impl TestCluster {
         node.shutdown().await.expect("a clean shutdown");
     }
 
+    /// Restarts the nodes of a group on new addresses.
+    pub async fn relocate(&mut self, gid: u32) {
+        let addrs = addresses(&self.network, self.members(gid).keys().map(|node| node.0)).await;
+        for node in addrs.keys() {
+            self.stop(*node).await;
+            self.hosts.get_mut(node).expect("the node exists").1 = addrs.clone();
+            self.start(*node).await;
+        }
+    }
+
     pub fn connections(&self, seed: u64) -> Connections {
         Connections::new(Arc::clone(&self.network), self.masters.clone(), seed)
     }

@@ -306,6 +306,35 @@ fn draining_group_keeps_its_node_ids_and_identity() {
     assert_applied(&mut master, join_at(1, "new:1", 7));
 }
 
+#[test]
+fn repeated_join_updates_only_addresses() {
+    let join_at = |gids: &[u32], node, addr: &str, identity: Option<u64>| {
+        let members = Members::from([(NodeId(node), addr.to_owned())]);
+        let group = JoiningGroup { members, identity: identity.map(GroupIdentity) };
+        Change::Join(gids.iter().map(|gid| (Gid(*gid), group.clone())).collect())
+    };
+    let mut master = ShardMaster::new(Scheme::HashTag, 2);
+    assert_applied(&mut master, join_at(&[1, 2], 1, "old:1", Some(7)));
+    assert_applied(&mut master, join_at(&[3], 3, "old:3", None));
+    let mut expected = assert_applied(&mut master, Change::Move(ShardId(0), Gid(2)));
+    expected.num = expected.num.next();
+    for group in expected.groups.values_mut().take(2) {
+        group.members.insert(NodeId(1), "new:1".to_owned());
+    }
+    assert_eq!(assert_applied(&mut master, join_at(&[1, 2], 1, "new:1", Some(7))), expected);
+    for (change, refusal) in [
+        // Unchanged addresses, another identity, another node id, and no identity.
+        (join_at(&[1, 2], 1, "new:1", Some(7)), Refusal::GroupExists(Gid(1))),
+        (join_at(&[1, 2], 1, "other:1", Some(8)), Refusal::GroupExists(Gid(1))),
+        (join_at(&[1, 2], 2, "other:1", Some(7)), Refusal::GroupExists(Gid(1))),
+        (join_at(&[3], 3, "other:3", None), Refusal::GroupExists(Gid(3))),
+        // Group 2 would keep the node's previous address.
+        (join_at(&[1], 1, "other:1", Some(7)), Refusal::DuplicateNodeId(NodeId(1))),
+    ] {
+        assert_refused(&mut master, change, refusal);
+    }
+}
+
 /// Returns whether a server accepts the command without a session.
 fn is_accepted(sender: Option<NodeId>, command: Command) -> bool {
     let bytes = sessions::Command::Idempotent(command).to_bytes();

@@ -499,7 +499,9 @@ Example:
   synod cluster join --group 1 --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 --wait
 
 The group must be running and have a leader. --wait gives up after a minute, or after --timeout
-if that is longer. Repeat the command to keep waiting.";
+if that is longer. Repeat the command to keep waiting.
+
+After a group has restarted on other addresses, repeat its join with the new --peers.";
 
 const LEAVE_HELP: &str = "\
 Example:
