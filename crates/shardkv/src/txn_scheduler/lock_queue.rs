@@ -119,10 +119,7 @@ impl TxnScheduler {
             }
             RequestKind::Prepare(participants, start_ts) => {
                 self.table.apply(self.now, LockCommand::Prepare(lock_owner(id)), events);
-                // A retry keeps its start timestamp, so this timeout grows with each attempt.
-                let elapsed = self.wall_time().saturating_sub(Duration::from_micros(start_ts.0));
-                let timeout = (2 * elapsed).clamp(ABANDON_TIMEOUT, MAX_ABANDON_TIMEOUT);
-                self.track_prepared(id, participants, start_ts, timeout);
+                self.track_prepared(id, participants, start_ts);
             }
             RequestKind::ReadForUpdate => {}
         }
@@ -137,8 +134,10 @@ impl TxnScheduler {
         id: TxnId,
         participants: Vec<ShardId>,
         start_ts: StartTimestamp,
-        abandon_timeout: Duration,
     ) {
+        // A retry keeps its start timestamp, so this timeout grows with each attempt.
+        let elapsed = self.wall_time().saturating_sub(Duration::from_micros(start_ts.0));
+        let abandon_timeout = (2 * elapsed).clamp(ABANDON_TIMEOUT, MAX_ABANDON_TIMEOUT);
         let (since, check_interval) = (self.now, MIN_CHECK_INTERVAL);
         let next_check = since.plus(check_interval);
         self.checks.insert((next_check, id));
@@ -271,7 +270,7 @@ impl TxnScheduler {
             // The lock table has another holder. The state machine's locks are authoritative.
             self.step_table(Some(LockCommand::Close(lock_owner(id))));
         }
-        self.track_prepared(id, participants, start_ts, ABANDON_TIMEOUT);
+        self.track_prepared(id, participants, start_ts);
     }
 
     fn is_being_decided(&self, id: TxnId) -> bool {
@@ -338,7 +337,7 @@ impl TxnScheduler {
         };
         let age = self.now.since(txn.since);
         // The prepare was refused or lost, or the shard has migrated away.
-        if group.intents(id).next().is_none() && age >= PROPOSAL_TIMEOUT {
+        if age >= PROPOSAL_TIMEOUT && group.intents(id).next().is_none() {
             self.release(id);
             return self.wake_readers(group, id);
         }

@@ -159,12 +159,17 @@ fn stuck_transaction_is_reported_rarely_until_a_request_waits() {
 /// fenced in every attempt.
 #[test]
 fn retried_transaction_gets_more_time_unless_a_request_waits() {
-    for has_waiter in [false, true] {
+    for (has_waiter, sync_millis) in [(false, 0), (true, 0), (false, 200)] {
         let mut leader = Leader::new();
         leader.commit(1);
         leader.0.run_until(leader.0.now.plus(Duration::from_secs(1)));
         // This start timestamp is a second old, like that of a retry.
-        leader.prepare(2, "0a");
+        let prepare = prepare_command(id(1, 2), append("0a", "x"), &[0]);
+        leader.0.submit(None, Request::command(prepare.to_bytes()));
+        // On a slow disk, the scheduler takes the prepare for lost, and finds it again later.
+        leader.0.now = leader.0.now.plus(Duration::from_millis(sync_millis));
+        leader.0.raw_node.wake(leader.0.now);
+        leader.0.sync();
         if has_waiter {
             leader.read(&["0a"]);
         }
