@@ -173,6 +173,13 @@ impl<V: RequestValidator> Connections<V> {
         let servers = addrs.keys().copied().collect();
         Self { peers: self.peers.clone(), group, servers, service: PhantomData }
     }
+
+    /// Like [`to_group`](Self::to_group) for a single replica, and cheap enough for every request.
+    #[must_use]
+    pub fn to_replica(&self, group: Gid, node: NodeId, addr: Addr) -> Self {
+        self.peers.set_addr(node, addr);
+        Self { peers: self.peers.clone(), group, servers: vec![node], service: PhantomData }
+    }
 }
 
 impl<V> Connections<V> {

@@ -3,7 +3,7 @@
 //! The [`Clerk`] routes each request by its cached shard map. After a stale map, a migration or a
 //! leader change it resends the request under the same id, so the request is applied at most once.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use paxosrsm::{
@@ -177,7 +177,7 @@ impl PendingRequest {
 /// The routing and session state shared by all concurrent requests of one client.
 #[derive(Clone, Debug)]
 pub struct Clerk {
-    map: Option<ShardMap>,
+    map: Option<Arc<ShardMap>>,
     client: Option<ClientId>,
     last_seq: SeqNum,
     /// Unfinished requests, including those under earlier client ids.
@@ -213,7 +213,7 @@ impl Clerk {
 
     /// Returns the cached shard map.
     #[must_use]
-    pub fn map(&self) -> Option<&ShardMap> {
+    pub fn map(&self) -> Option<&Arc<ShardMap>> {
         self.map.as_ref()
     }
 
@@ -226,7 +226,7 @@ impl Clerk {
     /// Caches `map` if it is newer than the cached map.
     pub fn update_map(&mut self, map: ShardMap) {
         if self.map.as_ref().is_none_or(|cached| cached.num < map.num) {
-            self.map = Some(map);
+            self.map = Some(Arc::new(map));
             self.redirects.clear();
         }
     }

@@ -167,7 +167,7 @@ impl Client {
 
     /// Returns the cached shard map, if one has been fetched.
     #[must_use]
-    pub fn map(&self) -> Option<ShardMap> {
+    pub fn map(&self) -> Option<Arc<ShardMap>> {
         self.shared.clerk().map().cloned()
     }
 
@@ -416,7 +416,7 @@ impl Client {
         // No cached map is newer than this, so the shardmaster is always asked.
         let request = MasterRequest::FetchMap(ConfigNum(u64::MAX));
         self.call_master(request, self.deadline()).await.map_err(Error::Unreachable)?;
-        self.map().ok_or(Error::Malformed)
+        self.map().map(Arc::unwrap_or_clone).ok_or(Error::Malformed)
     }
 
     /// Returns the groups that may serve shards: the current ones, and those still draining.
@@ -542,11 +542,10 @@ impl Client {
             return clerk::AttemptResult::Error(paxosrsm::RequestError::Busy);
         }
         let Attempt { gid, to, bytes, is_command, .. } = attempt;
-        let group = {
-            let clerk = self.shared.clerk();
-            clerk.map().map(|map| self.shared.connections.group(gid, map))
-        };
-        let Some(group) = group else { return clerk::AttemptResult::Unreachable };
+        let addr =
+            self.map().and_then(|map| Some(Addr::from(map.members(gid)?.get(&to)?.as_str())));
+        let Some(addr) = addr else { return clerk::AttemptResult::Unreachable };
+        let group = self.shared.connections.groups.to_replica(gid, to, addr);
         group.attempt(to, paxosrsm::ClientRequest { is_command, bytes }, retries).await
     }
 

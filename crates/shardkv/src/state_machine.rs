@@ -411,11 +411,9 @@ impl Group {
         self.served_shards().filter_map(move |(_, shard)| shard.intents.get(&id))
     }
 
-    /// Returns the served shards in which the transaction is prepared.
-    pub fn prepared_shards(&self, id: TxnId) -> impl Iterator<Item = ShardId> {
-        let prepared =
-            self.served_shards().filter(move |(_, shard)| shard.intents.contains_key(&id));
-        prepared.map(|(shard_id, _)| shard_id)
+    /// Returns whether this group serves `shard` and the transaction is prepared in that shard.
+    pub(crate) fn is_prepared_in(&self, id: TxnId, shard: ShardId) -> bool {
+        self.is_serving(shard) && self.owned[&shard].shard.intents.contains_key(&id)
     }
 
     /// Returns all transactions that are prepared in a served shard.

@@ -259,7 +259,9 @@ pub fn plan<'a>(
     }
     let mut builder = PlanBuilder::default();
     for (key, op) in &body.ops {
-        let result = builder.evaluate(key, op, lookup(key))?;
+        // A put does not depend on the stored value, so it needs no lookup.
+        let stored = if matches!(op, Op::Put(_)) { (None, Version(0)) } else { lookup(key) };
+        let result = builder.evaluate(key, op, stored)?;
         builder.plan.results.push(result);
     }
     Ok(builder.plan)

@@ -259,13 +259,16 @@ impl Scheduler<Group> for TxnScheduler {
                 self.admit_or_queue(id, start, kind, lock_specs(&body), responder, command)
             }
             Some(Command::Decide(decisions)) => {
-                for id in decisions.iter().map(|decision| decision.id).collect::<BTreeSet<_>>() {
+                let txns = decisions.iter().map(|decision| (decision.id, &decision.participants));
+                for (id, participants) in BTreeSet::from_iter(txns) {
                     let is_decided = |shard| {
                         decisions
                             .iter()
                             .any(|decision| decision.id == id && decision.shard == shard)
                     };
-                    if group.prepared_shards(id).all(is_decided) {
+                    let stays_prepared =
+                        |&shard| !is_decided(shard) && group.is_prepared_in(id, shard);
+                    if !participants.iter().any(stays_prepared) {
                         self.deciding.insert(id, self.now.plus(PROPOSAL_TIMEOUT));
                         self.release(id);
                     }

@@ -266,7 +266,7 @@ impl Client {
         let Self::Shard(client) = self else { return self.put_many(pairs).await.map(drop) };
         let map = match client.store().map() {
             Some(map) => map,
-            None => client.store().latest_map().await?,
+            None => client.store().latest_map().await?.into(),
         };
         // Split the pairs by group, then by shard: a transaction within one group needs no
         // two-phase commit. With a stale map the writes are slower but still correct.

@@ -255,10 +255,10 @@ impl Client {
         }
     }
 
-    pub(crate) async fn map(&self) -> Result<ShardMap, Error> {
+    pub(crate) async fn map(&self) -> Result<Arc<ShardMap>, Error> {
         match self.store.map() {
             Some(map) => Ok(map),
-            None => Ok(self.store.latest_map().await?),
+            None => Ok(self.store.latest_map().await?.into()),
         }
     }
 
@@ -283,9 +283,10 @@ impl Client {
         let (id, store) = (coordinator.id(), &self.store);
         let by_owner = |shards: &[ShardId]| store.group_by_owner(shards);
         let mut in_flight = FuturesUnordered::new();
-        // `wake_at` is the transaction's deadline. Once `is_finishing` is set, it is the time at
-        // which the coordinator gives up.
-        let (mut wake_at, mut is_finishing) = (deadline, false);
+        // The timer fires at the transaction's deadline. Once `is_finishing` is set, it fires when
+        // the coordinator gives up.
+        let mut timer = std::pin::pin!(sleep_until(deadline));
+        let mut is_finishing = false;
         let mut was_reported_in_time = false;
         let mut sender = Some(sender);
         let mut requests = coordinator.start(&by_owner);
@@ -297,7 +298,8 @@ impl Client {
                 let _ = sender.send(outcome.clone());
                 let now = Instant::now();
                 was_reported_in_time = now < deadline + ABORT_GRACE;
-                (wake_at, is_finishing) = (now + FINISH_TIMEOUT, true);
+                timer.as_mut().reset(now + FINISH_TIMEOUT);
+                is_finishing = true;
             }
             if coordinator.is_finished() {
                 break;
@@ -306,11 +308,12 @@ impl Client {
                 Some((request_id, result)) = in_flight.next() => {
                     coordinator.on_result(request_id, result, &by_owner)
                 }
-                () = sleep_until(wake_at) => {
+                () = &mut timer => {
                     if is_finishing && !mutants::is_enabled("coordinator-never-gives-up") {
                         break;
                     }
-                    (wake_at, is_finishing) = (Instant::now() + FINISH_TIMEOUT, true);
+                    timer.as_mut().reset(Instant::now() + FINISH_TIMEOUT);
+                    is_finishing = true;
                     coordinator.on_deadline(&by_owner)
                 }
             };
@@ -374,8 +377,8 @@ impl Client {
             let (mut backoff, mut fits_in_txn) =
                 (MIN_BACKOFF, self.fits_in_txn(keys.iter()).await?);
             let results = loop {
-                match self.read_snapshot(SnapshotRead::new(keys.clone(), &self.map().await?)).await
-                {
+                let map = self.map().await?;
+                match self.read_snapshot(SnapshotRead::new(keys.clone(), &map)).await {
                     SnapshotReadResult::Values(values) => return Ok(values),
                     SnapshotReadResult::TooLarge => {
                         return Err(shardkv::Error::ReplyTooLarge.into());
