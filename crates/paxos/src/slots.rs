@@ -108,14 +108,6 @@ impl<T> Slots<T> {
         self.rows[row][column].replace(value)
     }
 
-    /// Removes and returns the value at `slot`.
-    pub fn remove(&mut self, slot: Slot) -> Option<T> {
-        match self.position(slot.0) {
-            Some((row, column)) => self.rows[row][column].take(),
-            None => self.sparse.remove(&slot.0),
-        }
-    }
-
     /// Discards all entries below `slot`. The base never decreases.
     pub fn truncate_below(&mut self, slot: Slot) {
         if slot.0 <= self.base {
@@ -152,15 +144,6 @@ impl<T> Slots<T> {
             Some((Slot(slot), self.rows[row][column].as_ref()?))
         });
         dense.chain(self.sparse.range(from..).map(|(slot, value)| (Slot(*slot), value)))
-    }
-
-    /// Returns the highest occupied slot.
-    #[must_use]
-    pub fn last(&self) -> Option<Slot> {
-        if let Some((slot, _)) = self.sparse.last_key_value() {
-            return Some(Slot(*slot));
-        }
-        (self.base..self.end).rev().map(Slot).find(|slot| self.get(*slot).is_some())
     }
 
     /// Returns the number of entries. Takes linear time.

@@ -83,6 +83,9 @@ pub(super) struct Election {
     ballots_without_leader: u32,
     /// Counts up to [`MAX_POSTPONEMENTS`].
     postponements: u8,
+    /// The end of the time in which this lagging node lets the others campaign first. Evidence that
+    /// there is no leader does not shorten that time.
+    postponed_until: Time,
     /// The first slot that this leader lacks, and the time at which its catch-up last advanced.
     pub(super) last_catch_up_progress: (Slot, Time),
 }
@@ -122,6 +125,7 @@ impl Election {
             campaigns: 0,
             ballots_without_leader: 0,
             postponements: 0,
+            postponed_until: Time::ZERO,
             last_catch_up_progress: (Slot(0), Time::ZERO),
         }
     }
@@ -151,6 +155,13 @@ impl Election {
         self.is_leader_suspected = false;
         self.ballots_without_leader = 0;
         self.postponements = 0;
+        self.postponed_until = Time::ZERO;
+    }
+
+    /// Delays the next pre-vote by `timeouts` election timeouts, so that another node can win.
+    fn postpone(&mut self, now: Time, timeouts: u32, config: &Config) {
+        self.postponed_until = now.plus(timeouts * self.random_timeout(config));
+        self.timeout_at = self.postponed_until;
     }
 
     /// Gives a candidate time for the next promise or page. The time doubles with each failed ballot
@@ -164,7 +175,7 @@ impl Election {
     /// Shortens the election timeout because there is probably no leader.
     pub(super) fn shorten_timeout(&mut self, now: Time) {
         let soon = now.plus(self.rng.between(SHORT_TIMEOUT.0, SHORT_TIMEOUT.1));
-        self.timeout_at = self.timeout_at.min(soon);
+        self.timeout_at = self.timeout_at.min(soon.max(self.postponed_until));
     }
 
     pub(super) fn random_timeout(&mut self, config: &Config) -> Duration {
@@ -311,7 +322,7 @@ impl Paxos {
         } else if now.since(advanced_at) > self.config.stall_timeout {
             self.step_down(RoleChangeReason::CatchUpStalled, None, fx);
             // Wait longer than any follower, so that one of them takes over.
-            self.election.timeout_at = now.plus(2 * self.election.random_timeout(&self.config));
+            self.election.postpone(now, 2, &self.config);
             if mutants::is_enabled("stalled-leader-campaigns-again") {
                 self.campaign(now, fx);
             }
@@ -390,7 +401,7 @@ impl Paxos {
             self.election.timeout_at = now.plus(self.election.jitter_millis(50, 150));
         } else if self.should_postpone_campaign(pre_vote.required) {
             self.election.postponements += 1;
-            self.election.timeout_at = now.plus(self.election.random_timeout(&self.config));
+            self.election.postpone(now, 1, &self.config);
         } else {
             self.election.postponements = 0;
             self.campaign(now, fx);

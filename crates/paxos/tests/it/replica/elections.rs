@@ -1,5 +1,7 @@
 //! When a node campaigns, and when a leader steps down.
 
+use protocol::Time;
+
 use super::*;
 
 #[test]
@@ -14,24 +16,51 @@ fn lagging_node_postpones_its_campaign_three_times() {
     }
 }
 
+/// The leader was killed, so every probe of it fails at once.
+#[test]
+fn refused_probes_do_not_shorten_a_postponement() {
+    let mut node = Harness::new(Mode::Append);
+    node.call(Some(N2), heartbeat(ballot(1, N2), 0));
+    let far_ahead = ProbeReply { committed: Slot(2000), ..ProbeReply::default() };
+    while node.core().status().campaigns == 0 {
+        assert!(node.driver.now.since(Time::ZERO) < Duration::from_secs(3), "no campaign");
+        node.driver.sent.clear();
+        node.run_millis(5);
+        for peer in node.recipients(is_probe) {
+            match peer {
+                N2 => node.fail_call(N2, is_probe),
+                _ => node.reply(peer, is_probe, far_ahead.clone()),
+            }
+        }
+    }
+    let waited = node.driver.now.since(Time::ZERO);
+    assert!(waited >= 3 * config(Mode::Append).election_timeout, "campaigned after {waited:?}");
+}
+
 #[test]
 fn leader_that_cannot_catch_up_yields() {
-    let mut node = Harness::new(Mode::Append);
-    let ballot = node.campaign();
-    node.reply(N2, is_prepare, promise(ballot, 10));
-    for _ in 0..11 {
-        assert!(node.core().is_leader());
-        node.run_millis(100);
-        node.reply(N2, is_heartbeat, heartbeat_reply(ballot, 0));
+    for mode in [Mode::Append, Mode::Explicit] {
+        let mut node = Harness::new(mode);
+        let ballot = node.campaign();
+        node.reply(N2, is_prepare, promise(ballot, 10));
+        for _ in 0..11 {
+            assert!(node.core().is_leader());
+            node.run_millis(100);
+            node.reply(N2, is_heartbeat, heartbeat_reply(ballot, 0));
+        }
+        assert_eq!(node.core().role().ballot(), None);
+        if mode == Mode::Explicit {
+            // A pending instance would otherwise bring the next election forward.
+            node.call(None, Request::Start(Slot(20), Bytes::new()));
+        }
+        node.driver.sent.clear();
+        node.run_millis(800);
+        assert_eq!(
+            node.recipients(is_probe),
+            [],
+            "the former leader starts no pre-vote before its followers time out"
+        );
     }
-    assert_eq!(node.core().role().ballot(), None);
-    node.driver.sent.clear();
-    node.run_millis(800);
-    assert_eq!(
-        node.recipients(is_probe),
-        [],
-        "the former leader starts no pre-vote before its followers time out"
-    );
 }
 
 #[test]
