@@ -197,7 +197,9 @@ impl Paxos {
             me: self.config.me,
             role: role.to_owned(),
             ballot: self.role.ballot().or(self.election.following()).unwrap_or_default(),
-            leader: self.election.leader().filter(|_| !self.election.is_leader_suspected),
+            leader: self
+                .leader()
+                .filter(|_| self.is_leader() || self.election.has_two_way_contact()),
             promised: self.acceptor.promised,
             committed: self.acceptor.committed,
             delivered: self.delivered,

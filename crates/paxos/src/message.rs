@@ -171,7 +171,7 @@ pub struct Status {
     pub role: String,
     /// The ballot of this leader or candidate, or the ballot that this follower follows.
     pub ballot: Ballot,
-    /// The last known leader, unless this node has lost contact with it.
+    /// The last known leader, unless calls between it and this node fail in either direction.
     pub leader: Option<NodeId>,
     /// The highest ballot promised.
     pub promised: Ballot,

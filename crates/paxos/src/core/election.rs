@@ -59,7 +59,10 @@ pub(super) struct Election {
     pub(super) last_leader_contact: Option<Time>,
     /// Whether the election timeout has expired without such an answer. A new ballot clears the
     /// suspicion.
-    pub(super) is_leader_suspected: bool,
+    is_leader_suspected: bool,
+    /// The arrival of the leader's latest heartbeat. Cleared if the leader answers a probe although
+    /// no heartbeat has arrived for an election timeout.
+    last_heartbeat: Option<Time>,
     /// The time at which a follower starts a pre-vote, or a candidate gives up.
     pub(super) timeout_at: Time,
     /// Counts down from [`MAX_TIMEOUT_RESETS`].
@@ -113,6 +116,7 @@ impl Election {
             following: None,
             last_leader_contact: None,
             is_leader_suspected: false,
+            last_heartbeat: None,
             fast_retries_left: 0,
             timeout_at: Time::ZERO,
             timeout_resets_left: MAX_TIMEOUT_RESETS,
@@ -145,7 +149,15 @@ impl Election {
         self.following
     }
 
+    /// Returns whether calls between this follower and its leader work in both directions. A
+    /// follower that the leader cannot call gets no values, even if its own probes are answered.
+    pub(super) fn has_two_way_contact(&self) -> bool {
+        !self.is_leader_suspected
+            && (self.last_heartbeat.is_some() || mutants::is_enabled("one-way-contact-suffices"))
+    }
+
     pub(super) fn on_new_ballot(&mut self) {
+        self.last_heartbeat = None;
         self.is_leader_suspected = false;
         self.ballots_without_leader = self.ballots_without_leader.saturating_add(1);
     }
@@ -463,6 +475,9 @@ impl Paxos {
             self.follow(now, ballot, fx);
             if ballot.node == origin.from() && self.election.following == Some(ballot) {
                 self.election.last_leader_contact = Some(now);
+                self.election
+                    .last_heartbeat
+                    .take_if(|at| now.since(*at) > self.config.election_timeout);
                 self.election.timeout_resets_left = MAX_TIMEOUT_RESETS;
                 self.election.fast_retries_left = 0;
                 self.election.on_leader_established();
@@ -535,6 +550,7 @@ impl Paxos {
             return self.reject_heartbeat(responder, fx);
         }
         self.follow(now, ballot, fx);
+        self.election.last_heartbeat = Some(now);
         self.merge_done(done, fx);
         self.on_watermark(ballot, watermark, fx);
         let committed = self.acceptor.committed;

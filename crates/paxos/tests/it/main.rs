@@ -39,6 +39,8 @@ sim::mutants! {
         => [lagging_node_campaigns, lagging_node_waits_forever],
     "replica::elections::leader_that_cannot_catch_up_yields" => [stalled_leader_campaigns_again],
     "replica::elections::isolated_leader_releases_its_clients" => [isolated_leader_stays],
+    "replica::elections::status_names_no_leader_whose_heartbeats_do_not_arrive"
+        => [one_way_contact_suffices],
     "replica::flow_control::next_page_is_fetched_once_the_previous_one_is_durable"
         => [fetch_outruns_the_disk],
     "replica::flow_control::failed_accept_is_sent_again_once_the_peers_disk_is_healthy"

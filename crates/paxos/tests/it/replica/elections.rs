@@ -180,6 +180,7 @@ fn status_names_no_leader_while_it_is_unreachable() {
     node.call(Some(N2), heartbeat(ballot(1, N2), 0));
     assert_eq!(node.core().status().leader, Some(N2));
     node.run_millis(800);
+    node.call(Some(N2), heartbeat(ballot(1, N2), 0));
     assert_eq!(node.core().status().leader, None);
     node.reply(
         N2,
@@ -187,4 +188,20 @@ fn status_names_no_leader_while_it_is_unreachable() {
         ProbeReply { healthy_leader: Some(ballot(1, N2)), ..ProbeReply::default() },
     );
     assert_eq!(node.core().status().leader, Some(N2));
+}
+
+/// The node can call the leader, but the leader has a wrong address for the node.
+#[test]
+fn status_names_no_leader_whose_heartbeats_do_not_arrive() {
+    let mut node = Harness::new(Mode::Append);
+    let healthy = ProbeReply { healthy_leader: Some(ballot(1, N2)), ..ProbeReply::default() };
+    node.pre_vote(&healthy);
+    assert_eq!(node.core().status().leader, None);
+    node.call(Some(N2), heartbeat(ballot(1, N2), 0));
+    for _ in 0..6 {
+        assert_eq!(node.core().status().leader, Some(N2));
+        node.run_millis(100);
+        node.reply(N2, is_probe, healthy.clone());
+    }
+    assert_eq!(node.core().status().leader, None);
 }
