@@ -365,10 +365,8 @@ fn infer_write_order<'a>(tree: &PrefixTree<'a>, values: Values<'a>) -> Inference
     let mut order = WriteOrder::default();
     let mut boundaries = BTreeSet::new();
     for bytes in maximal_values(certain.clone()) {
-        let Some(writes) = split_into_writes(bytes, &written) else {
-            return Inference::Contradictory;
-        };
-        if !order.record_sequence(tree, &writes, &mut boundaries) {
+        let (writes, rest) = split_into_writes(bytes, &written);
+        if !rest.is_empty() || !order.record_sequence(tree, &writes, &mut boundaries) {
             return Inference::Contradictory;
         }
     }
@@ -380,7 +378,8 @@ fn infer_write_order<'a>(tree: &PrefixTree<'a>, values: Values<'a>) -> Inference
         return Inference::Contradictory;
     }
     for bytes in maximal_values(uncertain) {
-        let writes = split_into_writes(bytes, &written).unwrap_or_default();
+        // Even if the key never had this value, another operation may expect a prefix of it.
+        let (writes, _) = split_into_writes(bytes, &written);
         order.maybe_observed.extend(writes.iter().map(|write| write.op));
     }
     Inference::WriteOrder(order)
@@ -429,23 +428,21 @@ fn maximal_values(mut values: Vec<&[u8]>) -> Vec<&[u8]> {
         .collect()
 }
 
-/// Splits `bytes` into distinct writes, if possible. `written` must be sorted and prefix-free.
+/// Splits `bytes` into distinct writes as far as possible, and also returns the remaining bytes.
+/// `written` must be sorted and prefix-free.
 fn split_into_writes<'a>(
-    mut bytes: &[u8],
+    mut bytes: &'a [u8],
     written: &[WrittenValue<'a>],
-) -> Option<Vec<WrittenValue<'a>>> {
+) -> (Vec<WrittenValue<'a>>, &'a [u8]) {
     let mut writes = Vec::new();
     let mut used = BTreeSet::new();
-    while !bytes.is_empty() {
-        // In a sorted prefix-free set, only the greatest value `<= bytes` can be a prefix of
-        // `bytes`.
-        let upper_bound = written.partition_point(|write| write.bytes <= bytes);
-        let write = written[..upper_bound].last().filter(|write| bytes.starts_with(write.bytes))?;
-        if !used.insert(write.op) {
-            return None;
-        }
+    // In a sorted prefix-free set, only the greatest value `<= bytes` can be a prefix of `bytes`.
+    while let Some(write) = written[..written.partition_point(|write| write.bytes <= bytes)].last()
+        && bytes.starts_with(write.bytes)
+        && used.insert(write.op)
+    {
         bytes = &bytes[write.bytes.len()..];
         writes.push(*write);
     }
-    Some(writes)
+    (writes, bytes)
 }

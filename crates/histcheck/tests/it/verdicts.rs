@@ -165,3 +165,23 @@ fn timeout_yields_unknown_verdict() {
 fn unlimited_timeout_gives_a_verdict() {
     assert_eq!(check(&[put(1, 1, 1, "x")], Duration::MAX).verdict, Verdict::Ok);
 }
+
+/// The key never had the value "paq", but it did have the prefix "pa".
+#[test]
+fn swap_expecting_impossible_value_does_not_hide_append() {
+    let key = || b"k".to_vec();
+    let append = Action::Append { key: key(), value: "a".into() };
+    let cas = |expect: &str, value: &str| Action::Cas {
+        key: key(),
+        expect: Some(expect.into()),
+        value: value.into(),
+    };
+    let history = [
+        put(1, 1, 10, "p").completed(20, OpResult::Done),
+        Operation::invoked(2, 2, 10, append).completed(20, OpResult::Done),
+        Operation::invoked(3, 3, 30, cas("pa", "z")),
+        Operation::invoked(4, 4, 30, cas("paq", "y")).completed(40, OpResult::Swapped(false)),
+        get(5, 5, 50).completed(60, returned("z")),
+    ];
+    assert_eq!(check(&history, CHECK_TIMEOUT).verdict, Verdict::Ok);
+}
