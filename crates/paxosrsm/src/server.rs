@@ -248,10 +248,16 @@ fn restore<M: StateMachine>(
     for corruption in &newest.skipped {
         tracing::error!(%corruption, "skipping a corrupt snapshot");
     }
-    let Some((_, restored)) = newest.snapshot else { return Ok(Restored::initial(initial)) };
+    let Some((id, restored)) = newest.snapshot else { return Ok(Restored::initial(initial)) };
     let reason = "the newest snapshot belongs to another version of this program or another type \
                   of state machine: run the version that wrote it";
-    restored.ok_or_else(|| OpenError::Recovery(reason.to_owned()))
+    let restored = restored.ok_or_else(|| OpenError::Recovery(reason.to_owned()))?;
+    // A crash can leave a third snapshot, in the space that is reserved for writing the next one.
+    let newest_first = snapshots.list(stream).map_err(OpenError::Snapshots)?;
+    if let Some(surplus) = newest_first.iter().filter(|older| older.index < id.index).nth(1) {
+        snapshots.retain(stream, &|index| index > surplus.index).map_err(OpenError::Snapshots)?;
+    }
+    Ok(restored)
 }
 
 fn log_role(Gid(group): Gid, ballot: paxos::Ballot, reason: paxos::RoleChangeReason) {

@@ -9,7 +9,7 @@ use net::{
 };
 use paxos::{Ballot, Fetch, Heartbeat, Watermark};
 use paxosrsm::{
-    Config, Index, RequestError,
+    Config, Index, RequestError, Restored,
     client::ServiceReply,
     client_service::{self, RequestValidator},
     conformance::CommandRecorder,
@@ -21,6 +21,7 @@ use paxosrsm::{
 };
 use protocol::{Gid, NodeId, codec};
 use tokio::{sync::mpsc, time::timeout};
+use wal::{SnapshotId, StreamId};
 
 const CLUSTER: u64 = 7;
 const ME: NodeId = NodeId(1);
@@ -41,11 +42,15 @@ impl RequestValidator for AcceptAll {
 }
 
 /// Starts one replica of three.
-async fn open(network: Arc<dyn Network>, leader: Addr) -> ReplicaNode<MultiPaxos> {
+async fn open(
+    network: Arc<dyn Network>,
+    leader: Addr,
+    storage: Storage,
+) -> ReplicaNode<MultiPaxos> {
     let engine = MultiPaxos::new(ME, vec![ME, LEADER, NodeId(3)]);
     let addrs = BTreeMap::from([(LEADER, leader)]);
     let network_config = NetworkConfig { network, parent: None, me: ME, addrs, seed: 1 };
-    let (config, storage) = (Config::new(ME), Storage::in_memory(1));
+    let config = Config::new(ME);
     let roster = protocol::Roster {
         node: ME,
         members: [ME, LEADER].into(),
@@ -68,7 +73,7 @@ async fn open(network: Arc<dyn Network>, leader: Addr) -> ReplicaNode<MultiPaxos
 #[tokio::test(start_paused = true)]
 async fn client_service_refuses_consensus_requests() {
     let network = Arc::new(MemoryNetwork::new());
-    let node = open(network.clone(), Addr::any()).await;
+    let node = open(network.clone(), Addr::any(), Storage::in_memory(1)).await;
     let identity = net::Identity::caller(Some(LEADER));
     let addrs = [(ME, node.addr.clone())].into();
     let call_timeout = |_: &GroupRequest<MultiPaxos>| Duration::from_secs(30);
@@ -112,7 +117,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let leader = Server::new(net::Identity::fixed(protocol::ClusterId(CLUSTER), LEADER))
         .mount_per_class(server::SERVICE, never_replies)
         .start(listener);
-    let node = open(network, leader.addr.clone()).await;
+    let node = open(network, leader.addr.clone(), Storage::in_memory(1)).await;
     let send_heartbeat = async |end| {
         let watermark = Watermark { end, ..Watermark::default() };
         let ballot = Ballot { round: 1, node: LEADER };
@@ -135,4 +140,18 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
         }
     };
     timeout(Duration::from_millis(500), fetched).await.expect("the missing slot is fetched");
+}
+
+/// The node crashed after it had finished a snapshot, and before it removed the oldest one.
+#[tokio::test(start_paused = true)]
+async fn start_frees_space_of_third_snapshot() {
+    let storage = Storage::in_memory(1);
+    let store = Arc::clone(&storage.snapshots);
+    let id = |index| SnapshotId { stream: StreamId(0), index };
+    for index in 1..=3 {
+        let payload = Restored::initial(CommandRecorder::default()).to_payload();
+        store.save(&id(index), payload.into_payload()).unwrap();
+    }
+    let _node = open(Arc::new(MemoryNetwork::new()), Addr::any(), storage).await;
+    assert_eq!(store.list(StreamId(0)).unwrap(), [id(3), id(2)]);
 }
