@@ -254,7 +254,8 @@ impl StateMachine for Group {
                 }) && !self.has_record(*id, body)
             }
             // Refusing these chunks blocks no key, because the old owner still serves the shard.
-            // Later chunks may follow the freeze, and must be accepted.
+            // Later chunks may follow the freeze, and must be accepted. In the rare case that a copy
+            // starts over after the freeze, the shard waits for space: it may exceed the reserve.
             Command::Install { from, .. } => matches!(from, Cursor::Start | Cursor::Keys(..)),
             _ => false,
         }
