@@ -105,8 +105,7 @@ struct CallLimits {
     timeout: Duration,
     /// Whether the call got more than the usual time, because it is large or timed out before.
     is_extended: bool,
-    /// The end of the caller's whole operation. A call that is cut off at this time does not count
-    /// toward [`MAX_CONSECUTIVE_TIMEOUTS`].
+    /// The end of the caller's whole operation, which may cut the call off before its `timeout`.
     give_up_at: Option<Instant>,
 }
 
@@ -280,19 +279,15 @@ impl ConnectionPool {
             let call = connection.client.call(context_until(deadline.into_std()), request);
             let result = match timeout_at(end, call).await {
                 Ok(result) => result,
-                Err(_) if end == deadline => Err(RpcError::DeadlineExceeded),
-                Err(_) if mutants::is_enabled("last-attempt-counts-as-unsent") => {
+                Err(_)
+                    if end < deadline && mutants::is_enabled("last-attempt-counts-as-unsent") =>
+                {
                     return Err(CallError::NotConnected(None));
                 }
-                Err(_) => return Err(CallError::TimedOut),
+                Err(_) => Err(RpcError::DeadlineExceeded),
             };
             drop(long_call);
-            if limits.is_extended && matches!(result, Err(RpcError::DeadlineExceeded)) {
-                // One extended timeout is enough to close the connection. Waiting for two more,
-                // each twice as long, would keep a dead connection open too long.
-                connection.consecutive_timeouts.fetch_max(MAX_CONSECUTIVE_TIMEOUTS, Relaxed);
-            }
-            shared.on_call_result(to, &connection, sent_at, result)
+            shared.on_call_result(to, &connection, sent_at, &limits, result)
         })
     }
 }
@@ -317,6 +312,7 @@ impl Shared {
         to: NodeId,
         connection: &Arc<ClientConnection>,
         sent_at: Instant,
+        limits: &CallLimits,
         result: Result<Incoming, RpcError>,
     ) -> Result<Incoming, CallError> {
         let error = match result {
@@ -333,9 +329,7 @@ impl Shared {
         };
         let should_close = match error {
             CallError::TimedOut => {
-                connection.consecutive_timeouts.fetch_add(1, Relaxed) + 1
-                    >= MAX_CONSECUTIVE_TIMEOUTS
-                    && !connection.is_behind_long_call(sent_at)
+                connection.on_timeout(sent_at, limits) && !connection.is_behind_long_call(sent_at)
             }
             CallError::ConnectionLost => true,
             _ => false,
@@ -470,6 +464,8 @@ struct ClientConnection {
     client: client::Channel<Outgoing, Incoming>,
     connected_at: Instant,
     consecutive_timeouts: AtomicU32,
+    /// The start time of the first call that `consecutive_timeouts` counts.
+    silent_since: Mutex<Instant>,
     /// The start time of each unfinished [`LongCall`], in the order of sending.
     long_calls: Mutex<VecDeque<Instant>>,
     /// The task that owns the connection.
@@ -506,9 +502,26 @@ impl ClientConnection {
             client,
             connected_at: Instant::now(),
             consecutive_timeouts: AtomicU32::new(0),
+            silent_since: Mutex::new(Instant::now()),
             long_calls: Mutex::default(),
             dispatch,
         }
+    }
+
+    /// Counts a call that got no reply in time. Returns whether the connection appears to be dead.
+    fn on_timeout(&self, sent_at: Instant, limits: &CallLimits) -> bool {
+        let mut silent_since = lock(&self.silent_since);
+        let count = self.consecutive_timeouts.fetch_add(1, Relaxed) + 1;
+        if count == 1 {
+            *silent_since = sent_at;
+        }
+        if limits.give_up_at.is_some_and(|at| at < sent_at + limits.timeout) {
+            // The caller gave up early, so the peer may just be slow. Allow it one whole timeout.
+            return count >= MAX_CONSECUTIVE_TIMEOUTS && silent_since.elapsed() >= limits.timeout;
+        }
+        // One extended timeout is enough. Waiting for two more, each twice as long, would keep a
+        // dead connection open too long.
+        count >= MAX_CONSECUTIVE_TIMEOUTS || limits.is_extended
     }
 
     fn start_long_call(&self, sent_at: Instant) -> LongCall<'_> {

@@ -212,3 +212,25 @@ async fn only_earlier_unfinished_long_calls_keep_a_silent_connection_open() {
     });
     assert!(matches!(later_long, Err(CallError::ConnectionLost)), "{later_long:?}");
 }
+
+/// Each operation ends after one second, while one attempt may take five.
+#[tokio::test(start_paused = true)]
+async fn client_with_short_timeout_closes_a_connection_that_stays_silent() {
+    let (faults, _server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    let fail_operations = async |count| {
+        faults.isolate("n1");
+        for _ in 0..count {
+            let mut retries = Retries::new(Duration::from_secs(1));
+            let result = peers.attempt(SERVER, Request::WhoAmI, 0, &mut retries).await;
+            assert!(matches!(result, Err(CallError::TimedOut)), "{result:?}");
+        }
+    };
+    for _ in 0..2 {
+        fail_operations(4).await;
+        assert_eq!(peers.status()[&SERVER], PeerStatus::Up, "closed within one attempt's time");
+        faults.clear();
+        echo_service::echo(&peers, "a reply ends the silence").await;
+    }
+    fail_operations(5).await;
+    assert_ne!(peers.status()[&SERVER], PeerStatus::Up);
+}
