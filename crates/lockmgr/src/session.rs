@@ -16,7 +16,7 @@ use crate::{
     message::{Query, ServiceReply},
 };
 
-/// The timeout of a cancellation, and the shortest timeout of a background renewal.
+/// The timeout for cancelling an overdue wait, and the shortest timeout of a background call.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before a failed background call is retried.
 const BACKGROUND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -70,9 +70,7 @@ struct Requests {
 impl Requests {
     async fn clean_up(&mut self, timeout: Duration) -> Result<(), Error> {
         let Some(command) = self.cleanup.clone() else { return Ok(()) };
-        if let Err(Error::OutcomeUnknown | Error::Unreachable(_)) =
-            self.calls.submit(command, timeout).await
-        {
+        if is_unanswered(&self.calls.submit(command, timeout).await) {
             return Err(Error::Unreachable(": an earlier request is still unresolved".to_owned()));
         }
         self.cleanup = None;
@@ -93,6 +91,10 @@ impl Requests {
         self.clean_up(BACKGROUND_TIMEOUT).await.map_err(|_| Error::OutcomeUnknown)?;
         Err(Refusal::TimedOut.into())
     }
+}
+
+fn is_unanswered(result: &Result<ServiceReply, Error>) -> bool {
+    matches!(result, Err(Error::OutcomeUnknown | Error::Unreachable(_)))
 }
 
 /// Exclusive access to [`Requests`]. If dropped while the outcome is unknown, wakes the cleanup
@@ -171,11 +173,21 @@ impl Shared {
         }
     }
 
+    /// Submits the cleanup command of each abandoned request until the service replies.
+    ///
+    /// `requests` is not locked during the call, so a slow reply cannot make the session's next
+    /// request exceed its timeout. The table ignores a cleanup that arrives after a newer request.
     async fn clean_up_abandoned(self: Arc<Self>) {
+        let (mut client, timeout) = (self.client(), self.lease.max(BACKGROUND_TIMEOUT));
         loop {
-            self.abandoned.notified().await;
-            while self.requests.lock().await.clean_up(BACKGROUND_TIMEOUT).await.is_err() {
+            let Some(command) = self.requests.lock().await.cleanup.clone() else {
+                self.abandoned.notified().await;
+                continue;
+            };
+            if is_unanswered(&client.submit(command.clone(), timeout).await) {
                 sleep(BACKGROUND_RETRY_INTERVAL).await;
+            } else {
+                self.requests.lock().await.cleanup.take_if(|pending| *pending == command);
             }
         }
     }

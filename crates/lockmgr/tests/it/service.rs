@@ -299,6 +299,19 @@ async fn holder_keeps_its_lock_while_replies_are_slower_than_one_attempt() {
     assert!(loss.is_err(), "{loss:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn cancellation_ends_while_replies_are_slower_than_one_attempt() {
+    let cluster = TestCluster::start(Policy::Detect).await;
+    let a = cluster.holder("a").await;
+    NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", SECOND * 5 / 4));
+    assert!(timeout(SECOND / 2, a.try_acquire(exclusive("b"))).await.is_err());
+    sleep(2 * LEASE).await;
+    let applied = cluster.leader().await.applied;
+    sleep(2 * LEASE).await;
+    assert_eq!(cluster.leader().await.applied, applied, "the cancellation is still being repeated");
+    assert_eq!((cluster.owners("a").await, cluster.owners("b").await), (vec![a.owner()], vec![]));
+}
+
 /// The holder's requests stop arriving while a slow reply may still be on its way.
 #[tokio::test(start_paused = true)]
 async fn holder_with_slow_replies_stops_using_its_lock_before_the_next_grant() {
