@@ -47,6 +47,9 @@ pub struct Replica {
     role: RoleState,
     state: State,
     persister: Persister,
+    /// Set when the view service answers `NeverIssued`, until it confirms `view` or sends a newer
+    /// one. Meanwhile a primary rejects client requests.
+    is_view_in_doubt: bool,
     /// While set, client requests are rejected as busy.
     is_disk_stalled: bool,
     budget: WriteBudget,
@@ -77,6 +80,7 @@ impl Replica {
         match &self.role {
             RoleState::Idle => ServerRole::Idle,
             RoleState::Backup(_) => ServerRole::Backup,
+            RoleState::Primary(_) if self.is_view_in_doubt => ServerRole::Fenced,
             RoleState::Primary(primary) => primary.role(),
         }
     }
@@ -108,7 +112,7 @@ impl Replica {
             RoleState::Primary(primary) => primary.memory_bytes(),
             RoleState::Idle | RoleState::Backup(_) => 0,
         };
-        self.state.bytes() + pending
+        self.state.bytes() + pending + self.persister.discarded.as_ref().map_or(0, State::bytes)
     }
 
     /// Returns a status report.
@@ -157,6 +161,7 @@ impl Replica {
                 // `None` if this server is serving as primary. Otherwise, the newest view number
                 // that it knows.
                 let not_primary_as_of = match &self.role {
+                    RoleState::Primary(_) if self.is_view_in_doubt => Some(self.view.number),
                     RoleState::Primary(primary) => primary.fenced_by(),
                     RoleState::Idle | RoleState::Backup(_) => Some(self.view.number),
                 };
@@ -194,7 +199,10 @@ impl Replica {
                     if error == viewservice::RequestError::NeverIssued {
                         // The view service has lost records, for example because an old disk image
                         // was restored. It may appoint a second primary.
-                        self.fence(now, self.view.number, fx);
+                        self.is_view_in_doubt = true;
+                        if let RoleState::Primary(primary) = &mut self.role {
+                            primary.fail_pending(fx);
+                        }
                     }
                     fx.output_immediately(Output::Rejected(error));
                 }
@@ -208,6 +216,9 @@ impl Replica {
 
     /// Adopts `view` if it is newer than the current one, and switches role.
     fn on_view(&mut self, now: Time, view: View, fx: &mut Effects<Self>) {
+        if view == self.view || view.number > self.view.number {
+            self.is_view_in_doubt = false;
+        }
         if view.number <= self.view.number {
             if view.number < self.view.number {
                 ignore(Ignored::OldView, fx);
@@ -309,6 +320,7 @@ impl Fork for Replica {
             role,
             state: self.state.clone(),
             persister: self.persister.clone(),
+            is_view_in_doubt: self.is_view_in_doubt,
             is_disk_stalled: self.is_disk_stalled,
             budget: self.budget.clone(),
         }

@@ -347,7 +347,8 @@ pub enum ServerRole {
     Transferring,
     /// A primary whose backup has the full state. Every reply waits for the backup.
     PairedPrimary,
-    /// A primary that has learned that its view has ended. It rejects all client requests.
+    /// A primary that has learned that its view has ended, or that the view service has no record
+    /// of it. It rejects all client requests.
     Fenced,
     /// A backup, synced or still receiving the state.
     Backup,

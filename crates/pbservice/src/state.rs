@@ -321,6 +321,15 @@ impl State {
         (pairs, None)
     }
 
+    /// Frees up to `count` keys of a state that is no longer needed. Returns the rest, if any.
+    pub(crate) fn free_keys(mut self, count: usize) -> Option<Self> {
+        for _ in 0..count {
+            let (key, value) = self.values.pop_first()?;
+            self.bytes -= key.len() + value.len();
+        }
+        Some(self)
+    }
+
     fn set(&mut self, key: &Bytes, value: &Bytes) {
         self.bytes += key.len() + value.len();
         if let Some(old) = self.values.insert(key.clone(), value.clone()) {

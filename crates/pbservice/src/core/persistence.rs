@@ -17,8 +17,18 @@ use crate::{
     state::{State, TransferProgress},
 };
 
-/// The bytes of operations logged between two chunks of a checkpoint.
-const CHUNK_INTERVAL: usize = MAX_CHUNK_BYTES / 4;
+/// The bytes of a checkpoint that are written for each byte of operations.
+const CHECKPOINT_RATIO: usize = 4;
+
+/// The bytes of operations logged between two chunks of a checkpoint. The interval is longer after
+/// a chunk with a large value.
+const CHUNK_INTERVAL: usize = MAX_CHUNK_BYTES / CHECKPOINT_RATIO;
+
+/// The number of keys of a discarded old copy that are freed in one step.
+///
+/// Freeing millions at once would delay the backup's pings. It would lose its role, receive the
+/// state again, and stall again at the end of that transfer.
+const KEYS_FREED_PER_STEP: usize = 65_536;
 
 /// The number of checkpoint chunks written after each measurement of the disk space, while space is
 /// short.
@@ -43,10 +53,12 @@ pub(super) struct Persister {
     bytes_since_checkpoint: usize,
     /// The progress and first record of the running checkpoint.
     checkpoint: Option<(TransferProgress, Lsn)>,
-    /// Bytes of operations logged since the checkpoint's last chunk.
-    bytes_since_chunk: usize,
+    /// Bytes of operations that no checkpoint chunk has matched yet. Negative after a large chunk.
+    chunk_credit: isize,
     /// The last complete state, kept until a new one has arrived.
     old_copy: Option<State>,
+    /// The part of a discarded old copy that has not been freed yet.
+    pub(super) discarded: Option<State>,
     /// The latest [`Record::Wiped`], while the old copy precedes it in the log.
     wiped_lsn: Option<Lsn>,
     /// Bytes of unfinished transfers between the old copy and the latest [`Record::Wiped`].
@@ -65,8 +77,9 @@ impl Persister {
             is_init_logged: false,
             bytes_since_checkpoint: 0,
             checkpoint: None,
-            bytes_since_chunk: 0,
+            chunk_credit: 0,
             old_copy: None,
+            discarded: None,
             wiped_lsn: None,
             abandoned_bytes: 0,
             available_bytes: u64::MAX,
@@ -143,9 +156,15 @@ impl Persister {
     /// Discards everything before the current transfer, once the records so far are durable.
     fn drop_old_copy(&mut self, fx: &mut Effects<Replica>) {
         if let Some(wiped_lsn) = self.wiped_lsn.take() {
-            (self.old_copy, self.abandoned_bytes) = (None, 0);
+            (self.discarded, self.abandoned_bytes) = (self.old_copy.take(), 0);
+            self.free_discarded_keys();
             fx.truncate_log(wiped_lsn);
         }
+    }
+
+    fn free_discarded_keys(&mut self) {
+        self.discarded =
+            self.discarded.take().and_then(|state| state.free_keys(KEYS_FREED_PER_STEP));
     }
 
     /// Forgets earlier incarnations and any running checkpoint. Returns the current incarnation, or
@@ -169,7 +188,7 @@ impl Persister {
         if items.is_empty() {
             return;
         }
-        self.bytes_since_chunk += self.save(items, fx);
+        self.chunk_credit += self.save(items, fx) as isize;
         if !state.is_complete() {
             return;
         }
@@ -189,21 +208,38 @@ impl Persister {
             self.bytes_since_checkpoint = 0;
             self.save(vec![state.begin_transfer()], fx);
             self.checkpoint = Some((TransferProgress::start(), start_lsn));
-            self.bytes_since_chunk = 0;
+            self.chunk_credit = 0;
         }
-        while self.bytes_since_chunk >= CHUNK_INTERVAL
+        while self.chunk_credit >= CHUNK_INTERVAL as isize
             && let Some((progress, start_lsn)) = self.checkpoint.take()
         {
-            self.bytes_since_chunk -= CHUNK_INTERVAL;
             let (chunk, progress) = state.next_chunk(&progress);
-            self.save(vec![chunk], fx);
+            let chunk_bytes = self.save(vec![chunk], fx);
+            self.chunk_credit -= CHUNK_INTERVAL.max(chunk_bytes / CHECKPOINT_RATIO) as isize;
             if progress == TransferProgress::Complete {
                 fx.truncate_log(start_lsn);
             } else {
                 self.checkpoint = Some((progress, start_lsn));
             }
         }
-        self.bytes_since_chunk %= CHUNK_INTERVAL;
+        if self.checkpoint.is_none() {
+            self.chunk_credit = 0;
+        }
+    }
+
+    /// Tracks the checkpoint during recovery. `item` was logged at `lsn` and is about to be applied
+    /// to `state`.
+    ///
+    /// An interrupted checkpoint is resumed, because the disk may have no space for a second one.
+    fn replay_item(&mut self, lsn: Lsn, item: &Item, state: &State) {
+        if matches!(item, Item::Begin { .. }) && state.is_complete() {
+            // The checkpoint starts at the preceding record, a `Record::Checkpoint`.
+            self.checkpoint = Some((TransferProgress::start(), Lsn(lsn.0 - 1)));
+            self.bytes_since_checkpoint = 0;
+        } else if let Some((progress, start_lsn)) = self.checkpoint.take() {
+            self.checkpoint = progress.advance(item).map(|progress| (progress, start_lsn));
+        }
+        self.bytes_since_checkpoint += item.size();
     }
 
     /// Logs `items` as one record and returns their size in bytes.
@@ -234,10 +270,11 @@ impl Replica {
         if self.state.is_complete() { Some(&self.state) } else { self.persister.old_copy.as_ref() }
     }
 
-    /// Refills the write budget, and shrinks the log if disk space is short.
+    /// Refills the write budget, frees discarded keys, and shrinks the log if disk space is short.
     pub(super) fn on_space(&mut self, available_bytes: u64, fx: &mut Effects<Self>) {
         let (persister, state_bytes) = (&mut self.persister, self.state.transfer_bytes());
         persister.available_bytes = available_bytes;
+        persister.free_discarded_keys();
         // Keep space for the unwritten part of a checkpoint, and for the operations that are logged
         // between its chunks.
         let written = persister.checkpoint.as_ref().map_or(0, |_| persister.bytes_since_checkpoint);
@@ -257,7 +294,7 @@ impl Replica {
         {
             // Space is short, but a checkpoint still fits. Client writes normally drive it; they
             // may now be refused, so write some chunks here.
-            persister.bytes_since_chunk += CHUNKS_PER_MEASUREMENT * CHUNK_INTERVAL;
+            persister.chunk_credit += (CHUNKS_PER_MEASUREMENT * CHUNK_INTERVAL) as isize;
             let max_garbage = (headroom as usize).max(state_bytes / 8).max(CHUNK_INTERVAL);
             persister.advance_checkpoint(state_bytes + max_garbage, &self.state, fx);
         }
@@ -278,13 +315,13 @@ impl Replica {
                 }
                 Record::Wiped(incarnation) => {
                     persister.retire(&mut state);
-                    persister.wiped_lsn = Some(lsn);
+                    (persister.wiped_lsn, persister.checkpoint) = (Some(lsn), None);
                     persister.incarnations = vec![incarnation];
                 }
                 Record::Checkpoint(incarnations) => persister.incarnations = incarnations,
                 Record::Items(items) => {
                     for item in &items {
-                        persister.bytes_since_checkpoint += item.size();
+                        persister.replay_item(lsn, item, &state);
                         state.apply(item);
                     }
                 }
@@ -296,6 +333,16 @@ impl Replica {
         let pinger = Pinger::new(config.me, config.addr.clone(), inherited);
         let (view, role) = (View::default(), RoleState::Idle);
         let budget = WriteBudget::default();
-        Self { config, pinger, view, role, state, persister, is_disk_stalled: false, budget }
+        Self {
+            config,
+            pinger,
+            view,
+            role,
+            state,
+            persister,
+            is_view_in_doubt: false,
+            is_disk_stalled: false,
+            budget,
+        }
     }
 }

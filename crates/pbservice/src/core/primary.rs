@@ -303,7 +303,7 @@ impl Replica {
     }
 
     /// Stops serving, because another server may be primary by now.
-    pub(super) fn fence(&mut self, now: Time, known: ViewNum, fx: &mut Effects<Self>) {
+    fn fence(&mut self, now: Time, known: ViewNum, fx: &mut Effects<Self>) {
         let RoleState::Primary(primary) = &mut self.role else { return };
         primary.phase = Phase::Fenced(known);
         primary.stream = Stream::new(now);

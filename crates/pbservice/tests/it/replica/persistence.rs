@@ -351,3 +351,60 @@ fn deposed_primary_does_not_report_store_as_full() {
     primary.deliver_forward_reply(call, Err(error));
     assert_eq!(primary.reply_to(write), Some(Err(RequestError::Interrupted)));
 }
+
+/// The disk has space for one checkpoint, but not for an abandoned one and a second attempt.
+#[test]
+fn checkpoint_resumes_after_restart() {
+    let (harness, history, _) = run_workload(1, 250);
+    let (end_lsn, start_lsn) = *harness.truncations.last().expect("a checkpoint has finished");
+    let second = Member { incarnation: Incarnation(7), ..member(1) };
+    let third = Member { incarnation: Incarnation(8), ..member(1) };
+    // The last of these crashes loses only the truncation.
+    for crash_lsn in (start_lsn.0 + 1..=end_lsn.0).map(Lsn) {
+        let disk = harness.disk[..crash_lsn.0 as usize].to_vec();
+        let mut primary = Harness::durable(second, CHECKPOINT_BYTES, disk);
+        primary.deliver_view(view(2, &[second]));
+        let state = history.state_at(crash_lsn);
+        primary.send(Request::Space(state.transfer_bytes() as u64 - 1));
+        let log = retained(&primary, Lsn(u64::MAX));
+        assert_eq!(log[0].0, start_lsn, "no space was freed after a crash at {crash_lsn:?}");
+        let restarted = Harness::durable(third, CHECKPOINT_BYTES, log);
+        assert!(restarted.core().state() == state, "wrong state after a crash at {crash_lsn:?}");
+        assert_eq!(restarted.last_ping().inherited, [Incarnation(1), Incarnation(7)]);
+    }
+}
+
+/// Pings wait for the log, so a burst of chunks would make the view service suspect the server.
+#[test]
+fn checkpoint_of_large_values_is_spread_over_many_writes() {
+    let (mut primary, ..) = run_workload(1, 0);
+    let value = Bytes::from(vec![0; crate::MAX_VALUE]);
+    for seq in 1..=40 {
+        let start = primary.disk.len();
+        let command = Command::Put(b(&(seq % 16).to_string()), value.clone());
+        primary.call(submit(seq, command)).expect("put");
+        let chunks = primary.disk[start..].iter().filter(|(_, record)| is_chunk(record)).count();
+        assert!(chunks <= 5, "one put caused {chunks} chunks of its own size");
+    }
+    assert!(!primary.truncations.is_empty(), "no checkpoint has finished");
+}
+
+#[test]
+fn large_old_copy_is_freed_in_several_steps() {
+    let transfer = |keys: u32| {
+        let pair = |key: u32| (Bytes::copy_from_slice(&key.to_be_bytes()), Bytes::new());
+        vec![
+            Item::Begin { sessions_opened: 1, clock: 1 },
+            Item::Keys { pairs: (0..keys).map(pair).collect(), up_to: None },
+            Item::Sessions { rows: Vec::new(), up_to: None },
+        ]
+    };
+    let disk =
+        vec![(Lsn(1), Record::Wiped(Incarnation(1))), (Lsn(2), Record::Items(transfer(70_000)))];
+    let mut backup = Harness::durable(member(2), CHECKPOINT_BYTES, disk);
+    backup.deliver_view(view(2, &[member(1), member(2)]));
+    backup.deliver_items(1, transfer(0)).expect("the forward is accepted");
+    assert!(backup.core().memory_bytes() > 0, "the old copy was freed in one step");
+    backup.send(Request::Space(u64::MAX));
+    assert_eq!(backup.core().memory_bytes(), 0);
+}

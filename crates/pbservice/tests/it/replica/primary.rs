@@ -272,3 +272,18 @@ fn transfer_resumes_after_lost_replies() {
     }
     assert_eq!(backup.core().state(), primary.core().state());
 }
+
+/// An operator starts the view service from an old copy of its directory, then from the right one.
+#[test]
+fn primary_serves_again_once_view_service_confirms_its_view() {
+    let mut primary = paired_primary();
+    let rejection = viewservice::Reply::Ping(Err(viewservice::RequestError::NeverIssued));
+    primary.deliver_view_reply(CallId(u64::MAX), rejection);
+    primary.deliver_view(view(2, &[member(3)]));
+    assert_eq!(primary.call(get("k")), Err(RequestError::NotPrimary(ViewNum(2))));
+    primary.deliver_view(view(2, &[member(1), member(2)]));
+    let read = primary.send(get("k"));
+    assert_eq!(primary.reply_to(read), None, "the get must wait for the backup");
+    primary.ack_all_forwards();
+    assert_eq!(primary.reply_to(read), Some(Ok(ClientReply::Value(None))));
+}
