@@ -2,7 +2,7 @@
 //!
 //! Some nodes have a *twin*: a second core that gets the same inputs, to detect nondeterminism.
 
-use std::time::Duration;
+use std::{cmp::Reverse, time::Duration};
 
 use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
 
@@ -518,6 +518,11 @@ impl<S: SystemUnderTest> World<S> {
         let incarnation = state.incarnation;
         self.outstanding.retain(|(caller, call_incarnation, _), _| {
             *caller != node || *call_incarnation == incarnation
+        });
+        // Client requests that have arrived and wait in a slow node's inbox are lost with it.
+        self.queue.retain(|Reverse(entry)| {
+            !(entry.is_slowed
+                && matches!(entry.event, Event::ClientRequest { node: to, .. } if to == node))
         });
         self.system.on_crash(node);
     }
