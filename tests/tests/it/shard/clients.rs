@@ -33,6 +33,8 @@ pub struct Client {
     is_registering: bool,
     /// The calls that wait for a map or a client id from the shardmaster.
     parked: Vec<Call>,
+    /// Whether a timer is set that resumes all parked calls.
+    is_resume_scheduled: bool,
     /// The request ids of the client's attempts.
     sent: Vec<u64>,
 }
@@ -63,6 +65,7 @@ impl ShardedStore {
             is_fetching_map: false,
             is_registering: false,
             parked: Vec::new(),
+            is_resume_scheduled: false,
             sent: Vec::new(),
         });
         self.clients.len() - 1
@@ -109,8 +112,11 @@ impl ShardedStore {
                 self.probes.add("client used a stale shard map", (known_config.0 > 0).into());
                 self.clients[client].parked.push(call);
                 self.fetch_map(io, client, pause);
-                if self.clients[client].clerk.map().is_some() {
+                let state = &mut self.clients[client];
+                if state.clerk.map().is_some() && !state.is_resume_scheduled {
+                    state.is_resume_scheduled = true;
                     self.schedule(io, pause + MAX_MAP_WAIT, move |store, io| {
+                        store.clients[client].is_resume_scheduled = false;
                         let parked = std::mem::take(&mut store.clients[client].parked);
                         store.resume(io, parked);
                     });
