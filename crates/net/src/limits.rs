@@ -78,6 +78,10 @@ pub const DISK_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time allowed for connecting to a peer, including the handshake.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The further time that one connection attempt per peer gets after [`CONNECT_TIMEOUT`]. It covers
+/// two dead name servers, each of which delays a lookup by 5 s.
+pub const OVERDUE_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// The backoff after the first failed connection attempt. Each further failure doubles it.
 pub const MIN_BACKOFF: Duration = Duration::from_millis(20);
 

@@ -10,6 +10,10 @@
 //! A call to a peer that is down starts a connection attempt if the backoff has elapsed. Calls wait
 //! for the first attempt, which is likely to succeed. Once an attempt has failed, they fail
 //! immediately while the peer is down, so that the caller can try another node.
+//!
+//! An attempt that exceeds [`CONNECT_TIMEOUT`] counts as failed, so that a new one starts soon
+//! after a partition heals. But one such overdue attempt per peer keeps running, because a slow
+//! name server or link makes every attempt overdue. The first attempt to succeed ends the other.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -40,7 +44,8 @@ use crate::{
     handshake::HandshakeError,
     limits::{
         CONNECT_TIMEOUT, FLUSH_THRESHOLD, LONG_CALL_THRESHOLD, MAX_BACKOFF,
-        MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF, MIN_STABLE_UPTIME, READ_BUFFER_SIZE,
+        MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF, MIN_STABLE_UPTIME, OVERDUE_CONNECT_TIMEOUT,
+        READ_BUFFER_SIZE,
     },
     rpc::attempt_timeout,
 };
@@ -392,17 +397,53 @@ impl Shared {
     /// Makes one attempt to connect to `node`.
     async fn connect(self: Arc<Self>, node: NodeId, addr: Addr) {
         self.identity.wait_until_founded().await;
-        let connected = timeout(CONNECT_TIMEOUT, async {
-            let mut stream = self.network.connect(&addr).await?;
-            self.identity.handshake(&mut stream, node, &self.service).await?;
+        let (shared, target) = (Arc::clone(&self), addr.clone());
+        let mut attempt = Box::pin(async move {
+            let mut stream = shared.network.connect(&target).await?;
+            shared.identity.handshake(&mut stream, node, &shared.service).await?;
             Ok(stream)
-        })
-        .await
-        .unwrap_or_else(|_| Err(HandshakeError::Io(std::io::ErrorKind::TimedOut.into())));
+        });
+        let connected = timeout(CONNECT_TIMEOUT, &mut attempt).await.unwrap_or_else(|_| {
+            self.keep_overdue_attempt(node, addr.clone(), attempt);
+            Err(HandshakeError::Io(std::io::ErrorKind::TimedOut.into()))
+        });
+        self.on_connect_result(node, addr, connected);
+    }
 
+    /// Lets `attempt` continue in the background, unless an earlier one is still running there.
+    fn keep_overdue_attempt(
+        self: &Arc<Self>,
+        node: NodeId,
+        addr: Addr,
+        attempt: BoxFuture<'static, Result<Connection, HandshakeError>>,
+    ) {
+        let mut table = lock(&self.table);
+        let Some(peer) = table.peers.get_mut(&node).filter(|peer| peer.needs_connection(&addr))
+        else {
+            return;
+        };
+        if peer.overdue_attempt.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
+            let shared = Arc::clone(self);
+            peer.overdue_attempt = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+                // An error is ignored, because this attempt has already counted as failed.
+                if let Ok(Ok(stream)) = timeout(OVERDUE_CONNECT_TIMEOUT, attempt).await {
+                    shared.on_connect_result(node, addr, Ok(stream));
+                }
+            })));
+        }
+    }
+
+    fn on_connect_result(
+        &self,
+        node: NodeId,
+        addr: Addr,
+        connected: Result<Connection, HandshakeError>,
+    ) {
         let mut table = lock(&self.table);
         let PeerTable { peers, rng, has_connected, .. } = &mut *table;
-        let Some(peer) = peers.get_mut(&node).filter(|peer| peer.addr == addr) else { return };
+        let Some(peer) = peers.get_mut(&node).filter(|peer| peer.needs_connection(&addr)) else {
+            return;
+        };
         match connected {
             Ok(stream) => {
                 *has_connected = true;
@@ -451,6 +492,8 @@ struct Peer {
     state: PeerState,
     failures: u32,
     last_error: Option<Arc<ConnectError>>,
+    /// A connection attempt that exceeded [`CONNECT_TIMEOUT`] but may still succeed.
+    overdue_attempt: Option<AbortOnDropHandle<()>>,
 }
 
 enum PeerState {
@@ -555,11 +598,17 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Peer {
     fn new(addr: Addr) -> Self {
         let state = PeerState::Down { retry_at: Instant::now() };
-        Self { addr, state, failures: 0, last_error: None }
+        Self { addr, state, failures: 0, last_error: None, overdue_attempt: None }
+    }
+
+    fn needs_connection(&self, addr: &Addr) -> bool {
+        self.addr == *addr && !matches!(self.state, PeerState::Up(_))
     }
 
     fn on_connected(&mut self, connection: Arc<ClientConnection>) {
-        if let PeerState::Connecting { waiters, .. } = &mut self.state {
+        self.overdue_attempt = None;
+        if let PeerState::Connecting { task, waiters } = &mut self.state {
+            task.abort();
             for waiter in waiters.drain(..) {
                 // The waiting call may have timed out.
                 let _ = waiter.send(Arc::clone(&connection));

@@ -234,3 +234,29 @@ async fn client_with_short_timeout_closes_a_connection_that_stays_silent() {
     fail_operations(5).await;
     assert_ne!(peers.status()[&SERVER], PeerStatus::Up);
 }
+
+/// Connecting takes two round trips of 1.6 s each.
+#[tokio::test(start_paused = true)]
+async fn client_reconnects_although_every_attempt_is_overdue() {
+    let (faults, server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    faults.delay("n1", "n2", Duration::from_millis(800));
+    faults.delay("n2", "n1", Duration::from_millis(800));
+    faults.reset("n1", "n2");
+    echo_service::echo_eventually(&peers).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!((&peers.status()[&SERVER], server.count("open")), (&PeerStatus::Up, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn overdue_attempt_does_not_delay_the_next_one() {
+    let (faults, _server, peers) = echo_service::connected(MemoryNetwork::new()).await;
+    // Attempts that start during this delay still hang after it is cleared.
+    faults.delay("n2", "n1", Duration::from_secs(600));
+    faults.reset("n1", "n2");
+    let outage = Duration::from_secs(5);
+    assert!(tokio::time::timeout(outage, echo_service::echo_eventually(&peers)).await.is_err());
+    faults.clear();
+    let healed_at = Instant::now();
+    echo_service::echo_eventually(&peers).await;
+    assert!(healed_at.elapsed() <= Duration::from_secs(2), "{:?}", healed_at.elapsed());
+}
