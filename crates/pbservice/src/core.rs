@@ -47,8 +47,9 @@ pub struct Replica {
     role: RoleState,
     state: State,
     persister: Persister,
-    /// Set when the view service answers `NeverIssued`, until it confirms `view` or sends a newer
-    /// one. Meanwhile a primary rejects client requests.
+    /// Set when the view service answers `NeverIssued` or sends a different view with the same
+    /// number. A primary then rejects client requests until the view service confirms `view` or
+    /// sends a newer one.
     is_view_in_doubt: bool,
     /// While set, client requests are rejected as busy.
     is_disk_stalled: bool,
@@ -216,8 +217,9 @@ impl Replica {
 
     /// Adopts `view` if it is newer than the current one, and switches role.
     fn on_view(&mut self, now: Time, view: View, fx: &mut Effects<Self>) {
-        if view == self.view || view.number > self.view.number {
-            self.is_view_in_doubt = false;
+        if view.number >= self.view.number {
+            // Two views share a number only if the view service has run from an old directory.
+            self.is_view_in_doubt = view.number == self.view.number && view != self.view;
         }
         if view.number <= self.view.number {
             if view.number < self.view.number {

@@ -217,7 +217,7 @@ fn older_view_is_ignored() {
     primary.take_ignored();
     primary.deliver_view(view(1, &[member(2)]));
     assert_eq!(primary.take_ignored(), [Ignored::OldView]);
-    primary.deliver_view(view(2, &[member(2)]));
+    primary.deliver_view(view(2, &[member(1), member(2)]));
     assert_eq!(primary.take_ignored(), [], "the current view number must not be reported as old");
     assert_eq!(primary.core().role(), ServerRole::PairedPrimary);
 }
@@ -286,4 +286,15 @@ fn primary_serves_again_once_view_service_confirms_its_view() {
     assert_eq!(primary.reply_to(read), None, "the get must wait for the backup");
     primary.ack_all_forwards();
     assert_eq!(primary.reply_to(read), Some(Ok(ClientReply::Value(None))));
+}
+
+/// A view service with an old directory appoints this primary. The right directory has given the
+/// same view number to other servers, which serve again once that directory is back.
+#[test]
+fn primary_stops_serving_if_its_view_number_belongs_to_other_servers() {
+    let mut primary = paired_primary();
+    primary.deliver_view(view(3, &[member(1)]));
+    assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(None)));
+    primary.deliver_view(view(3, &[member(2), member(3)]));
+    assert_eq!(primary.call(get("k")), Err(RequestError::NotPrimary(ViewNum(3))));
 }
