@@ -10,7 +10,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use net::{
-    Addr, ConnectionLimits,  Network, PeerTransport, Peers, PeersConfig, RpcService, Server,
+    Addr, ConnectionLimits, Network, PeerTransport, Peers, PeersConfig, RpcService, Server,
     TcpNetwork,
     codec::{ClientCodec, Incoming, Outgoing, ServerCodec},
     limits::MAX_PEER_FRAME,
@@ -47,7 +47,8 @@ fn main() -> Result<()> {
             return run_clients(call).await;
         }
         let config = PeersConfig {
-            identity: net::Identity::client(), service: "echo".into(),
+            identity: net::Identity::client(),
+            service: "echo".into(),
             addrs: [(SERVER, addr)].into(),
             limits: ConnectionLimits::PEER,
             call_timeout: |_: &Bytes| Duration::from_secs(10),
@@ -76,7 +77,9 @@ async fn serve(is_bare: bool, listening: oneshot::Sender<Addr>) -> Result<()> {
     }
     let echo =
         RpcService::from_fn(ConnectionLimits::PEER, move |_, _: Bytes| ready(Ok(reply.clone())));
-    let _running = Server::new(net::Identity::fixed(protocol::ClusterId(0), SERVER)).mount("echo", echo).start(listener);
+    let _running = Server::new(net::Identity::fixed(protocol::ClusterId(0), SERVER))
+        .mount("echo", echo)
+        .start(listener);
     std::future::pending().await
 }
 

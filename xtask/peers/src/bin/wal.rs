@@ -12,7 +12,7 @@ use peers::{flag, seconds};
 use protocol::{Log, Lsn, NodeId};
 use serde_json::{Value, json};
 use synod::testbed::{check_failed, measure::measure};
-use wal::{ Config, StreamId, Wal};
+use wal::{Config, StreamId, Wal};
 
 /// The size of the zeroed file. At its end, writing continues from the start.
 const ZEROED_BYTES: usize = 64 << 20;
@@ -28,7 +28,7 @@ fn main() -> Result<()> {
 }
 
 async fn measure_log(dir: &Path, writers: u32, size: usize) -> Result<Value> {
-    let (node, config) = ( NodeId(1), Config::default());
+    let (node, config) = (NodeId(1), Config::default());
     wal::init_dir(dir, wal::random_disk_id(), node, &config)?;
     let (log, _) = Wal::open_dir(dir, node, config)?;
     let writers = (0..writers).map(|writer| {
