@@ -10,7 +10,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use paxos::{Config, Paxos, Request, Slot};
+use paxos::{
+    Config, Slot,
+    core::{Paxos, Request},
+};
 use protocol::NodeId;
 use sim::ScriptRunner;
 

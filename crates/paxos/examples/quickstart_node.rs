@@ -9,7 +9,10 @@ use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 use bytes::Bytes;
 use net::{Addr, Network, TcpNetwork};
 use paxos::server::{NodeOptions, PaxosServer};
-use paxos::{Config, Fate, LocalReply, Output, Reply, Request, Slot};
+use paxos::{
+    Config, Fate, Slot,
+    core::{LocalReply, Output, Reply, Request},
+};
 use protocol::NodeId;
 use wal::Storage;
 

@@ -7,25 +7,35 @@
 #![deny(clippy::disallowed_methods)]
 
 mod acceptor;
+pub mod ballot;
+pub mod batch;
 mod election;
 mod instances;
+pub mod invariants;
 mod learner;
+pub mod message;
 mod proposer;
 mod quorum;
 mod read_index;
 mod replication;
 mod slot_ranges;
+pub mod slots;
+mod timeouts;
 
 use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 
 pub use acceptor::{AcceptorState, Entry};
+pub use ballot::Value;
+pub use message::{
+    Accept, Accepted, AcceptedValue, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
+    HeartbeatReply, Ignored, LocalReply, Nack, Output, Prepare, Probe, ProbeReply, Promise, Record,
+    Reply, Request, RoleChangeReason, Watermark,
+};
 pub use proposer::{Candidate, Leader};
 pub use quorum::{Members, Votes};
+pub use slots::Slots;
 
-use crate::{
-    Ballot, Config, ConfigError, Ignored, LocalReply, Mode, Output, Record, Reply, Request, Slot,
-    Status, message,
-};
+use crate::{Ballot, Config, ConfigError, Mode, Slot, Status};
 use acceptor::RecordIndex;
 use election::Election;
 use instances::Instances;
@@ -73,7 +83,7 @@ pub struct Paxos {
     record_index: RecordIndex,
     /// All slots below this one were delivered to the application.
     delivered: Slot,
-    /// The ballot of the latest [`Watermark`](crate::Watermark), and the slot up to which this
+    /// The ballot of the latest [`Watermark`](crate::core::Watermark), and the slot up to which this
     /// node's votes have been checked against it. The next check resumes there, so that a lagging
     /// node does not examine all its uncommitted slots for each message.
     applied_watermark: (Ballot, Slot),

@@ -4,12 +4,12 @@
 //! delivers them in order. In [`Mode::Explicit`] they are independent instances that the caller
 //! numbers, as in the 6.824 lab.
 //!
-//! The [`Paxos`] core does no I/O. The `server` module (feature `net`) runs it over a network and a
+//! The [`core::Paxos`] core does no I/O. The `server` module (feature `net`) runs it over a network and a
 //! disk. This example drives three nodes in memory instead:
 //!
 //! ```
 //! use bytes::Bytes;
-//! use paxos::{Config, Output, Paxos, Request, Slot};
+//! use paxos::{Config, Slot, core::{Output, Paxos, Request}};
 //! use protocol::{Action, Lsn, NodeId, RawNode, Time};
 //!
 //! let ids = [1, 2, 3].map(NodeId);
@@ -63,7 +63,7 @@
 //! # Guarantees
 //!
 //! - **Agreement.** At most one value is chosen per slot, despite any number of crashes, concurrent
-//!   leaders, and lost, duplicated or reordered messages. [`invariants`] checks this in
+//!   leaders, and lost, duplicated or reordered messages. [`core::invariants`] checks this in
 //!   simulations.
 //! - **Validity.** A chosen value was proposed by a caller, or is a no-op that fills a gap in a
 //!   log.
@@ -86,27 +86,17 @@
 //!
 //! # Where to start reading
 //!
-//! [`ballot`] and [`message`] for the data, then `acceptor`, `proposer` and `learner` in [`core`]
+//! [`core::ballot`] and [`core::message`] for the data, then `acceptor`, `proposer` and `learner` in [`core`]
 //! for the algorithm. `docs/paxos.md` explains each rule with a trace. Phases and rules such as P2c
 //! are named as in Lamport's *Paxos Made Simple* (2001).
 
-pub mod ballot;
-pub mod batch;
 pub mod config;
 pub mod core;
-pub mod invariants;
-pub mod message;
 #[cfg(feature = "net")]
 pub mod server;
-pub mod slots;
-mod timeouts;
 
-pub use ballot::{Ballot, Slot, Value};
 pub use config::{Config, ConfigError, Mode};
-pub use core::{AcceptorState, Paxos};
-pub use message::{
-    Accept, Accepted, AcceptedValue, Fate, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
-    HeartbeatReply, Ignored, LocalReply, Nack, Output, Prepare, Probe, ProbeReply, Promise, Record,
-    Reply, Request, RequestError, RoleChangeReason, Status, Watermark,
+pub use core::{
+    ballot::{Ballot, Slot},
+    message::{Fate, RequestError, Status},
 };
-pub use slots::Slots;

@@ -9,7 +9,10 @@ use net::{
 use protocol::{NodeId, record};
 use wal::{OpenError, Storage};
 
-use crate::{Config, ConfigError, Output, Paxos, Reply, Request, Slot};
+use crate::{
+    Config, ConfigError, Slot,
+    core::{Output, Paxos, Reply, Request},
+};
 
 /// The service name that peers send in the handshake.
 pub const SERVICE: &str = "paxos";

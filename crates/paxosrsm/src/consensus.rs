@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{Addr, ConnectionClass, Network};
-use paxos::{LocalReply, Paxos, Reply};
+use paxos::core::{LocalReply, Paxos, Reply};
 use protocol::{Core, Lsn, NodeId};
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -16,13 +16,16 @@ use crate::{
     single_node::SingleNode,
 };
 
-pub use paxos::{Output, Request, RequestError, Slot as Index, Status};
+pub use paxos::{
+    RequestError, Slot as Index, Status,
+    core::{Output, Request},
+};
 
 /// A consensus core that orders commands, such as [`Paxos`] or [`SingleNode`].
 ///
 /// A replica makes four requests: [`Request::Propose`], [`Request::ReadIndex`],
 /// [`Request::Compact`] and [`Request::Install`]. It acts on three outputs: [`Output::Decided`],
-/// whose value is a [`paxos::batch`], [`Output::ReadReady`] and [`Output::NeedSnapshot`]. The
+/// whose value is a [`paxos::core::batch`], [`Output::ReadReady`] and [`Output::NeedSnapshot`]. The
 /// implementation defines its own peer messages and log records.
 ///
 /// # Contract

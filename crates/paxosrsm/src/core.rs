@@ -17,7 +17,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use paxos::Value;
+use paxos::core::Value;
 use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time, mutants};
 
 use crate::{
@@ -205,19 +205,19 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let outputs = fx.nest(map, |fx| self.consensus.step(now, input, fx));
         for output in outputs {
             match output {
-                paxos::Output::Decided { slot, value, responders } => {
+                paxos::core::Output::Decided { slot, value, responders } => {
                     self.apply(slot, value, responders, fx)
                 }
-                paxos::Output::ReadReady { responder, query } => {
+                paxos::core::Output::ReadReady { responder, query } => {
                     self.on_read_ready(now, responder, query, fx)
                 }
-                paxos::Output::NeedSnapshot { from, upto } => {
+                paxos::core::Output::NeedSnapshot { from, upto } => {
                     self.on_need_snapshot(now, from, upto, fx)
                 }
-                paxos::Output::RoleChanged { ballot, reason, .. } => {
+                paxos::core::Output::RoleChanged { ballot, reason, .. } => {
                     fx.output_immediately(Output::RoleChanged { ballot, reason })
                 }
-                paxos::Output::Ignored(_) => {}
+                paxos::core::Output::Ignored(_) => {}
             }
         }
     }
@@ -226,7 +226,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         &mut self,
         now: Time,
         responder: Responder,
-        request: paxos::Request,
+        request: paxos::core::Request,
         fx: &mut Effects<Self>,
     ) {
         self.step_consensus(now, Input::Request { responder, request: request.into() }, fx);
@@ -257,7 +257,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             Value::Noop => Bytes::new(),
             Value::Data(batch) => batch,
         };
-        let commands = paxos::batch::unpack(&batch).unwrap_or_default();
+        let commands = paxos::core::batch::unpack(&batch).unwrap_or_default();
         self.applied_hash = fingerprint(self.applied_hash, &batch);
         self.applied_commands += commands.len() as u64;
         let mut responders = responders.into_iter();
@@ -296,8 +296,11 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         {
             return self.run_query(responder, &request.bytes, fx);
         }
-        let to_request =
-            if request.is_command { paxos::Request::Propose } else { paxos::Request::ReadIndex };
+        let to_request = if request.is_command {
+            paxos::core::Request::Propose
+        } else {
+            paxos::core::Request::ReadIndex
+        };
         let admitted = match self.consensus.leader() {
             Some(leader) if leader == self.config.me => {
                 if self.downloader.is_decoding() {
@@ -579,11 +582,19 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         while let Some(scheduled) = self.application.next_scheduled() {
             match scheduled {
                 Scheduled::Propose(responder, command) => {
-                    self.request_consensus(now, responder, paxos::Request::Propose(command), fx);
+                    self.request_consensus(
+                        now,
+                        responder,
+                        paxos::core::Request::Propose(command),
+                        fx,
+                    );
                 }
-                Scheduled::Query(responder, query) => {
-                    self.request_consensus(now, responder, paxos::Request::ReadIndex(query), fx)
-                }
+                Scheduled::Query(responder, query) => self.request_consensus(
+                    now,
+                    responder,
+                    paxos::core::Request::ReadIndex(query),
+                    fx,
+                ),
                 Scheduled::AnswerNow(responder, query) => self.run_query(responder, &query, fx),
                 Scheduled::Reply(responder, result) => {
                     fx.reply_immediately(responder, ClientReply::local(result))

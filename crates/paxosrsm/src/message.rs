@@ -245,7 +245,7 @@ pub enum Output {
         /// The ballot that the replica leads, campaigns for or follows, if any.
         ballot: paxos::Ballot,
         /// The cause of the change.
-        reason: paxos::RoleChangeReason,
+        reason: paxos::core::RoleChangeReason,
     },
 }
 impl Immediate for Output {

@@ -260,8 +260,8 @@ fn restore<M: StateMachine>(
     Ok(restored)
 }
 
-fn log_role(Gid(group): Gid, ballot: paxos::Ballot, reason: paxos::RoleChangeReason) {
-    use paxos::RoleChangeReason::{CampaignStarted, Elected};
+fn log_role(Gid(group): Gid, ballot: paxos::Ballot, reason: paxos::core::RoleChangeReason) {
+    use paxos::core::RoleChangeReason::{CampaignStarted, Elected};
     match reason {
         Elected => tracing::info!(group, %ballot, "became the leader"),
         CampaignStarted => tracing::info!(group, %ballot, "started an election"),

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use paxos::{LocalReply, Output, Paxos, Reply, Request, Value, batch};
+use paxos::core::{LocalReply, Output, Paxos, Reply, Request, Value, batch};
 use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 use serde::{Deserialize, Serialize};
 

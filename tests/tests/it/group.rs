@@ -6,8 +6,11 @@ mod snapshots;
 use std::time::Duration;
 
 use paxos::{
-    Paxos, Slot,
-    invariants::{InvariantChecker, check_reply_is_durable, check_request_is_durable},
+    Slot,
+    core::{
+        Paxos,
+        invariants::{InvariantChecker, check_reply_is_durable, check_request_is_durable},
+    },
 };
 use paxosrsm::{
     Consensus, Replica, Restored, StateMachine,
@@ -225,7 +228,7 @@ impl ReplicaGroup {
         match action {
             Action::Send { to, request, .. } => match request {
                 Request::Consensus(request) => {
-                    if let paxos::Request::Prepare(prepare) = request {
+                    if let paxos::core::Request::Prepare(prepare) = request {
                         self.paxos_checker.check_prepare(
                             node,
                             hosts.incarnations[&node],
@@ -256,7 +259,8 @@ impl ReplicaGroup {
                 Ok(())
             }
             Action::Reply { reply: Reply::Consensus(reply), .. } => {
-                if matches!(reply, paxos::Reply::FetchReply(page) if !page.chosen.is_empty()) {
+                if matches!(reply, paxos::core::Reply::FetchReply(page) if !page.chosen.is_empty())
+                {
                     probes.hit("caught up from the log");
                 }
                 check_reply_is_durable(node, reply, durable)

@@ -7,7 +7,10 @@ pub mod script;
 use std::{collections::BTreeSet, time::Duration};
 
 use kvpaxos::{Command, Store};
-use paxos::{Paxos, Slot, Value, batch};
+use paxos::{
+    Slot,
+    core::{Paxos, Value, batch},
+};
 use paxosrsm::{
     Clerk, Codec, Replica, Restored, Sessions, StateMachine,
     message::{Output, Reply, Request},
@@ -179,15 +182,15 @@ impl SystemUnderTest for KvStore {
         format!("{:?} {:?} {}", core.consensus().acceptor(), core.applied(), core.applied_hash())
     }
 
-    fn is_idempotent(&self, request: &Request<paxos::Request>) -> bool {
+    fn is_idempotent(&self, request: &Request<paxos::core::Request>) -> bool {
         matches!(
             request,
             Request::Consensus(
-                paxos::Request::Prepare(_)
-                    | paxos::Request::Accept(_)
-                    | paxos::Request::Heartbeat(_)
-                    | paxos::Request::Probe(_)
-                    | paxos::Request::Fetch(_)
+                paxos::core::Request::Prepare(_)
+                    | paxos::core::Request::Accept(_)
+                    | paxos::core::Request::Heartbeat(_)
+                    | paxos::core::Request::Probe(_)
+                    | paxos::core::Request::Fetch(_)
             )
         )
     }
@@ -196,7 +199,7 @@ impl SystemUnderTest for KvStore {
         payload.encoded_size()
     }
 
-    fn call_timeout(&self, request: &Request<paxos::Request>) -> Option<Duration> {
+    fn call_timeout(&self, request: &Request<paxos::core::Request>) -> Option<Duration> {
         Some(paxosrsm::server::call_timeout::<paxosrsm::consensus::MultiPaxos>(request))
     }
 
@@ -212,7 +215,7 @@ impl SystemUnderTest for KvStore {
         self.group.on_output(node, output, &self.hosts, &mut self.probes, io);
     }
 
-    fn on_reply(&mut self, request_id: u64, reply: Reply<paxos::Reply>, io: &mut Io<Node>) {
+    fn on_reply(&mut self, request_id: u64, reply: Reply<paxos::core::Reply>, io: &mut Io<Node>) {
         self.clients.on_reply(request_id, reply, io);
     }
 

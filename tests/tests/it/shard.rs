@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use paxos::Paxos;
+use paxos::core::Paxos;
 use paxosrsm::{
     Codec, Consensus, Replica, Sessions,
     message::{Output, Reply, Request},
@@ -213,7 +213,7 @@ impl SystemUnderTest for ShardedStore {
         payload.encoded_size()
     }
 
-    fn call_timeout(&self, request: &Request<paxos::Request>) -> Option<Duration> {
+    fn call_timeout(&self, request: &Request<paxos::core::Request>) -> Option<Duration> {
         Some(paxosrsm::server::call_timeout::<paxosrsm::consensus::MultiPaxos>(request))
     }
 
@@ -258,7 +258,7 @@ impl SystemUnderTest for ShardedStore {
         group.on_output(node, output, &self.hosts, &mut self.probes, io);
     }
 
-    fn on_reply(&mut self, request_id: u64, reply: Reply<paxos::Reply>, io: &mut Io) {
+    fn on_reply(&mut self, request_id: u64, reply: Reply<paxos::core::Reply>, io: &mut Io) {
         self.deliver_reply(io, request_id, reply);
     }
 

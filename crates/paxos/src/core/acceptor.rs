@@ -9,8 +9,11 @@ use protocol::{Lsn, Responder, Time, mutants};
 
 use super::{Fx, Paxos, SlotRanges};
 use crate::{
-    Accept, Accepted, AcceptedValue, Ballot, Ignored, Nack, Prepare, Promise, Record, Reply, Slot,
-    Slots, Value,
+    Ballot, Slot,
+    core::{
+        Accept, Accepted, AcceptedValue, Ignored, Nack, Prepare, Promise, Record, Reply, Slots,
+        Value,
+    },
 };
 
 /// The estimated bytes that each slot adds to a `Promise` or `FetchReply`, besides its value.

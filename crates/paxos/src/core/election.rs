@@ -18,8 +18,11 @@ use super::{
     replication::{Progress, next_watermark},
 };
 use crate::{
-    Ballot, Config, Heartbeat, HeartbeatReply, Ignored, Output, Probe, ProbeReply,
-    RoleChangeReason, Slot, message::MAX_ROUND, timeouts::with_backoff,
+    Ballot, Config, Slot,
+    core::{
+        Heartbeat, HeartbeatReply, Ignored, Output, Probe, ProbeReply, RoleChangeReason,
+        message::MAX_ROUND, timeouts::with_backoff,
+    },
 };
 
 /// The range of the election timeout when there is evidence that the leader is gone, such as a

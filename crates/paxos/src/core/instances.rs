@@ -13,8 +13,9 @@ use protocol::{CallId, NodeId, PeerReply, Responder, Time, mutants};
 
 use super::{Fx, Paxos, Role};
 use crate::{
-    Fate, Forward, ForwardReply, Ignored, LocalReply, Mode, RequestError, Slot, Value,
+    Fate, Mode, RequestError, Slot,
     config::MAX_VALUE,
+    core::{Forward, ForwardReply, Ignored, LocalReply, Value},
 };
 
 /// The state of the instance API.

@@ -10,7 +10,8 @@ use protocol::{NodeId, PeerReply, Responder, mutants};
 
 use super::{AcceptorState, Entry, Fx, Paxos, Role, acceptor::PAGE_ENTRY_OVERHEAD};
 use crate::{
-    Ballot, Fetch, FetchReply, Ignored, LocalReply, Mode, Output, Record, Slot, Value, Watermark,
+    Ballot, Mode, Slot,
+    core::{Fetch, FetchReply, Ignored, LocalReply, Output, Record, Value, Watermark},
 };
 
 /// The result of learning a chosen value.

@@ -13,9 +13,12 @@ use protocol::{NodeId, PeerReply, Time, mutants};
 
 use super::{Fx, Members, Paxos, Replication, Role, SlotRanges, Votes};
 use crate::{
-    Accepted, AcceptedValue, Ballot, Ignored, Mode, Output, Prepare, Promise, Record,
-    RoleChangeReason, Slot, Slots, Value, Watermark,
-    message::{MAX_RANGES, MAX_ROUND},
+    Ballot, Mode, Slot,
+    core::{
+        Accepted, AcceptedValue, Ignored, Output, Prepare, Promise, Record, RoleChangeReason,
+        Slots, Value, Watermark,
+        message::{MAX_RANGES, MAX_ROUND},
+    },
 };
 
 /// The maximum number of slots that a new leader recovers in `Append` mode.

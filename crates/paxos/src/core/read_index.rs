@@ -11,7 +11,10 @@ use bytes::Bytes;
 use protocol::{NodeId, Responder, Time, mutants};
 
 use super::{Fx, Paxos, Role};
-use crate::{LocalReply, Mode, Output, RequestError, Slot};
+use crate::{
+    Mode, RequestError, Slot,
+    core::{LocalReply, Output},
+};
 
 /// A read that waits for confirmed leadership and for the delivery of all slots below `read_index`.
 #[derive(Debug)]

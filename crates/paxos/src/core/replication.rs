@@ -15,8 +15,11 @@ use protocol::{CallId, NodeId, PeerReply, Responder, Time, mutants};
 
 use super::{Fx, Members, Paxos, Role};
 use crate::{
-    Accept, Accepted, Config, Fetch, Heartbeat, Ignored, LocalReply, Mode, Nack, RequestError,
-    RoleChangeReason, Slot, Value, Watermark, batch, message::MAX_RANGES, timeouts::transfer_time,
+    Config, Mode, RequestError, Slot,
+    core::{
+        Accept, Accepted, Fetch, Heartbeat, Ignored, LocalReply, Nack, RoleChangeReason, Value,
+        Watermark, batch, message::MAX_RANGES, timeouts::transfer_time,
+    },
 };
 
 /// A leader stops proposing while this many bytes of its own votes wait for its disk. Its followers

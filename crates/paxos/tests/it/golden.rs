@@ -2,9 +2,12 @@
 
 use bytes::Bytes;
 use paxos::{
-    Accept, Accepted, AcceptedValue, Ballot, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
-    HeartbeatReply, Nack, Prepare, Probe, ProbeReply, Promise, Record, Reply, Request, Slot, Value,
-    Watermark, batch::pack,
+    Ballot, Slot,
+    core::{
+        Accept, Accepted, AcceptedValue, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
+        HeartbeatReply, Nack, Prepare, Probe, ProbeReply, Promise, Record, Reply, Request, Value,
+        Watermark, batch::pack,
+    },
 };
 use protocol::{NodeId, codec};
 use sim::golden::Golden;

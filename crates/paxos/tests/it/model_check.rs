@@ -10,7 +10,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use paxos::{Config, LocalReply, Mode, Output, Paxos, Reply, Request, Slot, core::Role};
+use paxos::{
+    Config, Mode, Slot,
+    core::{LocalReply, Output, Paxos, Reply, Request, Role},
+};
 use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
 
 const NODES: usize = 3;

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use paxos::{Mode, RoleChangeReason, Value};
+use paxos::{
+    Mode,
+    core::{RoleChangeReason, Value},
+};
 use sim::{FaultPlan, World};
 
 use crate::sim_cluster::{SimCluster, WORKLOAD_COMMANDS, check_logs};

@@ -18,9 +18,11 @@ use bytes::Bytes;
 use protocol::{CallId, Lsn, NodeId, RawNode};
 
 use paxos::{
-    Accept, Accepted, AcceptedValue, Ballot, Config, FetchReply, Heartbeat, HeartbeatReply,
-    LocalReply, Mode, Nack, Output, Paxos, Prepare, ProbeReply, Promise, Record, Reply, Request,
-    RequestError, Slot, Value, Watermark,
+    Ballot, Config, Mode, RequestError, Slot,
+    core::{
+        Accept, Accepted, AcceptedValue, FetchReply, Heartbeat, HeartbeatReply, LocalReply, Nack,
+        Output, Paxos, Prepare, ProbeReply, Promise, Record, Reply, Request, Value, Watermark,
+    },
 };
 use sim::Driver;
 
@@ -249,7 +251,7 @@ impl Harness {
             .collect()
     }
 
-    fn ignored(&self) -> Vec<paxos::Ignored> {
+    fn ignored(&self) -> Vec<paxos::core::Ignored> {
         let ignored = self.driver.outputs.iter().filter_map(|output| match output {
             Output::Ignored(reason) => Some(*reason),
             _ => None,

@@ -8,7 +8,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use paxos::{Config, Fate, LocalReply, Mode, Paxos, Request, Slot, Value};
+use paxos::{
+    Config, Fate, Mode, Slot,
+    core::{LocalReply, Paxos, Request, Value},
+};
 use protocol::{Lsn, NodeId, RawNode, Rng, Time};
 use sim::{Fault, FaultPlan, LinkProfile, World};
 
@@ -119,7 +122,7 @@ impl Scenario {
     /// Returns the total size of the values stored on all nodes.
     fn retained_bytes(&self) -> usize {
         let view = self.world.view();
-        let value_bytes = |acceptor: &paxos::AcceptorState| -> usize {
+        let value_bytes = |acceptor: &paxos::core::AcceptorState| -> usize {
             acceptor.entries_from(Slot(0)).map(|(_, entry)| entry.value.len()).sum()
         };
         view.cores().map(|(_, core)| value_bytes(core.acceptor())).sum()

@@ -7,8 +7,11 @@ use std::{error::Error, fmt::Write as _, time::Duration};
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
 use paxos::{
-    Accept, Accepted, Ballot, Config, Forward, Heartbeat, Ignored, Mode, Paxos, Prepare, Promise,
-    Reply, Request, Slot, Value, Watermark,
+    Ballot, Config, Mode, Slot,
+    core::{
+        Accept, Accepted, Forward, Heartbeat, Ignored, Paxos, Prepare, Promise, Reply, Request,
+        Value, Watermark,
+    },
 };
 use protocol::{CallId, NodeId};
 use sim::ScriptRunner;
@@ -259,7 +262,7 @@ impl PaxosScript {
                 "fetch" => {
                     let (committed, floor) = (Slot(0), Slot(0));
                     let chosen = vec![(slot, value)];
-                    paxos::FetchReply { chosen, committed, floor, snapshot: None }.into()
+                    paxos::core::FetchReply { chosen, committed, floor, snapshot: None }.into()
                 }
                 "promise" => {
                     Promise { ballot, committed: Slot(0), accepted: Vec::new(), next_page: None }

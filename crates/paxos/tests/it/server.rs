@@ -16,7 +16,8 @@ use net::{
     conformance::{free_addrs, open_when_free},
 };
 use paxos::{
-    Config, Fate, LocalReply, Output, Reply, Request, RequestError, Slot, Value,
+    Config, Fate, RequestError, Slot,
+    core::{LocalReply, Output, Reply, Request, Value},
     server::{NodeOptions, PaxosServer},
 };
 use protocol::NodeId;

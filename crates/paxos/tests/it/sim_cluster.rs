@@ -7,9 +7,11 @@ use std::{
 
 use bytes::Bytes;
 use paxos::{
-    Config, Fate, LocalReply, Mode, Output, Paxos, Record, Reply, Request, RoleChangeReason, Slot,
-    Value, batch,
-    invariants::{InvariantChecker, check_reply_is_durable, check_request_is_durable},
+    Config, Fate, Mode, Slot,
+    core::{
+        LocalReply, Output, Paxos, Record, Reply, Request, RoleChangeReason, Value, batch,
+        invariants::{InvariantChecker, check_reply_is_durable, check_request_is_durable},
+    },
 };
 use protocol::{Action, Lsn, NodeId};
 use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World};
@@ -122,7 +124,7 @@ impl SystemUnderTest for SimCluster {
                 self.role_changes.push((node, reason));
                 self.elections += u64::from(reason == RoleChangeReason::Elected);
             }
-            Output::Ignored(paxos::Ignored::Contradiction) => {
+            Output::Ignored(paxos::core::Ignored::Contradiction) => {
                 self.violation.get_or_insert(format!("{node} received a contradicting value"));
             }
             _ => {}

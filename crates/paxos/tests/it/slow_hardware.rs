@@ -4,7 +4,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use paxos::{LocalReply, Mode, Request, Slot};
+use paxos::{
+    Mode, Slot,
+    core::{LocalReply, Request},
+};
 use protocol::NodeId;
 use sim::{Fault, FaultPlan, Hardware, World};
 

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use paxos::Value;
+use paxos::core::Value;
 use protocol::{CallId, Effects, NodeId, Responder, Time, mutants};
 
 use super::{Application, ReplicaCore};
@@ -247,7 +247,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if upto <= self.applied {
             self.downloader.download = None;
             self.snapshots.on_durable(upto, size);
-            return self.request_consensus(now, responder, paxos::Request::Compact(upto), fx);
+            return self.request_consensus(now, responder, paxos::core::Request::Compact(upto), fx);
         }
         self.downloader.backlog = Some(Vec::new());
         fx.output_immediately(Output::Job(Job::Decode(upto, self.application.take_machine())));
@@ -279,7 +279,11 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         // A leader's scheduler must be running before `Install` releases entries and reads.
         self.application.tick(now);
         self.check_leadership(fx);
-        let request = if has_caught_up { paxos::Request::Compact } else { paxos::Request::Install };
+        let request = if has_caught_up {
+            paxos::core::Request::Compact
+        } else {
+            paxos::core::Request::Install
+        };
         self.request_consensus(now, responder, request(upto), fx);
     }
 }

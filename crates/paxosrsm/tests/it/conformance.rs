@@ -19,7 +19,8 @@ pub(crate) fn members(count: u16) -> Vec<NodeId> {
 pub(crate) fn paxos_factory(
     members: &[NodeId],
     max_batch_commands: usize,
-) -> impl Fn(NodeId, u64, Index, Vec<(Lsn, paxos::Record)>) -> Result<paxos::Paxos, String> {
+) -> impl Fn(NodeId, u64, Index, Vec<(Lsn, paxos::core::Record)>) -> Result<paxos::core::Paxos, String>
+{
     move |me, seed, applied, records| {
         let config = Config {
             trailing_slots: MAX_TRAILING_SLOTS,

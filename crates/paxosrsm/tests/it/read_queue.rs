@@ -1,7 +1,7 @@
 //! The limit on query result bytes per step.
 
 use bytes::Bytes;
-use paxos::{Paxos, Slot};
+use paxos::{Slot, core::Paxos};
 use protocol::{Lsn, NodeId, RawNode, Time};
 
 use paxosrsm::{

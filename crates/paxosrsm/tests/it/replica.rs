@@ -33,7 +33,7 @@ fn start<M: StateMachine>(machine: M, snapshot_bytes: u64) -> Node<M> {
 }
 
 /// Sends a request, syncs the log, and returns the reply. Discards `Applied` outputs.
-fn call(node: &mut Node, request: Request<SingleNodeRequest>) -> Option<Reply<paxos::Reply>> {
+fn call(node: &mut Node, request: Request<SingleNodeRequest>) -> Option<Reply<paxos::core::Reply>> {
     let reply = node.call(None, request);
     node.outputs.retain(|output| !matches!(output, Output::Applied { .. }));
     reply
@@ -266,7 +266,7 @@ fn restarted_group_of_one_truncates_at_first_snapshot() {
     for _ in 0..3 {
         let (previous, saved) = (restored.applied, Lsn(records.len() as u64));
         let log = (1..).map(Lsn).zip(records.clone());
-        let paxos = paxos::Paxos::recover(config.clone(), 1, previous, log).unwrap();
+        let paxos = paxos::core::Paxos::recover(config.clone(), 1, previous, log).unwrap();
         let replica = Replica::new(Config::new(ME), paxos, restored);
         let mut node = Driver::new(RawNode::new(ME, replica, saved));
         node.run_until(Time::ZERO.plus(Duration::from_secs(5)));

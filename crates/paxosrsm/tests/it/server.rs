@@ -7,7 +7,10 @@ use net::{
     Addr, ConnectionLimits, MemoryNetwork, Network, PeerTransport, Peers, PeersConfig, RpcService,
     Server,
 };
-use paxos::{Ballot, Fetch, Heartbeat, Watermark};
+use paxos::{
+    Ballot,
+    core::{Fetch, Heartbeat, Watermark},
+};
 use paxosrsm::{
     Config, Index, RequestError, Restored,
     client::ServiceReply,
@@ -135,9 +138,10 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
             while !matches!(request_rx.recv().await, Some(Request::Client(_))) {}
         }
         send_heartbeat(Index(1)).await;
-        while !matches!(request_rx.recv().await, Some(Request::Consensus(paxos::Request::Fetch(_))))
-        {
-        }
+        while !matches!(
+            request_rx.recv().await,
+            Some(Request::Consensus(paxos::core::Request::Fetch(_)))
+        ) {}
     };
     timeout(Duration::from_millis(500), fetched).await.expect("the missing slot is fetched");
 }

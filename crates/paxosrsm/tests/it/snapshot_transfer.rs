@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use paxos::{Ballot, FetchReply, Heartbeat, Paxos, Value, Watermark};
+use paxos::{
+    Ballot,
+    core::{FetchReply, Heartbeat, Paxos, Value, Watermark},
+};
 use paxosrsm::{
     Config, Index, Replica, RequestError, Restored,
     conformance::CommandRecorder,
@@ -38,7 +41,7 @@ impl Follower {
         self.0.run_until(self.0.now.plus(Duration::from_millis(millis)));
     }
 
-    fn reply(&mut self, from: NodeId, call: CallId, reply: Reply<paxos::Reply>) {
+    fn reply(&mut self, from: NodeId, call: CallId, reply: Reply<paxos::core::Reply>) {
         self.0.raw_node.on_reply(self.0.now, from, call, reply);
         self.0.sync();
     }
@@ -57,9 +60,9 @@ impl Follower {
         self.wait(100);
         let mut requests = self.0.sent.iter().map(|(_, _, request)| request);
         let fetch =
-            requests.position(|r| matches!(r, Request::Consensus(paxos::Request::Fetch(_))));
+            requests.position(|r| matches!(r, Request::Consensus(paxos::core::Request::Fetch(_))));
         let (peer, call, _) = self.0.sent.remove(fetch.expect("the replica fetches"));
-        let value = Value::Data(paxos::batch::pack([Bytes::from("a")].iter()));
+        let value = Value::Data(paxos::core::batch::pack([Bytes::from("a")].iter()));
         let chosen = (floor.0..end.0).map(|slot| (Index(slot), value.clone())).collect();
         let reply = FetchReply { chosen, committed: end, floor, snapshot: Some(floor) };
         self.reply(peer, call, Reply::Consensus(reply.into()));

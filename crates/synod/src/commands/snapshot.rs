@@ -12,7 +12,10 @@ use bytes::Bytes;
 use clap::{Args, Subcommand, builder::FalseyValueParser};
 use kvpaxos::{Client, Connections, Query, Store};
 use net::TcpNetwork;
-use paxos::{Ballot, Paxos, Record, Value, batch};
+use paxos::{
+    Ballot,
+    core::{Paxos, Record, Value, batch},
+};
 use paxosrsm::{
     ClientRequest, Codec, Index, Restored, Sessions, StateMachine, clerk::AttemptResult,
     message::ChunkRequest, state_machine::fingerprint,

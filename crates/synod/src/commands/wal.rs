@@ -11,7 +11,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use histcheck::bytes_to_json;
-use paxos::{Record, Value, batch};
+use paxos::core::{Record, Value, batch};
 use paxosrsm::{Codec, sessions::Command};
 use protocol::record::{decode, replay};
 use serde_json::json;

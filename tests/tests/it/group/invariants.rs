@@ -6,11 +6,14 @@
 //! - **Snapshot before truncation:** a durable snapshot covers every truncated slot.
 //! - **Bounded log:** replicas take snapshots in time and truncate their logs.
 //!
-//! `paxos::invariants` checks the consensus layer below.
+//! `paxos::core::invariants` checks the consensus layer below.
 
 use std::collections::BTreeMap;
 
-use paxos::{Ballot, Paxos, Slot, core::Role, invariants::InvariantChecker};
+use paxos::{
+    Ballot, Slot,
+    core::{Paxos, Role, invariants::InvariantChecker},
+};
 use paxosrsm::{Index, Replica, StateMachine, message::ChunkRequest};
 use protocol::NodeId;
 use sim::CheckResult;

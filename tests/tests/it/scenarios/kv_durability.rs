@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use paxos::{Config, Paxos, Slot};
+use paxos::{Config, Slot, core::Paxos};
 use protocol::{Lsn, NodeId, RawNode, Rng, Time};
 use sim::Fault;
 

@@ -110,7 +110,12 @@ impl ShardedStore {
         io.request(Duration::ZERO, to, request_id, message);
     }
 
-    pub fn deliver_reply(&mut self, io: &mut Io, request_id: u64, reply: Reply<paxos::Reply>) {
+    pub fn deliver_reply(
+        &mut self,
+        io: &mut Io,
+        request_id: u64,
+        reply: Reply<paxos::core::Reply>,
+    ) {
         let result = match reply {
             _ if io.rng.chance(self.params.workload.loss) => return,
             Reply::Done(done) => AttemptResult::Done(done.bytes, done.leader_hint),

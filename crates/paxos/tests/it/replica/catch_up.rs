@@ -1,7 +1,7 @@
 //! How a node gets the values that it has missed.
 
 use super::*;
-use paxos::{ConfigError, Fetch};
+use paxos::{ConfigError, core::Fetch};
 
 /// Returns a log that was truncated below slot 5, and has that slot's chosen value.
 fn truncated_log() -> Vec<Record> {

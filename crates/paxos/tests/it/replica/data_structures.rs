@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use protocol::Rng;
 
 use super::*;
-use paxos::{
+use paxos::core::{
     Slots,
     batch::{pack, unpack},
 };

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::*;
-use paxos::{Forward, ForwardReply};
+use paxos::core::{Forward, ForwardReply};
 
 fn last_heartbeat(node: &mut Harness) -> Request {
     node.wake(Duration::from_millis(100));

@@ -1,7 +1,7 @@
 //! Invalid messages must not cause a panic, an endless loop or an unsafe promise.
 
 use super::*;
-use paxos::{Forward, ForwardReply, Ignored};
+use paxos::core::{Forward, ForwardReply, Ignored};
 
 /// Both ends of `u64`, the highest valid round (2^48) and the highest valid slot (2^62).
 const EXTREME_VALUES: [u64; 6] = [0, 1, 1 << 48, 1 << 62, u64::MAX - 1, u64::MAX];
@@ -38,7 +38,7 @@ fn requests(number: u64) -> Vec<Request> {
             in_flight_kib: 0,
         }),
         Request::Heartbeat(Heartbeat { ballot, watermark, read_seq: number, done }),
-        Request::Fetch(paxos::Fetch { from: slot, failures: 0 }),
+        Request::Fetch(paxos::core::Fetch { from: slot, failures: 0 }),
         Request::Forward(Forward { slot, value: value("x") }),
     ]
 }

@@ -3,7 +3,7 @@
 //! By rule P2c of *Paxos Made Simple*, it must propose the value of the highest reported vote.
 
 use super::*;
-use paxos::{Forward, ForwardReply};
+use paxos::core::{Forward, ForwardReply};
 
 /// The recovered value may already be chosen. Both a local `Start` and a `Forward` arrive before
 /// the leader has proposed it again.

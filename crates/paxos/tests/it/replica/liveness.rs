@@ -1,7 +1,7 @@
 //! Liveness: no request waits forever, and no node retries in a tight loop.
 
 use super::*;
-use paxos::{Fetch, Forward, ForwardReply, RoleChangeReason};
+use paxos::core::{Fetch, Forward, ForwardReply, RoleChangeReason};
 
 fn fetch_count(node: &Harness) -> usize {
     node.driver.sent.iter().filter(|(_, _, request)| matches!(request, Request::Fetch(_))).count()

@@ -2,7 +2,7 @@
 //! Simple*.
 
 use super::*;
-use paxos::Ignored;
+use paxos::core::Ignored;
 
 #[test]
 fn p1a_acceptor_rejects_only_ballots_below_promise() {

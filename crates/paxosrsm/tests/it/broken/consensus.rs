@@ -1,7 +1,9 @@
 //! Consensus implementations that each violate one rule of the contract.
 
 use paxos::{
-    LocalReply, Output, Paxos, Record, Reply, Request, Slot, Value, batch, config::MAX_VALUE,
+    Slot,
+    config::MAX_VALUE,
+    core::{LocalReply, Output, Paxos, Record, Reply, Request, Value, batch},
 };
 use paxosrsm::{Consensus, RequestError, conformance, consensus::Status};
 use protocol::{Core, Effects, Input, MessageMap, NodeId, Responder, Time};

@@ -1,7 +1,10 @@
 //! A group of `paxos` replicas with in-memory logs that are durable immediately.
 
 use bytes::Bytes;
-use paxos::{Config, LocalReply, Output, Paxos, Record, Reply, Request, Slot, Value};
+use paxos::{
+    Config, Slot,
+    core::{LocalReply, Output, Paxos, Record, Reply, Request, Value},
+};
 use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
 
 use crate::group::{Group, Params, RunQueue};

@@ -6,7 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use protocol::{Lsn, NodeId};
 
-use crate::{Ballot, Mode, Paxos, Record, Reply, Request, Slot, Value, core::Role};
+use crate::{
+    Ballot, Mode, Slot,
+    core::{Paxos, Record, Reply, Request, Role, Value},
+};
 
 /// Derives the chosen values from all durable votes, and checks each node against them.
 #[derive(Debug, Default)]

@@ -58,7 +58,7 @@ impl fmt::Display for Ballot {
 pub enum Value {
     /// A placeholder with which a new leader fills a gap in the log.
     Noop,
-    /// Application data: the value of a `Start` request, or a [batch](crate::batch) of commands.
+    /// Application data: the value of a `Start` request, or a [batch](crate::core::batch) of commands.
     Data(Bytes),
 }
 
@@ -98,7 +98,7 @@ impl fmt::Debug for Value {
             Self::Data(bytes) if bytes.len() <= 24 && bytes.iter().all(u8::is_ascii_graphic) => {
                 write!(f, "{:?}", String::from_utf8_lossy(bytes))
             }
-            Self::Data(bytes) if bytes.len() <= 64 => match crate::batch::unpack(bytes) {
+            Self::Data(bytes) if bytes.len() <= 64 => match crate::core::batch::unpack(bytes) {
                 Some(commands) => f.debug_list().entries(commands).finish(),
                 None => write!(f, "<{} bytes>", bytes.len()),
             },

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use protocol::mutants;
 
-use crate::Request;
+use crate::core::Request;
 
 /// The timeout of a small message that does not wait for a disk.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(1);

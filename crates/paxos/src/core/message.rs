@@ -10,7 +10,7 @@ use bytes::Bytes;
 use protocol::{Immediate, NodeId, Responder};
 use serde::{Deserialize, Serialize};
 
-use crate::{Ballot, Slot, Value};
+use crate::{Ballot, Slot, core::Value};
 
 /// A request to a node, from a peer or from the local application.
 ///
