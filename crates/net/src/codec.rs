@@ -3,8 +3,9 @@
 //! A frame is a 4-byte big-endian payload length, followed by a tarpc message in
 //! [`protocol::codec`] format.
 //!
-//! tarpc's own deserializer adds a request's remaining time to the clock, which panics on overflow.
-//! The server therefore decodes the header itself and clamps that time to [`MAX_DEADLINE`].
+//! Requests have a header of their own. tarpc's would carry an unused trace context, and its
+//! deserializer panics if the remaining time overflows the clock. The server clamps that time to
+//! [`MAX_DEADLINE`].
 //!
 //! The messages of all services are type-erased as [`Outgoing`] and [`Incoming`], so tarpc and the
 //! transport are compiled only once.
@@ -110,9 +111,9 @@ impl Handler {
         Self(Box::pin(MaybeDone::Future(reply)))
     }
 
-    pub(crate) async fn reply(mut self) -> Result<Outgoing, ServerError> {
+    pub(crate) async fn reply(mut self, request_id: u64) -> Response<Outgoing> {
         self.0.as_mut().await;
-        Ok(Outgoing(self.0))
+        Response { request_id, message: Ok(Outgoing(self.0)) }
     }
 }
 
@@ -144,12 +145,6 @@ impl Incoming {
     }
 }
 
-impl RequestName for Incoming {
-    fn name(&self) -> &str {
-        "call"
-    }
-}
-
 /// The codec for one end of a connection. Use it as [`ServerCodec`] or [`ClientCodec`].
 pub struct Codec<const IS_SERVER: bool> {
     framer: Framer,
@@ -173,16 +168,15 @@ impl Decoder for ServerCodec {
 
     fn decode(&mut self, src: &mut BytesMut) -> Result<Option<Self::Item>, FrameError> {
         self.framer.read_frame(src, |mut frame| match codec::decode_prefix(&mut frame)? {
-            Header::Request { time_left, trace_context, id } => {
-                let mut context = context_until(Instant::now() + time_left.min(MAX_DEADLINE));
-                context.trace_context = trace_context;
+            Header::Request { time_left, id } => {
+                let context = context_until(Instant::now() + time_left.min(MAX_DEADLINE));
                 let message = (self.decode_body)(frame)?;
                 Ok(ClientMessage::Request(Request { context, id, message }))
             }
-            Header::Cancel { trace_context, request_id } => {
+            Header::Cancel { request_id } => {
                 // Rejects trailing bytes.
                 codec::decode::<()>(frame, 0)?;
-                Ok(ClientMessage::Cancel { trace_context, request_id })
+                Ok(ClientMessage::Cancel { trace_context: trace::Context::default(), request_id })
             }
         })
     }
@@ -246,14 +240,13 @@ impl Encoder<ClientMessage<Outgoing>> for ClientCodec {
     ) -> Result<(), FrameError> {
         match outgoing {
             ClientMessage::Request(Request { context, id, message }) => {
-                let header = ClientMessage::Request(Request { context, id, message: () });
+                let time_left = context.deadline.saturating_duration_since(Instant::now());
+                let header = Header::Request { time_left, id };
                 self.framer.write_frame(&header, message.0.body().map_err(io::Error::other)?, dst)
             }
-            ClientMessage::Cancel { trace_context, request_id } => self.framer.write_frame(
-                &ClientMessage::<()>::Cancel { trace_context, request_id },
-                &(),
-                dst,
-            ),
+            ClientMessage::Cancel { request_id, .. } => {
+                self.framer.write_frame(&Header::Cancel { request_id }, &(), dst)
+            }
             _ => Err(FrameError::Io(io::ErrorKind::Unsupported.into())),
         }
     }
@@ -323,8 +316,8 @@ impl Framer {
 }
 
 /// The fields of tarpc's [`ClientMessage`] that precede the request itself.
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 enum Header {
-    Request { time_left: Duration, trace_context: trace::Context, id: u64 },
-    Cancel { trace_context: trace::Context, request_id: u64 },
+    Request { time_left: Duration, id: u64 },
+    Cancel { request_id: u64 },
 }

@@ -304,7 +304,10 @@ impl<Q, R> Inbox<Q, R> {
     pub async fn request(&self, peer: Option<NodeId>, request: Q) -> Result<R, InboxClosed> {
         let (reply_tx, reply_rx) = oneshot::channel();
         let envelope = Envelope { peer, request, reply_tx: Some(reply_tx) };
-        self.envelopes.send(envelope).await.map_err(|_| InboxClosed)?;
+        if let Err(refused) = self.envelopes.try_send(envelope) {
+            // Boxed, so that this rare wait does not enlarge the future of every request.
+            Box::pin(self.envelopes.send(refused.into_inner())).await.map_err(|_| InboxClosed)?;
+        }
         reply_rx.await.map_err(|_| InboxClosed)
     }
 

@@ -3,24 +3,24 @@
 mod transport;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     io,
     pin::pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::Poll,
     time::Duration,
 };
 
 use futures_util::{
-    FutureExt, Stream, StreamExt,
+    FutureExt, Sink, Stream, StreamExt,
     future::{AbortHandle, Abortable},
-    stream::{FusedStream, FuturesUnordered},
+    stream::FuturesUnordered,
 };
 use protocol::{NodeId, mutants};
 use serde::{Serialize, de::DeserializeOwned};
 use tarpc::{
     ChannelError, ServerError,
-    server::{self, BaseChannel, Channel},
+    server::{BaseChannel, Channel, TrackedRequest},
 };
 use tokio::{
     sync::Semaphore,
@@ -310,43 +310,42 @@ async fn serve_requests(
     permit: &Permit,
 ) -> Result<(), FrameError> {
     let RpcService { limits, handler, .. } = service;
-    let handler = |_, request| handler(peer, request).reply();
-    // One buffer slot per request, so that a finished handler never waits to queue its reply.
-    let config = server::Config { pending_response_buffer: limits.max_in_flight };
-    let channel = BaseChannel::new(config, transport);
-    let mut requests = pin!(channel.max_concurrent_requests(limits.max_in_flight).requests());
-    let mut handlers = FuturesUnordered::new();
-    std::future::poll_fn(|cx| {
-        // Poll the existing handlers first, so that their replies share one write.
-        poll_all(&mut handlers, cx);
-        let running = handlers.len();
+    // tarpc's channel enforces deadlines, cancellation and the limit on requests. Its `execute` is
+    // not used, because that passes each reply through another queue.
+    let channel = BaseChannel::with_defaults(transport);
+    let mut channel = pin!(channel.max_concurrent_requests(limits.max_in_flight));
+    let (mut handlers, mut replies) = (FuturesUnordered::new(), VecDeque::new());
+    let serve = std::future::poll_fn(|cx| {
         loop {
-            match requests.as_mut().poll_next(cx) {
-                Poll::Ready(Some(Ok(request))) => {
-                    handlers.push(request.execute(server::serve(&handler)));
-                }
-                Poll::Ready(Some(Err(error))) => return Poll::Ready(Err(into_frame_error(error))),
-                Poll::Ready(None) => return Poll::Ready(Ok(())),
-                Poll::Pending => break,
+            while let Poll::Ready(Some(finished)) = handlers.poll_next_unpin(cx) {
+                // An aborted handler has no reply.
+                replies.extend(finished);
             }
-        }
-        if handlers.len() > running {
+            while !replies.is_empty() && channel.as_mut().poll_ready(cx)?.is_ready() {
+                channel.as_mut().start_send(replies.pop_front().expect("not empty"))?;
+            }
+            // Write before reading, so that the caller can work on these replies meanwhile.
+            let _ = channel.as_mut().poll_flush(cx)?;
+            let running = handlers.len();
+            // Stop reading from a caller that does not read its replies.
+            while replies.len() < limits.max_in_flight
+                && let Poll::Ready(next) = channel.as_mut().poll_next(cx)?
+            {
+                let Some(TrackedRequest { request, abort_registration, .. }) = next else {
+                    return channel.as_mut().poll_flush(cx);
+                };
+                let reply = handler(peer, request.message).reply(request.id);
+                handlers.push(Abortable::new(reply, abort_registration));
+            }
+            if handlers.len() == running {
+                // The channel itself replies to requests beyond the limit.
+                let _ = channel.as_mut().poll_flush(cx)?;
+                return Poll::Pending;
+            }
             permit.on_request();
         }
-        // Start the new handlers. One that finishes immediately wakes this task to send its reply.
-        poll_all(&mut handlers, cx);
-        Poll::Pending
-    })
-    .await
-}
-
-fn poll_all<F: Future<Output = ()>>(handlers: &mut FuturesUnordered<F>, cx: &mut Context<'_>) {
-    while !handlers.is_terminated() {
-        match handlers.poll_next_unpin(cx) {
-            Poll::Ready(Some(())) => {}
-            Poll::Ready(None) | Poll::Pending => break,
-        }
-    }
+    });
+    serve.await.map_err(into_frame_error)
 }
 
 fn into_frame_error(error: ChannelError<FrameError>) -> FrameError {

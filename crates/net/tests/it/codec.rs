@@ -9,13 +9,12 @@ use net::{
     context_until,
     limits::{FLUSH_THRESHOLD, MAX_PEER_FRAME, READ_BUFFER_SIZE},
 };
-use tarpc::{ClientMessage, Request, trace};
+use tarpc::{ClientMessage, Request};
 use tokio_util::codec::{Decoder, Encoder};
 
-/// Returns a request with a deterministic encoding: no trace context and no remaining time.
+/// Returns a request with a deterministic encoding: no remaining time.
 pub fn request(message: impl Into<Bytes>) -> ClientMessage<Outgoing> {
-    let mut context = context_until(Instant::now());
-    context.trace_context = trace::Context::default();
+    let context = context_until(Instant::now());
     ClientMessage::Request(Request { context, id: 300, message: Outgoing::new(message.into()) })
 }
 

@@ -57,7 +57,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
         assert!(matches!(received, Err(HandshakeError::Refused(reason)) if reason == refusal));
         golden.add(name_of(&refusal), &bytes);
     }
-    golden.section("Frames. A request has length, variant, time left, trace, id, message");
+    golden.section("Frames. A request has length, variant, time left, id, message");
     let mut bytes = bytes::BytesMut::new();
     codec::client().encode(request("hi"), &mut bytes).unwrap();
     golden.add("request", &bytes.split());

@@ -4,10 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use net::{
     Addr, CallError, Connection, ConnectionLimits, MemoryNetwork, Network, Server, TcpNetwork,
-    context_until, handshake,
+    handshake,
     limits::{FRAME_TIMEOUT, MAX_DEADLINE},
 };
-use tarpc::{ClientMessage, Request as Call};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::Instant,
@@ -68,8 +67,8 @@ fn framed(payload: &[u8]) -> Vec<u8> {
 
 /// Encodes a valid request frame.
 fn request(message: Request) -> Vec<u8> {
-    let context = context_until(std::time::Instant::now() + Duration::from_secs(5));
-    let call = ClientMessage::Request(Call { context, id: 1, message });
+    // Variant, time left, id, message.
+    let call = (0u8, Duration::from_secs(5), 1u64, message);
     framed(&protocol::codec::encode(&call, 1 << 20).unwrap())
 }
 
@@ -79,8 +78,8 @@ async fn garbage_is_malformed() {
     fixture.assert_rejected(&framed(b""), "malformed").await;
     fixture.assert_rejected(&framed(&[0xff; 100]), "malformed").await;
     // A deadline whose nanoseconds overflow its seconds. The fields of a request are variant,
-    // seconds, nanoseconds, trace context, id and message.
-    let overflow = (0u8, u64::MAX, u32::MAX, tarpc::trace::Context::default(), 1u64, 1u8);
+    // seconds, nanoseconds, id and message.
+    let overflow = (0u8, u64::MAX, u32::MAX, 1u64, 1u8);
     fixture
         .assert_rejected(&framed(&protocol::codec::encode(&overflow, 1024).unwrap()), "malformed")
         .await;
@@ -137,12 +136,10 @@ async fn forged_length_inside_message_is_rejected() {
 #[tokio::test(start_paused = true)]
 async fn extreme_request_deadlines_are_clamped() {
     let fixture = Fixture::new(ConnectionLimits::CLIENT).await;
-    let trace = tarpc::trace::Context::default();
     for (secs, nanos) in [(0u64, 0u32), (u64::MAX, 999_999_999), (i64::MAX as u64, 0), (1 << 33, 0)]
     {
-        // Variant and deadline, trace context, id, message. Message 3 is `Request::Hang`.
-        let payload =
-            protocol::codec::encode(&((0u8, secs, nanos), trace, 1u64, 3u8), 1024).unwrap();
+        // Variant and deadline, id, message. Message 3 is `Request::Hang`.
+        let payload = protocol::codec::encode(&((0u8, secs, nanos), 1u64, 3u8), 1024).unwrap();
         let closed = fixture.server.count("closed");
         let mut stream = fixture.connect().await;
         stream.write_all(&framed(&payload)).await.unwrap();

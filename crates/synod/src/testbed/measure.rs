@@ -79,15 +79,13 @@ pub async fn measure(
     for mut request in clients {
         let samples = Rc::clone(&samples);
         tasks.spawn_local(async move {
-            loop {
-                let sent_at = Instant::now();
-                if sent_at >= end {
-                    break;
-                }
+            let mut now = Instant::now();
+            while now < end {
                 let result = request().await;
+                let sent_at = std::mem::replace(&mut now, Instant::now());
                 let mut samples = samples.borrow_mut();
                 match result {
-                    Ok(kind) => samples.by_kind.entry(kind).or_default().push(sent_at.elapsed()),
+                    Ok(kind) => samples.by_kind.entry(kind).or_default().push(now - sent_at),
                     Err(error) => {
                         samples.errors += 1;
                         samples.unknown += u64::from(error.exit == Exit::Unknown);
