@@ -26,7 +26,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
         ids.clone().map(|id| (id, Addr::from(format!("server {id}")))).collect();
     let mut servers = BTreeMap::new();
     for me in ids.clone() {
-        let engine = MultiPaxos::new(me, ids.clone().collect());
+        let engine = MultiPaxos::new(me, ids.clone());
         let network_config = NetworkConfig::new(&network, me, addrs.clone());
         let storage = Storage::in_memory(network_config.seed);
         servers.insert(me, server::open(engine, Config::new(me), storage, network_config).await?);

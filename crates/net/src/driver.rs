@@ -15,7 +15,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use protocol::{Action, CallId, Core, Log, Lsn, NodeId, RawNode, Time, record};
+use protocol::{Action, CallId, Core, Log, Lsn, NodeId, RawNode, Time, log::SyncMonitor, record};
 use serde::Serialize;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -330,36 +330,5 @@ impl<Q, R> Inbox<Q, R> {
 impl<Q, R> Clone for Inbox<Q, R> {
     fn clone(&self) -> Self {
         Self { envelopes: self.envelopes.clone() }
-    }
-}
-
-/// Detects a stalled disk by timing one unsynced record at a time.
-#[derive(Default)]
-struct SyncMonitor {
-    /// The record being timed, and when it is overdue.
-    timed_record: Option<(Lsn, Time)>,
-    is_stalled: bool,
-}
-
-impl SyncMonitor {
-    /// Returns `Some(is_healthy)` when the disk's health changes. A stalled disk is healthy again
-    /// once it has caught up or has synced a record in time.
-    fn update(&mut self, now: Time, saved: Lsn, durable: Lsn) -> Option<bool> {
-        let was_stalled = self.is_stalled;
-        let is_overdue = self.timed_record.is_some_and(|(_, due)| due <= now);
-        if self.timed_record.is_some_and(|(lsn, _)| durable < lsn) {
-            self.is_stalled = was_stalled || is_overdue;
-        } else {
-            // The timed record, if any, is durable. Time the newest one next.
-            let is_behind = durable < saved;
-            self.timed_record = is_behind.then(|| (saved, now.plus(DISK_STALL_TIMEOUT)));
-            self.is_stalled = was_stalled && is_behind && is_overdue;
-        }
-        (self.is_stalled != was_stalled).then_some(!self.is_stalled)
-    }
-
-    /// Returns the latest time at which to call [`update`](Self::update).
-    fn deadline(&self) -> Option<Time> {
-        self.timed_record.filter(|_| !self.is_stalled).map(|(_, due)| due)
     }
 }

@@ -25,7 +25,7 @@ fn is_hidden(text: &str) -> bool {
 
 /// Starts a node from its durable records. `incarnation` seeds its random timeouts.
 fn start_node(runner: &mut ScriptRunner<Paxos>, me: NodeId, incarnation: u64) {
-    let config = Config::new(me, (1..=3).map(NodeId).collect());
+    let config = Config::new(me, (1..=3).map(NodeId));
     runner.start_node(me, |records| {
         Paxos::recover(config, incarnation, Slot(0), records).expect("valid configuration")
     });

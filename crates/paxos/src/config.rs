@@ -12,6 +12,12 @@ pub const MAX_MEMBERS: usize = 15;
 /// The maximum size of a value or command, in bytes: 1 MiB of data plus 16 KiB for its encoding.
 pub const MAX_VALUE: usize = (1 << 20) + (16 << 10);
 
+/// The maximum size of a command passed to [`Node::propose`](crate::Node::propose), in bytes.
+pub const MAX_COMMAND_BYTES: usize = 1 << 20;
+
+/// The upper limit of [`Config::max_batch_commands`]. An index has 16 bits for the place in a batch.
+pub const MAX_BATCH_COMMANDS: usize = u16::MAX as usize;
+
 /// The way values are assigned to slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
@@ -21,7 +27,7 @@ pub enum Mode {
     Append,
 }
 
-/// The configuration of one node.
+/// The configuration of one node. Start with [`Config::new`]; few programs need to change more.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The id of this node.
@@ -30,6 +36,14 @@ pub struct Config {
     pub members: Vec<NodeId>,
     /// The way values are assigned to slots. Default: `Append`.
     pub mode: Mode,
+    /// The time after which a [`Node`](crate::Node) fails an unfinished request. Default: 5 s.
+    pub request_timeout: Duration,
+    /// The growth of the log, in bytes, after which a [`Node`](crate::Node) reports
+    /// [`CompactionDue`](crate::Event::CompactionDue). Default: 64 MiB.
+    pub compact_after: u64,
+    /// The seed of a [`RawNode`](crate::RawNode)'s randomness, for simulations. Use another one at
+    /// each start, because the id of a new storage is drawn from it. Default: `None`, a random seed.
+    pub seed: Option<u64>,
     /// The interval between a leader's heartbeats, and between a follower's health checks
     /// (*probes*) of its leader. Default: 75 ms.
     pub heartbeat_interval: Duration,
@@ -67,7 +81,7 @@ pub struct Config {
     /// The maximum size of a batch, unless its only command is larger. Default: 1 MiB.
     pub max_batch_bytes: usize,
     /// The maximum number of queued commands, and separately of pending reads. Further requests get
-    /// `Busy`. Default: 16,384.
+    /// `Busy`. A [`Node`](crate::Node) counts all unfinished requests together. Default: 16,384.
     pub max_queue_commands: usize,
     /// The maximum total size of queued commands, and separately of pending reads. Default: 32 MiB.
     pub max_queue_bytes: usize,
@@ -82,13 +96,17 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns the default configuration for [`Mode::Append`].
+    /// Returns the default configuration of node `me`, for a replicated log. `members` includes `me`
+    /// and must be the same set on all nodes.
     #[must_use]
-    pub fn new(me: NodeId, members: Vec<NodeId>) -> Self {
+    pub fn new(me: NodeId, members: impl IntoIterator<Item = NodeId>) -> Self {
         Self {
             me,
-            members,
+            members: members.into_iter().collect(),
             mode: Mode::Append,
+            request_timeout: Duration::from_secs(5),
+            compact_after: 64 << 20,
+            seed: None,
             heartbeat_interval: Duration::from_millis(75),
             election_timeout: Duration::from_millis(500),
             probe_timeout: Duration::from_millis(150),
@@ -109,7 +127,7 @@ impl Config {
 
     /// Returns the default configuration for [`Mode::Explicit`].
     #[must_use]
-    pub fn explicit(me: NodeId, members: Vec<NodeId>) -> Self {
+    pub fn explicit(me: NodeId, members: impl IntoIterator<Item = NodeId>) -> Self {
         Self { mode: Mode::Explicit, max_in_flight_per_peer: 64, ..Self::new(me, members) }
     }
 
@@ -141,6 +159,11 @@ impl Config {
         {
             return Err(ConfigError::ZeroValue);
         }
+        if self.max_batch_commands > MAX_BATCH_COMMANDS
+            || self.max_batch_bytes.max(self.max_page_bytes) > MAX_COMMAND_BYTES
+        {
+            return Err(ConfigError::BatchTooLarge);
+        }
         if self.heartbeat_interval * 4 > self.election_timeout {
             return Err(ConfigError::ElectionTimeoutTooShort);
         }
@@ -166,6 +189,18 @@ pub enum ConfigError {
          heartbeat_interval and probe_timeout must not be 0"
     )]
     ZeroValue,
+    /// A batch or a page would not fit in a message.
+    #[error(
+        "max_batch_commands must not exceed {MAX_BATCH_COMMANDS}, and max_batch_bytes and \
+         max_page_bytes must not exceed 1 MiB"
+    )]
+    BatchTooLarge,
+    /// This node is new, and the given peer has other `members` or another `mode`.
+    #[error(
+        "{0} has other members or another mode than this new node: correct the configuration, and \
+         empty the storage of each new node whose configuration changes"
+    )]
+    PeerDiffers(NodeId),
     /// The election timeout is shorter than four heartbeat intervals, so followers would suspect a
     /// healthy leader.
     #[error("election_timeout must be at least four times heartbeat_interval")]

@@ -153,6 +153,12 @@ impl Paxos {
         })
     }
 
+    /// Resumes delivery at the end of the committed log if the application's state is ahead of it.
+    /// The first wake-up would otherwise truncate the whole log, which lagging peers may still need.
+    pub(crate) fn rewind_to_log(&mut self) {
+        self.delivered = self.delivered.min(self.acceptor.committed);
+    }
+
     /// Returns the acceptor's state, for invariant checks and model checks.
     #[must_use]
     pub fn acceptor(&self) -> &AcceptorState {
@@ -195,6 +201,11 @@ impl Paxos {
         self.election.leader()
     }
 
+    /// Returns the last known leader, unless calls between it and this node fail in either direction.
+    pub(crate) fn reachable_leader(&self) -> Option<NodeId> {
+        self.leader().filter(|_| self.is_leader() || self.election.has_two_way_contact())
+    }
+
     /// Returns a summary of the node's state for monitoring.
     #[must_use]
     pub fn status(&self) -> Status {
@@ -207,9 +218,7 @@ impl Paxos {
             me: self.config.me,
             role: role.to_owned(),
             ballot: self.role.ballot().or(self.election.following()).unwrap_or_default(),
-            leader: self
-                .leader()
-                .filter(|_| self.is_leader() || self.election.has_two_way_contact()),
+            leader: self.reachable_leader(),
             promised: self.acceptor.promised,
             committed: self.acceptor.committed,
             delivered: self.delivered,

@@ -92,11 +92,25 @@
 
 pub mod config;
 pub mod core;
+mod error;
+mod event;
+mod message;
+mod node;
+mod raw_node;
 #[cfg(feature = "net")]
 pub mod server;
+mod storage;
 
+pub use bytes::Bytes;
 pub use config::{Config, ConfigError, Mode};
 pub use core::{
     ballot::{Ballot, Slot},
     message::{Fate, RequestError, Status},
 };
+pub use error::Error;
+pub use event::{Event, NodeStatus, SnapshotChunk};
+pub use message::Message;
+pub use node::Node;
+pub use protocol::{NodeId, Rng, Time};
+pub use raw_node::{Action, DiskDone, DiskJob, RawNode};
+pub use storage::{MemoryStorage, Record, Storage};

@@ -76,6 +76,15 @@ impl Responder {
             Origin::External { peer, .. } => peer,
         }
     }
+
+    /// Returns the id that the driver gave the request, or `None` if the core called itself.
+    #[must_use]
+    pub fn request_id(&self) -> Option<u64> {
+        match self.0 {
+            Origin::Loopback { .. } => None,
+            Origin::External { request_id, .. } => Some(request_id),
+        }
+    }
 }
 
 /// A reply together with its sender.

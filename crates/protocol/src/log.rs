@@ -1,8 +1,11 @@
 //! The interface between a driver and its write-ahead log.
 
-use std::{io, task};
+use std::{io, task, time::Duration};
 
-use crate::Lsn;
+use crate::{Lsn, Time};
+
+/// The time that a record may wait for its sync before the disk counts as stalled.
+pub const DISK_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An append-only stream of encoded records. The `wal` crate implements it on disk and in memory.
 pub trait Log {
@@ -37,5 +40,38 @@ impl<L: Log + ?Sized> Log for Box<L> {
 
     fn truncate_prefix(&mut self, first_needed: Lsn) {
         (**self).truncate_prefix(first_needed);
+    }
+}
+
+/// Detects a stalled disk by timing one unsynced record at a time.
+#[derive(Default)]
+pub struct SyncMonitor {
+    /// The record being timed, and when it is overdue.
+    timed_record: Option<(Lsn, Time)>,
+    is_stalled: bool,
+}
+
+impl SyncMonitor {
+    /// Returns `Some(is_healthy)` when the disk's health changes. A stalled disk is healthy again
+    /// once it has caught up or has synced a record in time.
+    #[inline]
+    pub fn update(&mut self, now: Time, saved: Lsn, durable: Lsn) -> Option<bool> {
+        let was_stalled = self.is_stalled;
+        let is_overdue = self.timed_record.is_some_and(|(_, due)| due <= now);
+        if self.timed_record.is_some_and(|(lsn, _)| durable < lsn) {
+            self.is_stalled = was_stalled || is_overdue;
+        } else {
+            // The timed record, if any, is durable. Time the newest one next.
+            let is_behind = durable < saved;
+            self.timed_record = is_behind.then(|| (saved, now.plus(DISK_STALL_TIMEOUT)));
+            self.is_stalled = was_stalled && is_behind && is_overdue;
+        }
+        (self.is_stalled != was_stalled).then_some(!self.is_stalled)
+    }
+
+    /// Returns the latest time at which to call [`update`](Self::update).
+    #[inline]
+    pub fn deadline(&self) -> Option<Time> {
+        self.timed_record.filter(|_| !self.is_stalled).map(|(_, due)| due)
     }
 }

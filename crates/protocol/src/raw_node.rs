@@ -37,6 +37,11 @@ impl<C: Core> RawNode<C> {
         &self.core
     }
 
+    /// Returns the core for a change that has no effects.
+    pub fn core_mut(&mut self) -> &mut C {
+        &mut self.core
+    }
+
     /// Returns the time at which to call [`wake`](Self::wake).
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
@@ -122,6 +127,16 @@ impl<C: Core> RawNode<C> {
     /// Removes and returns the records saved since the last call, in log order.
     pub fn drain_records(&mut self) -> std::vec::Drain<'_, C::Record> {
         self.fx.records.drain(..)
+    }
+
+    /// Skips one LSN, so that the driver can append a record of its own to the core's log.
+    ///
+    /// # Panics
+    ///
+    /// If the driver has not taken all earlier records.
+    pub fn reserve_lsn(&mut self) {
+        assert!(self.fx.records.is_empty(), "the core's records must be appended first");
+        self.fx.saved.0 += 1;
     }
 
     /// Removes and returns the next action that is safe to carry out.

@@ -33,7 +33,7 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
             heartbeat_interval: Duration::from_millis(20),
             election_timeout: Duration::from_millis(100),
             probe_timeout: Duration::from_millis(30),
-            ..MultiPaxos::new(me, ids.clone().collect())
+            ..MultiPaxos::new(me, ids.clone())
         };
         let network_config = NetworkConfig::new(&network, me, addrs.clone());
         let storage = Storage::in_memory(network_config.seed);

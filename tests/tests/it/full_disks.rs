@@ -29,7 +29,7 @@ async fn start(disks: &[SimDisk], quota_bytes: u64) -> (Vec<ReplicaNode<MultiPax
         let mut storage = Storage::open_on(Arc::new(disk.clone()), me, log_config()).unwrap();
         storage.quota_bytes = quota_bytes;
         storage.snapshot_executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(async {})));
-        let members = addrs.keys().copied().collect();
+        let members = addrs.keys().copied();
         let engine = MultiPaxos { trailing_bytes: 16 << 10, ..MultiPaxos::new(me, members) };
         let (network, addrs) = (network.clone(), addrs.clone());
         let network = NetworkConfig { network, parent: None, me, addrs, seed: storage.seed };

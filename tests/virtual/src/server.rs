@@ -100,10 +100,8 @@ impl ServerHost {
             addrs: addrs(),
             seed: storage.seed,
         };
-        let engine = MultiPaxos {
-            trailing_slots: TRAILING_SLOTS,
-            ..MultiPaxos::new(self.me, nodes().collect())
-        };
+        let engine =
+            MultiPaxos { trailing_slots: TRAILING_SLOTS, ..MultiPaxos::new(self.me, nodes()) };
         let config = Config { snapshot_bytes: SNAPSHOT_BYTES, ..Config::new(self.me) };
         let mut group = kvpaxos::server::open(engine, config, storage, network_config).await?;
         group.wait().await?;

@@ -64,10 +64,7 @@ impl TestCluster {
 
     async fn start(&mut self, me: NodeId) {
         let (storage, addrs) = (self.storage(me), self.addrs.clone());
-        let engine = MultiPaxos {
-            trailing_slots: 0,
-            ..MultiPaxos::new(me, addrs.keys().copied().collect())
-        };
+        let engine = MultiPaxos { trailing_slots: 0, ..MultiPaxos::new(me, addrs.keys().copied()) };
         let network = Arc::clone(&self.network);
         let network_config = NetworkConfig { network, parent: None, me, addrs, seed: storage.seed };
         let config = Config { me, snapshot_bytes: self.snapshot_bytes };

@@ -133,9 +133,9 @@ pub enum RequestError {
     /// Not applied: the request queue is full.
     #[error("not applied: too many requests are pending; retry later")]
     Busy,
-    /// Outcome unknown: the leader changed after the command was proposed, so it may still be
-    /// committed.
-    #[error("outcome unknown: the leader changed while the request was in progress")]
+    /// Outcome unknown: the leader changed or the request timed out after the command was proposed,
+    /// so it may still be committed.
+    #[error("outcome unknown: the leader changed or timed out; the command may still be applied")]
     OutcomeUnknown,
     /// Not applied: the value or the slot number exceeds its limit.
     #[error("not applied: the value is too large")]

@@ -3,6 +3,7 @@
 
 mod golden;
 mod model_check;
+mod node;
 mod random_runs;
 mod replica;
 mod scenarios;
@@ -33,6 +34,16 @@ fn quickstart_node_runs() {
 // Each test must fail with its mutant (a deliberate bug) enabled. The workspace's simulations catch
 // this crate's other mutants.
 sim::mutants! {
+    "node::identity::crash_before_the_first_write_does_not_block_the_group"
+        => [uses_unsaved_identity],
+    "node::messages::reply_from_before_a_restart_matches_no_call" => [reply_outlives_restart],
+    "node::requests::restart_continues_in_the_middle_of_a_batch" => [repeats_a_whole_batch],
+    "node::snapshots::nothing_is_committed_while_a_snapshot_is_installed"
+        => [commits_during_install],
+    "node::snapshots::restarted_sender_does_not_continue_with_other_bytes" => [mixes_two_snapshots],
+    "node::snapshots::snapshot_older_than_the_state_is_not_offered" => [offers_an_old_snapshot],
+    "node::snapshots::state_ahead_of_the_log_shortens_it_only_after_compact"
+        => [state_shortens_the_log],
     "replica::rules::p2c_leader_proposes_value_of_highest_vote" => [adopts_first_reported],
     "replica::rules::votes_at_different_ballots_do_not_add_up" => [counts_mixed_ballots],
     "replica::elections::lagging_node_postpones_its_campaign_three_times"

@@ -389,7 +389,7 @@ fn decision_spreads_when_peer_switches_partitions() {
 /// Measures wall-clock time, so it checks the 99th percentile against a generous bound.
 #[test]
 fn timing_start_returns_immediately() {
-    let members = (1..=5).map(NodeId).collect();
+    let members = (1..=5).map(NodeId);
     let config = Config::explicit(NodeId(1), members);
     let core = Paxos::recover(config, 1, Slot(0), []).expect("valid configuration");
     let mut raw_node = RawNode::new(NodeId(1), core, Lsn(0));

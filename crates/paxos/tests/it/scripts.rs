@@ -65,7 +65,7 @@ impl PaxosScript {
     }
 
     fn start_node(&mut self, node: NodeId) {
-        let members = (1..=self.nodes).map(NodeId).collect();
+        let members = (1..=self.nodes).map(NodeId);
         let mut config = match self.mode {
             Mode::Append => Config::new(node, members),
             Mode::Explicit => Config::explicit(node, members),

@@ -40,7 +40,7 @@ fn config(me: NodeId) -> Config {
         heartbeat_interval: Duration::from_millis(40),
         election_timeout: Duration::from_millis(250),
         probe_timeout: Duration::from_millis(60),
-        ..Config::explicit(me, (1..=3).map(NodeId).collect())
+        ..Config::explicit(me, (1..=3).map(NodeId))
     }
 }
 

@@ -40,7 +40,7 @@ fn engine(me: NodeId, members: impl IntoIterator<Item = NodeId>) -> MultiPaxos {
         heartbeat_interval: Duration::from_millis(40),
         election_timeout: Duration::from_millis(250),
         probe_timeout: Duration::from_millis(60),
-        ..MultiPaxos::new(me, members.into_iter().collect())
+        ..MultiPaxos::new(me, members)
     }
 }
 

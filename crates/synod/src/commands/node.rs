@@ -283,7 +283,7 @@ impl ReplicaFlags {
                 "add --listen 0.0.0.0:PORT",
             )?;
         }
-        let paxos_config = paxos::Config::new(NodeId(id), self.peers.0.keys().copied().collect());
+        let paxos_config = paxos::Config::new(NodeId(id), self.peers.0.keys().copied());
         paxos_config.validate().map_err(CliError::usage)?;
         Ok(paxos_config)
     }

@@ -14,7 +14,7 @@ use paxos::core::{
 #[test]
 fn candidate_wins_with_smallest_majority() {
     for count in 2..=9_u16 {
-        let config = Config::new(N1, (1..=count).map(NodeId).collect());
+        let config = Config::new(N1, (1..=count).map(NodeId));
         let mut node = Harness::recover(config, Vec::new());
         let ballot = node.campaign();
         // The candidate's own promise is the first, so counting starts at 2.

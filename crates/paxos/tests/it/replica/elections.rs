@@ -118,7 +118,7 @@ fn node_does_not_campaign_against_a_leader_or_candidate() {
 
 #[test]
 fn repeated_pre_vote_counts_each_peer_once() {
-    let mut node = Harness::recover(Config::new(N1, (1..=5).map(NodeId).collect()), Vec::new());
+    let mut node = Harness::recover(Config::new(N1, (1..=5).map(NodeId)), Vec::new());
     for _ in 0..5 {
         node.run_millis(200);
         node.reply(N2, is_probe, ProbeReply::default());

@@ -13,7 +13,7 @@ fn elect(node: &mut Harness, accepted: &[AcceptedValue]) -> Ballot {
 }
 
 fn leader_of_five(accepted: &[AcceptedValue]) -> (Harness, Ballot) {
-    let mut node = Harness::recover(Config::new(N1, (1..=5).map(NodeId).collect()), Vec::new());
+    let mut node = Harness::recover(Config::new(N1, (1..=5).map(NodeId)), Vec::new());
     let ballot = elect(&mut node, accepted);
     (node, ballot)
 }

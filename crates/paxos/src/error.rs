@@ -1,0 +1,56 @@
+//! The errors that stop a node.
+
+use std::io;
+
+use crate::ConfigError;
+
+/// The reason why a node cannot start or continue. The node is unusable afterwards: drop it, remove
+/// the cause, and open a new one.
+///
+/// The failure of a single request is a [`RequestError`](crate::RequestError) instead.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The configuration is invalid, or differs from that of another member of a new group.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The storage failed, or its records are damaged or incomplete.
+    #[error("the node's storage failed: {0}")]
+    Storage(#[from] io::Error),
+    /// The storage was created with another node id, other members or another mode.
+    #[error(
+        "the storage was created with another node id, other members or another mode: open it \
+         with its original configuration"
+    )]
+    WrongStorage,
+    /// `applied` lies before the start of the log, so the commands in between are gone.
+    #[error(
+        "the program's state ends before the log begins: restore the state for which `compact` or \
+         `snapshot_installed` was last called"
+    )]
+    StateTooOld,
+    /// This node id has been used with records that the storage no longer holds. The node may have
+    /// forgotten its votes, and voting again could undo a committed command.
+    #[error(
+        "this node has lost its log and must not vote again: start it with its original storage, \
+         or run the group without it"
+    )]
+    StorageLost,
+}
+
+impl Error {
+    /// Copies the error. An I/O error keeps only its kind and its text.
+    pub(crate) fn duplicate(&self) -> Self {
+        match self {
+            Self::Config(error) => Self::Config(error.clone()),
+            Self::Storage(error) => Self::Storage(io::Error::new(error.kind(), error.to_string())),
+            Self::WrongStorage => Self::WrongStorage,
+            Self::StateTooOld => Self::StateTooOld,
+            Self::StorageLost => Self::StorageLost,
+        }
+    }
+}
+
+/// Returns the I/O error for a message or record that cannot be used.
+pub(crate) fn invalid_data(reason: impl ToString) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
+}

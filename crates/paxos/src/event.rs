@@ -1,0 +1,91 @@
+//! What a node reports to its program.
+
+use bytes::Bytes;
+use protocol::NodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::{Message, RequestError, Status};
+
+/// Something that the program must do or may want to know.
+///
+/// Handle events in the order in which they come. No event is repeated, so a program that cannot
+/// handle one must drop the node and open it again.
+///
+/// `C` is the program's means to answer a client, such as the sender of a channel. Each `client`
+/// passed to `propose` or `read` comes back in exactly one event.
+#[derive(Debug)]
+pub enum Event<C> {
+    /// Send this message to node [`Message::to`]. Do not wait for that node, and do not report a
+    /// failure: lost messages are repeated.
+    Send(Message),
+    /// Apply this command to the state. Every node gets the same commands in the same order.
+    Committed {
+        /// The position in the log, to be saved with the state. Indexes grow, but have gaps: an
+        /// index is `slot << 16 | place`, where `place` counts the commands of a slot from 1.
+        index: u64,
+        /// The command. It shares the memory of its whole batch, so copy what the state keeps.
+        command: Bytes,
+        /// The client to answer. `None` if the command was proposed on another node or before a
+        /// restart, or if its client has come back in [`Failed`](Self::Failed).
+        client: Option<C>,
+    },
+    /// Answer a read from the current state. All commands that the read must see came earlier.
+    ReadReady {
+        /// The client to answer.
+        client: C,
+    },
+    /// A proposal or a read failed.
+    Failed {
+        /// The client to answer.
+        client: C,
+        /// The reason. After [`RequestError::OutcomeUnknown`] the command may still be committed.
+        /// After any other error it never will be, and repeating it is safe.
+        error: RequestError,
+    },
+    /// This node has found a leader or has lost contact with it. A newer leader may already exist.
+    LeaderChanged {
+        /// The leader, which may be this node.
+        leader: Option<NodeId>,
+    },
+    /// The log has grown by [`compact_after`](crate::Config::compact_after) bytes. Save the state
+    /// durably, then call [`compact`](crate::Node::compact). Until then the log keeps growing, in
+    /// the storage and in memory.
+    CompactionDue,
+    /// A peer needs commands that this node has compacted. Call
+    /// [`send_snapshot`](crate::Node::send_snapshot). The peer waits for up to ten minutes.
+    SnapshotRequested {
+        /// The peer.
+        by: NodeId,
+    },
+    /// A part of a peer's snapshot arrived. After the last part, save the snapshot durably, replace
+    /// the state with it, and call [`snapshot_installed`](crate::Node::snapshot_installed).
+    SnapshotChunk(SnapshotChunk),
+}
+
+/// A part of a snapshot. Chunks come in order and without gaps.
+///
+/// A transfer may be abandoned at any point, so leave the state unchanged until the last chunk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotChunk {
+    /// The index of the last command in the snapshot.
+    pub index: u64,
+    /// The position of `data` in the snapshot, in bytes. At 0, discard all earlier chunks.
+    pub offset: u64,
+    /// At most 256 KiB. Only the last chunk can be empty.
+    pub data: Bytes,
+    /// Whether this chunk completes the snapshot.
+    pub is_last: bool,
+}
+
+/// The state of a [`Node`](crate::Node) or [`RawNode`](crate::RawNode), for monitoring.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// The role, leader, ballot, members and progress. Positions are in slots: `index >> 16`.
+    pub consensus: Status,
+    /// The index of the last command that the program has received.
+    pub applied: u64,
+    /// The size of the records that the storage must keep, in bytes.
+    pub log_bytes: u64,
+    /// The members for which the first start of the group still waits.
+    pub waiting_for: Vec<NodeId>,
+}

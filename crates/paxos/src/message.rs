@@ -1,0 +1,172 @@
+//! The messages that a program carries between its nodes.
+
+use std::io::{self, Read, Write};
+
+use protocol::{DiskId, NodeId, Roster, codec};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    SnapshotChunk,
+    core::{Reply, Request},
+    error::invalid_data,
+};
+
+/// The version of the encoding of [`Message`], including the core's requests and replies.
+const VERSION: u8 = 1;
+
+/// A message from one node to another.
+///
+/// The transport may deliver it late, out of order, twice or never, but must not alter it. Nodes
+/// trust [`from`](Self::from), so the transport must authenticate the sender.
+///
+/// Pass it on as it is, encode it with serde, or use the methods below.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Message {
+    version: Version,
+    from: NodeId,
+    to: NodeId,
+    /// The random id of the sender's storage.
+    pub(crate) disk: DiskId,
+    pub(crate) body: Body,
+}
+
+/// The content of a [`Message`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Body {
+    /// The sender's durable roster, during the first start of a group.
+    Roster(Box<Roster>),
+    /// A call from one core to another.
+    Request(UniqueId, Request),
+    /// The reply to the call with this id.
+    Reply(UniqueId, Reply),
+    /// Asks for the part of a snapshot that starts at `offset`.
+    FetchChunk { download: UniqueId, offset: u64 },
+    /// The reply to `FetchChunk`.
+    FetchChunkReply { download: UniqueId, reply: ChunkReply },
+}
+
+/// A node's answer to a peer that downloads its snapshot.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum ChunkReply {
+    /// The requested part. `upload` identifies the call of `send_snapshot` that supplied it.
+    Chunk { upload: UniqueId, chunk: SnapshotChunk },
+    /// The program has not supplied the data yet.
+    Pending,
+    /// The download cannot continue.
+    Failed,
+}
+
+/// The id of a call or transfer. A node never reuses one, even after a restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct UniqueId {
+    /// A number that grows with each start of the node.
+    pub(crate) incarnation: u64,
+    pub(crate) seq: u64,
+}
+
+/// A version number that can be deserialized only if it is [`VERSION`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(try_from = "u8")]
+struct Version(u8);
+
+impl TryFrom<u8> for Version {
+    type Error = String;
+
+    fn try_from(version: u8) -> Result<Self, String> {
+        match version {
+            VERSION => Ok(Self(version)),
+            _ => Err(format!("the message has version {version}; this program reads {VERSION}")),
+        }
+    }
+}
+
+impl Message {
+    /// The maximum size of the result of [`to_bytes`](Self::to_bytes): 2 MiB.
+    pub const MAX_BYTES: usize = 2 << 20;
+
+    pub(crate) fn new(from: NodeId, to: NodeId, disk: DiskId, body: Body) -> Self {
+        Self { version: Version(VERSION), from, to, disk, body }
+    }
+
+    /// Returns the sender.
+    #[must_use]
+    pub fn from(&self) -> NodeId {
+        self.from
+    }
+
+    /// Returns the recipient, which is never the sender.
+    #[must_use]
+    pub fn to(&self) -> NodeId {
+        self.to
+    }
+
+    /// Returns whether this is a small message of failure detection or leader election.
+    ///
+    /// If such messages wait behind large commands, followers may replace a healthy leader. On slow
+    /// links, send them over a connection of their own.
+    #[must_use]
+    pub fn is_urgent(&self) -> bool {
+        match &self.body {
+            Body::Request(_, Request::Accept(_) | Request::Fetch(_) | Request::Forward(_))
+            | Body::Reply(_, Reply::Accepted(_) | Reply::FetchReply(_) | Reply::ForwardReply(_))
+            | Body::FetchChunk { .. }
+            | Body::FetchChunkReply { .. } => false,
+            Body::Reply(_, Reply::Promise(promise)) => promise.accepted.is_empty(),
+            Body::Reply(_, Reply::Nack(nack)) => nack.chosen.is_none(),
+            Body::Roster(_) | Body::Request(..) | Body::Reply(..) => true,
+        }
+    }
+
+    /// Encodes the message, for a transport that keeps messages apart.
+    #[must_use]
+    #[inline] // Only programs that call this compile the encoder.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.append_to(Vec::new())
+    }
+
+    /// Decodes the result of [`to_bytes`](Self::to_bytes).
+    ///
+    /// # Errors
+    ///
+    /// `InvalidData` if `bytes` are not exactly one message of this version.
+    #[inline] // Only programs that call this compile the decoder.
+    pub fn from_bytes(bytes: &[u8]) -> io::Result<Self> {
+        codec::decode(bytes, Self::MAX_BYTES as u64).map_err(invalid_data)
+    }
+
+    /// Writes the message and its length to a stream, with one `write_all` and without flushing.
+    ///
+    /// # Errors
+    ///
+    /// If the stream fails. Close it then, since it may hold a part of the message.
+    pub fn write_to(&self, mut stream: impl Write) -> io::Result<()> {
+        let mut frame = self.append_to(vec![0; 4]);
+        let length = (frame.len() - 4) as u32;
+        frame[..4].copy_from_slice(&length.to_le_bytes());
+        stream.write_all(&frame)
+    }
+
+    /// Waits for one message that was written with [`write_to`](Self::write_to).
+    ///
+    /// # Errors
+    ///
+    /// If the stream fails, ends (`UnexpectedEof`) or holds anything else (`InvalidData`). Close it
+    /// then.
+    pub fn read_from(mut stream: impl Read) -> io::Result<Self> {
+        let mut length = [0; 4];
+        stream.read_exact(&mut length)?;
+        let length = u32::from_le_bytes(length) as usize;
+        if length > Self::MAX_BYTES {
+            return Err(invalid_data(format!("a message of {length} bytes exceeds 2 MiB")));
+        }
+        let mut bytes = vec![0; length];
+        stream.read_exact(&mut bytes)?;
+        Self::from_bytes(&bytes)
+    }
+
+    #[inline]
+    fn append_to(&self, mut buffer: Vec<u8>) -> Vec<u8> {
+        codec::encode_into(self, u64::MAX, &mut buffer).expect("every message can be serialized");
+        buffer
+    }
+}

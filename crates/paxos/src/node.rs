@@ -1,0 +1,206 @@
+//! [`Node`]: a [`RawNode`] with a storage and a clock.
+
+use std::{
+    fmt,
+    io::Read,
+    time::{Duration, Instant},
+};
+
+use protocol::{NodeId, Time};
+
+use crate::{Action, Config, Error, Event, Message, NodeStatus, RawNode, Storage};
+
+/// One member of a group that agrees on a sequence of commands.
+///
+/// The program supplies the network, the storage `S`, and the state to which it applies the
+/// commands. `C` is its means to answer a client, such as the sender of a channel.
+///
+/// The program runs a loop. In each *turn* of that loop, it:
+///
+/// 1. waits for input, at most for [`timeout`](Self::timeout);
+/// 2. passes all input that has arrived to [`receive`](Self::receive), [`propose`](Self::propose)
+///    and [`read`](Self::read);
+/// 3. calls [`poll`](Self::poll) and handles the [`Event`], until there is none left.
+///
+/// The input of one turn shares a write, so passing in one input per turn costs one sync each.
+///
+/// ```
+/// use paxos::{Config, Event, MemoryStorage, Node, NodeId};
+///
+/// let config = Config::new(NodeId(1), [NodeId(1)]);
+/// let mut node = Node::open(config, MemoryStorage::default(), 0)?;
+/// node.propose("hello", "first client");
+/// loop {
+///     match node.poll()? {
+///         Some(Event::Committed { command, client, .. }) => {
+///             assert_eq!(command, "hello");
+///             assert_eq!(client, Some("first client"));
+///             break;
+///         }
+///         Some(_) => {}
+///         None => std::thread::sleep(node.timeout()),
+///     }
+/// }
+/// # Ok::<(), paxos::Error>(())
+/// ```
+///
+/// # Threads
+///
+/// A node starts no threads, and is `Send` if `S` and `C` are. `open` and `poll` wait for the
+/// storage, so give the node a thread of its own, also in an async program. A leader whose write
+/// hangs is silent, and another node takes over. The same happens if commands take too long to
+/// apply. In that case pass all events except `Send` to another thread, through one queue.
+///
+/// # Crashes
+///
+/// The process may crash at any time, and dropping a node has the same effect. The clients of
+/// unfinished requests are dropped with the node; their commands may still be committed.
+pub struct Node<S, C> {
+    pub(crate) raw: RawNode<C>,
+    storage: S,
+    opened_at: Instant,
+}
+
+impl<S: Storage, C> Node<S, C> {
+    /// Creates a node with an empty storage, or restarts it with its earlier one.
+    ///
+    /// `applied` is the index of the last command in the program's durable state, or 0 if it starts
+    /// with its initial state. All later commands are reported again, without clients.
+    ///
+    /// The first start of a group needs all members, because each notes the storage of the others.
+    /// From then on a majority is enough.
+    ///
+    /// # Errors
+    ///
+    /// If `config` is invalid, the storage fails, or it does not fit `config` or `applied`.
+    pub fn open(config: Config, mut storage: S, applied: u64) -> Result<Self, Error> {
+        let raw = RawNode::open(config, storage.load()?, applied)?;
+        Ok(Self { raw, storage, opened_at: Instant::now() })
+    }
+
+    /// Passes in a message from a peer. Messages for other nodes or from other groups are ignored.
+    pub fn receive(&mut self, message: Message) {
+        self.raw.receive(message);
+    }
+
+    /// Asks the group to commit `command`. `client` comes back in [`Event::Committed`] or
+    /// [`Event::Failed`].
+    ///
+    /// | situation | [error](crate::RequestError) |
+    /// |---|---|
+    /// | another node leads; followers do not forward | `NotLeader(Some(leader))` |
+    /// | no leader was found within [`Config::request_timeout`] | `NotLeader(None)` |
+    /// | this leader stepped down before it sent the command | `NotLeader` |
+    /// | it stepped down later, or no majority answered in time | `OutcomeUnknown` |
+    /// | too many requests are unfinished | `Busy` |
+    /// | the command exceeds 1 MiB | `TooLarge` |
+    ///
+    /// After `OutcomeUnknown` the command may still be committed, so a retry can apply it twice. To
+    /// prevent that, put a request id into each command and let the state ignore repeated ids.
+    pub fn propose(&mut self, command: impl Into<Vec<u8>>, client: C) {
+        self.raw.propose(command, client);
+    }
+
+    /// Starts a linearizable read, which writes nothing to the log. Only the leader serves reads.
+    ///
+    /// `client` comes back in [`Event::ReadReady`], or in [`Event::Failed`] with `NotLeader` or
+    /// `Busy`. If there are several kinds of query, make the query a part of `C`.
+    pub fn read(&mut self, client: C) {
+        self.raw.read(client);
+    }
+
+    /// Returns the next event, or `None` at the end of the turn.
+    ///
+    /// The node handles the input, then the timers that are due. It returns the events that need no
+    /// write, messages first, so that the followers write at the same time as the leader. It then
+    /// writes the records of the turn, and returns what had to wait for them, such as votes.
+    ///
+    /// # Errors
+    ///
+    /// If the storage fails or the group refuses this node. All later calls fail too.
+    pub fn poll(&mut self) -> Result<Option<Event<C>>, Error> {
+        loop {
+            match self.raw.poll(self.now())? {
+                None => return Ok(None),
+                Some(Action::Event(event)) => return Ok(Some(event)),
+                Some(Action::Disk(job)) => match job.run(&mut self.storage) {
+                    Ok(done) => self.raw.disk_done(done),
+                    Err(error) => {
+                        let error = Error::Storage(error);
+                        self.raw.fail(error.duplicate());
+                        return Err(error);
+                    }
+                },
+            }
+        }
+    }
+
+    /// Returns how long the program may wait for input before it calls [`poll`](Self::poll). The
+    /// result is zero while events may be left.
+    #[must_use]
+    pub fn timeout(&self) -> Duration {
+        self.raw.deadline().since(self.now())
+    }
+
+    /// Promises that the program's state up to `index` survives a crash, so the log may drop those
+    /// commands. Until this call the state need not be durable, because the log repeats it.
+    ///
+    /// A program that compacts must handle [`Event::SnapshotRequested`] and
+    /// [`Event::SnapshotChunk`], and must not open the node with a lower `applied` again.
+    ///
+    /// # Panics
+    ///
+    /// If `index` is beyond the last command that the program has received.
+    pub fn compact(&mut self, index: u64) {
+        self.raw.compact(index);
+    }
+
+    /// Answers [`Event::SnapshotRequested`] with `data`, the program's state up to exactly `index`.
+    /// The state should be at least as new as the last one passed to [`compact`](Self::compact).
+    ///
+    /// `poll` reads `data` as fast as the peer handles it. After `WouldBlock` it tries again
+    /// shortly. After any other error the peer starts over, perhaps with another node. The call has
+    /// no effect if `to` no longer waits or is already receiving a snapshot.
+    pub fn send_snapshot(&mut self, to: NodeId, index: u64, data: impl Read + Send + 'static) {
+        self.raw.send_snapshot(to, index, data);
+    }
+
+    /// Reports that the received snapshot is durable and has replaced the program's state.
+    ///
+    /// Between the last chunk and this call, the node keeps voting but holds back `Committed`,
+    /// `ReadReady` and `CompactionDue`.
+    ///
+    /// # Panics
+    ///
+    /// If `index` is not that of the snapshot whose last chunk has just come.
+    pub fn snapshot_installed(&mut self, index: u64) {
+        self.raw.snapshot_installed(index);
+    }
+
+    /// Returns the leader with which this node has contact. A newer leader may already exist.
+    #[must_use]
+    pub fn leader(&self) -> Option<NodeId> {
+        self.raw.leader()
+    }
+
+    /// Returns a summary of the node's state for monitoring.
+    #[must_use]
+    pub fn status(&self) -> NodeStatus {
+        self.raw.status()
+    }
+
+    /// Stops the node as a crash would, and returns its storage.
+    pub fn into_storage(self) -> S {
+        self.storage
+    }
+
+    fn now(&self) -> Time {
+        Time::ZERO.plus(self.opened_at.elapsed())
+    }
+}
+
+impl<S, C> fmt::Debug for Node<S, C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Node").field(&self.raw.status()).finish()
+    }
+}

@@ -1,0 +1,423 @@
+//! [`RawNode`]: the Paxos core behind an interface of messages, commands and events.
+//!
+//! This file has the public methods and the order of work in a turn. Each submodule adds one thing
+//! that the core leaves to its driver.
+//!
+//! Branches behind `mutants::is_enabled` are deliberate bugs that only mutation tests turn on.
+
+#![deny(clippy::disallowed_methods)]
+
+mod calls;
+mod delivery;
+mod download;
+mod founding;
+mod log;
+mod requests;
+mod upload;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt,
+    hash::{BuildHasher, RandomState},
+    io::Read,
+};
+
+use protocol::{NodeId, Rng, Time, log::SyncMonitor, mutants};
+
+pub use log::{DiskDone, DiskJob};
+
+use crate::{
+    Config, ConfigError, Error, Event, Message, Mode, NodeStatus, Record,
+    core::{LocalReply, Output, Paxos, Reply, Request},
+    message::{Body, UniqueId},
+};
+use calls::Calls;
+use delivery::{Delivery, slot_of};
+use download::Download;
+use founding::Founding;
+use log::Log;
+use requests::Requests;
+use upload::Upload;
+
+/// Work that a [`RawNode`] gives to its program.
+#[derive(Debug)]
+pub enum Action<C> {
+    /// Handle this event.
+    Event(Event<C>),
+    /// Run this job on any thread, and pass its result to [`RawNode::disk_done`].
+    Disk(DiskJob),
+}
+
+/// A [`Node`](crate::Node) that neither waits for its storage nor reads a clock, for programs that
+/// write the log on another thread, and for simulations.
+///
+/// Writes come out as [`DiskJob`]s, one at a time. The next job holds all records made in the
+/// meantime, so a slow disk gets larger writes. Votes wait for their job, while heartbeats go on. A
+/// leader whose job hangs is replaced.
+///
+/// With [`Config::seed`], the same calls always give the same results.
+///
+/// ```
+/// use paxos::{Action, Config, Event, MemoryStorage, NodeId, RawNode, Storage, Time};
+///
+/// let mut storage = MemoryStorage::default();
+/// let mut node = RawNode::open(Config::new(NodeId(1), [NodeId(1)]), storage.load()?, 0)?;
+/// node.propose("hello", ());
+/// let mut commands = Vec::new();
+/// while let Some(action) = node.poll(Time::ZERO)? {
+///     match action {
+///         Action::Disk(job) => node.disk_done(job.run(&mut storage)?),
+///         Action::Event(Event::Committed { command, .. }) => commands.push(command),
+///         Action::Event(_) => {}
+///     }
+/// }
+/// assert_eq!(commands, ["hello"]);
+/// # Ok::<(), paxos::Error>(())
+/// ```
+pub struct RawNode<C> {
+    paxos: protocol::RawNode<Paxos>,
+    log: Log,
+    sync_monitor: SyncMonitor,
+    /// `Some` until the node may vote. The core gets no input before that.
+    founding: Option<Founding>,
+    calls: Calls,
+    requests: Requests<C>,
+    delivery: Delivery,
+    download: Download,
+    uploads: BTreeMap<NodeId, Upload>,
+    inbox: VecDeque<Message>,
+    /// Requests to the core whose replies are not needed.
+    submitted: VecDeque<Request>,
+    outbox: VecDeque<Message>,
+    /// The events that need not wait for earlier commands.
+    events: VecDeque<Event<C>>,
+    /// While this is set, `poll` returns no event except `Send`, and keeps the others.
+    pub(crate) are_events_paused: bool,
+    reported_leader: Option<NodeId>,
+    /// The time of the first `poll` of this turn. Timers that expire later wait for the next turn:
+    /// the replies that would stop them may be in the program's queue, and a turn has to end.
+    turn_start: Option<Time>,
+    /// Whether `poll` has returned `None`, and there was no input since.
+    is_idle: bool,
+    last_seq: u64,
+    failure: Option<Error>,
+}
+
+impl<C> RawNode<C> {
+    /// Like [`Node::open`](crate::Node::open), with the result of
+    /// [`Storage::load`](crate::Storage::load). No job of an earlier node may still be running.
+    ///
+    /// # Errors
+    ///
+    /// If `config` is invalid, or the records are damaged or do not fit `config` or `applied`.
+    pub fn open(config: Config, records: Vec<Record>, applied: u64) -> Result<Self, Error> {
+        config.validate()?;
+        let me = config.me;
+        let seed = config.seed.unwrap_or_else(|| RandomState::new().hash_one(()));
+        let mut rng = Rng::new(seed).fork(me.0.into());
+        let (log, records) = Log::recover(founding::new_roster(&config, &mut rng), records)?;
+        let slot = slot_of(applied);
+        let mut core = match Paxos::recover(config, rng.next_u64(), slot, records) {
+            Err(ConfigError::LogTruncated { .. }) => return Err(Error::StateTooOld),
+            result => result?,
+        };
+        if core.config.mode == Mode::Append && slot < core.acceptor().floor() {
+            return Err(Error::StateTooOld);
+        }
+        if !mutants::is_enabled("state-shortens-the-log") {
+            core.rewind_to_log();
+        }
+        // Commands are committed only after founding, and a sole member votes for each of them.
+        let could_have_applied =
+            log.roster.is_founded && (core.has_peers() || core.acceptor().entry(slot).is_some());
+        let mut node = Self {
+            paxos: protocol::RawNode::new(me, core, log.durable),
+            log,
+            sync_monitor: SyncMonitor::default(),
+            founding: Some(Founding::default()),
+            calls: Calls::default(),
+            requests: Requests::new(),
+            delivery: Delivery::new(applied),
+            download: Download::Idle { until: Time::ZERO },
+            uploads: BTreeMap::new(),
+            inbox: VecDeque::new(),
+            submitted: VecDeque::new(),
+            outbox: VecDeque::new(),
+            events: VecDeque::new(),
+            are_events_paused: false,
+            reported_leader: None,
+            turn_start: None,
+            is_idle: false,
+            last_seq: 0,
+            failure: (applied > 0 && !could_have_applied).then_some(Error::StorageLost),
+        };
+        node.save_identity();
+        Ok(node)
+    }
+
+    /// See [`Node::receive`](crate::Node::receive).
+    pub fn receive(&mut self, message: Message) {
+        self.start_turn();
+        self.inbox.push_back(message);
+    }
+
+    /// See [`Node::propose`](crate::Node::propose).
+    pub fn propose(&mut self, command: impl Into<Vec<u8>>, client: C) {
+        self.start_turn();
+        self.add_request(Some(command.into().into()), client);
+    }
+
+    /// See [`Node::read`](crate::Node::read).
+    pub fn read(&mut self, client: C) {
+        self.start_turn();
+        self.add_request(None, client);
+    }
+
+    /// Like [`Node::poll`](crate::Node::poll), but returns each write as a job.
+    ///
+    /// `now` is the time of a monotonic clock with any origin. Read that clock after passing in the
+    /// input.
+    ///
+    /// # Errors
+    ///
+    /// If the group refuses this node. All later calls fail too.
+    pub fn poll(&mut self, now: Time) -> Result<Option<Action<C>>, Error> {
+        let turn_start = *self.turn_start.get_or_insert(now);
+        if self.failure.is_none() {
+            self.handle_input(now, turn_start);
+            self.run_core(now, turn_start);
+        }
+        if let Some(error) = &self.failure {
+            self.is_idle = false;
+            return Err(error.duplicate());
+        }
+        let event = self.next_event(now, turn_start);
+        let action = event.map(Action::Event).or_else(|| self.log.next_job().map(Action::Disk));
+        self.is_idle = action.is_none();
+        if self.is_idle {
+            self.turn_start = None;
+        }
+        Ok(action)
+    }
+
+    /// Returns the latest time at which to call [`poll`](Self::poll). The result is [`Time::ZERO`]
+    /// while actions may be left.
+    #[must_use]
+    pub fn deadline(&self) -> Time {
+        if !self.is_idle {
+            return Time::ZERO;
+        }
+        let timers = [
+            self.founding.as_ref().map(Founding::deadline).or_else(|| self.paxos.deadline()),
+            self.sync_monitor.deadline(),
+            self.calls.deadline(),
+            self.requests.deadline().filter(|_| !self.are_events_paused),
+            self.download.deadline(),
+            self.uploads.values().map(Upload::deadline).min(),
+        ];
+        timers.into_iter().flatten().min().expect("founding and the core always have a timer")
+    }
+
+    /// Reports that the job from [`Action::Disk`] has finished.
+    ///
+    /// # Panics
+    ///
+    /// If the job came from another `RawNode`, which includes this member before a restart.
+    pub fn disk_done(&mut self, done: DiskDone) {
+        self.is_idle = false;
+        self.log.finish_job(done);
+    }
+
+    /// See [`Node::compact`](crate::Node::compact).
+    ///
+    /// # Panics
+    ///
+    /// If `index` is beyond the last command that the program has received.
+    pub fn compact(&mut self, index: u64) {
+        self.is_idle = false;
+        self.delivery.allow_compaction(index);
+    }
+
+    /// See [`Node::send_snapshot`](crate::Node::send_snapshot). `poll` reads `data`, so a reader
+    /// that must not delay the node should return `WouldBlock`.
+    pub fn send_snapshot(&mut self, to: NodeId, index: u64, data: impl Read + Send + 'static) {
+        self.is_idle = false;
+        let id = self.next_id();
+        if let Some(upload) = self.uploads.get_mut(&to) {
+            upload.start(id, index, Box::new(data));
+        }
+    }
+
+    /// See [`Node::snapshot_installed`](crate::Node::snapshot_installed).
+    ///
+    /// # Panics
+    ///
+    /// If `index` is not that of the snapshot whose last chunk has just come.
+    pub fn snapshot_installed(&mut self, index: u64) {
+        assert!(
+            self.download.installing() == Some(index),
+            "`snapshot_installed({index})` needs the last chunk of a snapshot with that index"
+        );
+        self.download = Download::Idle { until: Time::ZERO };
+        self.delivery.applied = index;
+        self.submit(Request::Install(slot_of(index)));
+    }
+
+    /// See [`Node::leader`](crate::Node::leader).
+    #[must_use]
+    pub fn leader(&self) -> Option<NodeId> {
+        self.core().reachable_leader()
+    }
+
+    /// Returns a summary of the node's state for monitoring.
+    #[must_use]
+    pub fn status(&self) -> NodeStatus {
+        NodeStatus {
+            consensus: self.core().status(),
+            applied: self.delivery.applied,
+            log_bytes: self.log.bytes,
+            waiting_for: self.missing_founders(),
+        }
+    }
+
+    pub(crate) fn core(&self) -> &Paxos {
+        self.paxos.core()
+    }
+
+    /// Queues a request to the core for the next `poll` after founding. Its reply is dropped.
+    pub(crate) fn submit(&mut self, request: Request) {
+        self.is_idle = false;
+        self.submitted.push_back(request);
+    }
+
+    /// Stops the node: `poll` returns only `error` from now on.
+    pub(crate) fn fail(&mut self, error: Error) {
+        self.failure.get_or_insert(error);
+    }
+
+    fn config(&self) -> &Config {
+        &self.core().config
+    }
+
+    fn start_turn(&mut self) {
+        self.is_idle = false;
+        self.turn_start = None;
+    }
+
+    fn next_id(&mut self) -> UniqueId {
+        self.last_seq += 1;
+        UniqueId { incarnation: self.log.incarnation, seq: self.last_seq }
+    }
+
+    fn send(&mut self, to: NodeId, body: Body) {
+        self.outbox.push_back(Message::new(self.config().me, to, self.log.roster.disk, body));
+    }
+
+    fn handle_input(&mut self, now: Time, turn_start: Time) {
+        if self.log.durable > self.paxos.durable_lsn() {
+            self.paxos.on_durable(now, self.log.durable);
+        }
+        self.tick_founding(now, turn_start);
+        while let Some(message) = self.inbox.pop_front() {
+            self.on_message(now, message);
+        }
+        self.tick_founding(now, turn_start);
+        self.start_request_timers(now);
+    }
+
+    fn on_message(&mut self, now: Time, message: Message) {
+        let (from, me) = (message.from(), self.config().me);
+        if message.to() != me || from == me || !self.config().members.contains(&from) {
+            return;
+        }
+        match message.body {
+            Body::Roster(roster) => self.on_roster(from, *roster),
+            _ if self.founding.is_some() || !self.log.roster.admits(from, message.disk) => {}
+            Body::Request(call, request) => self.on_peer_request(now, from, call, request),
+            Body::Reply(call, reply) => self.on_peer_reply(now, from, call, reply),
+            Body::FetchChunk { download, offset } => {
+                self.on_fetch_chunk(now, from, download, offset);
+            }
+            Body::FetchChunkReply { download, reply } => self.on_chunk_reply(now, download, reply),
+        }
+    }
+
+    /// Passes local requests to the core and runs the timers, until nothing more is due.
+    fn run_core(&mut self, now: Time, turn_start: Time) {
+        if self.founding.is_some() {
+            return;
+        }
+        self.expire_calls(now, turn_start);
+        loop {
+            self.submit_requests(now);
+            self.submit_compaction();
+            self.collect_effects(now);
+            let (saved, durable) = (self.paxos.saved_lsn(), self.paxos.durable_lsn());
+            if let Some(request) = self.submitted.pop_front() {
+                let unused_id = self.next_id().seq;
+                self.paxos.on_request(now, unused_id, None, request);
+            } else if let Some(is_healthy) = self.sync_monitor.update(turn_start, saved, durable) {
+                self.paxos.on_disk_health(now, is_healthy);
+            } else if self.paxos.deadline().is_some_and(|deadline| deadline <= turn_start) {
+                self.paxos.wake(now);
+            } else {
+                break;
+            }
+        }
+        self.tick_download(now, turn_start);
+        self.tick_uploads(now, turn_start);
+    }
+
+    /// Moves the core's records to the log, and its actions to the queues of messages and events.
+    fn collect_effects(&mut self, now: Time) {
+        self.save_core_records();
+        while let Some(action) = self.paxos.next_action() {
+            match action {
+                protocol::Action::Send { to, call, request } => self.call(now, to, call, request),
+                protocol::Action::Reply { request_id, reply: Reply::LocalReply(reply) } => {
+                    if let LocalReply::Error(error) = reply
+                        && let Some(client) = self.requests.finish(request_id)
+                    {
+                        self.events.push_back(Event::Failed { client, error });
+                    }
+                }
+                protocol::Action::Reply { request_id, reply } => self.reply(request_id, reply),
+                protocol::Action::Output(output) => self.on_output(now, output),
+                protocol::Action::TruncateLog(first_needed) => self.truncate_log(first_needed),
+            }
+        }
+    }
+
+    fn on_output(&mut self, now: Time, output: Output) {
+        match output {
+            Output::Decided { .. } if self.config().mode == Mode::Explicit => {}
+            Output::Decided { .. } | Output::ReadReady { .. } => self.delivery.push(output),
+            Output::NeedSnapshot { from, .. } => self.on_snapshot_needed(now, from),
+            Output::RoleChanged { .. } | Output::Ignored(_) => {}
+        }
+    }
+
+    fn next_event(&mut self, now: Time, turn_start: Time) -> Option<Event<C>> {
+        if let Some(message) = self.outbox.pop_front() {
+            return Some(Event::Send(message));
+        }
+        if self.are_events_paused {
+            return None;
+        }
+        if self.leader() != self.reported_leader {
+            self.reported_leader = self.leader();
+            return Some(Event::LeaderChanged { leader: self.reported_leader });
+        }
+        self.events
+            .pop_front()
+            .or_else(|| self.next_delivery())
+            .or_else(|| self.next_chunk(now))
+            .or_else(|| self.requests.next_expired(turn_start))
+    }
+}
+
+impl<C> fmt::Debug for RawNode<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("RawNode").field(&self.status()).finish()
+    }
+}

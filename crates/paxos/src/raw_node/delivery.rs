@@ -1,0 +1,115 @@
+//! Turns the core's decided slots into single commands, each with its index and its client.
+//!
+//! An index does not tell whether its command is the last of its slot. After a restart or a
+//! snapshot, the core therefore delivers that whole slot again, and the commands that the state
+//! already holds are skipped. For the same reason, compaction keeps the slot.
+
+use std::{collections::VecDeque, iter};
+
+use bytes::Bytes;
+use protocol::{Responder, mutants};
+
+use super::RawNode;
+use crate::{
+    Event, RequestError, Slot,
+    config::MAX_BATCH_COMMANDS,
+    core::{Output, Request, Value, batch},
+};
+
+/// The low bits of an index, which hold the command's place in its batch.
+const PLACE_BITS: u32 = 16;
+
+/// Returns the slot of the command at `index`.
+pub(super) fn slot_of(index: u64) -> Slot {
+    Slot(index >> PLACE_BITS)
+}
+
+/// The commands and reads that the program has yet to receive.
+#[derive(Default)]
+pub(super) struct Delivery {
+    /// The index of the last command in the program's state.
+    pub(super) applied: u64,
+    /// The remaining commands of the current slot, with their indexes.
+    commands: VecDeque<((u64, Bytes), Option<Responder>)>,
+    /// The later slots and the reads, in the core's order.
+    outputs: VecDeque<Output>,
+    /// A compaction that waits until the log has caught up with the state.
+    compact_below: Option<Slot>,
+    /// The value of `applied` at the last `CompactionDue`.
+    last_due: u64,
+}
+
+impl Delivery {
+    pub(super) fn new(applied: u64) -> Self {
+        Self { applied, ..Self::default() }
+    }
+
+    pub(super) fn push(&mut self, output: Output) {
+        self.outputs.push_back(output);
+    }
+
+    pub(super) fn allow_compaction(&mut self, index: u64) {
+        let applied = self.applied;
+        assert!(index <= applied, "`compact({index})` is beyond the last command, {applied}");
+        self.compact_below = self.compact_below.max(Some(slot_of(index)));
+    }
+}
+
+impl<C> RawNode<C> {
+    /// Returns the next event that uses the program's state, unless that state is being replaced.
+    pub(super) fn next_delivery(&mut self) -> Option<Event<C>> {
+        if self.download.installing().is_some() && !mutants::is_enabled("commits-during-install") {
+            return None;
+        }
+        loop {
+            while let Some(((index, command), responder)) = self.delivery.commands.pop_front() {
+                let client = responder.and_then(|responder| self.take_client(&responder));
+                if index > self.delivery.applied || mutants::is_enabled("repeats-a-whole-batch") {
+                    self.delivery.applied = index;
+                    return Some(Event::Committed { index, command, client });
+                } else if let Some(client) = client {
+                    // The command is part of a snapshot, so its result is not known here.
+                    return Some(Event::Failed { client, error: RequestError::OutcomeUnknown });
+                }
+            }
+            match self.delivery.outputs.pop_front() {
+                Some(Output::Decided { slot, value: Value::Data(batch), responders }) => {
+                    // Only a faulty leader proposes a malformed batch. All nodes skip it alike.
+                    let commands = batch::unpack(&batch).unwrap_or_default();
+                    let indexes = ((slot.0 << PLACE_BITS) + 1..).take(MAX_BATCH_COMMANDS);
+                    let responders = responders.into_iter().chain(iter::repeat_with(|| None));
+                    self.delivery.commands.extend(indexes.zip(commands).zip(responders));
+                }
+                Some(Output::ReadReady { responder, .. }) => {
+                    if let Some(client) = self.take_client(&responder) {
+                        return Some(Event::ReadReady { client });
+                    }
+                }
+                Some(_) => {}
+                None => return self.next_compaction(),
+            }
+        }
+    }
+
+    pub(super) fn submit_compaction(&mut self) {
+        let delivered = self.core().delivered();
+        if let Some(slot) = self.delivery.compact_below.take_if(|slot| *slot <= delivered) {
+            self.submit(Request::Compact(slot));
+        }
+    }
+
+    /// Returns `CompactionDue` if the log has grown enough and holds new commands.
+    fn next_compaction(&mut self) -> Option<Event<C>> {
+        let applied = self.delivery.applied;
+        if self.log.growth < self.config().compact_after || applied == self.delivery.last_due {
+            return None;
+        }
+        self.log.growth = 0;
+        self.delivery.last_due = applied;
+        Some(Event::CompactionDue)
+    }
+
+    fn take_client(&mut self, responder: &Responder) -> Option<C> {
+        self.requests.finish(responder.request_id()?)
+    }
+}

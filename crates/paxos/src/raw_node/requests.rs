@@ -1,0 +1,101 @@
+//! The program's unfinished proposals and reads, with their clients and timeouts.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use protocol::Time;
+
+use super::RawNode;
+use crate::{Event, RequestError, config::MAX_COMMAND_BYTES, core::Request};
+
+/// The requests whose clients have not come back in an event.
+pub(super) struct Requests<C> {
+    /// The requests by id, which is also the order of their deadlines.
+    pending: BTreeMap<u64, Pending<C>>,
+    /// The ids of the requests that the core has not seen, oldest first, with their commands. A
+    /// read has no command.
+    queue: VecDeque<(u64, Option<Bytes>)>,
+    queue_bytes: usize,
+}
+
+struct Pending<C> {
+    client: C,
+    is_read: bool,
+    /// `None` until the next `poll`, which knows the time.
+    deadline: Option<Time>,
+}
+
+impl<C> Requests<C> {
+    pub(super) fn new() -> Self {
+        Self { pending: BTreeMap::new(), queue: VecDeque::new(), queue_bytes: 0 }
+    }
+
+    /// Removes the client of a request, unless the request has timed out.
+    pub(super) fn finish(&mut self, id: u64) -> Option<C> {
+        Some(self.pending.remove(&id)?.client)
+    }
+
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.pending.first_key_value()?.1.deadline
+    }
+
+    /// Fails the oldest request if it has timed out.
+    pub(super) fn next_expired(&mut self, now: Time) -> Option<Event<C>> {
+        if self.deadline()? > now {
+            return None;
+        }
+        let (id, Pending { client, is_read, .. }) = self.pending.pop_first()?;
+        let is_queued = self.queue.front().is_some_and(|(first, _)| *first == id);
+        if is_queued {
+            self.dequeue();
+        }
+        let error = match is_queued || is_read {
+            true => RequestError::NotLeader(None),
+            false => RequestError::OutcomeUnknown,
+        };
+        Some(Event::Failed { client, error })
+    }
+
+    fn dequeue(&mut self) -> Option<(u64, Request)> {
+        let (id, command) = self.queue.pop_front()?;
+        self.queue_bytes -= command.as_ref().map_or(0, Bytes::len);
+        Some((id, command.map_or(Request::ReadIndex(Bytes::new()), Request::Propose)))
+    }
+}
+
+impl<C> RawNode<C> {
+    /// Queues a proposal or, without a command, a read.
+    pub(super) fn add_request(&mut self, command: Option<Bytes>, client: C) {
+        let bytes = command.as_ref().map_or(0, Bytes::len);
+        let is_full = self.requests.pending.len() >= self.config().max_queue_commands
+            || self.requests.queue_bytes + bytes > self.config().max_queue_bytes;
+        if bytes > MAX_COMMAND_BYTES {
+            self.events.push_back(Event::Failed { client, error: RequestError::TooLarge });
+        } else if is_full {
+            self.events.push_back(Event::Failed { client, error: RequestError::Busy });
+        } else {
+            let (id, is_read) = (self.next_id().seq, command.is_none());
+            self.requests.pending.insert(id, Pending { client, is_read, deadline: None });
+            self.requests.queue.push_back((id, command));
+            self.requests.queue_bytes += bytes;
+        }
+    }
+
+    pub(super) fn start_request_timers(&mut self, now: Time) {
+        let timeout = self.config().request_timeout;
+        let newest_first = self.requests.pending.values_mut().rev();
+        for request in newest_first.take_while(|request| request.deadline.is_none()) {
+            request.deadline = Some(now.plus(timeout));
+        }
+    }
+
+    /// Passes the queued requests to the core once a leader is known. A follower's core refuses
+    /// them and names that leader.
+    pub(super) fn submit_requests(&mut self, now: Time) {
+        while self.leader().is_some()
+            && let Some((id, request)) = self.requests.dequeue()
+        {
+            self.paxos.on_request(now, id, None, request);
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Tests of `Node` and `RawNode`, through their public interface.
+
+mod identity;
+mod messages;
+mod requests;
+mod snapshots;
+mod turns;
+
+use std::{mem, time::Duration};
+
+use paxos::{
+    Action, Bytes, Config, DiskJob, Error, Event, MemoryStorage, Message, NodeId, RawNode,
+    RequestError, Storage, Time,
+};
+
+/// Three nodes in virtual time. Messages and writes take no time, unless a test holds them back.
+struct Group {
+    members: Vec<Member>,
+    now: Time,
+    configure: fn(&mut Config),
+    starts: u64,
+    /// Selects the messages that go to `held` instead of their recipient.
+    hold: Box<dyn Fn(&Message) -> bool>,
+    held: Vec<Message>,
+    delivered: Vec<Message>,
+}
+
+struct Member {
+    node: RawNode<u32>,
+    storage: MemoryStorage,
+    /// All events since the last start, except `Send`.
+    events: Vec<Event<u32>>,
+    error: Option<Error>,
+    job: Option<DiskJob>,
+    is_disk_stalled: bool,
+    writes: usize,
+}
+
+fn id(member: usize) -> NodeId {
+    NodeId(member as u16 + 1)
+}
+
+fn config(member: usize) -> Config {
+    Config::new(id(member), (0..3).map(id))
+}
+
+impl Member {
+    fn committed(&self) -> Vec<(u64, Bytes, Option<u32>)> {
+        let command = |event: &Event<u32>| match event {
+            Event::Committed { index, command, client } => Some((*index, command.clone(), *client)),
+            _ => None,
+        };
+        self.events.iter().filter_map(command).collect()
+    }
+
+    fn commands(&self) -> Vec<Bytes> {
+        self.committed().into_iter().map(|(_, command, _)| command).collect()
+    }
+
+    fn failed(&self) -> Vec<(u32, RequestError)> {
+        let failure = |event: &Event<u32>| match *event {
+            Event::Failed { client, error } => Some((client, error)),
+            _ => None,
+        };
+        self.events.iter().filter_map(failure).collect()
+    }
+
+    fn deadline(&self) -> Time {
+        match self.job {
+            _ if self.error.is_some() => Time(u64::MAX),
+            Some(_) if !self.is_disk_stalled => Time::ZERO,
+            _ => self.node.deadline(),
+        }
+    }
+
+    /// Polls the node to the end of its turn, and returns its messages.
+    fn turn(&mut self, now: Time) -> Vec<Message> {
+        let mut sent = Vec::new();
+        while self.error.is_none() {
+            if let Some(job) = self.job.take_if(|_| !self.is_disk_stalled) {
+                self.node.disk_done(job.run(&mut self.storage).unwrap());
+                self.writes += 1;
+            }
+            match self.node.poll(now) {
+                Ok(Some(Action::Event(Event::Send(message)))) => sent.push(message),
+                Ok(Some(Action::Event(event))) => self.events.push(event),
+                Ok(Some(Action::Disk(job))) => assert!(self.job.replace(job).is_none(), "two jobs"),
+                Ok(None) => break,
+                Err(error) => self.error = Some(error),
+            }
+        }
+        assert!(self.deadline() > now, "the program would spin");
+        sent
+    }
+}
+
+impl Group {
+    fn new(configure: fn(&mut Config)) -> Self {
+        let mut group = Self {
+            members: Vec::new(),
+            now: Time::ZERO,
+            configure,
+            starts: 0,
+            hold: Box::new(|_| false),
+            held: Vec::new(),
+            delivered: Vec::new(),
+        };
+        group.members = (0..3).map(|i| group.open(i, MemoryStorage::default(), 0)).collect();
+        group
+    }
+
+    /// Returns a running group with its leader and its two followers.
+    fn elect(configure: fn(&mut Config)) -> (Self, [usize; 3]) {
+        let mut group = Self::new(configure);
+        group.run(500);
+        let leader = group.leader_of(0);
+        (group, [leader, (leader + 1) % 3, (leader + 2) % 3])
+    }
+
+    fn open(&mut self, member: usize, mut storage: MemoryStorage, applied: u64) -> Member {
+        self.starts += 1;
+        let mut config = Config { seed: Some(self.starts), ..config(member) };
+        (self.configure)(&mut config);
+        let node = RawNode::open(config, storage.load().unwrap(), applied).unwrap();
+        let events = Vec::new();
+        Member { node, storage, events, error: None, job: None, is_disk_stalled: false, writes: 0 }
+    }
+
+    fn restart(&mut self, member: usize, applied: u64) {
+        let storage = mem::take(&mut self.members[member].storage);
+        self.members[member] = self.open(member, storage, applied);
+    }
+
+    fn node(&mut self, member: usize) -> &mut RawNode<u32> {
+        &mut self.members[member].node
+    }
+
+    fn leader_of(&mut self, member: usize) -> usize {
+        usize::from(self.node(member).leader().expect("a leader").0) - 1
+    }
+
+    fn isolate(&mut self, member: usize) {
+        self.hold = Box::new(move |message| [message.from(), message.to()].contains(&id(member)));
+    }
+
+    fn heal(&mut self) {
+        self.hold = Box::new(|_| false);
+    }
+
+    fn deliver(&mut self, messages: impl IntoIterator<Item = Message>) {
+        for message in messages {
+            let decoded = Message::from_bytes(&message.to_bytes()).expect("at most 2 MiB");
+            self.node(usize::from(message.to().0) - 1).receive(decoded);
+            self.delivered.push(message);
+        }
+    }
+
+    /// Lets time pass. A node is polled only when its deadline asks for it.
+    fn run(&mut self, millis: u64) {
+        let end = self.now.plus(Duration::from_millis(millis));
+        while let Some(next) = self.members.iter_mut().min_by_key(|member| member.deadline())
+            && next.deadline() <= end
+        {
+            self.now = self.now.max(next.deadline());
+            let (held, passed): (Vec<_>, _) = next.turn(self.now).into_iter().partition(&self.hold);
+            self.held.extend(held);
+            self.deliver(passed);
+        }
+        self.now = end;
+    }
+
+    /// Commits each command in a slot of its own, and returns the last index.
+    fn commit(&mut self, leader: usize, commands: &[&str]) -> u64 {
+        for command in commands {
+            self.node(leader).propose(*command, 0);
+            self.run(10);
+            assert_eq!(self.members[leader].commands().last().unwrap(), command);
+        }
+        self.node(leader).status().applied
+    }
+}

@@ -1,0 +1,130 @@
+//! The first start of a group, and storages that are lost, swapped or damaged.
+
+use paxos::{Config, ConfigError, Error, MemoryStorage, Mode, RawNode, Record, Storage};
+
+use super::{Group, config, id};
+
+fn open_error(config: Config, records: &[Record], applied: u64) -> Option<Error> {
+    RawNode::<u32>::open(config, records.to_vec(), applied).err()
+}
+
+#[test]
+fn first_start_needs_all_members_and_later_ones_a_majority() {
+    let mut group = Group::new(|_| {});
+    group.isolate(2);
+    group.run(2000);
+    assert_eq!(group.node(0).leader(), None);
+    assert_eq!(group.node(0).status().waiting_for, [id(2)]);
+    group.heal();
+    group.run(500);
+    assert_eq!(group.node(0).status().waiting_for, []);
+
+    group.isolate(2);
+    (0..2).for_each(|member| group.restart(member, 0));
+    group.run(2000);
+    let leader = group.leader_of(0);
+    group.commit(leader, &["a"]);
+}
+
+#[test]
+fn crash_before_the_first_write_does_not_block_the_group() {
+    let mut group = Group::new(|_| {});
+    group.members[0].is_disk_stalled = true;
+    group.run(100);
+    group.restart(0, 0);
+    group.run(1000);
+    let leader = group.leader_of(0);
+    group.commit(leader, &["a"]);
+}
+
+#[test]
+fn emptied_majority_is_refused_even_if_it_gets_all_old_messages() {
+    let (mut group, [leader, first, second]) = Group::elect(|_| {});
+    group.commit(leader, &["a"]);
+    for member in [first, second] {
+        group.members[member] = group.open(member, MemoryStorage::default(), 0);
+    }
+    group.node(leader).propose("b", 1);
+    for old_messages in [Vec::new(), group.delivered.clone()] {
+        group.deliver(old_messages);
+        group.run(2000);
+        for member in [first, second] {
+            assert!(matches!(group.members[member].error, Some(Error::StorageLost)));
+            group.restart(member, 0);
+        }
+    }
+    assert!(group.members[leader].error.is_none());
+    assert_eq!(group.members[leader].commands(), ["a"]);
+}
+
+#[test]
+fn messages_of_another_group_with_the_same_ids_are_ignored() {
+    let (mut other, [leader, ..]) = Group::elect(|config| *config.seed.as_mut().unwrap() += 100);
+    other.commit(leader, &["foreign"]);
+    let (mut group, _) = Group::elect(|_| {});
+    group.delivered.clear();
+    group.deliver(other.delivered);
+    for member in &mut group.members {
+        let replies = member.turn(group.now);
+        assert!(replies.iter().all(|reply| format!("{reply:?}").contains("Roster")));
+        assert!(member.error.is_none() && member.committed().is_empty());
+    }
+}
+
+/// A new log would give the same indexes to other commands, and the nodes would skip those.
+#[test]
+fn states_without_logs_do_not_found_a_group() {
+    let mut group = Group::new(|_| {});
+    (0..3).for_each(|member| group.restart(member, 2));
+    group.run(500);
+    assert!(group.members.iter().all(|member| matches!(member.error, Some(Error::StorageLost))));
+}
+
+#[test]
+fn new_node_reports_a_peer_with_other_members() {
+    let mut group = Group::new(|config| {
+        if config.me == id(0) {
+            config.members.pop();
+        }
+    });
+    group.run(500);
+    let Some(Error::Config(error)) = &group.members[1].error else { panic!("no error") };
+    assert_eq!(*error, ConfigError::PeerDiffers(id(0)));
+}
+
+#[test]
+fn compacted_storage_opens_only_with_its_configuration_state_and_records() {
+    let (mut group, [leader, follower, _]) = Group::elect(|config| config.trailing_slots = 0);
+    let old = group.commit(leader, &["a"]);
+    let applied = group.commit(leader, &["b"]);
+    let first_record = group.members[leader].storage.load().unwrap().remove(0);
+    group.node(leader).compact(applied);
+    group.commit(leader, &["c", "d"]);
+    let records = group.members[leader].storage.load().unwrap();
+    assert!(records[0].number > 2);
+    assert!(open_error(config(leader), &records, applied).is_none());
+    let with_leftover = [&[first_record], &records[..]].concat();
+    assert!(open_error(config(leader), &with_leftover, applied).is_none());
+
+    assert!(matches!(open_error(config(leader), &records, old), Some(Error::StateTooOld)));
+    for wrong in [
+        config(follower),
+        Config::new(id(leader), (0..5).map(id)),
+        Config { mode: Mode::Explicit, ..config(leader) },
+    ] {
+        assert!(matches!(open_error(wrong, &records, applied), Some(Error::WrongStorage)));
+    }
+    let damages: [fn(&mut Vec<Record>, usize); 3] = [
+        |records, i| drop(records.remove(i)),
+        |records, i| records.swap(i, i + 1),
+        |records, i| records[i].data.truncate(2),
+    ];
+    for damage in damages {
+        for i in 0..records.len() - 1 {
+            let mut damaged = records.clone();
+            damage(&mut damaged, i);
+            let error = open_error(config(leader), &damaged, applied);
+            assert!(matches!(error, Some(Error::Storage(_))), "record {i}: {error:?}");
+        }
+    }
+}

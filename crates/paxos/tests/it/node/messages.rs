@@ -1,0 +1,85 @@
+//! The encoding of messages, and transports that lose, repeat or delay them.
+
+use std::{io::ErrorKind, mem};
+
+use paxos::{Ballot, Config, ConfigError, Message};
+
+use super::{Group, config, id};
+
+#[test]
+fn stream_carries_messages_and_refuses_anything_else() {
+    let (group, _) = Group::elect(|_| {});
+    let mut stream = Vec::new();
+    group.delivered.iter().for_each(|message| message.write_to(&mut stream).unwrap());
+    let mut rest = &stream[..];
+    for message in &group.delivered {
+        assert_eq!(Message::read_from(&mut rest).unwrap().to_bytes(), message.to_bytes());
+    }
+    let error = |bytes: &[u8]| Message::read_from(bytes).unwrap_err();
+    assert_eq!(error(rest).kind(), ErrorKind::UnexpectedEof);
+    assert_eq!(error(&stream[..6]).kind(), ErrorKind::UnexpectedEof);
+    assert_eq!(error(b"GET / HTTP/1.1").kind(), ErrorKind::InvalidData);
+    stream[4] = 200;
+    assert!(error(&stream).to_string().contains("version 200"));
+}
+
+#[test]
+fn largest_commands_fit_in_messages_that_are_not_urgent() {
+    let (mut group, [leader, follower, _]) = Group::elect(|_| {});
+    assert!(group.delivered.iter().all(Message::is_urgent), "elections and heartbeats");
+    group.isolate(follower);
+    (0..3).for_each(|client| group.node(leader).propose(vec![1; 1 << 20], client));
+    group.run(10);
+    (0..3).for_each(|member| group.restart(member, 0));
+    group.isolate(leader);
+    group.run(3000);
+    assert_eq!(group.members[follower].commands().len(), 3);
+    assert!(group.delivered.iter().all(|m| !m.is_urgent() || m.to_bytes().len() < 200));
+
+    for too_large in [
+        Config { max_batch_commands: 1 << 16, ..config(0) },
+        Config { max_batch_bytes: 2 << 20, ..config(0) },
+        Config { max_page_bytes: 2 << 20, ..config(0) },
+    ] {
+        assert_eq!(too_large.validate(), Err(ConfigError::BatchTooLarge));
+    }
+}
+
+#[test]
+fn reply_from_before_a_restart_matches_no_call() {
+    let (mut group, [_, follower, _]) = Group::elect(|_| {});
+    group.hold = Box::new(move |message| message.to() == id(follower));
+    let [old, new] = [(); 2].map(|()| {
+        group.restart(follower, 0);
+        group.run(200);
+        group.held.retain(|message| format!("{message:?}").contains("ProbeReply"));
+        mem::take(&mut group.held)
+    });
+    for (replies, is_accepted) in [(old, false), (new, true)] {
+        group.deliver(replies);
+        group.run(0);
+        let is_following = group.node(follower).status().consensus.ballot != Ballot::NONE;
+        assert_eq!(is_following, is_accepted);
+    }
+}
+
+#[test]
+fn lost_call_is_repeated_without_a_report() {
+    let (mut group, [leader, follower, _]) = Group::elect(|_| {});
+    group.hold = Box::new(move |message| message.to() == id(follower) && !message.is_urgent());
+    group.commit(leader, &["a"]);
+    group.run(100);
+    assert_eq!(group.members[follower].committed(), []);
+    group.heal();
+    group.run(3000);
+    assert_eq!(group.members[follower].commands(), ["a"]);
+}
+
+#[test]
+fn same_seeds_give_the_same_messages() {
+    let run = |configure| format!("{:?}", Group::new(configure).members[0].turn(paxos::Time::ZERO));
+    assert_eq!(run(|_| {}), run(|_| {}));
+    assert_ne!(run(|config| config.seed = None), run(|config| config.seed = None));
+    let election = || format!("{:?}", Group::elect(|_| {}).0.delivered);
+    assert_eq!(election(), election());
+}
