@@ -15,7 +15,10 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use protocol::{Action, CallId, Core, Log, Lsn, NodeId, RawNode, Time, log::SyncMonitor, record};
+use protocol::{
+    Action, CallId, Core, Log, Lsn, NodeId, RawNode, SuspendedTime, Time, log::SyncMonitor,
+    mutants, record,
+};
 use serde::Serialize;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -171,7 +174,7 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
         F: Future<Output = CompletedCall<C::Reply>>,
     {
         loop {
-            let now = self.clock.now();
+            let mut now = self.clock.now();
             let mut has_input = false;
             while let Poll::Ready(durable) = self.log.poll_durable(cx) {
                 self.node.on_durable(now, durable?);
@@ -192,6 +195,11 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
                 Poll::Ready(0) => return Poll::Ready(Ok(ControlFlow::Break(()))),
                 Poll::Ready(_) => has_input = true,
                 Poll::Pending => {}
+            }
+            if !self.envelopes.is_empty() && !mutants::is_enabled("clock-read-before-arrival") {
+                // The process may have been paused since `now`. A lease must not be checked or
+                // granted at a time before the request arrived.
+                now = self.clock.now();
             }
             for Envelope { peer, request, reply_tx } in self.envelopes.drain(..) {
                 let request_id = self.pending.insert(reply_tx);
@@ -227,9 +235,10 @@ fn log_disk_health(is_healthy: bool) {
     }
 }
 
-/// The core's clock and timer.
+/// The core's clock and timer. The clock also counts while the machine is suspended.
 struct Clock {
     start: Instant,
+    suspended: SuspendedTime,
     timer: Option<Pin<Box<Sleep>>>,
     /// The time at which the timer fires. It is only ever moved earlier, so a core that postpones
     /// its deadline on every message does not pay for a timer reset each time.
@@ -238,18 +247,27 @@ struct Clock {
 
 impl Clock {
     fn new() -> Self {
-        Self { start: Instant::now(), timer: None, armed_for: Time(u64::MAX) }
+        Self {
+            start: Instant::now(),
+            suspended: SuspendedTime::default(),
+            timer: None,
+            armed_for: Time(u64::MAX),
+        }
     }
 
-    fn now(&self) -> Time {
-        Time::ZERO.plus(self.start.elapsed())
+    fn now(&mut self) -> Time {
+        if self.suspended.update() {
+            self.armed_for = Time(u64::MAX); // The timer stood still, so it must be set again.
+        }
+        Time::ZERO.plus(self.suspended.total() + self.start.elapsed())
     }
 
     /// Becomes ready at `deadline` or earlier.
     fn poll(&mut self, cx: &mut Context<'_>, deadline: Option<Time>) -> Poll<()> {
         let Some(deadline) = deadline else { return Poll::Pending };
+        let awake = deadline.since(Time::ZERO).saturating_sub(self.suspended.total());
         // A deadline that overflows `Instant` never fires.
-        let Some(instant) = self.start.checked_add(deadline.since(Time::ZERO)) else {
+        let Some(instant) = self.start.checked_add(awake) else {
             return Poll::Pending;
         };
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(instant)));

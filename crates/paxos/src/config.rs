@@ -52,6 +52,17 @@ pub struct Config {
     /// Each timeout is randomized to between 1 and 1.5 times this value. Default: 500 ms, because a
     /// sync can take 230 ms on some disks.
     pub election_timeout: Duration,
+    /// Whether a leader answers reads without asking a majority while it holds a lease. Default:
+    /// `false`.
+    ///
+    /// A lease lasts one `election_timeout`, and a failed leader is not replaced before it is over.
+    /// Reads may be stale if the leader's clock stands still or runs more than
+    /// [10 %](crate::core::MAX_CLOCK_DRIFT_PERCENT) slower than a follower's. Members may differ in
+    /// this option: a lease needs it on a majority that includes the leader.
+    pub leader_lease: bool,
+    /// The preference for this node as the leader. A leader transfers its leadership to a healthy
+    /// peer of higher priority once that peer has caught up. Default: 0.
+    pub priority: u8,
     /// The duration of one round of a pre-vote, in which a node probes all peers. The round is
     /// repeated if no majority has replied by then. The timeout of a first campaign is four times
     /// this value. Default: 150 ms.
@@ -109,6 +120,8 @@ impl Config {
             seed: None,
             heartbeat_interval: Duration::from_millis(75),
             election_timeout: Duration::from_millis(500),
+            leader_lease: false,
+            priority: 0,
             probe_timeout: Duration::from_millis(150),
             stall_timeout: Duration::from_secs(1),
             commit_linger: Duration::from_millis(5),

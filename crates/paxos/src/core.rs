@@ -1,8 +1,8 @@
 //! The I/O-free Paxos core: its state, its recovery, and the dispatch of inputs to handlers.
 //!
 //! Safety depends on the modules `quorum`, `acceptor`, `proposer` and `learner`. `election` and
-//! `replication` provide liveness. `read_index` implements linearizable reads, and `instances` the
-//! API of [`Mode::Explicit`].
+//! `replication` provide liveness. `read_index` and `lease` implement linearizable reads,
+//! `transfer` a planned change of leader, and `instances` the API of [`Mode::Explicit`].
 
 #![deny(clippy::disallowed_methods)]
 
@@ -13,6 +13,7 @@ mod election;
 mod instances;
 pub mod invariants;
 mod learner;
+mod lease;
 pub mod message;
 mod proposer;
 mod quorum;
@@ -21,15 +22,17 @@ mod replication;
 mod slot_ranges;
 pub mod slots;
 mod timeouts;
+mod transfer;
 
 use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 
 pub use acceptor::{AcceptorState, Entry};
 pub use ballot::Value;
+pub use lease::MAX_CLOCK_DRIFT_PERCENT;
 pub use message::{
     Accept, Accepted, AcceptedValue, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
     HeartbeatReply, Ignored, LocalReply, Nack, Output, Prepare, Probe, ProbeReply, Promise, Record,
-    Reply, Request, RoleChangeReason, Watermark,
+    Reply, Request, RoleChangeReason, TimeoutNow, Watermark,
 };
 pub use proposer::{Candidate, Leader};
 pub use quorum::{Members, Votes};
@@ -39,6 +42,7 @@ use crate::{Ballot, Config, ConfigError, Mode, Slot, Status};
 use acceptor::RecordIndex;
 use election::Election;
 use instances::Instances;
+use lease::Grants;
 use read_index::ReadIndex;
 use replication::{CatchUp, Replication, Waiter};
 use slot_ranges::SlotRanges;
@@ -78,6 +82,11 @@ pub struct Paxos {
     election: Election,
     replication: Replication,
     reads: ReadIndex,
+    grants: Grants,
+    /// See [`Status::lease_reads`].
+    lease_reads: u64,
+    /// The end of the pause after a failed transfer of leadership from or to this node.
+    priorities_ignored_until: Time,
     catch_up: CatchUp,
     instances: Instances,
     record_index: RecordIndex,
@@ -117,8 +126,10 @@ impl Paxos {
         let mut acceptor = AcceptorState::default();
         let mut record_index = RecordIndex::default();
         let mut instances = Instances::default();
+        let mut grants = Grants::default();
         for (lsn, record) in records {
             acceptor.replay(&record);
+            grants.replay(&record);
             record_index.replay(lsn, &record, acceptor.floor);
             if let Record::Accepted { slot, .. } | Record::Learned { slot, .. } = record {
                 instances.observe_slot(slot);
@@ -141,6 +152,9 @@ impl Paxos {
             election: Election::new(seed),
             replication: Replication::default(),
             reads: ReadIndex::default(),
+            grants,
+            lease_reads: 0,
+            priorities_ignored_until: Time::ZERO,
             catch_up: CatchUp::default(),
             instances,
             record_index,
@@ -229,6 +243,7 @@ impl Paxos {
             peers: self.replication.peers.iter().map(|peer| (peer.node, peer.committed)).collect(),
             campaigns: self.election.campaigns,
             batches: self.replication.batches,
+            lease_reads: self.lease_reads,
         }
     }
 
@@ -249,6 +264,7 @@ impl Paxos {
             Request::Accept(accept) => self.on_accept(now, responder, accept, fx),
             Request::Heartbeat(heartbeat) => self.on_heartbeat(now, responder, &heartbeat, fx),
             Request::Probe(_) => self.on_probe(now, responder, fx),
+            Request::TimeoutNow(request) => self.on_timeout_now(now, responder, request, fx),
             Request::Fetch(fetch) => self.on_fetch(responder, &fetch, fx),
             Request::Forward(forward) => self.on_forward(now, responder, forward, fx),
             Request::Append(command) => self.on_append(command, Waiter::Append(responder), fx),
@@ -258,6 +274,7 @@ impl Paxos {
             Request::Start(slot, value) => self.on_start(now, responder, slot, value, fx),
             Request::Fate(slot) => self.on_fate(responder, slot, fx),
             Request::Done(slot) => self.on_done(responder, slot, fx),
+            Request::Transfer(to) => self.on_transfer(now, responder, to, fx),
             Request::Bounds => self.on_bounds(responder, fx),
             Request::Compact(upto) => self.on_compact(responder, upto, fx),
             Request::Install(upto) => self.on_install(responder, upto, fx),
@@ -275,12 +292,15 @@ impl Paxos {
                 // The snapshot covers slots that the recovered log does not mark as committed.
                 self.truncate_log(self.delivered, fx);
             }
+            self.start_leases(now, fx);
             self.start_election_timer(now, fx);
             self.deliver(&[], fx);
         }
+        self.tick_leases(now, fx);
         self.tick_election(now, fx);
         self.tick_instances(now, fx);
         if self.is_leader() {
+            self.tick_transfer(now);
             self.tick_proposals(now, fx);
             self.tick_reads(now, fx);
             let is_announcement_due =

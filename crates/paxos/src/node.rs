@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use protocol::{NodeId, Time};
+use protocol::{NodeId, SuspendedTime, Time};
 
 use crate::{Action, Config, Error, Event, Message, NodeStatus, RawNode, Storage};
 
@@ -59,6 +59,7 @@ pub struct Node<S, C> {
     pub(crate) raw: RawNode<C>,
     storage: S,
     opened_at: Instant,
+    suspended: SuspendedTime,
 }
 
 impl<S: Storage, C> Node<S, C> {
@@ -75,7 +76,7 @@ impl<S: Storage, C> Node<S, C> {
     /// If `config` is invalid, the storage fails, or it does not fit `config` or `applied`.
     pub fn open(config: Config, mut storage: S, applied: u64) -> Result<Self, Error> {
         let raw = RawNode::open(config, storage.load()?, applied)?;
-        Ok(Self { raw, storage, opened_at: Instant::now() })
+        Ok(Self { raw, storage, opened_at: Instant::now(), suspended: SuspendedTime::default() })
     }
 
     /// Passes in a message from a peer. Messages for other nodes or from other groups are ignored.
@@ -109,6 +110,17 @@ impl<S: Storage, C> Node<S, C> {
         self.raw.read(client);
     }
 
+    /// Asks this leader to hand over to the member `to`, for example before it shuts down.
+    /// [`Event::LeaderChanged`] reports the new leader.
+    ///
+    /// The leader finishes the commands that it has sent. Later ones fail with `NotLeader`. If `to`
+    /// is down or does not catch up within two election timeouts, the leader carries on. The call
+    /// has no effect on a follower, or if `to` is no member. A new leader of lower
+    /// [`Config::priority`] hands the leadership back.
+    pub fn transfer_leadership(&mut self, to: NodeId) {
+        self.raw.transfer_leadership(to);
+    }
+
     /// Returns the next event, or `None` at the end of the turn.
     ///
     /// The node handles the input, then the timers that are due. It returns the events that need no
@@ -119,6 +131,9 @@ impl<S: Storage, C> Node<S, C> {
     ///
     /// If the storage fails or the group refuses this node. All later calls fail too.
     pub fn poll(&mut self) -> Result<Option<Event<C>>, Error> {
+        if self.raw.core().config.leader_lease {
+            self.suspended.update();
+        }
         loop {
             match self.raw.poll(self.now())? {
                 None => return Ok(None),
@@ -195,7 +210,7 @@ impl<S: Storage, C> Node<S, C> {
     }
 
     fn now(&self) -> Time {
-        Time::ZERO.plus(self.opened_at.elapsed())
+        Time::ZERO.plus(self.suspended.total() + self.opened_at.elapsed())
     }
 }
 

@@ -173,10 +173,16 @@ impl<C> RawNode<C> {
         self.add_request(None, client);
     }
 
+    /// See [`Node::transfer_leadership`](crate::Node::transfer_leadership).
+    pub fn transfer_leadership(&mut self, to: NodeId) {
+        self.submit(Request::Transfer(to));
+    }
+
     /// Like [`Node::poll`](crate::Node::poll), but returns each write as a job.
     ///
     /// `now` is the time of a monotonic clock with any origin. Read that clock after passing in the
-    /// input.
+    /// input. With [`Config::leader_lease`], an earlier reading can cause stale reads, and so can a
+    /// clock that stops while the machine is suspended: use `CLOCK_BOOTTIME`, not `Instant`.
     ///
     /// # Errors
     ///

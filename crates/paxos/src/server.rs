@@ -23,7 +23,9 @@ pub const SERVICE: &str = "paxos";
 #[must_use]
 pub fn connection_class(request: &Request) -> ConnectionClass {
     match request {
-        Request::Heartbeat(_) | Request::Probe(_) => ConnectionClass::Control,
+        Request::Heartbeat(_) | Request::Probe(_) | Request::TimeoutNow(_) => {
+            ConnectionClass::Control
+        }
         _ => ConnectionClass::Bulk,
     }
 }

@@ -261,9 +261,10 @@ fn restore<M: StateMachine>(
 }
 
 fn log_role(Gid(group): Gid, ballot: paxos::Ballot, reason: paxos::core::RoleChangeReason) {
-    use paxos::core::RoleChangeReason::{CampaignStarted, Elected};
+    use paxos::core::RoleChangeReason::{CampaignStarted, Elected, Transferred};
     match reason {
         Elected => tracing::info!(group, %ballot, "became the leader"),
+        Transferred => tracing::info!(group, "stepped down to transfer the leadership"),
         CampaignStarted => tracing::info!(group, %ballot, "started an election"),
         _ if ballot == paxos::Ballot::NONE => tracing::warn!(group, ?reason, "knows no leader"),
         _ => tracing::info!(group, %ballot, "follows {}", ballot.node),

@@ -32,7 +32,9 @@ impl Gid {
 crate::display_newtype!(Gid, "group {}");
 
 /// Monotonic time in nanoseconds since the driver started.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Time(pub u64);
 
 impl Time {

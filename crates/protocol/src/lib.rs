@@ -72,6 +72,7 @@ pub mod raw_node;
 pub mod record;
 pub mod rng;
 pub mod roster;
+pub mod suspend;
 
 #[cfg(test)]
 extern crate self as protocol;
@@ -86,3 +87,4 @@ pub use log::Log;
 pub use raw_node::{Fork, ForkToken, RawNode};
 pub use rng::Rng;
 pub use roster::{ClusterId, DiskId, Roster, RosterStore};
+pub use suspend::SuspendedTime;

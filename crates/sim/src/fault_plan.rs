@@ -78,6 +78,8 @@ pub enum Fault {
     Slow(NodeId, u32),
     /// Ends `Slow`. The node's clock stays behind.
     RestoreSpeed(NodeId),
+    /// From now on, a second on the node's clock takes this many milliseconds longer.
+    Drift(NodeId, u32),
     /// The node crashes and loses access to its disk, so it refuses to restart.
     LoseDisk(NodeId),
     /// Ends `LoseDisk`. The disk's contents are intact.

@@ -42,6 +42,7 @@ pub struct GroupParams {
     pub election_timeout: Option<Duration>,
     /// The bytes that a replica applies between two snapshots.
     pub snapshot_bytes: u64,
+    pub leader_lease: bool,
     pub trailing_slots: u64,
     pub max_in_flight_batches: usize,
     pub max_batch_commands: usize,
@@ -62,6 +63,7 @@ impl GroupParams {
             replicas,
             election_timeout: None,
             snapshot_bytes: 64 << 20,
+            leader_lease: false,
             trailing_slots: 1024,
             max_in_flight_batches: 4,
             max_batch_commands: 1024,
@@ -80,6 +82,7 @@ impl GroupParams {
             config.heartbeat_interval = election_timeout / 7;
             config.probe_timeout = election_timeout / 4;
         }
+        config.leader_lease = self.leader_lease;
         config.trailing_slots = self.trailing_slots;
         config.max_in_flight_batches = self.max_in_flight_batches;
         config.max_batch_commands = self.max_batch_commands;

@@ -198,6 +198,27 @@ fn transactions_survive_faults() {
     run_seeds(150, run_transactions, TXN_PROBES);
 }
 
+#[test]
+fn stores_with_leader_leases_survive_faults() {
+    // The clock of a slow node is beyond the drift that leases tolerate.
+    fn with_drift(mut plan: FaultPlan) -> FaultPlan {
+        for (_, fault) in &mut plan.faults {
+            if let Fault::Slow(node, _) = *fault {
+                *fault = Fault::Drift(node, 10 * paxos::core::MAX_CLOCK_DRIFT_PERCENT);
+            }
+        }
+        plan
+    }
+    scenario(10, |seed| {
+        let (mut params, plan) = kv::random_run::setup(seed);
+        params.group.leader_lease = true;
+        run::<KvStore>(&params, with_drift(plan));
+        let mut params = shard::Params::with_transactions(seed);
+        params.group.leader_lease = true;
+        run::<ShardedStore>(&params, with_drift(shard::params::random_plan(seed, &params)));
+    });
+}
+
 /// Draws a plan of frequent power cuts, some of which hit all nodes at once.
 fn power_cut_plan(seed: u64, nodes: &[NodeId]) -> FaultPlan {
     let mut rng = Rng::new(seed).fork(0x8909);

@@ -80,6 +80,22 @@ async fn timer_fires_only_for_current_deadline() {
     assert_eq!(node.outputs().iter().filter(|output| **output == "alarm").count(), 1);
 }
 
+/// The process is paused after the driver has read its clock, and then a request arrives.
+#[tokio::test(start_paused = true)]
+async fn request_is_handled_at_a_time_after_its_arrival() {
+    const PAUSE: Duration = Duration::from_millis(600);
+    const ALARM: Duration = Duration::from_millis(100);
+    let node = single_node().await;
+    wait_until("the core has started", || node.outputs() == ["started"]).await;
+    let (start, handle) = (Instant::now(), node.handle.clone());
+    node.log.on_next_poll(move || {
+        tokio::time::advance(PAUSE).now_or_never();
+        handle.send(Request::Alarm(ALARM)).now_or_never().expect("the inbox is not full");
+    });
+    wait_until("the alarm", || node.outputs().contains(&"alarm")).await;
+    assert!(start.elapsed() >= PAUSE + ALARM, "{:?}", start.elapsed());
+}
+
 #[tokio::test(start_paused = true)]
 async fn disk_stall_and_recovery_are_reported() {
     let node = single_node().await;

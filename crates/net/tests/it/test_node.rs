@@ -133,12 +133,18 @@ struct LogState {
     reported: u64,
     has_failed: bool,
     waker: Option<Waker>,
+    on_next_poll: Option<Box<dyn FnOnce() + Send>>,
 }
 
 impl ManualLog {
     /// Makes all submitted records durable.
     pub fn sync(&self) {
         self.change(|state| state.durable = state.submitted.last().map_or(0, |n| *n as u64));
+    }
+
+    /// Wakes the driver, and runs `action` in the middle of its next iteration.
+    pub fn on_next_poll(&self, action: impl FnOnce() + Send + 'static) {
+        self.change(|state| state.on_next_poll = Some(Box::new(action)));
     }
 
     pub fn fail(&self) {
@@ -177,6 +183,9 @@ impl Log for ManualLog {
 
     fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
         let mut state = self.0.lock().unwrap();
+        if let Some(action) = state.on_next_poll.take() {
+            action();
+        }
         if state.has_failed {
             return Poll::Ready(Err(io::Error::other("disk failure")));
         }

@@ -184,6 +184,7 @@ impl AcceptorState {
                     self.on_entry_chosen(*slot);
                 }
             }
+            Record::Lease { .. } => {}
             Record::Checkpoint { promised, floor, committed } => {
                 self.promised = self.promised.max(*promised);
                 self.truncate_below(*floor);
@@ -245,6 +246,9 @@ impl Paxos {
     ) {
         let ballot = prepare.ballot;
         self.election.observe_ballot(ballot);
+        if self.grants.forbid(now, ballot, prepare.released) {
+            return fx.reply(responder, self.nack(None).into());
+        }
         match self.acceptor.promise(ballot) {
             None => {
                 let nack = self.nack(None);
@@ -326,7 +330,7 @@ impl RecordIndex {
         match record {
             Record::Accepted { slot, .. } | Record::Learned { slot, .. } => self.insert(*slot, lsn),
             Record::Checkpoint { .. } => self.truncate_below(floor),
-            Record::Promised { .. } => {}
+            Record::Promised { .. } | Record::Lease { .. } => {}
         }
     }
 

@@ -58,6 +58,8 @@ pub(super) struct Election {
     pub(super) highest_round: u64,
     /// The ballot of the last known leader, which may be this node.
     pub(super) following: Option<Ballot>,
+    /// The ballot of the last leader that transferred its leadership to this node.
+    pub(super) released: Option<Ballot>,
     /// The last time the leader answered a probe and reported itself healthy.
     pub(super) last_leader_contact: Option<Time>,
     /// Whether the election timeout has expired without such an answer. A new ballot clears the
@@ -117,6 +119,7 @@ impl Election {
             rng: Rng::new(seed),
             highest_round: 0,
             following: None,
+            released: None,
             last_leader_contact: None,
             is_leader_suspected: false,
             last_heartbeat: None,
@@ -406,6 +409,7 @@ impl Paxos {
     /// Decides whether to campaign, once all peers have replied or the pre-vote has timed out.
     fn finish_pre_vote(&mut self, now: Time, fx: &mut Fx) {
         let Some(pre_vote) = self.election.pre_vote.take() else { return };
+        let grants_end = self.grants.end(self.election.released);
         if pre_vote.has_healthy_leader {
             self.election.timeout_at = now.plus(self.election.random_timeout(&self.config));
             if self.election.fast_retries_left > 0 {
@@ -414,6 +418,8 @@ impl Paxos {
             }
         } else if pre_vote.has_candidate || !self.is_quorum_with(pre_vote.replies.count()) {
             self.election.timeout_at = now.plus(self.election.jitter_millis(50, 150));
+        } else if now < grants_end && !mutants::is_enabled("campaigns-during-lease") {
+            self.election.timeout_at = grants_end.plus(self.election.jitter_millis(5, 100));
         } else if self.should_postpone_campaign(pre_vote.required) {
             self.election.postponements += 1;
             self.election.postpone(now, 1, &self.config);
@@ -456,6 +462,9 @@ impl Paxos {
     ) {
         self.election.observe_ballot(reply.ballot);
         let call = origin.call();
+        if self.grants.pending_save.take_if(|save| *save == call).is_some() {
+            return;
+        }
         if self.election.pending_probe.is_some_and(|(probe, _)| probe == call) {
             self.election.pending_probe = None;
         }
@@ -531,9 +540,13 @@ impl Paxos {
         let Role::Leader(leader) = &self.role else { return };
         let (ballot, read_seq) = (leader.ballot, self.reads.read_seq);
         let done = self.instances.done();
+        let sent_at = self.config.leader_lease.then_some(now);
         for peer in &self.replication.peers {
             let (watermark, done) = (watermark.clone(), done.clone());
-            fx.send_immediately(peer.node, Heartbeat { ballot, watermark, read_seq, done });
+            fx.send_immediately(
+                peer.node,
+                Heartbeat { ballot, watermark, read_seq, sent_at, done },
+            );
         }
         self.replication.heartbeat_at = now.plus(self.config.heartbeat_interval);
         self.replication.announce_at = None;
@@ -547,7 +560,7 @@ impl Paxos {
         heartbeat: &Heartbeat,
         fx: &mut Fx,
     ) {
-        let Heartbeat { ballot, ref watermark, read_seq, ref done } = *heartbeat;
+        let Heartbeat { ballot, ref watermark, read_seq, ref done, .. } = *heartbeat;
         self.election.observe_ballot(ballot);
         if ballot < self.acceptor.promised {
             return self.reject_heartbeat(responder, fx);
@@ -556,11 +569,21 @@ impl Paxos {
         self.election.last_heartbeat = Some(now);
         self.merge_done(done, fx);
         self.on_watermark(ballot, watermark, fx);
+        let lease_until = self.grant_lease(now, heartbeat);
+        let priority = self.successor_priority(now, ballot);
         let committed = self.acceptor.committed;
         let (is_disk_healthy, done) = (self.election.is_disk_healthy, self.instances.done());
         fx.reply_immediately(
             responder,
-            HeartbeatReply { ballot, read_seq, committed, is_disk_healthy, done },
+            HeartbeatReply {
+                ballot,
+                read_seq,
+                lease_until,
+                priority,
+                committed,
+                is_disk_healthy,
+                done,
+            },
         );
     }
 
@@ -597,11 +620,13 @@ impl Paxos {
             peer.is_paused &=
                 !reply.is_disk_healthy && !mutants::is_enabled("feeds-a-stalled-disk");
             peer.read_seq = peer.read_seq.max(reply.read_seq);
+            peer.lease_until = peer.lease_until.max(reply.lease_until.unwrap_or_default());
             peer.committed = peer.committed.max(reply.committed);
             peer.is_disk_healthy = reply.is_disk_healthy;
         }
         self.confirm_reads(fx);
         self.send_missing_accepts(origin.from(), fx);
+        self.advance_transfer(now, origin.from(), reply, fx);
     }
 
     /// Returns whether this leader should keep leading.
@@ -628,7 +653,7 @@ impl Paxos {
     }
 
     /// Returns whether this node and `peers` other nodes form a quorum.
-    fn is_quorum_with(&self, peers: usize) -> bool {
+    pub(super) fn is_quorum_with(&self, peers: usize) -> bool {
         peers + 1 >= self.members.majority()
     }
 }

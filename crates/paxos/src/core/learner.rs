@@ -303,6 +303,7 @@ impl Paxos {
             floor: self.acceptor.floor,
             committed: self.acceptor.committed,
         });
+        self.grants.checkpoint(fx);
         fx.truncate_log(self.record_index.first_needed(lsn));
     }
 }

@@ -6,8 +6,10 @@
 
 #![deny(clippy::disallowed_methods)]
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use protocol::{Immediate, NodeId, Responder};
+use protocol::{Immediate, NodeId, Responder, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::{Ballot, Slot, core::Value};
@@ -30,6 +32,8 @@ pub enum Request {
     Fetch(Fetch),
     /// The value of a `Start` request, passed from a follower to the leader.
     Forward(Forward),
+    /// A transfer of leadership, from the former leader. The reply is a [`ProbeReply`].
+    TimeoutNow(TimeoutNow),
     /// Appends a command to the log. The reply is [`LocalReply::Appended`].
     #[serde(skip)]
     Append(Bytes),
@@ -67,6 +71,10 @@ pub enum Request {
     /// one.
     #[serde(skip)]
     Install(Slot),
+    /// Asks the leader to transfer its leadership to this member. [`LocalReply::Ack`] means that the
+    /// attempt has started, and [`Output::RoleChanged`] reports a success.
+    #[serde(skip)]
+    Transfer(NodeId),
     /// Looks up the node's state. The reply is [`LocalReply::Status`].
     #[serde(skip)]
     Status,
@@ -116,7 +124,7 @@ pub enum LocalReply {
     },
     /// The node's state.
     Status(Box<Status>),
-    /// A `Done`, `Compact` or `Install` request was processed.
+    /// A `Done`, `Compact`, `Install` or `Transfer` request was processed.
     Ack,
 }
 impl Immediate for LocalReply {
@@ -193,6 +201,8 @@ pub struct Status {
     pub campaigns: u64,
     /// The numbers of batches and commands proposed since startup.
     pub batches: (u64, u64),
+    /// The number of reads since startup that a leader lease has confirmed.
+    pub lease_reads: u64,
 }
 
 /// A notification from a node to the application.
@@ -258,6 +268,8 @@ pub enum RoleChangeReason {
     CatchUpStalled,
     /// A leader had no replies from a majority for two election timeouts.
     QuorumLost,
+    /// A leader stepped down to transfer its leadership.
+    Transferred,
 }
 
 /// The reason a message was ignored. Each variant has an example in `tests/scripts`.
@@ -308,6 +320,7 @@ impl_from_message!(
     Request::Probe,
     Request::Fetch,
     Request::Forward,
+    Request::TimeoutNow,
     Reply::Promise,
     Reply::Nack,
     Reply::Accepted,
@@ -319,12 +332,25 @@ impl_from_message!(
 );
 
 /// Phase 1a: asks an acceptor to reject lower ballots in all slots and to report its votes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepare {
     /// The candidate's ballot. Its own promise is durable before this is sent.
     pub ballot: Ballot,
     /// The first slot to report. The promise still covers all slots.
     pub from: Slot,
+    /// A ballot whose leader has given up its lease, as its [`TimeoutNow`] told the candidate.
+    pub released: Option<Ballot>,
+}
+
+/// Tells a follower to campaign at once. The sender has stepped down and given up its lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimeoutNow {
+    /// The ballot with which the sender led.
+    pub ballot: Ballot,
+}
+impl Immediate for TimeoutNow {
+    const SAFE_BECAUSE: &'static str =
+        "a node never leads with the same ballot again, even after a crash";
 }
 
 /// An acceptor's latest vote in one slot, as reported in a [`Promise`].
@@ -405,7 +431,8 @@ pub struct Accepted {
     pub committed: Slot,
 }
 
-/// A rejection: the acceptor has promised a higher ballot, or the slot is already decided.
+/// A rejection: the acceptor has promised a higher ballot, the slot is already decided, or a lease
+/// forbids a promise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nack {
     /// The highest ballot promised.
@@ -417,7 +444,7 @@ pub struct Nack {
 }
 
 /// A leader's periodic message, which announces chosen slots and confirms its leadership for reads.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     /// The leader's ballot.
     pub ballot: Ballot,
@@ -426,6 +453,8 @@ pub struct Heartbeat {
     /// The read sequence number, which never decreases within a ballot. Replies confirm the reads
     /// of this round and earlier ones.
     pub read_seq: u64,
+    /// The leader's clock before it sent the heartbeat, if it asks for a lease.
+    pub sent_at: Option<Time>,
     /// The first slot that each member still needs (`Explicit` mode).
     pub done: Vec<(NodeId, Slot)>,
 }
@@ -441,6 +470,10 @@ pub struct HeartbeatReply {
     pub ballot: Ballot,
     /// The read sequence number of the heartbeat.
     pub read_seq: u64,
+    /// The time on the leader's clock until which the sender promises no higher ballot.
+    pub lease_until: Option<Time>,
+    /// The sender's priority, or `None` if it could not take over as the leader now.
+    pub priority: Option<u8>,
     /// The end of the sender's committed prefix.
     pub committed: Slot,
     /// Whether the sender's disk completes its syncs in time.
@@ -450,7 +483,7 @@ pub struct HeartbeatReply {
 }
 impl Immediate for HeartbeatReply {
     const SAFE_BECAUSE: &'static str =
-        "it reports the absence of a higher promise, which a crash cannot change";
+        "it reports the absence of a higher promise, and a restarted node waits out its leases";
 }
 
 /// Asks a peer whether it knows a healthy leader. Changes no state on the peer.
@@ -579,6 +612,11 @@ pub enum Record {
         /// The end of the committed prefix.
         committed: Slot,
     },
+    /// Written before the node grants its first leader lease, and after each `Checkpoint`.
+    Lease {
+        /// The longest time that a grant lasts. After a restart, the node promises nothing this long.
+        length: Duration,
+    },
 }
 
 /// The maximum size of an encoded record, in bytes.
@@ -641,6 +679,7 @@ pub(crate) fn validate_request(sender: Option<NodeId>, request: &Request) -> Res
                 && is_valid_watermark(&heartbeat.watermark)
                 && is_valid_done(&heartbeat.done)
         }
+        Request::TimeoutNow(request) => is_senders_ballot(request.ballot),
         Request::Forward(forward) => is_valid_slot(forward.slot) && is_valid_value(&forward.value),
         _ => true,
     };

@@ -341,7 +341,7 @@ impl Paxos {
     }
 
     pub(super) fn send_prepare(&mut self, to: NodeId, ballot: Ballot, from: Slot, fx: &mut Fx) {
-        let call = fx.send(to, Prepare { ballot, from }.into());
+        let call = fx.send(to, Prepare { ballot, from, released: self.election.released }.into());
         self.election.pending_prepares.push((call, to, from));
     }
 
@@ -411,6 +411,7 @@ impl Paxos {
         self.election.timeout_at = Time(u64::MAX);
         self.election.last_catch_up_progress = (self.next_needed(), now);
         self.election.on_leader_established();
+        self.priorities_ignored_until = Time::ZERO;
         self.role = Role::Leader(leader);
         self.redirect_catch_up();
         fx.output_immediately(Output::RoleChanged {

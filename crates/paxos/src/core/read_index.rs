@@ -4,6 +4,8 @@
 //! acknowledge a heartbeat sent *after* its arrival, which proves that no newer leader existed by
 //! then. Each round of heartbeats has a higher `read_seq`, so a delayed reply to an earlier round
 //! cannot confirm a later read.
+//!
+//! A leader that holds a lease after the read has arrived needs no such round; see `lease`.
 
 use std::collections::VecDeque;
 
@@ -71,9 +73,16 @@ impl Paxos {
         fx.reply_immediately(responder, LocalReply::Error(error));
     }
 
-    /// Starts one confirmation round for all reads that have arrived.
+    /// Confirms all reads that have arrived by the lease, or starts one confirmation round for them.
     pub(super) fn tick_reads(&mut self, now: Time, fx: &mut Fx) {
-        if self.reads.can_start_round() {
+        if !self.reads.can_start_round() {
+            return;
+        }
+        if self.has_lease(now) {
+            self.lease_reads += self.reads.arrived.len() as u64;
+            self.reads.confirmed.extend(self.reads.arrived.drain(..));
+            self.deliver_reads(fx);
+        } else {
             self.reads.read_seq += 1;
             let arrived = std::mem::take(&mut self.reads.arrived);
             self.reads.confirming.push_back((self.reads.read_seq, arrived));

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use protocol::{CallId, NodeId, PeerReply, Responder, Time, mutants};
 
-use super::{Fx, Members, Paxos, Role};
+use super::{Fx, Members, Paxos, Role, transfer::Transfer};
 use crate::{
     Config, Mode, RequestError, Slot,
     core::{
@@ -49,6 +49,8 @@ pub(super) struct Progress {
     pub(super) last_reply_at: Time,
     /// The highest read sequence number that the peer acknowledged.
     pub(super) read_seq: u64,
+    /// The end of the lease that the peer has granted.
+    pub(super) lease_until: Time,
     pub(super) committed: Slot,
     pub(super) is_disk_healthy: bool,
     /// Set when an `Accept` call fails. The peer gets only heartbeats until it reports a healthy
@@ -71,6 +73,7 @@ pub(super) struct Replication {
     /// The time at which the leader noticed that no majority replies.
     pub(super) quorum_lost_at: Option<Time>,
     pub(super) peers: Vec<Progress>,
+    pub(super) transfer: Option<Transfer>,
     pub(super) heartbeat_at: Time,
     /// The time to send a new watermark in a heartbeat, unless an `Accept` carries it earlier.
     pub(super) announce_at: Option<Time>,
@@ -97,6 +100,7 @@ impl Replication {
                 in_flight: Vec::new(),
                 last_reply_at: now,
                 read_seq: 0,
+                lease_until: Time::ZERO,
                 committed: Slot(0),
                 is_disk_healthy: true,
                 is_paused: false,
@@ -137,6 +141,9 @@ impl Replication {
         if self.unsynced_bytes >= MAX_UNSYNCED_BYTES
             && !mutants::is_enabled("leader-outruns-its-disk")
         {
+            return false;
+        }
+        if self.transfer.is_some_and(|transfer| transfer.is_draining) {
             return false;
         }
         match config.mode {
@@ -378,6 +385,9 @@ impl Paxos {
             let start = leader.start;
             self.catch_up.target = self.catch_up.target.max(start);
             self.fail_proposals_below(start, fx);
+        } else {
+            // If this node is a candidate, the acceptor waits for a lease to end. Ask it again.
+            self.on_election_call_failed(now, origin.from(), origin.call(), fx);
         }
     }
 
@@ -396,7 +406,7 @@ impl Paxos {
         if let Role::Leader(leader) = &self.role {
             let (ballot, read_seq, done) =
                 (leader.ballot, self.reads.read_seq, self.instances.done());
-            fx.send_immediately(to, Heartbeat { ballot, watermark, read_seq, done });
+            fx.send_immediately(to, Heartbeat { ballot, watermark, read_seq, sent_at: None, done });
         }
     }
 

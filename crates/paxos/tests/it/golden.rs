@@ -1,15 +1,17 @@
 //! Golden bytes of log records and peer messages, which must stay compatible across versions.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use paxos::{
     Ballot, Slot,
     core::{
         Accept, Accepted, AcceptedValue, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
-        HeartbeatReply, Nack, Prepare, Probe, ProbeReply, Promise, Record, Reply, Request, Value,
-        Watermark, batch::pack,
+        HeartbeatReply, Nack, Prepare, Probe, ProbeReply, Promise, Record, Reply, Request,
+        TimeoutNow, Value, Watermark, batch::pack,
     },
 };
-use protocol::{NodeId, codec};
+use protocol::{NodeId, Time, codec};
 use sim::golden::Golden;
 
 fn ballot() -> Ballot {
@@ -32,12 +34,14 @@ fn records_match_golden_bytes() {
         Record::Learned { slot, value: data() },
         Record::Checkpoint { promised: ballot, floor: Slot(4), committed },
         Record::Checkpoint { promised: Ballot::NONE, floor: Slot(4), committed },
+        Record::Lease { length: Duration::from_millis(500) },
     ];
     let variants = sim::variants!(Record:
         "promised" => Record::Promised { .. },
         "accepted" => Record::Accepted { .. },
         "learned" => Record::Learned { .. },
         "checkpoint" => Record::Checkpoint { .. },
+        "lease" => Record::Lease { .. },
     );
     let encode = |record: &Record| {
         let mut bytes = Vec::new();
@@ -52,19 +56,26 @@ fn records_match_golden_bytes() {
 #[test]
 fn peer_messages_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/calls.txt");
-    let (ballot, slot, committed, value) = (ballot(), Slot(70_000), Slot(5), data());
+    let (ballot, slot, value) = (ballot(), Slot(70_000), data());
     let watermark = Watermark { start: Slot(1), end: Slot(3), ranges: vec![(Slot(5), Slot(7))] };
     let done = vec![(NodeId(1), Slot(2))];
     golden.section("requests");
     let accept =
         Accept { ballot, slot, value: data(), watermark: watermark.clone(), in_flight_kib: 0 };
     let requests = [
-        Request::Prepare(Prepare { ballot, from: slot }),
+        Request::Prepare(Prepare { ballot, from: slot, released: Some(ballot) }),
         Request::Accept(accept),
-        Request::Heartbeat(Heartbeat { ballot, watermark, read_seq: 9, done: done.clone() }),
+        Request::Heartbeat(Heartbeat {
+            ballot,
+            watermark,
+            read_seq: 9,
+            sent_at: Some(Time(8)),
+            done,
+        }),
         Request::Probe(Probe { is_pre_vote: true }),
         Request::Fetch(Fetch { from: slot, failures: 0 }),
         Request::Forward(Forward { slot, value: value.clone() }),
+        Request::TimeoutNow(TimeoutNow { ballot }),
     ];
     let (name_of, names) = sim::variants!(Request:
         "prepare" => Request::Prepare(_),
@@ -73,12 +84,22 @@ fn peer_messages_match_golden_bytes() {
         "probe" => Request::Probe(_),
         "fetch" => Request::Fetch(_),
         "forward" => Request::Forward(_),
+        "timeout now" => Request::TimeoutNow(_),
         "local" => Request::Append(_) | Request::Propose(_) | Request::ReadBarrier
             | Request::ReadIndex(_) | Request::Start(..) | Request::Fate(_) | Request::Done(_)
-            | Request::Bounds | Request::Compact(_) | Request::Install(_) | Request::Status,
+            | Request::Bounds | Request::Compact(_) | Request::Install(_) | Request::Status
+            | Request::Transfer(_),
     );
     // The slice leaves out "local", the last name: those variants have no encoding.
     golden.add_messages(&requests, (name_of, &names[..requests.len()]));
+    add_replies(&mut golden);
+    golden.finish();
+    assert!(codec::encode(&Request::Bounds, 100).is_err(), "local requests must not be encodable");
+}
+
+fn add_replies(golden: &mut Golden) {
+    let (ballot, slot, committed, value) = (ballot(), Slot(70_000), Slot(5), data());
+    let done = vec![(NodeId(1), Slot(2))];
     golden.section("replies");
     let vote = AcceptedValue { slot, ballot, value: value.clone(), is_chosen: true };
     let (healthy_leader, floor, is_campaigning) = (Some(ballot), committed, true);
@@ -89,6 +110,8 @@ fn peer_messages_match_golden_bytes() {
         Reply::HeartbeatReply(HeartbeatReply {
             ballot,
             read_seq: 9,
+            lease_until: Some(Time(8)),
+            priority: Some(3),
             committed,
             is_disk_healthy: true,
             done,
@@ -117,6 +140,4 @@ fn peer_messages_match_golden_bytes() {
         "local" => Reply::LocalReply(_),
     );
     golden.add_messages(&replies, (name_of, &names[..replies.len()]));
-    golden.finish();
-    assert!(codec::encode(&Request::Bounds, 100).is_err(), "local requests must not be encodable");
 }

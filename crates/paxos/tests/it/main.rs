@@ -2,6 +2,7 @@
 #![allow(unreachable_pub, reason = "a test binary exports nothing")]
 
 mod golden;
+mod leadership;
 mod model_check;
 mod node;
 mod random_runs;
@@ -60,6 +61,17 @@ sim::mutants! {
     "replica::flow_control::rejected_heartbeats_do_not_pile_up_behind_a_stalled_disk"
         => [nacks_pile_up],
     "replica::instances::waiting_forwards_are_bounded" => [forwards_pile_up],
+    "replica::leases::follower_promises_nothing_until_its_grant_ends" => [promises_during_lease],
+    "replica::leases::follower_does_not_campaign_until_its_grant_ends" => [campaigns_during_lease],
+    "replica::leases::grant_counts_from_sending_less_the_drift" => [lease_ignores_drift],
+    "replica::leases::restarted_node_waits_one_lease_whatever_its_options"
+        => [restart_forgets_lease, truncation_forgets_lease],
+    "replica::leases::first_grant_waits_for_the_disk" => [grants_before_save],
+    "replica::leases::only_the_holder_can_release_a_lease" => [transfer_releases_any_lease],
+    "replica::transfers::leader_finishes_its_proposals_and_steps_down" => [transfer_keeps_lease],
+    "replica::transfers::failed_transfer_is_not_repeated_soon" => [failed_transfer_repeats],
+    "leadership::deaf_leader_loses_its_lease" => [unhealthy_leader_keeps_lease],
+    "leadership::leases_and_transfers_survive_random_faults" => [lease_checked_at_earlier_time],
     "replica::reads::half_confirmed_read_fails_when_the_leader_is_deposed"
         => [one_peer_confirms_reads],
     "replica::reads::replies_to_an_earlier_ballot_do_not_confirm_a_read"

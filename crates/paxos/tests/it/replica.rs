@@ -7,10 +7,12 @@ mod flow_control;
 mod instances;
 mod invalid_messages;
 mod leader_recovery;
+mod leases;
 mod limits;
 mod liveness;
 mod reads;
 mod rules;
+mod transfers;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -54,17 +56,17 @@ fn accept(ballot: Ballot, slot: u64, text: &str) -> Request {
 }
 
 fn prepare(ballot: Ballot) -> Request {
-    Request::Prepare(Prepare { ballot, from: Slot(0) })
+    Request::Prepare(Prepare { ballot, from: Slot(0), released: None })
 }
 
 /// Returns a heartbeat which announces that the slots below `end` are chosen.
 fn heartbeat(ballot: Ballot, end: u64) -> Request {
     let watermark = Watermark { end: Slot(end), ..Watermark::default() };
-    Heartbeat { ballot, watermark, read_seq: 0, done: Vec::new() }.into()
+    Heartbeat { ballot, watermark, ..Heartbeat::default() }.into()
 }
 
 fn heartbeat_reply(ballot: Ballot, read_seq: u64) -> HeartbeatReply {
-    HeartbeatReply { ballot, read_seq, committed: Slot(0), is_disk_healthy: true, done: Vec::new() }
+    HeartbeatReply { ballot, read_seq, is_disk_healthy: true, ..HeartbeatReply::default() }
 }
 
 fn promise(ballot: Ballot, committed: u64) -> Promise {

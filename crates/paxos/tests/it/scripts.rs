@@ -37,10 +37,16 @@ fn abbreviate(text: &str) -> String {
         ("Fetch(Fetch {", "Fetch {"),
         ("FetchReply(FetchReply {", "FetchReply {"),
         ("Forward(Forward {", "Forward {"),
+        ("TimeoutNow(TimeoutNow {", "TimeoutNow {"),
         ("NodeId(", "(n"),
         (" })", " }"),
         (", in_flight_kib: 0", ""),
         (", failures: 0", ""),
+        (", released: None", ""),
+        (", sent_at: None", ""),
+        (", lease_until: None", ""),
+        (", priority: None", ""),
+        (", priority: Some(0)", ""),
         (", responders: []", ""),
         ("[b\"", "[\""),
     ] {
@@ -54,6 +60,7 @@ struct PaxosScript {
     nodes: u16,
     mode: Mode,
     trailing_slots: Option<u64>,
+    leader_lease: bool,
     /// The number of node starts so far, which gives each start its own seed.
     incarnations: u64,
 }
@@ -61,7 +68,14 @@ struct PaxosScript {
 impl PaxosScript {
     fn new() -> Self {
         let runner = ScriptRunner::new(is_hidden);
-        Self { runner, nodes: 3, mode: Mode::Explicit, trailing_slots: None, incarnations: 0 }
+        Self {
+            runner,
+            nodes: 3,
+            mode: Mode::Explicit,
+            trailing_slots: None,
+            leader_lease: false,
+            incarnations: 0,
+        }
     }
 
     fn start_node(&mut self, node: NodeId) {
@@ -73,6 +87,7 @@ impl PaxosScript {
         if let Some(trailing) = self.trailing_slots {
             config.trailing_slots = trailing;
         }
+        config.leader_lease = self.leader_lease;
         self.incarnations += 1;
         let seed = self.incarnations;
         self.runner.start_node(node, |records| {
@@ -100,14 +115,14 @@ impl PaxosScript {
     fn run_command(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         match command.name.as_str() {
             "cluster" => self.cluster(command),
-            "start" | "propose" | "read" | "compact" | "done" => self.submit(command),
+            "start" | "propose" | "read" | "compact" | "done" | "transfer" => self.submit(command),
             "deliver" | "drop" => self.deliver_or_drop(command),
             "send" | "reply" => self.inject(command),
             _ => self.control_node(command),
         }
     }
 
-    /// Starts the nodes: `cluster [nodes=N] [mode=append] [trailing=SLOTS] [leader=NODE]`.
+    /// Starts the nodes: `cluster [nodes=N] [mode=append] [trailing=SLOTS] [lease=on] [leader=NODE]`.
     fn cluster(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         self.nodes = args.take_key("nodes").map_or(Ok(3), str::parse)?;
@@ -117,6 +132,7 @@ impl PaxosScript {
         if let Some(trailing) = args.take_key("trailing") {
             self.trailing_slots = Some(trailing.parse()?);
         }
+        self.leader_lease = args.take_key("lease") == Some("on");
         let leader: Option<u16> = args.take_key("leader").map(str::parse).transpose()?;
         for node in (1..=self.nodes).map(NodeId) {
             self.start_node(node);
@@ -129,12 +145,12 @@ impl PaxosScript {
     }
 
     /// Submits a local request: `start NODE SLOT VALUE`, `propose NODE VALUE`, `read NODE`,
-    /// `compact NODE SLOT` or `done NODE SLOT`.
+    /// `compact NODE SLOT`, `done NODE SLOT` or `transfer NODE SUCCESSOR`.
     fn submit(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         let node = NodeId(next_number(&mut args)? as u16);
         let slot = match command.name.as_str() {
-            "propose" | "read" => Slot(0),
+            "propose" | "read" | "transfer" => Slot(0),
             _ => Slot(next_number(&mut args)?),
         };
         let value = Bytes::from(args.next_pos().unwrap_or("v").to_owned());
@@ -143,10 +159,11 @@ impl PaxosScript {
             "propose" => Request::Append(value),
             "compact" => Request::Compact(slot),
             "done" => Request::Done(slot),
+            "transfer" => Request::Transfer(NodeId(str::from_utf8(&value)?.parse()?)),
             _ => Request::ReadBarrier,
         };
         self.runner.submit(node, request);
-        if matches!(command.name.as_str(), "start" | "propose" | "read") {
+        if matches!(command.name.as_str(), "start" | "propose" | "read" | "transfer") {
             self.runner.wake(node, Duration::ZERO);
         }
         args.reject_next()
@@ -274,12 +291,12 @@ impl PaxosScript {
             return Ok(());
         }
         let request: Request = match fields[2] {
-            "prepare" => Prepare { ballot, from: slot }.into(),
+            "prepare" => Prepare { ballot, from: slot, released: None }.into(),
             "accept" => Accept { ballot, slot, value, watermark, in_flight_kib: 0 }.into(),
             "forward" => Forward { slot, value }.into(),
             "watermark" => {
                 let watermark = Watermark { start: Slot(0), end: slot, ranges: Vec::new() };
-                Heartbeat { ballot, watermark, read_seq: 0, done: Vec::new() }.into()
+                Heartbeat { ballot, watermark, ..Heartbeat::default() }.into()
             }
             other => return Err(format!("unknown request {other}").into()),
         };

@@ -34,6 +34,8 @@ pub struct SimCluster {
     pub proposed: BTreeSet<Bytes>,
     pub acknowledged: BTreeSet<Bytes>,
     pub elections: u64,
+    /// The highest ballot that has won an election.
+    elected: paxos::Ballot,
     pub role_changes: Vec<(NodeId, RoleChangeReason)>,
     pub replies: BTreeMap<u64, LocalReply>,
     pending_appends: BTreeMap<u64, Bytes>,
@@ -49,6 +51,8 @@ pub struct SimCluster {
     pub paged_promises: u64,
     pub nacks_with_value: u64,
     pub successful_fetches: u64,
+    /// The number of reads that a lease confirmed, by node and incarnation.
+    pub lease_reads: BTreeMap<(NodeId, u64), u64>,
     violation: Option<String>,
     /// Decisions of the current step, checked once the checker has seen the step's durable records.
     unchecked_decisions: Vec<(NodeId, Slot, Value)>,
@@ -57,6 +61,9 @@ pub struct SimCluster {
     pub configure: fn(&mut Config),
     /// Overrides the default election timeout. A short one causes frequent elections.
     pub election_timeout: Option<Duration>,
+    /// If set, each start of a node draws its priority and its length of a lease, and may have leases
+    /// turned off.
+    pub has_random_leases: bool,
 }
 
 impl SimCluster {
@@ -70,6 +77,7 @@ impl SimCluster {
             proposed: BTreeSet::new(),
             acknowledged: BTreeSet::new(),
             elections: 0,
+            elected: paxos::Ballot::NONE,
             role_changes: Vec::new(),
             replies: BTreeMap::new(),
             pending_appends: BTreeMap::new(),
@@ -80,11 +88,13 @@ impl SimCluster {
             paged_promises: 0,
             nacks_with_value: 0,
             successful_fetches: 0,
+            lease_reads: BTreeMap::new(),
             violation: None,
             unchecked_decisions: Vec::new(),
             incarnations: BTreeMap::new(),
             configure: |_| {},
             election_timeout: None,
+            has_random_leases: false,
         }
     }
 
@@ -110,6 +120,12 @@ impl SystemUnderTest for SimCluster {
             config.heartbeat_interval = timeout / 7;
             config.probe_timeout = timeout / 4;
         }
+        if self.has_random_leases {
+            let mut rng = protocol::Rng::new(seed).fork(1);
+            config.leader_lease = rng.chance(850);
+            config.election_timeout *= 1 + u32::from(rng.chance(300));
+            config.priority = u8::from(rng.chance(200));
+        }
         self.logs.insert(node, Vec::new());
         Paxos::recover(config, seed, Slot(0), records).expect("valid configuration")
     }
@@ -120,7 +136,10 @@ impl SystemUnderTest for SimCluster {
                 self.unchecked_decisions.push((node, slot, value.clone()));
                 self.logs.entry(node).or_default().push((slot, value));
             }
-            Output::RoleChanged { reason, .. } => {
+            Output::RoleChanged { reason, ballot, is_leader } => {
+                if is_leader {
+                    self.elected = self.elected.max(ballot);
+                }
                 self.role_changes.push((node, reason));
                 self.elections += u64::from(reason == RoleChangeReason::Elected);
             }
@@ -226,6 +245,16 @@ impl SystemUnderTest for SimCluster {
         }
         if let Some(core) = view.core(node) {
             self.checker.check_node(node, core, view.durable(node))?;
+            if self.has_random_leases && core.is_leader() {
+                let paxos::Status { ballot, lease_reads, .. } = core.status();
+                let before = self.lease_reads.insert((node, self.incarnations[&node]), lease_reads);
+                if lease_reads > before.unwrap_or(0) && ballot < self.elected {
+                    return Err(format!(
+                        "exclusive lease: {ballot} read after {} won",
+                        self.elected
+                    ));
+                }
+            }
         }
         for (node, slot, value) in self.unchecked_decisions.drain(..) {
             self.checker.check_decision(node, slot, &value)?;

@@ -93,6 +93,7 @@ fn status() -> NodeStatus {
         peers: vec![(NodeId(2), Index(8))],
         batches: (4, 5),
         campaigns: 6,
+        lease_reads: 9,
         ..Status::default()
     };
     let replica = ReplicaStatus {

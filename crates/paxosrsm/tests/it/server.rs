@@ -124,7 +124,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let send_heartbeat = async |end| {
         let watermark = Watermark { end, ..Watermark::default() };
         let ballot = Ballot { round: 1, node: LEADER };
-        let heartbeat = Heartbeat { ballot, watermark, read_seq: 0, done: Vec::new() };
+        let heartbeat = Heartbeat { ballot, watermark, ..Heartbeat::default() };
         node.handle
             .request(Some(LEADER), Request::Consensus(heartbeat.into()))
             .await

@@ -55,7 +55,7 @@ impl Follower {
     fn answer_fetch(&mut self, floor: Index, end: Index) {
         let watermark = Watermark { end, ..Watermark::default() };
         let ballot = Ballot { round: 1, node: LEADER };
-        let heartbeat = Heartbeat { ballot, watermark, read_seq: 0, done: Vec::new() };
+        let heartbeat = Heartbeat { ballot, watermark, ..Heartbeat::default() };
         self.0.call(Some(LEADER), Request::Consensus(heartbeat.into()));
         self.wait(100);
         let mut requests = self.0.sent.iter().map(|(_, _, request)| request);

@@ -252,3 +252,24 @@ fn decoding_refuses_input_above_its_limit() {
     assert_eq!(protocol::codec::decode::<String>(&bytes, 5).unwrap(), "text");
     assert!(protocol::codec::decode::<String>(&bytes, 4).is_err());
 }
+
+#[test]
+fn only_suspensions_count_as_suspended_time() {
+    use std::{
+        sync::atomic::{AtomicU64, Ordering::Relaxed},
+        time::Duration,
+    };
+    // Each reading of a clock takes a millisecond.
+    static AWAKE_MS: AtomicU64 = AtomicU64::new(0);
+    static SUSPENDED_MS: AtomicU64 = AtomicU64::new(7000);
+    let mut suspended = protocol::SuspendedTime::new(
+        || Duration::from_millis(AWAKE_MS.fetch_add(1, Relaxed) + SUSPENDED_MS.load(Relaxed)),
+        || Duration::from_millis(AWAKE_MS.fetch_add(1, Relaxed)),
+    );
+    AWAKE_MS.fetch_add(5000, Relaxed);
+    assert!(!suspended.update());
+    SUSPENDED_MS.fetch_add(60_000, Relaxed);
+    assert!(suspended.update());
+    assert_eq!(suspended.total().as_millis(), 60_000 - 2);
+    assert!(!protocol::SuspendedTime::default().update());
+}

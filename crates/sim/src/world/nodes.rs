@@ -21,12 +21,14 @@ pub(crate) struct Clock {
     local_at_change: Time,
     /// Global nanoseconds per local nanosecond.
     slowdown: u32,
+    /// A further slowdown, per mille.
+    drift: u32,
 }
 
 impl Clock {
     /// Converts the global time `now` to local time.
     pub(crate) fn local_time(&self, now: Time) -> Time {
-        self.local_at_change.plus(now.since(self.changed_at) / self.slowdown)
+        self.local_at_change.plus(now.since(self.changed_at) * 1000 / self.millis_per_second())
     }
 
     /// Converts the time `local` to global time.
@@ -34,13 +36,20 @@ impl Clock {
         if local <= self.local_at_change {
             self.changed_at
         } else {
-            self.changed_at.plus(local.since(self.local_at_change) * self.slowdown)
+            // Round up, so that the clock has reached `local` by then.
+            let scaled = local.since(self.local_at_change) * self.millis_per_second();
+            self.changed_at.plus((scaled + Duration::from_nanos(999)) / 1000)
         }
+    }
+
+    /// Returns the global length of a local second.
+    fn millis_per_second(&self) -> u32 {
+        self.slowdown * (1000 + self.drift)
     }
 
     /// Changes the clock's speed from `now` on.
     pub(crate) fn set_slowdown(&mut self, now: Time, slowdown: u32) {
-        *self = Self { changed_at: now, local_at_change: self.local_time(now), slowdown };
+        *self = Self { changed_at: now, local_at_change: self.local_time(now), slowdown, ..*self };
     }
 }
 
@@ -100,7 +109,12 @@ impl<C: Core> SimNode<C> {
             slow_disk_until: Time::ZERO,
             slowdown: 1,
             busy_until: Time::ZERO,
-            clock: Clock { changed_at: Time::ZERO, local_at_change: Time::ZERO, slowdown: 1 },
+            clock: Clock {
+                changed_at: Time::ZERO,
+                local_at_change: Time::ZERO,
+                slowdown: 1,
+                drift: 0,
+            },
         }
     }
 
@@ -293,6 +307,7 @@ impl<S: SystemUnderTest> World<S> {
                 self.schedule_wake(*node, force);
             }
             Fault::RestoreSpeed(node) => self.restore_speed(*node),
+            Fault::Drift(node, drift) => self.set_drift(*node, *drift),
             Fault::LoseDisk(node) => {
                 self.crash(*node);
                 if let Some(state) = self.nodes.get_mut(node) {
@@ -330,6 +345,18 @@ impl<S: SystemUnderTest> World<S> {
                 }
             }
         }
+    }
+
+    fn set_drift(&mut self, node: NodeId, drift: u32) {
+        let Some(SimNode { clock, .. }) = self.nodes.get_mut(&node) else { return };
+        *clock = Clock {
+            changed_at: self.now,
+            local_at_change: clock.local_time(self.now),
+            drift,
+            ..*clock
+        };
+        let force = true;
+        self.schedule_wake(node, force);
     }
 
     /// Returns a slow node and its clock to normal speed.

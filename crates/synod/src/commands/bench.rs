@@ -113,6 +113,9 @@ pub(crate) struct BenchFlags {
     /// Run primary and backup without a log.
     #[arg(long, env = "SYNOD_IN_MEMORY", value_parser = FalseyValueParser::new())]
     in_memory: bool,
+    /// Start the replicas with --leader-lease.
+    #[arg(long, env = "SYNOD_LEADER_LEASE", value_parser = FalseyValueParser::new())]
+    leader_lease: bool,
     /// Run this many clients, each with one request in flight.
     #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 64)]
     #[arg(value_parser = value_parser!(u16).range(1..))]
@@ -162,6 +165,7 @@ pub(crate) async fn run(
             "keys": flags.keys,
             "colocated": flags.colocated,
             "in_memory": flags.in_memory,
+            "leader_lease": flags.leader_lease,
             "cross": flags.cross,
             "commit": value_name(&flags.commit.unwrap_or(CommitProtocol::Votes)),
             "round_trip_ms": flags.round_trip.as_secs_f64() * 1e3,
@@ -194,6 +198,11 @@ fn topology(flags: &BenchFlags, store: StoreKind) -> Result<Topology, CliError> 
         (is_pb && is_sharded, "a primary/backup store has no groups and no transactions"),
         (is_pb && flags.peers.is_some(), "--store pb starts its own nodes: omit --peers"),
         (is_lock && (is_pb || is_sharded), "the lock workload takes no --store and no groups"),
+        (flags.leader_lease && is_pb, "a primary/backup store has no leader lease"),
+        (
+            flags.leader_lease && flags.peers.is_some(),
+            "with --peers, set --leader-lease on the nodes",
+        ),
         (flags.in_memory && !is_pb, "--in-memory needs --store pb"),
         (flags.commit.is_some() && !is_txn, "--commit needs a workload of transactions"),
         (flags.cross.is_some() && !can_cross, "--cross needs the workload txn or bank"),
@@ -219,6 +228,7 @@ async fn run_workload(
     dir: &Path,
 ) -> Result<Value, CliError> {
     let mut nodes = Processes::with_topology(topology, dir, REPLICAS)?;
+    nodes.leader_lease = flags.leader_lease;
     if !flags.round_trip.is_zero() {
         nodes.use_proxy(flags.round_trip)?;
     }

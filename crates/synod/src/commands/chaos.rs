@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, builder::FalseyValueParser};
 use histcheck::MarkKind;
 use protocol::Rng;
 use shardkv::{Gid, ShardId};
@@ -38,6 +38,9 @@ pub(crate) struct ChaosFlags {
     /// Inject faults for this many seconds.
     #[arg(long, env = "SYNOD_SECONDS", default_value = "60", value_parser = parse_seconds)]
     seconds: Duration,
+    /// Start the replicas with --leader-lease.
+    #[arg(long, env = "SYNOD_LEADER_LEASE", value_parser = FalseyValueParser::new())]
+    leader_lease: bool,
     #[command(flatten)]
     testbed: TestbedFlags,
 }
@@ -54,6 +57,7 @@ pub(crate) async fn run(
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let can_partition = false;
         let mut testbed = Testbed::new(store, &flags.testbed, dir, can_partition)?;
+        testbed.nodes.leader_lease = flags.leader_lease;
         let workload = testbed.start(GROUPS - 1, ACCOUNTS).await?;
         let connections = testbed.connections.clone();
         let recorder = testbed.recorder.clone();
@@ -64,7 +68,8 @@ pub(crate) async fn run(
         let moves = move_shards(&connections, &recorder, testbed.seed, end);
         testbed.moves = tokio::try_join!(moves, kill_nodes(&mut testbed, end))?.0;
         let seconds = flags.seconds.as_secs_f64();
-        let command = format!("chaos --store {} --seconds {seconds}", value_name(&store));
+        let lease = if flags.leader_lease { " --leader-lease" } else { "" };
+        let command = format!("chaos --store {} --seconds {seconds}{lease}", value_name(&store));
         testbed.finish(workload, &command, format).await
     })
     .await

@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use clap::{Args, builder::FalseyValueParser};
+use clap::{
+    Args,
+    builder::{BoolishValueParser, FalseyValueParser},
+};
 use net::{Addr, IdentityError, RunningNode, TcpNetwork};
 use paxosrsm::{consensus::NetworkConfig, core::Config, storage::Storage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
@@ -83,6 +86,12 @@ pub(crate) struct ReplicaFlags {
     /// Set the size of a group's data beyond which writes are refused [default: 8 GiB].
     #[arg(long, env = "SYNOD_QUOTA_BYTES", value_name = "BYTES")]
     pub(crate) quota_bytes: Option<u64>,
+    /// Use a leader lease to read without asking a majority. This relies on clocks and
+    /// slows down failover. Turn it off again with --leader-lease=false.
+    #[arg(long, env = "SYNOD_LEADER_LEASE", value_name = "BOOL", hide_possible_values = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_parser = BoolishValueParser::new())]
+    leader_lease: Option<bool>,
 }
 
 /// The flags of `synod shard`.
@@ -283,7 +292,8 @@ impl ReplicaFlags {
                 "add --listen 0.0.0.0:PORT",
             )?;
         }
-        let paxos_config = paxos::Config::new(NodeId(id), self.peers.0.keys().copied());
+        let mut paxos_config = paxos::Config::new(NodeId(id), self.peers.0.keys().copied());
+        paxos_config.leader_lease = self.leader_lease.unwrap_or_default();
         paxos_config.validate().map_err(CliError::usage)?;
         Ok(paxos_config)
     }
@@ -301,6 +311,7 @@ impl ReplicaFlags {
             ("listen", self.listen.as_ref().map(|listen| listen.0.to_string())),
             ("snapshot-bytes", self.snapshot_bytes.map(|bytes| bytes.to_string())),
             ("quota-bytes", self.quota_bytes.map(|bytes| bytes.to_string())),
+            ("leader-lease", self.leader_lease.map(|is_enabled| is_enabled.to_string())),
         ]
     }
 

@@ -52,6 +52,8 @@ pub struct Processes {
     pub topology: Topology,
     /// The address on which each node listens.
     pub peers: Addresses,
+    /// Whether Paxos replicas are started with `--leader-lease`.
+    pub leader_lease: bool,
     proxy: Option<Proxy>,
     running: BTreeMap<NodeId, Child>,
 }
@@ -74,7 +76,15 @@ impl Processes {
         let peers = free_addresses((0..=last_set).flat_map(nodes_of))?;
         let program = std::env::current_exe()?;
         let dir = dir.to_owned();
-        Ok(Self { program, dir, topology, peers, proxy: None, running: BTreeMap::new() })
+        Ok(Self {
+            program,
+            dir,
+            topology,
+            peers,
+            leader_lease: false,
+            proxy: None,
+            running: BTreeMap::new(),
+        })
     }
 
     /// Runs the nodes with the binary at `path` instead of the current one.
@@ -146,7 +156,8 @@ impl Processes {
         let endpoints = self.endpoints();
         let mut peers = self.advertised(&|other| other.0 / NODE_ID_STRIDE == id / NODE_ID_STRIDE);
         peers.0.insert(node, listen.clone());
-        let replica = format!("--id {id} --peers {peers}");
+        let lease = if self.leader_lease { "--leader-lease" } else { "" };
+        let replica = format!("--id {id} --peers {peers} {lease}");
         match self.topology {
             Topology::Kv => format!("kv {replica}"),
             Topology::Locks => format!("lock serve {replica}"),

@@ -11,6 +11,7 @@ mod flags;
 mod harness;
 mod identity;
 mod keys;
+mod leases;
 mod load;
 mod locks;
 mod nodes;

@@ -21,8 +21,8 @@ fn requests(number: u64) -> Vec<Request> {
     let (watermark, done) = (extreme_watermark(number), vec![(N1, slot), (N2, slot), (N3, slot)]);
     let huge = Value::Data(Bytes::from(vec![0; 5 << 20]));
     vec![
-        Request::Prepare(Prepare { ballot, from: slot }),
-        Request::Prepare(Prepare { ballot: super::ballot(7, N1), from: slot }),
+        Request::Prepare(Prepare { ballot, from: slot, released: None }),
+        Request::Prepare(Prepare { ballot: super::ballot(7, N1), from: slot, released: None }),
         Request::Accept(Accept {
             ballot,
             slot,
@@ -37,7 +37,13 @@ fn requests(number: u64) -> Vec<Request> {
             watermark: watermark.clone(),
             in_flight_kib: 0,
         }),
-        Request::Heartbeat(Heartbeat { ballot, watermark, read_seq: number, done }),
+        Request::Heartbeat(Heartbeat {
+            ballot,
+            watermark,
+            read_seq: number,
+            sent_at: Some(protocol::Time(number)),
+            done,
+        }),
         Request::Fetch(paxos::core::Fetch { from: slot, failures: 0 }),
         Request::Forward(Forward { slot, value: value("x") }),
     ]
@@ -52,7 +58,8 @@ fn replies(number: u64) -> Vec<Reply> {
         Promise { ballot, committed, accepted: accepted.clone(), next_page: None }.into(),
         Promise { ballot, committed: Slot(0), accepted, next_page: Some(slot) }.into(),
         Accepted { ballot, slot, committed }.into(),
-        HeartbeatReply { ballot, read_seq: number, committed, is_disk_healthy: false, done }.into(),
+        HeartbeatReply { ballot, read_seq: number, committed, done, ..HeartbeatReply::default() }
+            .into(),
         Nack { promised: Ballot::NONE, committed, chosen: Some((slot, value("x"))) }.into(),
         Nack { promised: ballot, committed, chosen: None }.into(),
         ProbeReply {

@@ -125,7 +125,7 @@ fn lagging_node_fetches_immediately_with_zero_linger() {
     config.commit_linger = Duration::ZERO;
     let mut node = Harness::recover(config, Vec::new());
     let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Vec::new() };
-    let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, read_seq: 0, done: Vec::new() };
+    let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, ..Heartbeat::default() };
     node.call(Some(N2), Request::Heartbeat(heartbeat));
     node.wake(Duration::ZERO);
     assert!(node.driver.sent.iter().any(|(_, _, request)| matches!(request, Request::Fetch(_))));

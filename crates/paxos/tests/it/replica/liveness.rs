@@ -12,7 +12,7 @@ fn fetch_without_new_values_backs_off() {
     let mut node = Harness::new(Mode::Append);
     // The heartbeat announces that slots 0 to 4 are chosen, so the node starts to fetch them.
     let watermark = Watermark { start: Slot(0), end: Slot(5), ranges: Vec::new() };
-    let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, read_seq: 0, done: Vec::new() };
+    let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, ..Heartbeat::default() };
     node.call(Some(N2), Request::Heartbeat(heartbeat));
     node.wake(Duration::ZERO);
     node.wake(Duration::from_millis(10));
@@ -66,8 +66,14 @@ fn forward_is_answered_when_slot_is_forgotten() {
     // All members have released the slots below 9, including the forwarded one.
     let done = vec![(N1, Slot(9)), (N2, Slot(9)), (N3, Slot(9))];
     let (read_seq, committed) = (0, Slot(0));
-    let reply =
-        HeartbeatReply { ballot: leader_ballot, read_seq, committed, is_disk_healthy: true, done };
+    let reply = HeartbeatReply {
+        ballot: leader_ballot,
+        read_seq,
+        committed,
+        is_disk_healthy: true,
+        done,
+        ..HeartbeatReply::default()
+    };
     node.reply(N2, is_heartbeat, reply);
     assert_eq!(node.reply_to(forward_id), Some(ForwardReply::Forgotten(Slot(9)).into()));
     assert_eq!(node.core().status().undecided, 0, "truncated slots are no longer undecided");

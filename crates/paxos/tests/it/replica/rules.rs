@@ -93,7 +93,8 @@ fn watermark_does_not_cover_votes_at_lower_ballots() {
         node.call(Some(vote_ballot.node), accept(vote_ballot, 0, "v"));
         let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Vec::new() };
         let (read_seq, done) = (0, Vec::new());
-        let heartbeat = Heartbeat { ballot: ballot(2, N2), watermark, read_seq, done };
+        let heartbeat =
+            Heartbeat { ballot: ballot(2, N2), watermark, read_seq, sent_at: None, done };
         node.call(Some(N2), Request::Heartbeat(heartbeat));
         assert_eq!(node.core().acceptor().chosen(Slot(0)).is_some(), is_chosen);
     }
@@ -210,6 +211,6 @@ fn leader_proposes_and_announces_only_above_committed_slots() {
     let watermark = Watermark { start: Slot(8), end: Slot(9), ranges: Vec::new() };
     assert_eq!(
         node.driver.sent[0].2,
-        Heartbeat { ballot, watermark, read_seq: 0, done: Vec::new() }.into()
+        Heartbeat { ballot, watermark, ..Heartbeat::default() }.into()
     );
 }

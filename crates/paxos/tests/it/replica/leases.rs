@@ -1,0 +1,175 @@
+//! Leader leases. A grant lasts 500 ms, of which the leader may use 450 ms.
+
+use protocol::Time;
+
+use super::*;
+
+pub(super) const LEADER: Ballot = Ballot { round: 5, node: N2 };
+const RIVAL: Ballot = Ballot { round: 9, node: N3 };
+/// The leader's clock, which is unrelated to the follower's.
+const SENT_AT: Time = Time(77_000_000_000);
+
+pub(super) fn millis(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+pub(super) fn lease_config() -> Config {
+    Config { leader_lease: true, ..config(Mode::Append) }
+}
+
+/// Delivers a heartbeat that asks for a lease.
+fn ask(node: &mut Harness, ballot: Ballot) -> HeartbeatReply {
+    let heartbeat = Heartbeat { ballot, sent_at: Some(SENT_AT), ..Heartbeat::default() };
+    match node.call(Some(ballot.node), heartbeat.into()) {
+        Some(Reply::HeartbeatReply(reply)) => reply,
+        other => panic!("expected HeartbeatReply, got {other:?}"),
+    }
+}
+
+/// Lets the node find the leader of `ballot` healthy, and then asks it for a lease.
+pub(super) fn follow(node: &mut Harness, ballot: Ballot) -> HeartbeatReply {
+    node.call(Some(ballot.node), heartbeat(ballot, 0));
+    node.wake(Duration::ZERO);
+    let healthy = ProbeReply { healthy_leader: Some(ballot), ..ProbeReply::default() };
+    node.reply(ballot.node, is_probe, healthy);
+    ask(node, ballot)
+}
+
+/// Returns a node that has just granted a lease to [`LEADER`].
+fn follower() -> Harness {
+    let mut node = Harness::recover(lease_config(), Vec::new());
+    assert!(follow(&mut node, LEADER).lease_until.is_some());
+    node
+}
+
+fn promises(node: &mut Harness, ballot: Ballot, released: Option<Ballot>) -> bool {
+    let prepare = Prepare { ballot, released, ..Prepare::default() };
+    matches!(node.call(Some(ballot.node), prepare.into()), Some(Reply::Promise(_)))
+}
+
+/// Returns whether the node answers a read without hearing from a peer.
+pub(super) fn reads_alone(node: &mut Harness) -> bool {
+    node.call(None, Request::ReadBarrier);
+    node.wake(Duration::ZERO);
+    matches!(node.reply_to(node.last_request_id), Some(Reply::LocalReply(LocalReply::ReadReady(_))))
+}
+
+/// Delivers a grant for the next 450 ms.
+pub(super) fn grant(node: &mut Harness, from: NodeId, ballot: Ballot) {
+    let lease_until = Some(node.driver.now.plus(millis(450)));
+    node.reply(from, is_heartbeat, HeartbeatReply { lease_until, ..heartbeat_reply(ballot, 0) });
+}
+
+#[test]
+fn grant_counts_from_sending_less_the_drift() {
+    assert_eq!(ask(&mut follower(), LEADER).lease_until, Some(SENT_AT.plus(millis(450))));
+}
+
+#[test]
+fn node_without_the_option_grants_nothing() {
+    let mut node = Harness::new(Mode::Append);
+    assert_eq!(follow(&mut node, LEADER).lease_until, None);
+    assert!(promises(&mut node, RIVAL, None));
+}
+
+#[test]
+fn follower_promises_nothing_until_its_grant_ends() {
+    let mut node = follower();
+    node.wake(millis(499));
+    assert!(!promises(&mut node, RIVAL, None));
+    node.wake(millis(1));
+    assert!(promises(&mut node, RIVAL, None));
+}
+
+#[test]
+fn follower_does_not_campaign_until_its_grant_ends() {
+    let mut node = follower();
+    node.wake(millis(75));
+    node.fail_call(N2, is_probe);
+    node.wake(millis(150));
+    node.fail_call(N2, is_probe);
+    node.reply(N3, is_probe, ProbeReply::default());
+    assert_eq!(node.core().role().ballot(), None);
+    node.campaign();
+}
+
+#[test]
+fn refused_candidate_asks_again() {
+    let mut node = Harness::new(Mode::Append);
+    node.campaign();
+    node.reply(N2, is_prepare, Nack { promised: Ballot::NONE, committed: Slot(0), chosen: None });
+    node.wake(millis(75));
+    assert_eq!(node.recipients(is_prepare), [N2, N3, N2]);
+}
+
+#[test]
+fn restarted_node_waits_one_lease_whatever_its_options() {
+    let mut before = follower();
+    before.driver.records.clear(); // The truncation removes them.
+    before.call(None, Request::Install(Slot(3)));
+    let shorter = Config { election_timeout: millis(300), ..lease_config() };
+    for config in [lease_config(), shorter, config(Mode::Append)] {
+        let mut records = before.driver.records.clone();
+        // A second crash during the wait does not shorten it.
+        records.extend(Harness::recover(config.clone(), records.clone()).driver.records);
+        let mut node = Harness::recover(config, records);
+        node.wake(millis(499));
+        assert!(!promises(&mut node, RIVAL, Some(LEADER)), "the holder is unknown");
+        node.wake(millis(1));
+        assert!(promises(&mut node, RIVAL, None));
+    }
+}
+
+#[test]
+fn node_stops_waiting_at_restarts_once_leases_are_off() {
+    let mut records = follower().driver.records;
+    let mut node = Harness::recover(config(Mode::Append), records.clone());
+    node.wake(millis(500));
+    records.extend(node.driver.records);
+    assert!(promises(&mut Harness::recover(config(Mode::Append), records), RIVAL, None));
+}
+
+#[test]
+fn first_grant_waits_for_the_disk() {
+    let core = Paxos::recover(lease_config(), 7, Slot(0), []).expect("a valid configuration");
+    let driver = Driver::new(RawNode::new(N1, core, Lsn(0)));
+    let mut node = Harness { driver, last_request_id: 0, auto_sync: false };
+    node.wake(Duration::ZERO);
+    assert_eq!(follow(&mut node, LEADER).lease_until, None);
+    node.driver.sync();
+    assert!(ask(&mut node, LEADER).lease_until.is_some());
+}
+
+#[test]
+fn only_the_holder_can_release_a_lease() {
+    let (mut node, earlier) = (follower(), ballot(4, N3));
+    assert_eq!(ask(&mut node, earlier).lease_until, None, "a late heartbeat");
+    assert!(!promises(&mut node, RIVAL, Some(earlier)));
+    assert!(promises(&mut node, RIVAL, Some(LEADER)));
+    assert!(promises(&mut follower(), ballot(6, N2), None), "the holder campaigns again");
+}
+
+#[test]
+fn leader_reads_alone_while_the_grants_of_a_majority_last() {
+    for (peers, after, expected) in [(1, 0, false), (2, 449, true), (2, 450, false)] {
+        let config = Config { members: (1..=5).map(NodeId).collect(), ..lease_config() };
+        let mut node = Harness::recover(config, Vec::new());
+        let ballot = node.campaign();
+        node.reply(N2, is_prepare, promise(ballot, 0));
+        node.reply(N3, is_prepare, promise(ballot, 0));
+        node.wake(Duration::ZERO);
+        [N2, N3][..peers].iter().for_each(|peer| grant(&mut node, *peer, ballot));
+        node.driver.now = node.driver.now.plus(millis(after));
+        assert_eq!(reads_alone(&mut node), expected, "{peers} grants, {after} ms ago");
+    }
+}
+
+#[test]
+fn read_under_a_lease_waits_for_recovered_values() {
+    let mut node = Harness::recover(lease_config(), Vec::new());
+    let ballot = node.become_leader(vec![accepted_value(0, ballot(0, N3), "acknowledged")]);
+    grant(&mut node, N2, ballot);
+    assert!(!reads_alone(&mut node));
+    node.reply(N2, is_accept, vote(ballot, 0));
+    assert_eq!(node.reply_to(node.last_request_id), Some(LocalReply::ReadReady(Slot(1)).into()));
+}

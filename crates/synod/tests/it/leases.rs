@@ -1,0 +1,70 @@
+//! `--leader-lease` with three replicas.
+
+use protocol::NodeId;
+use rustix::process::Signal;
+use serde_json::Value;
+use synod::testbed::processes::Topology;
+
+use crate::harness::{
+    BackgroundProcess, NODES, TestCluster, json_lines, signal, stdout, wait_until,
+};
+
+/// Waits until a leader has answered a read under a lease. `status` makes such a read.
+fn lease_holder(cluster: &TestCluster) -> NodeId {
+    let has_used_lease = |report: &Value| {
+        let consensus = &report["replica"]["consensus"];
+        consensus["role"] == "leader" && consensus["lease_reads"].as_u64() > Some(0)
+    };
+    let mut position = None;
+    wait_until("a read uses a lease", || {
+        let reports = json_lines(&stdout(&cluster.run("status -o json")));
+        position = reports.iter().position(has_used_lease);
+        position.is_some()
+    });
+    NODES[position.unwrap()]
+}
+
+fn start_with_leases() -> TestCluster {
+    let mut cluster = TestCluster::unstarted(Topology::Kv);
+    cluster.leader_lease = true;
+    cluster.start_all().unwrap();
+    cluster.run_ok("put k old");
+    cluster
+}
+
+#[test]
+fn stopped_leader_answers_no_stale_read_when_it_continues() {
+    let cluster = start_with_leases();
+    let leader = lease_holder(&cluster);
+    let shell = format!("shell -o plain --peers {}={}", leader.0, cluster.addr(leader));
+    let mut reader = BackgroundProcess::start(&mut cluster.command(&shell));
+    reader.send_input("get k\n");
+    reader.wait_for_output("old");
+    let others = NODES.into_iter().filter(|node| *node != leader);
+    let send = |node, kind| signal(cluster.pid(node).unwrap(), kind);
+
+    send(leader, Signal::STOP);
+    cluster.run_ok("put k new");
+    // Only the old leader can answer this read, which waits in its socket.
+    others.clone().for_each(|node| send(node, Signal::STOP));
+    reader.send_input("get k\n");
+    send(leader, Signal::CONT);
+    wait_until("the leader steps down", || cluster.log(leader).contains("knows no leader"));
+    others.for_each(|node| send(node, Signal::CONT));
+    reader.wait_for_output("new");
+}
+
+#[test]
+fn option_is_noted_and_members_may_differ() {
+    let mut cluster = start_with_leases();
+    NODES.into_iter().try_for_each(|node| cluster.kill(node)).unwrap();
+    cluster.leader_lease = false;
+    NODES[..2].iter().try_for_each(|node| cluster.start(*node)).unwrap();
+    let leader = lease_holder(&cluster);
+    let mut third = cluster.command("kv --data node-3 --leader-lease=false");
+    let _third = BackgroundProcess::start(&mut third);
+    cluster.kill(leader).unwrap();
+    assert_eq!(cluster.run_ok("get k"), "old");
+    let settings = std::fs::read_to_string(cluster.data_dir(NODES[2]).join("settings.toml"));
+    assert!(settings.unwrap().contains(r#"leader-lease = "false""#));
+}
