@@ -24,7 +24,7 @@ pub(super) const TOPICS: &[Topic] = &[
         feature: Some("stack"),
         sides: &[("synod", "--side synod"), ("etcd", "--side etcd")],
         grids: &[
-            "--op put,get --clients 1,16,64,256 --size 256 --keys 10000 --warmup 1.5 --seconds 4",
+            "--op put,get,lease-get --clients 1,16,64,256 --size 256 --keys 10000 --warmup 1.5 --seconds 4",
         ],
         columns: STORE_COLUMNS,
     },

@@ -56,6 +56,7 @@ fn main() -> Result<()> {
 
 async fn measure_synod(dir: &Path, connection_count: u64) -> Result<Value> {
     let mut nodes = Processes::new(dir, 3)?.with_program(&flag::<PathBuf>("--synod")?);
+    nodes.leader_lease = flag::<String>("--op")? == "lease-get";
     cluster::start(&mut nodes, 1, None).await?;
     let connect =
         |seed| kvpaxos::Connections::new(Arc::new(net::TcpNetwork), nodes.peers.0.clone(), seed);
@@ -69,7 +70,7 @@ async fn measure_synod(dir: &Path, connection_count: u64) -> Result<Value> {
 /// Fills the store and measures it. `servers` are process ids; `client` creates clients by number.
 async fn load<C: Client>(servers: &[u32], client: impl Fn(u64) -> C) -> Result<Value> {
     let (op, size, keys): (String, usize, u64) = (flag("--op")?, flag("--size")?, flag("--keys")?);
-    ensure!(op == "put" || op == "get", "--op takes put or get");
+    ensure!(matches!(&op[..], "put" | "get" | "lease-get"), "--op takes put, get or lease-get");
     let key = |number: u64| Bytes::from(format!("key-{number:08}"));
     let (value, is_put) = (Bytes::from(vec![b'v'; size]), op == "put");
     let mut fillers = JoinSet::new();
