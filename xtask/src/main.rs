@@ -5,6 +5,7 @@
 mod bench;
 mod process;
 mod programs;
+mod standalone;
 mod test_all;
 mod tidy;
 
@@ -29,6 +30,8 @@ enum Command {
     },
     /// Check crate dependencies, file lengths, links, and the rules for names and prose.
     Tidy,
+    /// Check that a program outside the workspace can use `paxos` alone, without tokio.
+    Standalone,
     /// Format the code and apply clippy's suggestions.
     Fix,
     /// Rewrite golden files with the current output of the tests. Review each changed line.
@@ -113,6 +116,7 @@ fn run(command: Command) -> Result<bool> {
     match command {
         Command::TestAll { fresh } => test_all::run(&workspace, fresh),
         Command::Tidy => tidy::run(&workspace),
+        Command::Standalone => standalone::run(&workspace),
         Command::Fix => fix(&workspace),
         Command::Golden { name } => golden(&workspace, name),
         Command::Soak { hours, crates } => programs::soak(&workspace, hours, &crates),

@@ -38,7 +38,7 @@ const CHECKS: [(&str, &str); 6] = [
     ("fmt", "fmt --all --check"),
     ("fmt-peers", "fmt --check --manifest-path xtask/peers/Cargo.toml"),
     ("clippy", "clippy --quiet --workspace --all-targets -- -D warnings"),
-    ("paxos-core", "check --quiet --package paxos --no-default-features"),
+    ("standalone", "xtask standalone"),
     ("rustdoc", "doc --quiet --workspace --no-deps"),
     ("doctests", "test --quiet --workspace --doc"),
 ];

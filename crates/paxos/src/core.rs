@@ -272,10 +272,8 @@ impl Paxos {
             Request::ReadBarrier => self.on_read(responder, None, fx),
             Request::ReadIndex(query) => self.on_read(responder, Some(query), fx),
             Request::Start(slot, value) => self.on_start(now, responder, slot, value, fx),
-            Request::Fate(slot) => self.on_fate(responder, slot, fx),
             Request::Done(slot) => self.on_done(responder, slot, fx),
             Request::Transfer(to) => self.on_transfer(now, responder, to, fx),
-            Request::Bounds => self.on_bounds(responder, fx),
             Request::Compact(upto) => self.on_compact(responder, upto, fx),
             Request::Install(upto) => self.on_install(responder, upto, fx),
             Request::Status => {

@@ -94,12 +94,18 @@ pub mod config;
 pub mod core;
 mod error;
 mod event;
+mod file_storage;
+mod files;
+mod instances;
 mod message;
 mod node;
 mod raw_node;
 #[cfg(feature = "net")]
 pub mod server;
+mod snapshot_file;
 mod storage;
+#[cfg(feature = "net")]
+mod wal_storage;
 
 pub use bytes::Bytes;
 pub use config::{Config, ConfigError, Mode};
@@ -109,8 +115,16 @@ pub use core::{
 };
 pub use error::Error;
 pub use event::{Event, NodeStatus, SnapshotChunk};
+pub use file_storage::FileStorage;
+pub use instances::Instances;
 pub use message::Message;
 pub use node::Node;
 pub use protocol::{NodeId, Rng, Time};
 pub use raw_node::{Action, DiskDone, DiskJob, RawNode};
+pub use snapshot_file::SnapshotFile;
 pub use storage::{MemoryStorage, Record, Storage};
+/// The crate below [`WalStorage`], for its options.
+#[cfg(feature = "net")]
+pub use wal;
+#[cfg(feature = "net")]
+pub use wal_storage::WalStorage;

@@ -167,7 +167,13 @@ impl ConsensusEngine for paxos::Config {
     }
 
     fn connection_class(request: &Request) -> ConnectionClass {
-        paxos::server::connection_class(request)
+        // `Prepare` is bulk traffic, because its reply can carry large values.
+        match request {
+            Request::Heartbeat(_) | Request::Probe(_) | Request::TimeoutNow(_) => {
+                ConnectionClass::Control
+            }
+            _ => ConnectionClass::Bulk,
+        }
     }
 
     fn call_timeout(request: &Request) -> Duration {

@@ -1,7 +1,6 @@
 //! Independent Paxos instances ([`Mode::Explicit`]), as in the 6.824 lab.
 //!
-//! `Start` and `Done` are named as in the lab. `Fate` corresponds to the lab's `Status`, and
-//! `Bounds` to its `Min` and `Max`.
+//! Programs use them through [`Instances`](crate::Instances).
 //!
 //! A follower forwards the value of a `Start` to the leader, which replies with the chosen value.
 //! A slot that is never started stays undecided: a no-op would be a value that no caller proposed.
@@ -89,22 +88,22 @@ impl Paxos {
         fx.reply_immediately(responder, reply);
     }
 
-    /// Replies with the local state of `slot`.
-    pub(super) fn on_fate(&mut self, responder: Responder, slot: Slot, fx: &mut Fx) {
-        let fate = match self.acceptor.chosen(slot) {
+    /// Returns what this node knows about the instance in `slot`.
+    #[must_use]
+    pub fn fate(&self, slot: Slot) -> Fate {
+        match self.acceptor.chosen(slot) {
             _ if slot < self.acceptor.floor => Fate::Forgotten,
-            Some(value) => Fate::Decided(value.clone()),
+            Some(Value::Data(value)) => Fate::Decided(value.clone()),
+            // Only a log has no-ops.
+            Some(Value::Noop) => Fate::Decided(Bytes::new()),
             None => Fate::Pending,
-        };
-        fx.reply_immediately(responder, LocalReply::Fate(fate));
+        }
     }
 
-    /// Replies with the lowest slot that is not forgotten (Min) and the highest slot seen (Max).
-    pub(super) fn on_bounds(&mut self, responder: Responder, fx: &mut Fx) {
-        fx.reply_immediately(
-            responder,
-            LocalReply::Bounds { min: self.acceptor.floor, max: self.instances.max },
-        );
+    /// Returns the highest slot that this node has seen.
+    #[must_use]
+    pub fn max_slot(&self) -> Option<Slot> {
+        self.instances.max
     }
 
     /// Records that the application no longer needs slots up to and including `slot`.

@@ -53,16 +53,9 @@ pub enum Request {
     /// [`LocalReply::Started`].
     #[serde(skip)]
     Start(Slot, Bytes),
-    /// Looks up the local state of a slot (`Explicit` mode). The reply is [`LocalReply::Fate`].
-    #[serde(skip)]
-    Fate(Slot),
     /// Declares that the application no longer needs this slot or earlier ones (`Explicit` mode).
     #[serde(skip)]
     Done(Slot),
-    /// Looks up the lowest retained and the highest seen slot (`Explicit` mode). The reply is
-    /// [`LocalReply::Bounds`].
-    #[serde(skip)]
-    Bounds,
     /// Reports that the application has a durable snapshot of all slots below this one, so the log
     /// may be truncated.
     #[serde(skip)]
@@ -113,15 +106,6 @@ pub enum LocalReply {
     Error(RequestError),
     /// Agreement on the slot has started, or was already in progress or complete.
     Started,
-    /// The local state of the slot.
-    Fate(Fate),
-    /// The range of slots that this node knows.
-    Bounds {
-        /// The lowest slot that is not forgotten.
-        min: Slot,
-        /// The highest slot this node has seen.
-        max: Option<Slot>,
-    },
     /// The node's state.
     Status(Box<Status>),
     /// A `Done`, `Compact`, `Install` or `Transfer` request was processed.
@@ -163,7 +147,7 @@ impl Immediate for RequestError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// This value was chosen.
-    Decided(Value),
+    Decided(Bytes),
     /// This node knows of no chosen value.
     Pending,
     /// All members are done with the slot, and its value was discarded.

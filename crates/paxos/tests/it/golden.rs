@@ -86,15 +86,15 @@ fn peer_messages_match_golden_bytes() {
         "forward" => Request::Forward(_),
         "timeout now" => Request::TimeoutNow(_),
         "local" => Request::Append(_) | Request::Propose(_) | Request::ReadBarrier
-            | Request::ReadIndex(_) | Request::Start(..) | Request::Fate(_) | Request::Done(_)
-            | Request::Bounds | Request::Compact(_) | Request::Install(_) | Request::Status
+            | Request::ReadIndex(_) | Request::Start(..) | Request::Done(_)
+            | Request::Compact(_) | Request::Install(_) | Request::Status
             | Request::Transfer(_),
     );
     // The slice leaves out "local", the last name: those variants have no encoding.
     golden.add_messages(&requests, (name_of, &names[..requests.len()]));
     add_replies(&mut golden);
     golden.finish();
-    assert!(codec::encode(&Request::Bounds, 100).is_err(), "local requests must not be encodable");
+    assert!(codec::encode(&Request::Status, 100).is_err(), "local requests must not be encodable");
 }
 
 fn add_replies(golden: &mut Golden) {

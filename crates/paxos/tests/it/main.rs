@@ -1,7 +1,9 @@
 //! Integration tests of `paxos`.
 #![allow(unreachable_pub, reason = "a test binary exports nothing")]
 
+mod examples;
 mod golden;
+mod instances;
 mod leadership;
 mod model_check;
 mod node;
@@ -13,24 +15,7 @@ mod scripts;
 mod server;
 mod sim_cluster;
 mod slow_hardware;
-
-#[path = "../../examples/quickstart.rs"]
-mod quickstart;
-
-#[test]
-fn quickstart_runs() {
-    quickstart::main();
-}
-
-#[cfg(feature = "net")]
-#[path = "../../examples/quickstart_node.rs"]
-mod quickstart_node;
-
-#[cfg(feature = "net")]
-#[test]
-fn quickstart_node_runs() {
-    quickstart_node::main().expect("the example succeeds");
-}
+mod storages;
 
 // Each test must fail with its mutant (a deliberate bug) enabled. The workspace's simulations catch
 // this crate's other mutants.
@@ -76,6 +61,10 @@ sim::mutants! {
         => [one_peer_confirms_reads],
     "replica::reads::replies_to_an_earlier_ballot_do_not_confirm_a_read"
         => [earlier_ballot_confirms_reads],
+    "storages::file_storage_drops_a_torn_tail" => [file_keeps_torn_tail],
+    "storages::file_storage_refuses_corruption" => [file_drops_corrupt_records],
+    "storages::snapshot_is_replaced_only_by_a_whole_newer_one" => [snapshot_file_goes_back],
+    "storages::corrupt_snapshot_is_never_read_to_its_end" => [snapshot_file_is_not_verified],
     "slow_hardware::dead_leader_is_replaced_over_long_links_and_slow_disks"
         => [pre_vote_ignores_late_replies, timeouts_never_double],
     "slow_hardware::large_promise_arrives_over_a_narrow_link"

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use paxos::{
     Config, Fate, Mode, Slot,
-    core::{LocalReply, Paxos, Request, Value},
+    core::{Paxos, Request, Value},
 };
 use protocol::{Lsn, NodeId, RawNode, Rng, Time};
 use sim::{Fault, FaultPlan, LinkProfile, World};
@@ -48,16 +48,9 @@ impl Scenario {
         self.world.run_until(end).expect("every invariant holds");
     }
 
-    fn submit(&mut self, node: u16, request: Request) -> u64 {
+    fn submit(&mut self, node: u16, request: Request) {
         self.last_request_id += 1;
         self.world.submit(NodeId(node), self.last_request_id, request);
-        self.last_request_id
-    }
-
-    fn call(&mut self, node: u16, request: Request) -> LocalReply {
-        let request_id = self.submit(node, request);
-        self.run_millis(0);
-        self.world.system.replies.get(&request_id).cloned().expect("the reply is immediate")
     }
 
     /// Asks `node` to start agreement on `text` in `slot`.
@@ -76,6 +69,12 @@ impl Scenario {
         self.inject(&Fault::Partition(groups.iter().map(group).collect()));
     }
 
+    fn min_and_max(&self, node: u16) -> (Slot, Option<Slot>) {
+        let view = self.world.view();
+        let core = view.core(NodeId(node)).expect("the node is up");
+        (core.acceptor().floor(), core.max_slot())
+    }
+
     fn live_nodes(&self) -> Vec<u16> {
         self.world.view().cores().map(|(node, _)| node.0).collect()
     }
@@ -84,7 +83,7 @@ impl Scenario {
     fn decided_nodes(&self, slot: u64) -> Vec<(u16, Value)> {
         let decided =
             self.live_nodes().into_iter().filter_map(|node| match fate(&self.world, node, slot) {
-                Fate::Decided(value) => Some((node, value)),
+                Fate::Decided(value) => Some((node, Value::Data(value))),
                 Fate::Pending | Fate::Forgotten => None,
             });
         decided.collect()
@@ -180,8 +179,7 @@ fn slots_are_decided_out_of_order() {
             scenario.expect_decided(slot, 3, value);
         }
         for node in 1..=3 {
-            let reply = scenario.call(node, Request::Bounds);
-            assert!(reply == LocalReply::Bounds { min: Slot(0), max: Some(Slot(7)) }, "Max is 7");
+            assert_eq!(scenario.min_and_max(node), (Slot(0), Some(Slot(7))));
         }
     });
 }
@@ -275,8 +273,8 @@ fn forgetting_frees_memory() {
         (0..3).for_each(|slot| scenario.start(2, slot, "again"));
         scenario.run_millis(1000);
         for slot in 0..3 {
-            let reply = scenario.call(2, Request::Fate(Slot(slot)));
-            assert!(reply == LocalReply::Fate(Fate::Forgotten), "a start below Min has no effect");
+            let fate = fate(&scenario.world, 2, slot);
+            assert!(fate == Fate::Forgotten, "a start below Min has no effect");
         }
         scenario.finish();
     });
@@ -292,11 +290,7 @@ fn max_is_kept_after_slots_are_forgotten() {
         });
         scenario.run_millis(1000);
         for node in 1..=3 {
-            let reply = scenario.call(node, Request::Bounds);
-            assert!(
-                reply == LocalReply::Bounds { min: Slot(11), max: Some(Slot(10)) },
-                "Max is 10"
-            );
+            assert_eq!(scenario.min_and_max(node), (Slot(11), Some(Slot(10))));
         }
     });
 }
@@ -399,13 +393,13 @@ fn timing_start_returns_immediately() {
             let value = Bytes::from_static(b"a value that stays pending");
             let before = Instant::now();
             raw_node.on_request(Time(slot), slot, None, Request::Start(Slot(slot), value));
-            raw_node.on_request(Time(slot), slot + 5000, None, Request::Fate(Slot(slot)));
+            assert_eq!(raw_node.core().fate(Slot(slot)), Fate::Pending);
             before.elapsed()
         })
         .collect();
     latencies.sort_unstable();
     let replies = std::iter::from_fn(|| raw_node.next_action()).count() as u64;
-    assert_eq!(replies, 2000, "every request is answered without contacting a peer");
+    assert_eq!(replies, 1000, "every request is answered without contacting a peer");
     assert!(latencies[990] < Duration::from_millis(1), "99th percentile: {:?}", latencies[990]);
 }
 

@@ -1,217 +1,258 @@
-//! The instance API on standalone servers with real connections and files.
-//!
-//! The API is that of the 6.824 Paxos lab: `Fate` corresponds to the lab's `Status`, and `Bounds`
-//! to its `Min` and `Max`.
+//! `server::start` with three nodes over TCP.
 
 use std::{
-    collections::BTreeMap,
-    path::Path,
-    sync::Arc,
-    time::{Duration, Instant},
+    io::{self, Read},
+    net::{SocketAddr, TcpListener},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
 };
 
-use bytes::Bytes;
-use net::{
-    Addr, MemoryNetwork, Network, TcpNetwork,
-    conformance::{free_addrs, open_when_free},
-};
 use paxos::{
-    Config, Fate, RequestError, Slot,
-    core::{LocalReply, Output, Reply, Request, Value},
-    server::{NodeOptions, PaxosServer},
+    Config, Error, Event, MemoryStorage, NodeId, Record, RequestError, Storage, WalStorage,
+    server::{self, Events, Handle, MAX_PENDING_REQUESTS, Refused, StartError},
 };
-use protocol::NodeId;
 use tempfile::TempDir;
-use wal::{OpenError, Storage};
+use tokio::time::{sleep, timeout};
 
-/// The limit for each wait, generous enough for a busy machine.
-const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::examples::{TEST_TIMEOUT, free_addrs};
 
-/// Three nodes that keep their records in files.
-struct TestCluster {
-    network: Arc<dyn Network>,
-    dir: TempDir,
-    addrs: BTreeMap<NodeId, Addr>,
-    running: BTreeMap<NodeId, PaxosServer>,
+/// Runs `test` alone. A child that another test starts would briefly hold its ports.
+fn run(test: impl Future<Output = ()>) {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    sim::runner::in_own_process(|| runtime().block_on(test));
 }
 
-fn config(me: NodeId) -> Config {
-    Config {
-        heartbeat_interval: Duration::from_millis(40),
-        election_timeout: Duration::from_millis(250),
-        probe_timeout: Duration::from_millis(60),
-        ..Config::explicit(me, (1..=3).map(NodeId))
-    }
+struct Server {
+    id: NodeId,
+    handle: Handle<usize>,
+    events: Events<usize>,
 }
 
-/// Opens the log of a node, creating it if necessary.
-fn storage(dir: &Path, me: NodeId) -> Storage {
-    if !dir.exists() {
-        Storage::init(dir, me, &wal::Config::small()).expect("the directory is initialized");
-    }
-    Storage::open(dir, me, wal::Config::small()).expect("the log opens")
+type OpenStorage<'a> = &'a dyn Fn(NodeId) -> Box<dyn Storage + Send>;
+
+fn memory(_: NodeId) -> Box<dyn Storage + Send> {
+    Box::new(MemoryStorage::default())
 }
 
-impl TestCluster {
-    async fn new(network: Arc<dyn Network>) -> Self {
-        let addrs = free_addrs(&*network, &[1, 2, 3].map(NodeId)).await;
-        let dir = TempDir::new().expect("a directory");
-        Self { network, dir, addrs, running: BTreeMap::new() }
-    }
+async fn start(
+    id: NodeId,
+    addrs: &[SocketAddr],
+    open: OpenStorage<'_>,
+) -> Result<Server, StartError> {
+    let ids = [1, 2, 3].map(NodeId);
+    let config = Config {
+        trailing_slots: 0,
+        // A busy machine must not change the leader or fail a request.
+        election_timeout: Duration::from_secs(5),
+        stall_timeout: TEST_TIMEOUT,
+        request_timeout: TEST_TIMEOUT,
+        ..Config::new(id, ids)
+    };
+    let (handle, events) = server::start(config, ids.into_iter().zip(addrs), open(id), 0).await?;
+    Ok(Server { id, handle, events })
+}
 
-    async fn start(&mut self, me: NodeId) {
-        let open = || {
-            let options = NodeOptions {
-                network: Arc::clone(&self.network),
-                addrs: self.addrs.clone(),
-                storage: storage(&self.dir.path().join(me.to_string()), me),
-            };
-            paxos::server::open(config(me), options, Slot(0), |_: Output| ())
-        };
-        let opened = open_when_free(open, |error| matches!(error, OpenError::Listen { .. })).await;
-        self.running.insert(me, opened.unwrap_or_else(|error| panic!("{me}: {error}")));
+/// Starts three nodes, and returns them with the leader first.
+async fn start_group(addrs: &[SocketAddr], open: OpenStorage<'_>) -> [Server; 3] {
+    let mut group = Vec::new();
+    for id in (1..=3).map(NodeId) {
+        group.push(start(id, addrs, open).await.unwrap());
     }
+    let leads = |id| group.iter().all(|server| server.handle.leader() == Some(id));
+    wait_until(&|| (1..=3).map(NodeId).any(leads)).await;
+    group.sort_by_key(|server| server.handle.leader() != Some(server.id));
+    group.try_into().ok().unwrap()
+}
 
-    async fn start_all(&mut self) {
-        for me in self.addrs.clone().into_keys() {
-            self.start(me).await;
+async fn wait_until(condition: &dyn Fn() -> bool) {
+    let wait = async {
+        while !condition() {
+            sleep(Duration::from_millis(2)).await;
         }
-    }
+    };
+    timeout(TEST_TIMEOUT, wait).await.expect("the condition holds in time");
+}
 
-    async fn stop(&mut self, me: NodeId) {
-        self.running
-            .remove(&me)
-            .expect("the node is running")
-            .shutdown()
-            .await
-            .expect("clean shutdown");
-    }
-
-    async fn call(&self, node: u16, request: Request) -> LocalReply {
-        match self.running[&NodeId(node)].handle.request(None, request).await {
-            Ok(Reply::LocalReply(reply)) => reply,
-            other => panic!("n{node} answered {other:?}"),
-        }
-    }
-
-    async fn start_instance(&self, node: u16, slot: u64, value: &'static str) {
-        let reply = self.call(node, Request::Start(Slot(slot), Bytes::from(value))).await;
-        assert_eq!(reply, LocalReply::Started);
-    }
-
-    async fn fate(&self, node: u16, slot: u64) -> Fate {
-        match self.call(node, Request::Fate(Slot(slot))).await {
-            LocalReply::Fate(fate) => fate,
-            other => panic!("n{node} answered {other:?}"),
-        }
-    }
-
-    async fn bounds(&self, node: u16) -> (u64, Option<u64>) {
-        match self.call(node, Request::Bounds).await {
-            LocalReply::Bounds { min, max } => (min.0, max.map(|slot| slot.0)),
-            other => panic!("n{node} answered {other:?}"),
-        }
-    }
-
-    /// Waits until all running nodes have decided `slot`, and returns the value they agree on.
-    async fn wait_decided(&self, slot: u64) -> Bytes {
-        let mut values = Vec::new();
-        wait_until(&format!("slot {slot} is decided everywhere"), async || {
-            values.clear();
-            for node in self.running.keys() {
-                if let Fate::Decided(Value::Data(value)) = self.fate(node.0, slot).await {
-                    values.push(value);
-                }
+impl Server {
+    async fn recv(&mut self) -> Result<Option<Event<usize>>, Error> {
+        loop {
+            match timeout(TEST_TIMEOUT, self.events.recv()).await.expect("an event in time") {
+                Ok(Some(Event::LeaderChanged { .. })) => {}
+                other => return other,
             }
-            values.len() == self.running.len()
-        })
-        .await;
-        assert!(values.windows(2).all(|pair| pair[0] == pair[1]), "slot {slot}: {values:?}");
-        values.swap_remove(0)
-    }
-}
-
-async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    while !condition().await {
-        assert!(Instant::now() < deadline, "timed out waiting until {description}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
-
-/// Exercises Start, Fate, Done, Min and Max across node restarts.
-async fn check_instance_api(network: Arc<dyn Network>) {
-    let mut cluster = TestCluster::new(network).await;
-    cluster.start_all().await;
-    assert_eq!(cluster.bounds(1).await, (0, None), "no slot was started yet");
-    assert_eq!(cluster.fate(2, 0).await, Fate::Pending, "no slot is decided yet");
-
-    // Start slots out of order and on different nodes. All three compete for slot 1.
-    cluster.start_instance(2, 7, "seven").await;
-    cluster.start_instance(3, 0, "zero").await;
-    for (node, value) in [(1, "by one"), (2, "by two"), (3, "by three")] {
-        cluster.start_instance(node, 1, value).await;
-    }
-    assert_eq!(cluster.wait_decided(7).await, "seven");
-    assert_eq!(cluster.wait_decided(0).await, "zero");
-    let winner = cluster.wait_decided(1).await;
-    assert!(["by one", "by two", "by three"].contains(&&*String::from_utf8_lossy(&winner)));
-    assert_eq!(cluster.fate(1, 3).await, Fate::Pending, "slot 3 was never started");
-    for node in 1..=3 {
-        assert_eq!(cluster.bounds(node).await, (0, Some(7)), "n{node}");
-    }
-    // Starting a decided slot does not change its value.
-    cluster.start_instance(1, 7, "another").await;
-    assert_eq!(cluster.wait_decided(7).await, "seven");
-    let reply = cluster.call(1, Request::Append(Bytes::from("command"))).await;
-    let is_rejected =
-        matches!(reply, LocalReply::Error(RequestError::Malformed | RequestError::NotLeader(_)));
-    assert!(is_rejected, "Append must fail in Explicit mode: {reply:?}");
-
-    // A majority decides without n3, which catches up after its restart.
-    cluster.stop(NodeId(3)).await;
-    cluster.start_instance(1, 2, "by a majority").await;
-    assert_eq!(cluster.wait_decided(2).await, "by a majority");
-    cluster.start(NodeId(3)).await;
-    assert_eq!(cluster.wait_decided(2).await, "by a majority");
-
-    // A slot is forgotten only once all nodes are done with it.
-    for node in 1..=2 {
-        assert_eq!(cluster.call(node, Request::Done(Slot(1))).await, LocalReply::Ack);
-    }
-    assert_eq!(cluster.wait_decided(0).await, "zero", "n3 still needs slot 0");
-    assert_eq!(cluster.call(3, Request::Done(Slot(2))).await, LocalReply::Ack);
-    wait_until("the first two slots are forgotten", async || {
-        let mut mins = Vec::new();
-        for node in 1..=3 {
-            mins.push(cluster.bounds(node).await.0);
         }
-        mins == [2, 2, 2]
-    })
-    .await;
-    assert_eq!(cluster.fate(1, 1).await, Fate::Forgotten);
-
-    // All nodes restart from their files.
-    for node in (1..=3).map(NodeId) {
-        cluster.stop(node).await;
     }
-    cluster.start_all().await;
-    assert_eq!(cluster.wait_decided(7).await, "seven");
-    assert_eq!(cluster.wait_decided(2).await, "by a majority");
-    assert_eq!(cluster.fate(2, 1).await, Fate::Forgotten, "still forgotten after the restart");
-    cluster.start_instance(3, 8, "after restart").await;
-    assert_eq!(cluster.wait_decided(8).await, "after restart");
-    for node in (1..=3).map(NodeId) {
-        cluster.stop(node).await;
+
+    async fn next(&mut self) -> Event<usize> {
+        self.recv().await.unwrap().expect("the node is running")
+    }
+
+    /// Expects a committed command, and returns its index.
+    async fn committed(&mut self, expected: &[u8], expected_client: Option<usize>) -> u64 {
+        match self.next().await {
+            Event::Committed { index, command, client } => {
+                assert!(command == expected && client == expected_client, "{client:?}");
+                index
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn stop(&mut self) {
+        self.handle.stop();
+        while self.recv().await.unwrap().is_some() {}
     }
 }
 
-#[tokio::test]
-async fn instance_api_works_over_tcp() {
-    check_instance_api(Arc::new(TcpNetwork)).await;
+#[test]
+fn requests_are_answered_and_emptied_storage_is_refused() {
+    run(async {
+        let addrs = free_addrs();
+        let [mut leader, second, mut third] = start_group(&addrs, &memory).await;
+        let (handle, largest) = (leader.handle.clone(), vec![7; 1 << 20]);
+        std::thread::scope(|scope| _ = scope.spawn(|| handle.propose(&largest[..], 1).unwrap()));
+        assert_eq!(
+            leader.committed(&largest, Some(1)).await,
+            third.committed(&largest, None).await
+        );
+        handle.read(2).unwrap();
+        assert!(matches!(leader.next().await, Event::ReadReady { client: 2 }));
+        handle.propose(vec![0; 64 << 20], 3).unwrap();
+        assert!(matches!(
+            leader.next().await,
+            Event::Failed { client: 3, error: RequestError::TooLarge }
+        ));
+        third.handle.read(4).unwrap();
+        let redirect = RequestError::NotLeader(Some(leader.id));
+        assert!(
+            matches!(third.next().await, Event::Failed { client: 4, error } if error == redirect)
+        );
+
+        third.stop().await;
+        assert_eq!(third.handle.read(5), Err(Refused::Stopped(5)));
+        let mut emptied = start(third.id, &addrs, &memory).await.unwrap();
+        assert!(matches!(emptied.recv().await, Err(Error::StorageLost)));
+        assert!(matches!(emptied.recv().await, Ok(None)));
+
+        handle.transfer_leadership(second.id);
+        wait_until(&|| handle.leader() == Some(second.id)).await;
+        drop(leader);
+        wait_until(&|| handle.read(6) == Err(Refused::Stopped(6))).await;
+    });
 }
 
-#[tokio::test]
-async fn instance_api_works_over_memory_network() {
-    check_instance_api(Arc::new(MemoryNetwork::new())).await;
+#[test]
+fn slow_reader_costs_busy_and_not_the_leadership() {
+    run(async {
+        let [mut leader, mut second, _third] = start_group(&free_addrs(), &memory).await;
+        let ballot = leader.handle.status().consensus.ballot;
+        for client in 0..MAX_PENDING_REQUESTS {
+            leader.handle.propose(client.to_le_bytes(), client).unwrap();
+        }
+        // The leader commits everything, although none of its events is read.
+        for client in 0..MAX_PENDING_REQUESTS {
+            second.committed(&client.to_le_bytes(), None).await;
+        }
+        assert_eq!(leader.handle.propose("more", 0), Err(Refused::Busy(0)));
+        for client in 0..MAX_PENDING_REQUESTS {
+            leader.committed(&client.to_le_bytes(), Some(client)).await;
+        }
+        leader.handle.propose("more", 0).unwrap();
+        leader.committed(b"more", Some(0)).await;
+        assert_eq!(leader.handle.status().consensus.ballot, ballot);
+    });
+}
+
+/// An endless source that counts the bytes read from it.
+struct CountingReader(Arc<AtomicUsize>);
+
+impl Read for CountingReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.fetch_add(buffer.len(), SeqCst);
+        io::repeat(7).read(buffer)
+    }
+}
+
+#[test]
+fn snapshot_arrives_no_faster_than_it_is_read() {
+    run(async {
+        const LEN: usize = 4 << 20;
+        let (addrs, dir) = (free_addrs(), TempDir::new().unwrap());
+        let storage = |id: NodeId| -> Box<dyn Storage + Send> {
+            let (dir, config) = (dir.path().join(id.to_string()), wal::Config::small());
+            if !dir.exists() {
+                wal::Storage::init(&dir, id, &config).unwrap();
+            }
+            Box::new(WalStorage::from(wal::Storage::open(&dir, id, config).unwrap()))
+        };
+        let [mut leader, mut second, mut third] = start_group(&addrs, &storage).await;
+        third.stop().await;
+        let mut index = 0;
+        for client in 0..20 {
+            leader.handle.propose("missed", client).unwrap();
+            index = leader.committed(b"missed", Some(client)).await;
+        }
+        leader.handle.compact(index);
+        wait_until(&|| leader.handle.status().consensus.floor.0 > 0).await;
+        second.stop().await;
+
+        let mut third = start(third.id, &addrs, &storage).await.unwrap();
+        assert!(matches!(leader.next().await, Event::SnapshotRequested { by } if by == third.id));
+        let sent = Arc::new(AtomicUsize::new(0));
+        leader.handle.send_snapshot(third.id, index, CountingReader(sent.clone()).take(LEN as u64));
+        wait_until(&|| sent.load(SeqCst) > 0).await;
+        // Each command takes a round trip to the third node, which is time enough for another chunk.
+        for client in 0..20 {
+            leader.handle.propose("later", client).unwrap();
+            leader.committed(b"later", Some(client)).await;
+        }
+        assert!(sent.load(SeqCst) <= 2 << 20, "{sent:?} bytes were sent, and none was read");
+
+        loop {
+            let Event::SnapshotChunk(chunk) = third.next().await else {
+                panic!("expected a chunk")
+            };
+            if chunk.is_last {
+                assert_eq!((chunk.index, chunk.offset as usize + chunk.data.len()), (index, LEN));
+                break;
+            }
+        }
+        third.handle.snapshot_installed(index);
+        third.committed(b"later", None).await;
+    });
+}
+
+struct FailingStorage;
+
+impl Storage for FailingStorage {
+    fn load(&mut self) -> io::Result<Vec<Record>> {
+        Err(io::ErrorKind::Other.into())
+    }
+
+    fn write(&mut self, _: &[Record], _: u64) -> io::Result<()> {
+        unreachable!("the storage did not load")
+    }
+}
+
+#[test]
+fn start_names_the_cause_of_a_failure() {
+    run(async {
+        let mut addrs = free_addrs();
+        let result = start(NodeId(1), &addrs[..2], &memory).await;
+        assert!(matches!(result, Err(StartError::NoAddress(NodeId(3)))));
+        let result = start(NodeId(1), &addrs, &|_| Box::new(FailingStorage)).await;
+        assert!(matches!(result, Err(StartError::Open(Error::Storage(_)))));
+        let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
+        addrs[0] = occupied.local_addr().unwrap();
+        assert!(matches!(start(NodeId(1), &addrs, &memory).await, Err(StartError::Listen(..))));
+    });
+}
+
+sim::mutants! {
+    "server::snapshot_arrives_no_faster_than_it_is_read" => [server_queues_chunks],
+    "storages::wal_storage::write_fails_unless_its_last_record_is_durable"
+        => [wal_storage_returns_early],
 }

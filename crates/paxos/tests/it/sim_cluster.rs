@@ -317,13 +317,9 @@ pub fn check_logs(world: &World<SimCluster>) {
     }
 }
 
-/// Returns the fate of `slot` from the acceptor state of `node`.
+/// Returns the fate of `slot` on `node`.
 pub fn fate(world: &World<SimCluster>, node: u16, slot: u64) -> Fate {
     let view = world.view();
     let core = view.core(NodeId(node)).expect("the node is up");
-    match core.acceptor().chosen(Slot(slot)) {
-        _ if Slot(slot) < core.acceptor().floor() => Fate::Forgotten,
-        Some(value) => Fate::Decided(value.clone()),
-        None => Fate::Pending,
-    }
+    core.fate(Slot(slot))
 }

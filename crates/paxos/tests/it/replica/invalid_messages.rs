@@ -104,7 +104,7 @@ fn extreme_numbers_cause_no_panic_or_hang() {
                 }
                 node.call(None, Request::Start(Slot(number), Bytes::new()));
                 node.call(None, Request::Done(Slot(number)));
-                node.call(None, Request::Fate(Slot(number)));
+                _ = node.core().fate(Slot(number));
                 node.wake(Duration::from_millis(100));
             }
         }

@@ -1,0 +1,43 @@
+//! Three nodes propose different values for one slot and agree on one, as in the 6.824 Paxos lab.
+//!
+//! ```text
+//! cargo run -p paxos --example instances
+//! ```
+
+use paxos::{Config, Error, Fate, Instances, MemoryStorage, NodeId, Slot};
+
+type Peer = Instances<MemoryStorage>;
+
+/// Passes messages between the nodes until `condition` holds on each.
+fn run_until(nodes: &mut [Peer], condition: impl Fn(&Peer) -> bool) -> Result<(), Error> {
+    while !nodes.iter().all(&condition) {
+        std::thread::sleep(nodes.iter().map(Peer::timeout).min().unwrap_or_default());
+        for sender in 0..nodes.len() {
+            while let Some(message) = nodes[sender].poll()? {
+                nodes[usize::from(message.to().0) - 1].receive(message);
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let (ids, slot) = ([1, 2, 3].map(NodeId), Slot(4));
+    let mut nodes = Vec::new();
+    for (id, value) in ids.into_iter().zip(["red", "green", "blue"]) {
+        let mut node = Instances::open(Config::explicit(id, ids), MemoryStorage::default())?;
+        println!("{id} proposes {value} for slot {slot}");
+        node.start(slot, value)?;
+        nodes.push(node);
+    }
+    run_until(&mut nodes, |node| node.status(slot) != Fate::Pending)?;
+    for (id, node) in ids.iter().zip(&nodes) {
+        println!("{id}: {:?}", node.status(slot));
+        assert_eq!(node.status(slot), nodes[0].status(slot));
+    }
+
+    nodes.iter_mut().for_each(|node| node.done(slot));
+    run_until(&mut nodes, |node| node.min() > slot)?;
+    println!("all nodes are done with the slot: {:?}", nodes[0].status(slot));
+    Ok(())
+}

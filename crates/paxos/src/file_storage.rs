@@ -1,0 +1,187 @@
+//! A node's log in one plain file.
+//!
+//! ```text
+//! header:      magic (8) | durable mark (8) | checksum (4)
+//! each record: checksum (4) | length (4) | number (8) | data
+//! ```
+//!
+//! The *durable mark* is the length of the file at an earlier sync. An invalid record behind the
+//! mark is a torn tail, and is dropped. One before the mark is corruption: dropping it could undo a
+//! vote.
+
+use std::{
+    collections::VecDeque,
+    fs::{File, TryLockError},
+    io::{self, ErrorKind, Read, Seek, SeekFrom, Write},
+    path::{Path, PathBuf},
+};
+
+use protocol::mutants;
+
+use crate::{Record, Storage, files};
+
+const MAGIC: files::Magic = *b"PAXOSlg\x01";
+/// The size of the file's header, in bytes.
+const HEADER_LEN: u64 = files::header_len(1);
+/// The size of a record without its data, in bytes.
+const RECORD_HEADER_LEN: usize = 16;
+/// The fewest bytes that a rewrite of the file must free.
+const MIN_FREED_BYTES: u64 = 64 << 10;
+
+/// A [`Storage`] that appends records to one file, with one sync for each write.
+///
+/// After a crash, it drops an unfinished write. It refuses to load if a finished write is corrupt
+/// or missing. The exception is the last write before a power loss, whose corruption looks like an
+/// unfinished write. The disk must write each sector completely or not at all.
+///
+/// Once half of the file is no longer needed, a write copies the rest to a new file, and the node
+/// waits for that. `WalStorage` (feature `net`) has no such pause.
+#[derive(Debug)]
+pub struct FileStorage {
+    path: PathBuf,
+    file: File,
+    /// A separate file, because a lock on the log would not survive its replacement.
+    lock: File,
+    /// The number and the file offset of each record that is still needed.
+    offsets: VecDeque<(u64, u64)>,
+    /// The length of the file. `None` before `load` and after a failed write.
+    len: Option<u64>,
+}
+
+impl FileStorage {
+    /// Opens or creates the file `path` in an existing directory. Also uses that name with `.lock`
+    /// and `.new` appended.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be opened, or another `FileStorage` has it open.
+    pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
+        let path = path.as_ref();
+        files::at(path, || {
+            let lock = File::create(path.with_added_extension("lock"))?;
+            lock.try_lock().map_err(|error| match error {
+                TryLockError::Error(error) => error,
+                TryLockError::WouldBlock => io::Error::new(
+                    ErrorKind::ResourceBusy,
+                    "another node uses this file: stop that node, or choose another path",
+                ),
+            })?;
+            let file = if path.try_exists()? { open(path)? } else { create(path, io::empty())? };
+            Ok(Self { path: path.to_owned(), file, lock, offsets: VecDeque::new(), len: None })
+        })
+    }
+
+    fn recover(&mut self) -> io::Result<Vec<Record>> {
+        self.file = open(&self.path)?;
+        let [mark] = files::read_header(&self.file, MAGIC)?;
+        let mut bytes = vec![0; HEADER_LEN as usize];
+        self.file.read_to_end(&mut bytes)?;
+        let (mut records, mut end) = (Vec::new(), HEADER_LEN as usize);
+        self.offsets.clear();
+        while let Some(record) = decode(&bytes[end..]) {
+            self.offsets.push_back((record.number, end as u64));
+            end += RECORD_HEADER_LEN + record.data.len();
+            records.push(record);
+        }
+        if (end as u64) < mark && !mutants::is_enabled("file-drops-corrupt-records") {
+            return Err(files::corrupt(&format!("the record at byte {end}")));
+        }
+        if !mutants::is_enabled("file-keeps-torn-tail") {
+            self.file.set_len(end as u64)?;
+        }
+        // The node will rely on all loaded records. After a failed sync, those behind the mark may
+        // exist only in the page cache, and a second sync would skip them. So write them again.
+        let start = mark.clamp(HEADER_LEN, end as u64);
+        let len = self.write_at(start, &bytes[start as usize..end])?;
+        files::sync_directory_of(&self.path)?;
+        self.len = Some(len);
+        Ok(records)
+    }
+
+    fn append(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
+        let start =
+            self.len.take().ok_or_else(|| io::Error::other("call `load` before `write`"))?;
+        let mut bytes = Vec::new();
+        for record in records {
+            self.offsets.push_back((record.number, start + bytes.len() as u64));
+            encode(record, &mut bytes)?;
+        }
+        let mut len = self.write_at(start, &bytes)?;
+
+        while self.offsets.pop_front_if(|(number, _)| *number < first_needed).is_some() {}
+        let needed_from = self.offsets.front().map_or(len, |(_, offset)| *offset);
+        let freed = needed_from - HEADER_LEN;
+        if freed >= MIN_FREED_BYTES.max(len / 2) {
+            self.file.seek(SeekFrom::Start(needed_from))?;
+            self.file = create(&self.path, &self.file)?;
+            self.offsets.iter_mut().for_each(|(_, offset)| *offset -= freed);
+            len -= freed;
+        }
+        self.len = Some(len);
+        Ok(())
+    }
+
+    /// Durably writes the end of the file, and returns the file's length.
+    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<u64> {
+        self.file.seek(SeekFrom::Start(offset))?;
+        self.file.write_all(bytes)?;
+        self.file.sync_data()?;
+        // The mark needs no sync of its own: the previous mark is still true.
+        let len = offset + bytes.len() as u64;
+        files::write_header(&self.file, MAGIC, &[len])?;
+        Ok(len)
+    }
+}
+
+impl Storage for FileStorage {
+    fn load(&mut self) -> io::Result<Vec<Record>> {
+        self.recover().map_err(|error| files::with_path(&self.path, &error))
+    }
+
+    fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
+        self.append(records, first_needed).map_err(|error| files::with_path(&self.path, &error))
+    }
+}
+
+impl Drop for FileStorage {
+    fn drop(&mut self) {
+        // Closing is not enough: a child process that is just starting shares the lock.
+        let _ = self.lock.unlock();
+    }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).open(path)
+}
+
+/// Atomically creates or replaces the file `path` with the encoded `records`, and opens it.
+fn create(path: &Path, mut records: impl Read) -> io::Result<File> {
+    let temporary = path.with_added_extension("new");
+    let mut file = File::create(&temporary)?;
+    file.seek(SeekFrom::Start(HEADER_LEN))?;
+    let len = HEADER_LEN + io::copy(&mut records, &mut file)?;
+    files::write_header(&file, MAGIC, &[len])?;
+    files::replace(&file, &temporary, path)?;
+    open(path)
+}
+
+fn encode(record: &Record, bytes: &mut Vec<u8>) -> io::Result<()> {
+    let start = bytes.len();
+    bytes.extend([0; 4]);
+    bytes.extend(u32::try_from(record.data.len()).map_err(io::Error::other)?.to_le_bytes());
+    bytes.extend(record.number.to_le_bytes());
+    bytes.extend_from_slice(&record.data);
+    let (checksum, checked) = bytes[start..].split_at_mut(4);
+    checksum.copy_from_slice(&crc32c::crc32c(checked).to_le_bytes());
+    Ok(())
+}
+
+/// Returns the record at the start of `bytes`, if it is complete and intact.
+fn decode(bytes: &[u8]) -> Option<Record> {
+    let (checksum, rest) = bytes.split_first_chunk()?;
+    let (len, rest) = rest.split_first_chunk()?;
+    let (number, rest) = rest.split_first_chunk()?;
+    let data = rest.get(..u32::from_le_bytes(*len) as usize)?;
+    (crc32c::crc32c(&bytes[4..RECORD_HEADER_LEN + data.len()]) == u32::from_le_bytes(*checksum))
+        .then(|| Record { number: u64::from_le_bytes(*number), data: data.to_vec() })
+}

@@ -1,0 +1,129 @@
+//! [`Instances`]: the interface of the 6.824 Paxos lab, on the same core as [`Node`].
+
+use std::{collections::BTreeSet, time::Duration};
+
+use crate::{
+    Config, Error, Event, Fate, Message, Mode, Node, RequestError, Slot, Storage,
+    config::MAX_VALUE, core::Request,
+};
+
+/// A node that agrees on independent values, in slots that the program picks.
+///
+/// Any node may start any slot, in any order. A slot that no node starts stays undecided. For a log
+/// of commands use [`Node`], which picks the slots and batches the commands.
+///
+/// The loop is that of a `Node`: wait for input for at most [`timeout`](Self::timeout), pass in all
+/// of it, and call [`poll`](Self::poll) until it returns `None`. The first start of a group needs
+/// all members. `examples/instances.rs` has three nodes.
+///
+/// ```
+/// use paxos::{Config, Fate, Instances, MemoryStorage, NodeId, Slot};
+///
+/// let config = Config::explicit(NodeId(1), [NodeId(1)]);
+/// let mut node = Instances::open(config, MemoryStorage::default())?;
+/// node.start(Slot(4), "red")?;
+/// while node.status(Slot(4)) == Fate::Pending {
+///     std::thread::sleep(node.timeout());
+///     while let Some(message) = node.poll()? { /* Send it to `message.to()`. */ }
+/// }
+/// assert_eq!(node.status(Slot(4)), Fate::Decided("red".into()));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug)]
+pub struct Instances<S> {
+    node: Node<S, ()>,
+    /// The undecided slots that were started here, and some that have been decided since. The core
+    /// sees a start only in `poll`, which is too late to refuse it.
+    started: BTreeSet<Slot>,
+}
+
+impl<S: Storage> Instances<S> {
+    /// Starts a node from `storage`, in [`Mode::Explicit`]. [`Config::explicit`] has the defaults
+    /// for that mode.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Node::open`].
+    pub fn open(config: Config, storage: S) -> Result<Self, Error> {
+        let node = Node::open(Config { mode: Mode::Explicit, ..config }, storage, 0)?;
+        Ok(Self { node, started: BTreeSet::new() })
+    }
+
+    /// Proposes `value` for `slot` without waiting. Another node's value may win.
+    ///
+    /// The node retries until the slot is decided or the node restarts. The call does nothing if
+    /// the slot is decided, forgotten, or already started on this node.
+    ///
+    /// # Errors
+    ///
+    /// `TooLarge` beyond [`MAX_VALUE`] or [`Slot::MAX`]. `Busy` while
+    /// [`Config::max_undecided_slots`] of the slots started here are undecided.
+    pub fn start(&mut self, slot: Slot, value: impl Into<Vec<u8>>) -> Result<(), RequestError> {
+        let (core, value) = (self.node.raw.core(), value.into());
+        if value.len() > MAX_VALUE || slot > Slot::MAX {
+            return Err(RequestError::TooLarge);
+        }
+        if core.fate(slot) != Fate::Pending || self.started.contains(&slot) {
+            return Ok(());
+        }
+        if self.started.len() >= core.config.max_undecided_slots {
+            self.started.retain(|slot| core.fate(*slot) == Fate::Pending);
+            if self.started.len() >= core.config.max_undecided_slots {
+                return Err(RequestError::Busy);
+            }
+        }
+        self.started.insert(slot);
+        self.node.raw.submit(Request::Start(slot, value.into()));
+        Ok(())
+    }
+
+    /// Returns what this node knows about `slot`, without asking its peers. After a restart, a
+    /// decided slot can be `Pending` until the node has learned its value again.
+    #[must_use]
+    pub fn status(&self, slot: Slot) -> Fate {
+        self.node.raw.core().fate(slot)
+    }
+
+    /// Declares that this node's program no longer needs `slot` or any lower one. A slot is
+    /// forgotten once all members are done with it. Repeat the call after a restart.
+    pub fn done(&mut self, slot: Slot) {
+        self.node.raw.submit(Request::Done(slot));
+    }
+
+    /// Returns the lowest slot that is not forgotten.
+    #[must_use]
+    pub fn min(&self) -> Slot {
+        self.node.raw.core().acceptor().floor()
+    }
+
+    /// Returns the highest slot that this node has seen.
+    #[must_use]
+    pub fn max(&self) -> Option<Slot> {
+        self.node.raw.core().max_slot().max(self.started.last().copied())
+    }
+
+    /// See [`Node::receive`].
+    pub fn receive(&mut self, message: Message) {
+        self.node.receive(message);
+    }
+
+    /// Like [`Node::poll`], but returns only the messages to send.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Node::poll`].
+    pub fn poll(&mut self) -> Result<Option<Message>, Error> {
+        while let Some(event) = self.node.poll()? {
+            if let Event::Send(message) = event {
+                return Ok(Some(message));
+            }
+        }
+        Ok(None)
+    }
+
+    /// See [`Node::timeout`].
+    #[must_use]
+    pub fn timeout(&self) -> Duration {
+        self.node.timeout()
+    }
+}

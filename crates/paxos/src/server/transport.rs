@@ -1,0 +1,103 @@
+//! Carries each [`Message`] as an RPC with an empty reply, which reveals a dead connection.
+//!
+//! A message that does not fit a queue is dropped. The node repeats what is lost.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::{FutureExt, StreamExt, stream};
+use net::{
+    Addr, CallError, ConnectionClass, ConnectionLimits, Identity, Network, PeerTransport,
+    PeersConfig, PerClassTransport, Retries, RpcService, RunningNode, Server, TcpNetwork,
+    limits::MIN_BACKOFF,
+};
+use protocol::{ClusterId, codec};
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+use super::{Budget, Permit, StartError};
+use crate::{Message, NodeId};
+
+/// The service name in the handshake.
+const SERVICE: &str = "paxos";
+/// The cluster id in the handshake. All groups use the same: the node itself checks the storage
+/// identity in each message.
+const CLUSTER: ClusterId = ClusterId(0);
+/// The time allowed for delivering an urgent message.
+const URGENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time allowed for delivering any other message, before the time for its size is added.
+const BULK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time that a message waits for its connection. It exceeds the longest reconnect backoff.
+const CONNECT_WAIT: Duration = Duration::from_millis(1500);
+
+/// The queue of outgoing messages.
+pub(super) struct Outbox {
+    queue: UnboundedSender<(Message, Permit)>,
+    /// One budget for each peer and urgency, so that a stuck connection affects no other.
+    budgets: BTreeMap<(NodeId, bool), Budget>,
+}
+
+impl Outbox {
+    pub(super) fn send(&mut self, message: Message) {
+        let connection = (message.to(), message.is_urgent());
+        let budget = self.budgets.entry(connection).or_insert_with(Budget::new);
+        if let Some(permit) = budget.reserve(size(&message)) {
+            _ = self.queue.send((message, permit));
+        }
+    }
+}
+
+/// Listens on the address of `me`, and passes each incoming message to `deliver`.
+pub(super) async fn start(
+    me: NodeId,
+    addrs: BTreeMap<NodeId, Addr>,
+    deliver: Box<dyn Fn(Message, Permit) + Send + Sync>,
+) -> Result<(RunningNode, Outbox), StartError> {
+    let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+    let listener = network.listen(&addrs[&me]).await;
+    let listener = listener.map_err(|error| StartError::Listen(addrs[&me].to_string(), error))?;
+    let (identity, limits) = (Identity::fixed(CLUSTER, me), ConnectionLimits::PEER);
+    let budget = Budget::new();
+    let service = RpcService::from_fn(limits, move |peer, message: Message| {
+        if peer == Some(message.from())
+            && let Some(permit) = budget.reserve(size(&message))
+        {
+            deliver(message, permit);
+        }
+        std::future::ready(Ok(()))
+    });
+    let mut running =
+        Server::new(identity.clone()).mount_per_class(SERVICE, service).start(listener);
+
+    let (service, seed) = (SERVICE.to_owned(), me.0.into());
+    let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
+    let peers = PerClassTransport::<Message, ()>::new(&network, config, connection_class);
+    let (queue, mut outgoing) = unbounded_channel::<(Message, Permit)>();
+    let outgoing = stream::poll_fn(move |cx| outgoing.poll_recv(cx));
+    running.tasks.spawn(outgoing.for_each_concurrent(None, move |(message, permit)| {
+        send(peers.clone(), message).map(|_| drop(permit))
+    }));
+    Ok((running, Outbox { queue, budgets: BTreeMap::new() }))
+}
+
+/// Sends one message. The first call to a peer that has returned fails, and only reopens the
+/// connection. The node repeats an urgent message soon, but any other only after seconds.
+async fn send(peers: PerClassTransport<Message, ()>, message: Message) {
+    let retries = Retries::new(CONNECT_WAIT);
+    while let Err(CallError::NotConnected(_)) = peers.call(message.to(), message.clone()).await {
+        if message.is_urgent() || !retries.back_off(MIN_BACKOFF).await {
+            break;
+        }
+    }
+}
+
+fn connection_class(message: &Message) -> ConnectionClass {
+    if message.is_urgent() { ConnectionClass::Control } else { ConnectionClass::Bulk }
+}
+
+fn call_timeout(message: &Message) -> Duration {
+    let base = if message.is_urgent() { URGENT_TIMEOUT } else { BULK_TIMEOUT };
+    net::rpc::attempt_timeout(base, size(message), 0)
+}
+
+fn size(message: &Message) -> usize {
+    codec::size(message) as usize
+}

@@ -1,0 +1,102 @@
+//! The adapter from [`Storage`] to the `wal` crate.
+
+use std::{
+    io,
+    path::Path,
+    sync::Arc,
+    task::{Context, Poll, Wake, Waker},
+    thread::{self, Thread},
+};
+
+use protocol::{Log, Lsn, NodeId, mutants};
+use wal::OpenError;
+
+use crate::{Record, Storage};
+
+/// A [`Storage`] on the write-ahead log of the `wal` crate, which has a writer thread.
+///
+/// The log preallocates segments of 32 MiB and reuses them. Unlike a
+/// [`FileStorage`](crate::FileStorage), it does not have to grow a file for each write.
+///
+/// For other options, or for several groups that share one log and its syncs, open a
+/// [`wal::Storage`] and convert it with `into`.
+pub struct WalStorage {
+    log: Box<dyn Log + Send>,
+    /// The number of the first recovered record, and the records. `None` after `load`.
+    recovered: Option<(Lsn, Vec<Vec<u8>>)>,
+    /// The number of the last record, which is also its LSN.
+    last: u64,
+    first_needed: u64,
+}
+
+impl WalStorage {
+    /// Opens the data directory of node `id`, and initializes it if it is missing or empty.
+    ///
+    /// # Errors
+    ///
+    /// If the directory is in use, corrupt, or owned by another node.
+    pub fn open(dir: impl AsRef<Path>, id: NodeId) -> io::Result<Self> {
+        let (dir, config) = (dir.as_ref(), wal::Config::default());
+        let opened = match wal::Storage::open(dir, id, config) {
+            // If the node has lost its disk, its peers refuse the new one.
+            Err(OpenError::Empty { .. }) => wal::Storage::init(dir, id, &config)
+                .and_then(|()| wal::Storage::open(dir, id, config)),
+            opened => opened,
+        };
+        opened.map(Self::from).map_err(io::Error::other)
+    }
+
+    fn wait_until_durable(&mut self) -> io::Result<()> {
+        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        loop {
+            match self.log.poll_durable(&mut Context::from_waker(&waker))? {
+                Poll::Ready(durable) if durable.0 >= self.last => return Ok(()),
+                Poll::Ready(_) if mutants::is_enabled("wal-storage-returns-early") => return Ok(()),
+                Poll::Ready(_) => {}
+                Poll::Pending => thread::park(),
+            }
+        }
+    }
+}
+
+impl From<wal::Storage> for WalStorage {
+    fn from(storage: wal::Storage) -> Self {
+        let (first, records) = storage.recovered;
+        let last = first.0 + records.len() as u64 - 1;
+        Self { log: storage.log, recovered: Some((first, records)), last, first_needed: first.0 }
+    }
+}
+
+impl Storage for WalStorage {
+    fn load(&mut self) -> io::Result<Vec<Record>> {
+        let Some((first, records)) = self.recovered.take() else {
+            return Err(io::Error::other("a `WalStorage` loads only once: open it again"));
+        };
+        Ok((first.0..).zip(records).map(|(number, data)| Record { number, data }).collect())
+    }
+
+    fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
+        for record in records {
+            self.last += 1;
+            assert_eq!(record.number, self.last, "records are numbered consecutively");
+            self.log.append(&record.data);
+        }
+        if !records.is_empty() {
+            self.log.submit();
+            self.wait_until_durable()?;
+        }
+        if first_needed > self.first_needed {
+            self.first_needed = first_needed;
+            self.log.truncate_prefix(Lsn(first_needed));
+        }
+        Ok(())
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}

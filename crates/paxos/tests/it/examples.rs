@@ -1,0 +1,192 @@
+//! Runs the examples. The nodes of `counter_tcp` are real processes.
+
+#[cfg(feature = "net")]
+#[path = "../../examples/async.rs"]
+mod asynchronous;
+#[path = "../../examples/counter.rs"]
+mod counter;
+#[path = "../../examples/counter_tcp.rs"]
+mod counter_tcp;
+#[path = "../../examples/instances.rs"]
+mod instances;
+
+use std::{
+    collections::BTreeMap,
+    env,
+    fs::{self, File},
+    net::{Ipv4Addr, SocketAddr, TcpListener},
+    path::PathBuf,
+    process::{self, Child, Command, Stdio},
+    sync::atomic::{AtomicU8, Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+use tempfile::TempDir;
+
+/// The limit for each wait, generous enough for a busy machine.
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Makes a test run as its example. Holds the example's arguments, one in each line.
+const ARGUMENTS: &str = "SYNOD_EXAMPLE";
+
+/// Returns three free ports. Where possible, they are on a loopback address of their own, so that
+/// no other test takes the port of a stopped node.
+pub fn free_addrs() -> [SocketAddr; 3] {
+    static NEXT: AtomicU8 = AtomicU8::new(2);
+    let [low, high, ..] = process::id().to_le_bytes();
+    let host = Ipv4Addr::new(127, high, low, NEXT.fetch_add(1, Ordering::Relaxed));
+    let bind = |()| TcpListener::bind((host, 0)).or_else(|_| TcpListener::bind("127.0.0.1:0"));
+    [(); 3].map(bind).map(|listener| listener.unwrap().local_addr().unwrap())
+}
+
+/// Runs `test` as its example in a new process, and returns what it printed.
+fn output_of(test: &str) -> String {
+    let (passed, printed) = sim::runner::run_test(test, ARGUMENTS, "");
+    assert!(passed, "{printed}");
+    printed
+}
+
+#[test]
+fn counter_has_at_most_55_lines() {
+    assert!(include_str!("../../examples/counter.rs").lines().count() <= 55);
+}
+
+#[test]
+fn timing_counter_agrees_within_a_second() {
+    if env::var_os(ARGUMENTS).is_some() {
+        let started = Instant::now();
+        counter::main().unwrap();
+        return assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+    }
+    let printed = output_of("examples::timing_counter_agrees_within_a_second");
+    assert!(printed.contains("the total is 5\n"), "{printed}");
+}
+
+#[test]
+fn instances_agree_and_forget() {
+    instances::main().unwrap();
+}
+
+#[cfg(feature = "net")]
+#[test]
+fn async_counter_adds_and_stops() {
+    if env::var_os(ARGUMENTS).is_some() {
+        return asynchronous::main().unwrap();
+    }
+    let printed = output_of("examples::async_counter_adds_and_stops");
+    assert!(printed.contains("added 7: the total is 12\n"), "{printed}");
+}
+
+/// A child that gets SIGKILL when it is dropped.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
+/// The three processes of `counter_tcp`.
+struct Counter {
+    running: BTreeMap<usize, Process>,
+    addrs: [SocketAddr; 3],
+    dir: TempDir,
+    /// The sum of the acknowledged additions, and of those with an unknown outcome. Each addition
+    /// has a bit of its own.
+    acknowledged: u64,
+    unknown: u64,
+}
+
+impl Counter {
+    fn data_dir(&self, id: usize) -> PathBuf {
+        self.dir.path().join(id.to_string())
+    }
+
+    fn start(&mut self, id: usize) {
+        let (addrs, dir) = (self.addrs.map(|addr| addr.to_string()).join(","), self.data_dir(id));
+        let mut command = Command::new(env::current_exe().unwrap());
+        command.args(["examples::counter_tcp_survives_sigkill", "--exact", "--nocapture"]);
+        command.env(ARGUMENTS, format!("{addrs}\nserve\n{id}\n{}", dir.display()));
+        command.stdout(Stdio::null()).stderr(File::create(dir.with_extension("err")).unwrap());
+        self.running.insert(id, Process(command.spawn().unwrap()));
+    }
+
+    fn stderr(&self, id: usize) -> String {
+        fs::read_to_string(self.data_dir(id).with_extension("err")).unwrap()
+    }
+
+    #[track_caller]
+    fn wait_for<T>(&self, attempt: impl Fn() -> Option<T>) -> T {
+        let started = Instant::now();
+        loop {
+            if let Some(result) = attempt() {
+                return result;
+            }
+            assert!(started.elapsed() < TEST_TIMEOUT, "{:#?}", [1, 2, 3].map(|id| self.stderr(id)));
+            thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    fn add(&mut self, count: usize) {
+        for _ in 0..count {
+            let bit = self.acknowledged + self.unknown + 1;
+            match counter_tcp::call(&self.addrs, &format!("add {bit}")) {
+                Ok(_) => self.acknowledged += bit,
+                Err(error) if error.to_string().contains("unknown") => self.unknown += bit,
+                Err(error) => panic!("{error}: {:#?}", [1, 2, 3].map(|id| self.stderr(id))),
+            }
+        }
+    }
+
+    /// Checks the total, and returns the node that answered: the leader.
+    fn check_total(&self) -> usize {
+        let get = |id: usize| {
+            let stream = counter_tcp::connect(self.addrs[id - 1], "get").ok()?;
+            Some((id, std::io::read_to_string(stream).ok()?.trim().parse::<u64>().ok()?))
+        };
+        let (leader, total) = self.wait_for(|| (1..=3).find_map(get));
+        assert_eq!(total & !self.unknown, self.acknowledged);
+        leader
+    }
+}
+
+#[test]
+fn counter_tcp_survives_sigkill() {
+    if let Ok(arguments) = env::var(ARGUMENTS) {
+        return counter_tcp::run(&Vec::from_iter(arguments.lines())).unwrap();
+    }
+    let (addrs, dir) = (free_addrs(), TempDir::new().unwrap());
+    let mut counter = Counter { running: BTreeMap::new(), addrs, dir, acknowledged: 0, unknown: 0 };
+    (1..=3).for_each(|id| counter.start(id));
+    counter.add(3);
+
+    // The others go on without the leader, and compact their logs beyond what it has.
+    let old_leader = counter.check_total();
+    counter.running.remove(&old_leader);
+    counter.add(50);
+    counter.check_total();
+    counter.start(old_leader);
+    let installed: u64 = counter.wait_for(|| {
+        let stderr = counter.stderr(old_leader);
+        stderr.split_once("snapshot with the total ")?.1.split_once('\n')?.0.parse().ok()
+    });
+    let covered = (2 << installed.ilog2()) - 1;
+    assert_eq!(installed & !counter.unknown, counter.acknowledged & covered);
+
+    // All are killed. The old leader and one more return, from their snapshots and logs.
+    counter.add(3);
+    counter.running.clear();
+    let third = old_leader % 3 + 1;
+    (1..=3).filter(|id| *id != third).for_each(|id| counter.start(id));
+    counter.add(3);
+    counter.check_total();
+    assert!(counter.acknowledged.count_ones() > 50, "most additions succeeded");
+
+    // The third returns with an empty directory.
+    fs::remove_dir_all(counter.data_dir(third)).unwrap();
+    counter.start(third);
+    counter.wait_for(|| counter.stderr(third).find("StorageLost"));
+    counter.check_total();
+}

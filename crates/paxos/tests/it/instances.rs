@@ -1,0 +1,113 @@
+//! `Instances`, the interface of the 6.824 Paxos lab, on real files.
+
+use std::{collections::BTreeMap, time::Instant};
+
+use paxos::{
+    Bytes, Config, Fate, FileStorage, Instances, MemoryStorage, NodeId, RequestError, Slot,
+};
+use tempfile::TempDir;
+
+use crate::examples::TEST_TIMEOUT;
+
+type Peer = Instances<FileStorage>;
+
+fn config(id: u16) -> Config {
+    Config { max_undecided_slots: 2, ..Config::explicit(NodeId(id), (1..=3).map(NodeId)) }
+}
+
+struct Group {
+    running: BTreeMap<u16, Peer>,
+    dir: TempDir,
+}
+
+impl Group {
+    fn open(&mut self, id: u16) {
+        let storage = FileStorage::open(self.dir.path().join(id.to_string())).unwrap();
+        self.running.insert(id, Instances::open(config(id), storage).unwrap());
+    }
+
+    fn node(&mut self, id: u16) -> &mut Peer {
+        self.running.get_mut(&id).unwrap()
+    }
+
+    /// Passes messages between the running nodes until `condition` holds on each.
+    #[track_caller]
+    fn run_until(&mut self, condition: &dyn Fn(&Peer) -> bool) {
+        let started = Instant::now();
+        while !self.running.values().all(condition) {
+            assert!(started.elapsed() < TEST_TIMEOUT, "timed out");
+            std::thread::sleep(self.running.values().map(Peer::timeout).min().unwrap());
+            for id in Vec::from_iter(self.running.keys().copied()) {
+                while let Some(message) = self.node(id).poll().unwrap() {
+                    if let Some(peer) = self.running.get_mut(&message.to().0) {
+                        peer.receive(message);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits until all running nodes have decided `slot`, and returns the value they agree on.
+    #[track_caller]
+    fn decided(&mut self, slot: u64) -> Bytes {
+        self.run_until(&|node| node.status(Slot(slot)) != Fate::Pending);
+        let mut fates = Vec::from_iter(self.running.values().map(|node| node.status(Slot(slot))));
+        fates.dedup();
+        let [Fate::Decided(value)] = &fates[..] else { panic!("slot {slot}: {fates:?}") };
+        value.clone()
+    }
+}
+
+#[test]
+fn slots_are_decided_and_forgotten_across_restarts() {
+    let mut group = Group { running: BTreeMap::new(), dir: TempDir::new().unwrap() };
+    (1..=3).for_each(|id| group.open(id));
+    assert_eq!((group.running[&1].min(), group.running[&1].max()), (Slot(0), None));
+
+    // Start slots out of order and on different nodes. All three compete for slot 1.
+    for (id, slot, value) in
+        [(2, 7, "seven"), (3, 0, "zero"), (1, 1, "a"), (2, 1, "b"), (3, 1, "c")]
+    {
+        group.node(id).start(Slot(slot), value).unwrap();
+    }
+    assert_eq!(group.running[&2].max(), Some(Slot(7)));
+    assert_eq!(group.decided(7), "seven");
+    assert_eq!(group.decided(0), "zero");
+    assert!(matches!(&group.decided(1)[..], b"a" | b"b" | b"c"));
+    assert_eq!(group.node(1).status(Slot(3)), Fate::Pending, "slot 3 was never started");
+    assert!(group.running.values().all(|node| node.max() == Some(Slot(7))));
+    group.node(1).start(Slot(7), "too late").unwrap();
+
+    // A majority decides without n3, which catches up after its restart.
+    group.running.remove(&3);
+    (1..=2).for_each(|id| group.node(id).done(Slot(1)));
+    group.node(2).start(Slot(2), "by a majority").unwrap();
+    assert_eq!(group.decided(2), "by a majority");
+    group.open(3);
+    assert_eq!(group.decided(2), "by a majority");
+
+    // A slot is forgotten only once all nodes are done with it.
+    assert_eq!(group.decided(0), "zero", "n3 still needs slot 0");
+    group.node(3).done(Slot(2));
+    group.run_until(&|node| node.min() == Slot(2));
+    assert_eq!(group.node(1).status(Slot(1)), Fate::Forgotten);
+
+    group.running.clear();
+    (1..=3).for_each(|id| group.open(id));
+    assert_eq!(group.node(2).status(Slot(1)), Fate::Forgotten);
+    assert_eq!(group.decided(7), "seven");
+    assert_eq!(group.decided(2), "by a majority");
+    group.node(3).start(Slot(8), "after the restart").unwrap();
+    assert_eq!(group.decided(8), "after the restart");
+}
+
+#[test]
+fn start_refuses_what_exceeds_a_limit() {
+    let mut node = Instances::open(config(1), MemoryStorage::default()).unwrap();
+    assert_eq!(node.start(Slot(0), vec![0; 2 << 20]), Err(RequestError::TooLarge));
+    assert_eq!(node.start(Slot(u64::MAX), "a"), Err(RequestError::TooLarge));
+    for slot in [0, 0, 1, 1] {
+        assert_eq!(node.start(Slot(slot), "a"), Ok(()));
+    }
+    assert_eq!(node.start(Slot(2), "a"), Err(RequestError::Busy));
+}

@@ -1,0 +1,235 @@
+//! `FileStorage`, `WalStorage` and `SnapshotFile` on real files.
+
+use std::{
+    fs,
+    io::{self, ErrorKind, Read},
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+};
+
+use paxos::{FileStorage, Record, SnapshotChunk, SnapshotFile, Storage};
+use tempfile::TempDir;
+
+fn temporary_file() -> (TempDir, PathBuf) {
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("file");
+    (dir, path)
+}
+
+fn records(numbers: RangeInclusive<u64>, len: usize) -> Vec<Record> {
+    numbers.map(|number| Record { number, data: vec![number as u8; len] }).collect()
+}
+
+fn load(path: &Path) -> io::Result<Vec<Record>> {
+    FileStorage::open(path)?.load()
+}
+
+/// Appends `records` in a run of their own, and returns the bytes of the file.
+fn append(path: &Path, records: &[Record]) -> Vec<u8> {
+    let mut storage = FileStorage::open(path).unwrap();
+    storage.load().unwrap();
+    storage.write(records, 1).unwrap();
+    fs::read(path).unwrap()
+}
+
+/// Returns each copy of `bytes` that is cut short or has one wrong byte.
+fn damaged(bytes: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    (0..bytes.len()).flat_map(|at| {
+        let mut changed = bytes.to_vec();
+        changed[at] ^= 0x10;
+        [bytes[..at].to_vec(), changed]
+    })
+}
+
+/// Checks that needed records survive restarts, and that the others are deleted in time.
+fn check_storage(open: &dyn Fn() -> Box<dyn Storage>) {
+    const LEN: usize = 20_000;
+    let (mut first_needed, mut last) = (1, 0);
+    for _ in 0..4 {
+        let mut storage = open();
+        let loaded = storage.load().unwrap();
+        let first = loaded.first().map_or(1, |record| record.number);
+        assert!(first <= first_needed && first_needed <= first + 4, "{first} {first_needed}");
+        assert!(loaded == records(first..=last, LEN), "the records {first} to {last}");
+        for _ in 0..5 {
+            first_needed = last.max(1);
+            storage.write(&records(last + 1..=last + 2, LEN), first_needed).unwrap();
+            last += 2;
+        }
+    }
+}
+
+#[test]
+fn file_storage_keeps_needed_records() {
+    let (_dir, path) = temporary_file();
+    check_storage(&|| {
+        fs::write(path.with_extension("new"), [7; 100_000]).unwrap(); // An unfinished rewrite.
+        Box::new(FileStorage::open(&path).unwrap())
+    });
+}
+
+#[test]
+fn file_storage_drops_a_torn_tail() {
+    let (_dir, path) = temporary_file();
+    let synced = append(&path, &records(1..=1, 1));
+    let unfinished = append(&path, &records(2..=3, 1)).split_off(synced.len());
+    let record_len = unfinished.len() / 2;
+    for tail in damaged(&unfinished).step_by(5).chain([vec![0; 100]]) {
+        fs::write(&path, [&synced[..], &tail].concat()).unwrap();
+        let intact = 1 + u64::from(tail.starts_with(&unfinished[..record_len]));
+        // An intact record behind the torn one must not return when the gap is filled.
+        let next = vec![Record { number: intact + 1, data: vec![99] }];
+        append(&path, &next);
+        assert_eq!(load(&path).unwrap(), [records(1..=intact, 1), next].concat());
+    }
+}
+
+#[test]
+fn file_storage_refuses_corruption() {
+    let (_dir, path) = temporary_file();
+    append(&path, &records(1..=1, 1));
+    for bytes in damaged(&append(&path, &records(2..=2, 1))) {
+        fs::remove_file(&path).unwrap(); // Overwriting a file makes some file systems sync it.
+        fs::write(&path, &bytes).unwrap();
+        let error = load(&path).expect_err("a finished write is damaged");
+        assert_eq!(error.kind(), ErrorKind::InvalidData);
+        assert!(error.to_string().starts_with(path.to_str().unwrap()), "{error}");
+        assert_eq!(fs::read(&path).unwrap(), bytes, "the file is left as it was");
+    }
+}
+
+#[test]
+fn file_storage_stays_locked_across_a_rewrite() {
+    let (_dir, path) = temporary_file();
+    let mut storage = FileStorage::open(&path).unwrap();
+    storage.load().unwrap();
+    storage.write(&records(1..=3, 50_000), 3).unwrap();
+    assert_eq!(FileStorage::open(&path).unwrap_err().kind(), ErrorKind::ResourceBusy);
+    drop(storage);
+    assert_eq!(load(&path).unwrap().len(), 1);
+}
+
+#[cfg(feature = "net")]
+mod wal_storage {
+    use std::task::{Context, Poll};
+
+    use paxos::{NodeId, WalStorage};
+    use protocol::{Log, Lsn};
+
+    use super::*;
+
+    #[test]
+    fn keeps_needed_records() {
+        let (_dir, path) = temporary_file();
+        wal::Storage::init(&path, NodeId(1), &wal::Config::small()).unwrap();
+        let open = || wal::Storage::open(&path, NodeId(1), wal::Config::small()).unwrap();
+        check_storage(&|| Box::new(WalStorage::from(open())));
+    }
+
+    #[test]
+    fn missing_directory_is_initialized() {
+        let (_dir, path) = temporary_file();
+        assert_eq!(WalStorage::open(&path, NodeId(1)).unwrap().load().unwrap(), []);
+        assert!(WalStorage::open(&path, NodeId(2)).is_err(), "the directory belongs to n1");
+    }
+
+    /// A log that returns the given results of `poll_durable`, last one first.
+    struct ScriptedLog(Vec<io::Result<Lsn>>);
+
+    impl Log for ScriptedLog {
+        fn append(&mut self, _: &[u8]) {}
+
+        fn submit(&mut self) {}
+
+        fn poll_durable(&mut self, _: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
+            Poll::Ready(self.0.pop().unwrap())
+        }
+
+        fn truncate_prefix(&mut self, _: Lsn) {
+            panic!("truncated before the write was durable");
+        }
+    }
+
+    #[test]
+    fn write_fails_unless_its_last_record_is_durable() {
+        let log = Box::new(ScriptedLog(vec![Err(ErrorKind::StorageFull.into()), Ok(Lsn(1))]));
+        let mut storage = WalStorage::from(wal::Storage { log, ..wal::Storage::in_memory(0) });
+        let error = storage.write(&records(1..=2, 1), 2).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::StorageFull);
+    }
+}
+
+fn write(snapshots: &mut SnapshotFile, index: u64, state: &str) {
+    snapshots.write(index, |file| file.write_all(state.as_bytes())).unwrap();
+}
+
+/// Returns the snapshot that a restart would find.
+fn restored(path: &Path) -> Option<(u64, String)> {
+    let (index, file) = SnapshotFile::open(path).unwrap().read().unwrap()?;
+    Some((index, io::read_to_string(file).unwrap()))
+}
+
+#[test]
+fn snapshot_is_replaced_only_by_a_whole_newer_one() {
+    let (dir, path) = temporary_file();
+    let mut snapshots = SnapshotFile::open(&path).unwrap();
+    assert_eq!(restored(&path), None);
+    write(&mut snapshots, 5, "five");
+    write(&mut snapshots, 4, "four");
+    let failing =
+        snapshots.write(6, |file| file.write_all(b"si").and(Err(ErrorKind::Other.into())));
+    assert!(failing.is_err());
+    assert_eq!(restored(&path), Some((5, "five".into())));
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no unfinished file is left");
+
+    let (_, in_transfer) = snapshots.read().unwrap().unwrap();
+    write(&mut snapshots, 7, "");
+    assert_eq!(restored(&path), Some((7, String::new())));
+    assert_eq!(io::read_to_string(in_transfer).unwrap(), "five");
+}
+
+#[test]
+fn snapshot_is_assembled_from_consecutive_chunks() {
+    let (_dir, path) = temporary_file();
+    let mut snapshots = SnapshotFile::open(&path).unwrap();
+    let chunk = |index, offset, data: &'static str, is_last| SnapshotChunk {
+        index,
+        offset,
+        data: data.into(),
+        is_last,
+    };
+    for (index, offset) in [(8, 3), (9, 2)] {
+        assert!(!snapshots.receive(chunk(8, 0, "ei", false)).unwrap());
+        assert!(snapshots.receive(chunk(index, offset, "ht", true)).is_err());
+    }
+    assert!(!snapshots.receive(chunk(8, 0, "abandoned", false)).unwrap());
+    assert!(!snapshots.receive(chunk(9, 0, "ni", false)).unwrap());
+    write(&mut snapshots, 2, "local");
+    assert_eq!(restored(&path), Some((2, "local".into())));
+    assert!(snapshots.receive(chunk(9, 2, "ne", true)).unwrap());
+    assert_eq!(restored(&path), Some((9, "nine".into())));
+}
+
+#[test]
+fn corrupt_snapshot_is_never_read_to_its_end() {
+    let (_dir, path) = temporary_file();
+    let mut snapshots = SnapshotFile::open(&path).unwrap();
+    write(&mut snapshots, 5, "five");
+    for bytes in damaged(&fs::read(&path).unwrap()) {
+        fs::remove_file(&path).unwrap();
+        fs::write(&path, bytes).unwrap();
+        assert_eq!(SnapshotFile::open(&path).unwrap_err().kind(), ErrorKind::InvalidData);
+        let read = snapshots.read().and_then(|found| found.unwrap().1.read_exact(&mut [0; 4]));
+        assert_eq!(read.unwrap_err().kind(), ErrorKind::InvalidData);
+    }
+}
+
+#[test]
+fn file_formats_are_stable() {
+    let (dir, path) = temporary_file();
+    let mut golden = sim::golden::Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/files.txt");
+    golden.add("FileStorage", &append(&dir.path().join("log"), &records(1..=2, 3)));
+    write(&mut SnapshotFile::open(&path).unwrap(), 5, "five");
+    golden.add("SnapshotFile", &fs::read(&path).unwrap());
+    golden.finish();
+}
