@@ -38,6 +38,11 @@ pub enum IdentityError {
     /// The node's disk is new, and the member at this address founded the group without that disk.
     #[error("this data directory is new and must not vote, because the group at {0} predates it")]
     Replaced(Addr),
+    /// A peer knows of a vote that the node's log lacks.
+    #[error(
+        "this data directory is an older copy and must not vote, because it lacks votes that its node has cast"
+    )]
+    OlderCopy,
     /// The member at this address has noted another disk for this node, but is not founded yet.
     #[error("this node must not vote, because {0} is founding the group with another directory")]
     ReplacedWhileFounding(Addr),

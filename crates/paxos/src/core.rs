@@ -7,6 +7,7 @@
 #![deny(clippy::disallowed_methods)]
 
 mod acceptor;
+mod backlog;
 pub mod ballot;
 pub mod batch;
 mod election;
@@ -14,6 +15,7 @@ mod instances;
 pub mod invariants;
 mod learner;
 mod lease;
+mod lost_votes;
 pub mod message;
 mod proposer;
 mod quorum;
@@ -29,6 +31,7 @@ use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 pub use acceptor::{AcceptorState, Entry};
 pub use ballot::Value;
 pub use lease::MAX_CLOCK_DRIFT_PERCENT;
+pub use lost_votes::KnownVote;
 pub use message::{
     Accept, Accepted, AcceptedValue, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
     HeartbeatReply, Ignored, LocalReply, Nack, Output, Prepare, Probe, ProbeReply, Promise, Record,
@@ -40,9 +43,11 @@ pub use slots::Slots;
 
 use crate::{Ballot, Config, ConfigError, Mode, Slot, Status};
 use acceptor::RecordIndex;
+use backlog::Backlog;
 use election::Election;
 use instances::Instances;
 use lease::Grants;
+use lost_votes::KnownVotes;
 use read_index::ReadIndex;
 use replication::{CatchUp, Replication, Waiter};
 use slot_ranges::SlotRanges;
@@ -90,6 +95,10 @@ pub struct Paxos {
     catch_up: CatchUp,
     instances: Instances,
     record_index: RecordIndex,
+    known_votes: KnownVotes,
+    backlog: Backlog,
+    /// See [`Request::PauseDelivery`].
+    is_delivery_paused: bool,
     /// All slots below this one were delivered to the application.
     delivered: Slot,
     /// The ballot of the latest [`Watermark`](crate::core::Watermark), and the slot up to which this
@@ -124,12 +133,14 @@ impl Paxos {
     ) -> Result<Self, ConfigError> {
         config.validate()?;
         let mut acceptor = AcceptorState::default();
+        let mut known_votes = KnownVotes::default();
         let mut record_index = RecordIndex::default();
         let mut instances = Instances::default();
         let mut grants = Grants::default();
         for (lsn, record) in records {
             acceptor.replay(&record);
             grants.replay(&record);
+            known_votes.replay(&record);
             record_index.replay(lsn, &record, acceptor.floor);
             if let Record::Accepted { slot, .. } | Record::Learned { slot, .. } = record {
                 instances.observe_slot(slot);
@@ -147,6 +158,9 @@ impl Paxos {
         let snapshot = (applied > Slot(0)).then_some(applied);
         Ok(Self {
             members,
+            known_votes,
+            backlog: Backlog::recover(&acceptor, delivered),
+            is_delivery_paused: false,
             acceptor,
             role: Role::Follower,
             election: Election::new(seed),
@@ -263,7 +277,7 @@ impl Paxos {
             Request::Prepare(prepare) => self.on_prepare(now, responder, &prepare, fx),
             Request::Accept(accept) => self.on_accept(now, responder, accept, fx),
             Request::Heartbeat(heartbeat) => self.on_heartbeat(now, responder, &heartbeat, fx),
-            Request::Probe(_) => self.on_probe(now, responder, fx),
+            Request::Probe(probe) => self.on_probe(now, responder, &probe, fx),
             Request::TimeoutNow(request) => self.on_timeout_now(now, responder, request, fx),
             Request::Fetch(fetch) => self.on_fetch(responder, &fetch, fx),
             Request::Forward(forward) => self.on_forward(now, responder, forward, fx),
@@ -275,6 +289,10 @@ impl Paxos {
             Request::Done(slot) => self.on_done(responder, slot, fx),
             Request::Transfer(to) => self.on_transfer(now, responder, to, fx),
             Request::Compact(upto) => self.on_compact(responder, upto, fx),
+            Request::PauseDelivery => {
+                self.is_delivery_paused = true;
+                fx.reply_immediately(responder, LocalReply::Ack);
+            }
             Request::Install(upto) => self.on_install(responder, upto, fx),
             Request::Status => {
                 fx.reply_immediately(responder, LocalReply::Status(Box::new(self.status())))
@@ -321,6 +339,9 @@ impl Core for Paxos {
     type Output = Output;
 
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+        if self.known_votes.is_stopped {
+            return self.step_stopped(input, fx);
+        }
         match input {
             Input::Request { responder, request } => self.on_request(now, responder, request, fx),
             Input::Reply(peer_reply) => {
@@ -355,6 +376,9 @@ impl Core for Paxos {
     fn deadline(&self) -> Option<Time> {
         if !self.is_started {
             return Some(Time::ZERO);
+        }
+        if self.known_votes.is_stopped {
+            return None;
         }
         let is_candidate = matches!(self.role, Role::Candidate(_));
         let mut deadline = self.election.deadline(self.is_leader(), is_candidate);

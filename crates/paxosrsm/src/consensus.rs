@@ -23,10 +23,11 @@ pub use paxos::{
 
 /// A consensus core that orders commands, such as [`Paxos`] or [`SingleNode`].
 ///
-/// A replica makes four requests: [`Request::Propose`], [`Request::ReadIndex`],
-/// [`Request::Compact`] and [`Request::Install`]. It acts on three outputs: [`Output::Decided`],
-/// whose value is a [`paxos::core::batch`], [`Output::ReadReady`] and [`Output::NeedSnapshot`]. The
-/// implementation defines its own peer messages and log records.
+/// A replica makes five requests: [`Request::Propose`], [`Request::ReadIndex`],
+/// [`Request::Compact`], [`Request::PauseDelivery`] and [`Request::Install`]. It acts on
+/// [`Output::Decided`], whose value is a [`paxos::core::batch`], and on [`Output::ReadReady`],
+/// [`Output::NeedSnapshot`] and [`Output::VotesLost`]. The implementation defines its own peer
+/// messages and log records.
 ///
 /// # Contract
 ///

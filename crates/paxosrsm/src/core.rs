@@ -217,6 +217,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 paxos::core::Output::RoleChanged { ballot, reason, .. } => {
                     fx.output_immediately(Output::RoleChanged { ballot, reason })
                 }
+                paxos::core::Output::VotesLost => fx.output_immediately(Output::VotesLost),
                 paxos::core::Output::Ignored(_) => {}
             }
         }
@@ -241,12 +242,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         responders: Vec<Option<Responder>>,
         fx: &mut Effects<Self>,
     ) {
-        if let Some(backlog) = &mut self.downloader.backlog {
-            for responder in responders.into_iter().flatten() {
-                fx.reply_immediately(responder, RequestError::OutcomeUnknown);
-            }
-            return backlog.push((index, value));
-        }
         assert!(
             index == self.applied || mutants::is_enabled("commits-across-a-gap"),
             "consensus left a gap: it committed {index:?}, but {:?} is next",
@@ -304,7 +299,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let admitted = match self.consensus.leader() {
             Some(leader) if leader == self.config.me => {
                 if self.downloader.is_decoding() {
-                    return fx.reply_immediately(responder, RequestError::Busy);
+                    return fx.reply_immediately(responder, RequestError::NotLeader(None));
                 }
                 if request.is_command
                     && let Err(error) = self.check_space(&request.bytes)

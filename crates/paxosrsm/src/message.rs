@@ -237,6 +237,8 @@ pub enum Output {
     },
     /// A snapshot downloaded from a peer has replaced this replica's state.
     SnapshotInstalled(Index),
+    /// The replica's log is an older copy, so it has stopped voting. The process should exit.
+    VotesLost,
     /// An encoded message from the leader's scheduler to another task in this process. It may be
     /// dropped, so the scheduler must repeat it.
     Notification(Bytes),

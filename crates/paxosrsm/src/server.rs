@@ -189,6 +189,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
 
     let (mut replicas, mut tasks) = (Vec::new(), Vec::new());
     let mut monitored = Vec::new();
+    let (stop_tx, mut stop_rx) = mpsc::channel(1);
     for (engine, storage, restored) in groups {
         let Storage { group, log, recovered, snapshots, snapshot_executor, seed, .. } = storage;
         let stream = StreamId(group.0);
@@ -201,10 +202,12 @@ pub(crate) async fn start<E: ConsensusEngine>(
         let worker = SnapshotWorker { stream, snapshots, executor: snapshot_executor, decoder };
         let (jobs, worker) = worker.start(handle.clone());
         let (notification_tx, notifications) = mpsc::channel(MAX_PENDING_NOTIFICATIONS);
+        let stop_tx = stop_tx.clone();
         let on_output = move |output: Output| match output {
             // Dropping is safe: the scheduler repeats its notifications.
             Output::Notification(notification) => drop(notification_tx.try_send(notification)),
             Output::RoleChanged { ballot, reason } => log_role(group, ballot, reason),
+            Output::VotesLost => drop(stop_tx.try_send(net::IdentityError::OlderCopy)),
             Output::Job(job) => jobs.submit(job),
             Output::Applied { .. } | Output::SnapshotInstalled(_) => {}
         };
@@ -227,6 +230,9 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let server = Server::new(founding.identity()).mount_per_class(SERVICE, peer_service);
     let mut node = mount_services(server, &handles).start(listener);
     node.tasks.spawn_fallible(founding.run());
+    node.tasks.spawn_fallible(Box::pin(async move {
+        stop_rx.recv().await.map_or(Ok(()), |error| Err(std::io::Error::other(error)))
+    }));
     for (driver, worker) in tasks {
         node.tasks.spawn_fallible(driver);
         // Shutdown waits for the worker, which uses the data directory until its write ends.

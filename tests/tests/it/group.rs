@@ -180,6 +180,7 @@ impl ReplicaGroup {
                 probes.hit("snapshot installed from a peer");
                 return self.checker.on_installed(node, upto);
             }
+            Output::VotesLost => panic!("{node} reports lost votes"),
             Output::Notification(_) | Output::RoleChanged { .. } => return,
         };
         self.timers.schedule(io, delay, queue);

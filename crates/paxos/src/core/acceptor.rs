@@ -176,6 +176,7 @@ impl AcceptorState {
                 }
                 self.commit_up_to(*committed);
             }
+            Record::VotesLost => {}
             Record::Learned { slot, value } => {
                 if *slot >= self.floor {
                     let ballot = self.entry(*slot).map_or(Ballot::NONE, |entry| entry.ballot);
@@ -277,6 +278,9 @@ impl Paxos {
         accept: Accept,
         fx: &mut Fx,
     ) {
+        if self.must_catch_up_first(&accept) {
+            return fx.reply(responder, self.nack(None).into());
+        }
         let Accept { ballot, slot, value, watermark, .. } = accept;
         self.election.observe_ballot(ballot);
         self.instances.observe_slot(slot);
@@ -292,6 +296,7 @@ impl Paxos {
             VoteResult::Contradiction => return self.ignore(Ignored::Contradiction, fx),
             VoteResult::Duplicate => {}
             VoteResult::New => {
+                self.backlog.add(self.delivered, &value);
                 let committed = self.acceptor.committed;
                 let lsn = fx.save(Record::Accepted { ballot, slot, value, committed });
                 self.record_index.insert(slot, lsn);
@@ -330,7 +335,7 @@ impl RecordIndex {
         match record {
             Record::Accepted { slot, .. } | Record::Learned { slot, .. } => self.insert(*slot, lsn),
             Record::Checkpoint { .. } => self.truncate_below(floor),
-            Record::Promised { .. } | Record::Lease { .. } => {}
+            Record::Promised { .. } | Record::Lease { .. } | Record::VotesLost => {}
         }
     }
 

@@ -329,15 +329,15 @@ impl Paxos {
         }
     }
 
-    /// Steps down if this leader cannot serve: it cannot fetch the committed slots below `start`,
-    /// or it is cut off from the majority. The checks need no deadline of their own, because
-    /// heartbeats wake the leader.
+    /// Steps down if this leader cannot serve. Either it cannot fetch the slots below `start`,
+    /// its application has no state, or it is cut off from the majority. The checks need no deadline
+    /// of their own, because heartbeats wake the leader.
     fn tick_leader(&mut self, now: Time, start: Slot, fx: &mut Fx) {
         let needed = self.next_needed();
         let (last_needed, advanced_at) = self.election.last_catch_up_progress;
-        if needed != last_needed || needed >= start {
+        if (needed != last_needed || needed >= start) && !self.lacks_state() {
             self.election.last_catch_up_progress = (needed, now);
-        } else if now.since(advanced_at) > self.config.stall_timeout {
+        } else if self.lacks_state() || now.since(advanced_at) > self.config.stall_timeout {
             self.step_down(RoleChangeReason::CatchUpStalled, None, fx);
             // Wait longer than any follower, so that one of them takes over.
             self.election.postpone(now, 2, &self.config);
@@ -382,7 +382,8 @@ impl Paxos {
         if let Some(leader) = self.election.leader()
             && now >= self.election.probe_at
         {
-            let call = fx.send_immediately(leader, Probe { is_pre_vote: false });
+            let votes = self.known_votes.report(self.config.me, leader);
+            let call = fx.send_immediately(leader, Probe { is_pre_vote: false, votes });
             self.election.pending_probe = Some((call, now));
             self.election.probe_at = now.plus(self.config.heartbeat_interval);
         }
@@ -397,7 +398,10 @@ impl Paxos {
             return;
         }
         let peers = self.members.iter().filter(|node| *node != self.config.me);
-        let calls = peers.map(|node| fx.send_immediately(node, Probe { is_pre_vote: true }));
+        let calls = peers.map(|node| {
+            let votes = self.known_votes.report(self.config.me, node);
+            fx.send_immediately(node, Probe { is_pre_vote: true, votes })
+        });
         let pre_vote = self.election.pre_vote.get_or_insert_default();
         pre_vote.pending_calls.extend(calls);
         pre_vote.deadline = now.plus(self.config.probe_timeout);
@@ -420,6 +424,8 @@ impl Paxos {
             self.election.timeout_at = now.plus(self.election.jitter_millis(50, 150));
         } else if now < grants_end && !mutants::is_enabled("campaigns-during-lease") {
             self.election.timeout_at = grants_end.plus(self.election.jitter_millis(5, 100));
+        } else if self.lacks_state() {
+            self.election.postpone(now, 1, &self.config);
         } else if self.should_postpone_campaign(pre_vote.required) {
             self.election.postponements += 1;
             self.election.postpone(now, 1, &self.config);
@@ -427,6 +433,10 @@ impl Paxos {
             self.election.postponements = 0;
             self.campaign(now, fx);
         }
+    }
+
+    fn lacks_state(&self) -> bool {
+        self.is_delivery_paused && !mutants::is_enabled("leads-without-a-state")
     }
 
     fn should_postpone_campaign(&self, required: Slot) -> bool {
@@ -437,7 +447,10 @@ impl Paxos {
     }
 
     /// Replies with this node's view of the leader.
-    pub(super) fn on_probe(&mut self, now: Time, responder: Responder, fx: &mut Fx) {
+    pub(super) fn on_probe(&mut self, now: Time, responder: Responder, probe: &Probe, fx: &mut Fx) {
+        if !self.check_votes(&probe.votes, fx) {
+            return;
+        }
         let sender = responder.peer();
         // The sender's own earlier leadership must not keep it from campaigning.
         let healthy_leader = self.healthy_leader(now).filter(|ballot| Some(ballot.node) != sender);
@@ -446,6 +459,7 @@ impl Paxos {
             healthy_leader,
             committed: self.acceptor.committed,
             floor: self.acceptor.floor,
+            votes: self.known_votes.report(self.config.me, sender.unwrap_or(self.config.me)),
             is_campaigning: matches!(self.role, Role::Candidate(_))
                 && self.election.is_disk_healthy,
         };
@@ -460,6 +474,9 @@ impl Paxos {
         reply: &ProbeReply,
         fx: &mut Fx,
     ) {
+        if !self.check_votes(&reply.votes, fx) {
+            return;
+        }
         self.election.observe_ballot(reply.ballot);
         let call = origin.call();
         if self.grants.pending_save.take_if(|save| *save == call).is_some() {
@@ -572,7 +589,8 @@ impl Paxos {
         let lease_until = self.grant_lease(now, heartbeat);
         let priority = self.successor_priority(now, ballot);
         let committed = self.acceptor.committed;
-        let (is_disk_healthy, done) = (self.election.is_disk_healthy, self.instances.done());
+        let is_disk_healthy = self.election.is_disk_healthy && !self.is_backlog_full();
+        let done = self.instances.done();
         fx.reply_immediately(
             responder,
             HeartbeatReply {

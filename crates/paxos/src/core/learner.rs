@@ -127,7 +127,7 @@ impl Paxos {
     /// Records a chosen value, saves it if it is new, and delivers it.
     pub(super) fn learn(&mut self, slot: Slot, value: &Value, fx: &mut Fx) {
         self.instances.observe_slot(slot);
-        if slot < self.acceptor.floor && slot == self.next_needed() {
+        if slot < self.acceptor.floor && slot == self.next_needed() && !self.is_delivery_paused {
             // The application restarted from a snapshot that is older than the log.
             self.delivered = slot.next();
             fx.output_immediately(Output::Decided {
@@ -153,6 +153,7 @@ impl Paxos {
     /// and stops at a gap.
     pub(super) fn deliver(&mut self, newly_chosen: &[Slot], fx: &mut Fx) {
         match self.config.mode {
+            Mode::Append if self.is_delivery_paused => {}
             Mode::Append => {
                 while (self.acceptor.floor..self.acceptor.committed).contains(&self.delivered) {
                     let slot = self.delivered;
@@ -277,13 +278,14 @@ impl Paxos {
     /// Commits all slots below `upto` after the application installed a snapshot of them. The
     /// promise and later votes are kept.
     pub(super) fn on_install(&mut self, responder: Responder, upto: Slot, fx: &mut Fx) {
+        self.is_delivery_paused = false;
         if upto > self.delivered {
             self.snapshot = Some(upto);
             self.delivered = upto;
             self.truncate_log(upto, fx);
             self.catch_up.skip_delay();
-            self.deliver(&[], fx);
         }
+        self.deliver(&[], fx);
         fx.reply_immediately(responder, LocalReply::Ack);
     }
 

@@ -81,7 +81,7 @@ impl Paxos {
         self.grants.forgotten_until = now.plus(self.grants.saved_length);
         if self.lease_length() > self.grants.saved_length {
             self.save_lease_length(fx);
-            let probe = Probe { is_pre_vote: false };
+            let probe = Probe::default();
             self.grants.pending_save = Some(fx.send(self.config.me, probe.into()));
         }
     }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use protocol::{Immediate, NodeId, Responder, Time};
 use serde::{Deserialize, Serialize};
 
+use super::KnownVote;
 use crate::{Ballot, Slot, core::Value};
 
 /// A request to a node, from a peer or from the local application.
@@ -60,6 +61,10 @@ pub enum Request {
     /// may be truncated.
     #[serde(skip)]
     Compact(Slot),
+    /// Reports that the application has no state until its next `Install`, because it is loading a
+    /// snapshot. Until then the node votes, but does not deliver, fetch or lead.
+    #[serde(skip)]
+    PauseDelivery,
     /// Reports that the application has durably installed a peer's snapshot of all slots below this
     /// one.
     #[serde(skip)]
@@ -108,7 +113,7 @@ pub enum LocalReply {
     Started,
     /// The node's state.
     Status(Box<Status>),
-    /// A `Done`, `Compact`, `Install` or `Transfer` request was processed.
+    /// A `Done`, `Compact`, `PauseDelivery`, `Install` or `Transfer` request was processed.
     Ack,
 }
 impl Immediate for LocalReply {
@@ -227,6 +232,9 @@ pub enum Output {
         /// The cause of the change.
         reason: RoleChangeReason,
     },
+    /// A peer knows of a vote that this node's log lacks, so the log is an older copy. The node takes
+    /// no further part in its group, and outputs this again after each restart.
+    VotesLost,
     /// A message was ignored. For diagnostics only.
     Ignored(Ignored),
 }
@@ -248,6 +256,8 @@ pub enum RoleChangeReason {
     LeaderDiscovered,
     /// The campaign timed out, or there were too many slots to recover.
     CampaignFailed,
+    /// The node has stopped; see [`Output::VotesLost`].
+    VotesLost,
     /// A new leader could not fetch the slots committed before its election.
     CatchUpStalled,
     /// A leader had no replies from a majority for two election timeouts.
@@ -415,8 +425,8 @@ pub struct Accepted {
     pub committed: Slot,
 }
 
-/// A rejection: the acceptor has promised a higher ballot, the slot is already decided, or a lease
-/// forbids a promise.
+/// A rejection: the acceptor has promised a higher ballot, the slot is already decided, a lease
+/// forbids a promise, or the acceptor must catch up before it votes again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nack {
     /// The highest ballot promised.
@@ -460,7 +470,7 @@ pub struct HeartbeatReply {
     pub priority: Option<u8>,
     /// The end of the sender's committed prefix.
     pub committed: Slot,
-    /// Whether the sender's disk completes its syncs in time.
+    /// Whether the sender's disk completes its syncs in time, and it can take further votes.
     pub is_disk_healthy: bool,
     /// The first slot that each member still needs, as far as the sender knows.
     pub done: Vec<(NodeId, Slot)>,
@@ -470,15 +480,17 @@ impl Immediate for HeartbeatReply {
         "it reports the absence of a higher promise, and a restarted node waits out its leases";
 }
 
-/// Asks a peer whether it knows a healthy leader. Changes no state on the peer.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// Asks a peer whether it knows a healthy leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
     /// Whether this is a pre-vote rather than a follower's periodic check of its leader. The reply
     /// is the same; the flag only labels the probe in traces.
     pub is_pre_vote: bool,
+    /// The latest votes that the sender knows of. The receiver checks that it still has its own.
+    pub votes: Vec<KnownVote>,
 }
 impl Immediate for Probe {
-    const SAFE_BECAUSE: &'static str = "the request carries no state";
+    const SAFE_BECAUSE: &'static str = "it reports only votes that are already durable";
 }
 
 /// The reply to a [`Probe`].
@@ -494,9 +506,12 @@ pub struct ProbeReply {
     pub floor: Slot,
     /// Whether the sender is a candidate with a healthy disk.
     pub is_campaigning: bool,
+    /// The latest votes that the sender knows of. The receiver checks that it still has its own.
+    pub votes: Vec<KnownVote>,
 }
 impl Immediate for ProbeReply {
-    const SAFE_BECAUSE: &'static str = "it only affects when elections start, not their safety";
+    const SAFE_BECAUSE: &'static str =
+        "its votes are already durable, and the rest only affects when elections start";
 }
 
 /// Requests one page of chosen values.
@@ -601,6 +616,8 @@ pub enum Record {
         /// The longest time that a grant lasts. After a restart, the node promises nothing this long.
         length: Duration,
     },
+    /// This log is an older copy and must not be used to vote; see [`Output::VotesLost`].
+    VotesLost,
 }
 
 /// The maximum size of an encoded record, in bytes.

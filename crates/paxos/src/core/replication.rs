@@ -307,6 +307,7 @@ impl Paxos {
         accepted: &Accepted,
         fx: &mut Fx,
     ) {
+        self.known_votes.on_accepted(origin.from(), accepted);
         let Role::Leader(leader) = &mut self.role else {
             return self.ignore(Ignored::StaleBallot, fx);
         };
@@ -507,7 +508,7 @@ impl Paxos {
 
     /// Returns when `tick_catch_up` must run next.
     pub(super) fn fetch_deadline(&self) -> Option<Time> {
-        if self.catch_up.in_flight.is_some() {
+        if self.catch_up.in_flight.is_some() || self.is_delivery_paused {
             return None;
         }
         match (self.first_missing(), self.catch_up.is_gap_noticed) {

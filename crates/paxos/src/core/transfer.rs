@@ -7,7 +7,7 @@
 
 use protocol::{NodeId, Responder, Time, mutants};
 
-use super::{Fx, HeartbeatReply, LocalReply, Paxos, RoleChangeReason, TimeoutNow};
+use super::{Fx, HeartbeatReply, LocalReply, Paxos, Probe, RoleChangeReason, TimeoutNow};
 use crate::{Ballot, RequestError};
 
 /// The leader stops proposing once its successor lacks at most this many committed slots.
@@ -95,6 +95,7 @@ impl Paxos {
     pub(super) fn successor_priority(&self, now: Time, ballot: Ballot) -> Option<u8> {
         let can_take_over = self.healthy_leader(now) == Some(ballot)
             && self.election.is_disk_healthy
+            && !self.is_delivery_paused
             && self.next_needed() >= self.acceptor.floor
             && now >= self.grants.end(Some(ballot));
         let priority = if now < self.priorities_ignored_until { 0 } else { self.config.priority };
@@ -115,6 +116,6 @@ impl Paxos {
             self.election.released = Some(ballot);
             self.campaign(now, fx);
         }
-        self.on_probe(now, responder, fx);
+        self.on_probe(now, responder, &Probe::default(), fx);
     }
 }

@@ -35,11 +35,13 @@ fn records_match_golden_bytes() {
         Record::Checkpoint { promised: ballot, floor: Slot(4), committed },
         Record::Checkpoint { promised: Ballot::NONE, floor: Slot(4), committed },
         Record::Lease { length: Duration::from_millis(500) },
+        Record::VotesLost,
     ];
     let variants = sim::variants!(Record:
         "promised" => Record::Promised { .. },
         "accepted" => Record::Accepted { .. },
         "learned" => Record::Learned { .. },
+        "votes lost" => Record::VotesLost,
         "checkpoint" => Record::Checkpoint { .. },
         "lease" => Record::Lease { .. },
     );
@@ -59,6 +61,7 @@ fn peer_messages_match_golden_bytes() {
     let (ballot, slot, value) = (ballot(), Slot(70_000), data());
     let watermark = Watermark { start: Slot(1), end: Slot(3), ranges: vec![(Slot(5), Slot(7))] };
     let done = vec![(NodeId(1), Slot(2))];
+    let votes = vec![paxos::core::KnownVote { voter: NodeId(1), ballot, slot }];
     golden.section("requests");
     let accept =
         Accept { ballot, slot, value: data(), watermark: watermark.clone(), in_flight_kib: 0 };
@@ -72,7 +75,7 @@ fn peer_messages_match_golden_bytes() {
             sent_at: Some(Time(8)),
             done,
         }),
-        Request::Probe(Probe { is_pre_vote: true }),
+        Request::Probe(Probe { is_pre_vote: true, votes }),
         Request::Fetch(Fetch { from: slot, failures: 0 }),
         Request::Forward(Forward { slot, value: value.clone() }),
         Request::TimeoutNow(TimeoutNow { ballot }),
@@ -88,7 +91,7 @@ fn peer_messages_match_golden_bytes() {
         "local" => Request::Append(_) | Request::Propose(_) | Request::ReadBarrier
             | Request::ReadIndex(_) | Request::Start(..) | Request::Done(_)
             | Request::Compact(_) | Request::Install(_) | Request::Status
-            | Request::Transfer(_),
+            | Request::Transfer(_) | Request::PauseDelivery,
     );
     // The slice leaves out "local", the last name: those variants have no encoding.
     golden.add_messages(&requests, (name_of, &names[..requests.len()]));
@@ -101,6 +104,7 @@ fn add_replies(golden: &mut Golden) {
     let (ballot, slot, committed, value) = (ballot(), Slot(70_000), Slot(5), data());
     let done = vec![(NodeId(1), Slot(2))];
     golden.section("replies");
+    let votes = vec![paxos::core::KnownVote { voter: NodeId(1), ballot, slot }];
     let vote = AcceptedValue { slot, ballot, value: value.clone(), is_chosen: true };
     let (healthy_leader, floor, is_campaigning) = (Some(ballot), committed, true);
     let replies = [
@@ -116,7 +120,14 @@ fn add_replies(golden: &mut Golden) {
             is_disk_healthy: true,
             done,
         }),
-        Reply::ProbeReply(ProbeReply { ballot, healthy_leader, committed, floor, is_campaigning }),
+        Reply::ProbeReply(ProbeReply {
+            ballot,
+            healthy_leader,
+            committed,
+            floor,
+            is_campaigning,
+            votes,
+        }),
         Reply::FetchReply(FetchReply {
             chosen: vec![(slot, value.clone())],
             committed,

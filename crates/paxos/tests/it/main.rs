@@ -9,6 +9,7 @@ mod model_check;
 mod node;
 mod random_runs;
 mod replica;
+mod restored_copies;
 mod scenarios;
 mod scripts;
 #[cfg(feature = "net")]
@@ -45,6 +46,14 @@ sim::mutants! {
     "replica::flow_control::leader_waits_for_its_own_disk" => [leader_outruns_its_disk],
     "replica::flow_control::rejected_heartbeats_do_not_pile_up_behind_a_stalled_disk"
         => [nacks_pile_up],
+    "replica::flow_control::node_that_cannot_deliver_stops_voting" => [backlog_grows_without_bound],
+    "replica::catch_up::node_does_not_lead_while_it_loads_a_snapshot" => [leads_without_a_state],
+    "replica::lost_votes::node_that_lacks_its_vote_stops_for_good" => [restart_hides_lost_votes],
+    "replica::lost_votes::vote_that_was_truncated_or_replaced_is_not_lost"
+        => [replaced_vote_counts_as_lost],
+    "replica::lost_votes::leader_reports_a_vote_until_the_voter_has_checked_a_later_one"
+        => [new_vote_hides_lost_votes],
+    "restored_copies::restored_node_stops_and_its_group_continues" => [ignores_lost_votes],
     "replica::instances::waiting_forwards_are_bounded" => [forwards_pile_up],
     "replica::leases::follower_promises_nothing_until_its_grant_ends" => [promises_during_lease],
     "replica::leases::follower_does_not_campaign_until_its_grant_ends" => [campaigns_during_lease],

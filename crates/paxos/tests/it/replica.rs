@@ -10,6 +10,7 @@ mod leader_recovery;
 mod leases;
 mod limits;
 mod liveness;
+mod lost_votes;
 mod reads;
 mod rules;
 mod transfers;

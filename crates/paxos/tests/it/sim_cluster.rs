@@ -53,6 +53,8 @@ pub struct SimCluster {
     pub successful_fetches: u64,
     /// The number of reads that a lease confirmed, by node and incarnation.
     pub lease_reads: BTreeMap<(NodeId, u64), u64>,
+    /// A node that was restored from an older copy of its log, until it reports its lost votes.
+    pub restored: Option<NodeId>,
     violation: Option<String>,
     /// Decisions of the current step, checked once the checker has seen the step's durable records.
     unchecked_decisions: Vec<(NodeId, Slot, Value)>,
@@ -89,6 +91,7 @@ impl SimCluster {
             nacks_with_value: 0,
             successful_fetches: 0,
             lease_reads: BTreeMap::new(),
+            restored: None,
             violation: None,
             unchecked_decisions: Vec::new(),
             incarnations: BTreeMap::new(),
@@ -142,6 +145,10 @@ impl SystemUnderTest for SimCluster {
                 }
                 self.role_changes.push((node, reason));
                 self.elections += u64::from(reason == RoleChangeReason::Elected);
+            }
+            Output::VotesLost if self.restored == Some(node) => self.restored = None,
+            Output::VotesLost => {
+                self.violation.get_or_insert(format!("{node} reports lost votes"));
             }
             Output::Ignored(paxos::core::Ignored::Contradiction) => {
                 self.violation.get_or_insert(format!("{node} received a contradicting value"));

@@ -3,19 +3,18 @@
 //! Chunks go straight to a file. A failed call pauses the download until the consensus core repeats
 //! `NeedSnapshot`. Snapshots with the same index are identical, so the download can resume at any
 //! peer. Once the file is verified and durable, the old state is freed, and only then is the new one
-//! decoded. In between, the replica votes and forwards requests, but applies and evaluates nothing.
+//! decoded. In between, the replica votes and forwards requests, but does not apply, evaluate or lead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use paxos::core::Value;
 use protocol::{CallId, Effects, NodeId, Responder, Time, mutants};
 
 use super::{Application, ReplicaCore};
 use crate::{
-    consensus::{Consensus, Index, RequestError},
+    consensus::{Consensus, Index},
     message::{ChunkRequest, MAX_CHUNK_BYTES, Output, Request, SnapshotChunk},
     snapshot::{Job, RestoredState},
 };
@@ -39,8 +38,6 @@ pub(super) struct Downloader {
     unwritten: usize,
     /// For each peer, the snapshot to avoid and until when.
     rejected: BTreeMap<NodeId, (Index, Time)>,
-    /// Set while a snapshot is being decoded: the entries that were committed in the meantime.
-    pub(super) backlog: Option<Vec<(Index, Value)>>,
 }
 
 #[derive(Debug, Default)]
@@ -69,17 +66,19 @@ enum Phase {
     #[default]
     Running,
     Paused,
-    /// All chunks are written, and the snapshot worker is verifying or decoding them.
-    Restoring,
+    /// All chunks are written, and the snapshot worker is verifying them.
+    Verifying,
+    /// The snapshot worker is decoding the file, and the replica has no state.
+    Decoding,
 }
 
 impl Downloader {
     pub(super) fn is_decoding(&self) -> bool {
-        self.backlog.is_some()
+        matches!(self.download, Some(Download { phase: Phase::Decoding, .. }))
     }
 
     pub(super) fn is_restoring(&self) -> bool {
-        self.download.as_ref().is_some_and(|download| download.phase == Phase::Restoring)
+        matches!(self.download, Some(Download { phase: Phase::Verifying | Phase::Decoding, .. }))
     }
 
     /// Returns whether the failed call was a chunk request. If so, pauses the download.
@@ -149,7 +148,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             download.calls.insert(call, (offset, now));
         }
         if download.calls.is_empty() && unwritten == 0 {
-            download.phase = Phase::Restoring;
+            download.phase = Phase::Verifying;
             let keep = self.snapshots.intact();
             fx.output_immediately(Output::Job(Job::Verify { upto, keep }));
         }
@@ -249,9 +248,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             self.snapshots.on_durable(upto, size);
             return self.request_consensus(now, responder, paxos::core::Request::Compact(upto), fx);
         }
-        self.downloader.backlog = Some(Vec::new());
+        self.downloader.download =
+            Some(Download { upto, phase: Phase::Decoding, ..Download::default() });
         fx.output_immediately(Output::Job(Job::Decode(upto, self.application.take_machine())));
-        fx.reply_immediately(responder, RequestError::Busy);
+        self.request_consensus(now, responder, paxos::core::Request::PauseDelivery, fx);
     }
 
     /// Installs a decoded state, and applies the later entries that are already committed.
@@ -271,19 +271,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.recent_hashes.clear();
         self.space.on_snapshot_installed();
         fx.output_immediately(Output::SnapshotInstalled(upto));
-        let backlog = self.downloader.backlog.take().expect("a snapshot was being decoded");
-        let has_caught_up = backlog.last().is_some_and(|(index, _)| index.0 + 1 >= upto.0);
-        for (index, value) in backlog.into_iter().filter(|(index, _)| *index >= upto) {
-            self.apply(index, value, Vec::new(), fx);
-        }
         // A leader's scheduler must be running before `Install` releases entries and reads.
         self.application.tick(now);
         self.check_leadership(fx);
-        let request = if has_caught_up {
-            paxos::core::Request::Compact
-        } else {
-            paxos::core::Request::Install
-        };
-        self.request_consensus(now, responder, request(upto), fx);
+        self.request_consensus(now, responder, paxos::core::Request::Install(upto), fx);
     }
 }

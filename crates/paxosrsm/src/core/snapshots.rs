@@ -142,7 +142,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// Handles a report of the snapshot worker.
     ///
     /// The worker ignores the reply, but tests inspect it. If the reported snapshot truncates the
-    /// log, the consensus core replies. For any other snapshot, the reply is `Busy`.
+    /// log or is to be decoded, the consensus core replies. Otherwise the reply is `Busy`.
     pub(super) fn on_job_done(
         &mut self,
         now: Time,

@@ -53,6 +53,16 @@ impl Follower {
     /// Makes the replica send a `Fetch`, and answers as a peer whose log holds the slots
     /// `floor..end`.
     fn answer_fetch(&mut self, floor: Index, end: Index) {
+        let (peer, call, reply) = self.await_fetch(floor, end);
+        self.reply(peer, call, reply);
+    }
+
+    /// Like `answer_fetch`, but returns the answer instead of delivering it.
+    fn await_fetch(
+        &mut self,
+        floor: Index,
+        end: Index,
+    ) -> (NodeId, CallId, Reply<paxos::core::Reply>) {
         let watermark = Watermark { end, ..Watermark::default() };
         let ballot = Ballot { round: 1, node: LEADER };
         let heartbeat = Heartbeat { ballot, watermark, ..Heartbeat::default() };
@@ -65,7 +75,7 @@ impl Follower {
         let value = Value::Data(paxos::core::batch::pack([Bytes::from("a")].iter()));
         let chosen = (floor.0..end.0).map(|slot| (Index(slot), value.clone())).collect();
         let reply = FetchReply { chosen, committed: end, floor, snapshot: Some(floor) };
-        self.reply(peer, call, Reply::Consensus(reply.into()));
+        (peer, call, Reply::Consensus(reply.into()))
     }
 
     fn offer_snapshot(&mut self) {
@@ -244,8 +254,11 @@ fn old_state_is_given_up_before_decoding() {
 fn entries_committed_during_decoding_are_applied_once() {
     for (end, later_entries) in [(9, 0), (10, 0), (13, 3)] {
         let mut node = Follower::new();
-        node.start_decoding();
-        node.answer_fetch(Index(0), Index(end));
+        node.offer_snapshot();
+        while node.round_trip() > 0 {}
+        let (peer, call, page) = node.await_fetch(Index(0), Index(end));
+        node.report(JobResult::Verified(UPTO, TOTAL));
+        node.reply(peer, call, page);
         node.finish_decoding();
         assert_eq!(node.0.core().machine().unwrap().0.len() as u64, later_entries);
         assert_eq!((node.0.core().applied().0, node.floor()), (UPTO.0 + later_entries, UPTO.0));

@@ -47,6 +47,37 @@ fn empty_disk_does_not_take_up_an_id_that_has_voted() {
 }
 
 #[test]
+fn older_copy_of_a_directory_is_stopped() {
+    let (mut store, [n1, n2, n3]) = (TestCluster::kv(), NODES);
+    store.run_ok("put x 0");
+    store.wait_for_status("3 of 3 nodes up");
+    store.kill(n2).unwrap();
+    let (dir, copy) = (store.data_dir(n2), store.dir.path().join("copy"));
+    fs::create_dir(&copy).unwrap();
+    for file in fs::read_dir(&dir).unwrap().flatten() {
+        fs::copy(file.path(), copy.join(file.file_name())).unwrap();
+    }
+    store.start(n2).unwrap();
+    store.kill(n3).unwrap();
+    store.run_ok("append x 1");
+    // Node 2 has voted for that write. Either node 1 leads and has received the vote, or node 3
+    // learns of it from its first probe.
+    store.start(n3).unwrap();
+    store.wait_for_status("3 of 3 nodes up");
+    store.kill(n2).unwrap();
+    fs::remove_dir_all(&dir).and_then(|()| fs::rename(&copy, &dir)).unwrap();
+    store.start(n2).unwrap();
+    assert_refused(&mut store, n2, "is an older copy");
+    assert_eq!(store.run_ok("get x"), "01");
+
+    // The copy stays refused when no peer remembers its votes.
+    store.kill(n1).unwrap();
+    store.kill(n3).unwrap();
+    store.start(n2).unwrap();
+    assert_refused(&mut store, n2, "is an older copy");
+}
+
+#[test]
 fn shardmaster_group_and_lock_service_refuse_empty_disks() {
     let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1, 2]]));
     store.run_ok(&format!("cluster join --wait --group 1 --peers {}", store.members(Gid(1))));

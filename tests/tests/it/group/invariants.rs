@@ -175,8 +175,7 @@ impl ReplicaChecker {
                 applied.0, observed.applied.0, observed.reported.0
             ));
         }
-        // Entries that are delivered while a snapshot is being decoded are applied afterward.
-        if delivered.0 != applied.0 && core.machine().is_some() {
+        if delivered.0 != applied.0 {
             return Err(format!(
                 "apply order: {node} applied up to {}, but Paxos delivered up to {delivered}",
                 applied.0

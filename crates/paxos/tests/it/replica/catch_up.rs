@@ -101,3 +101,16 @@ fn state_older_than_the_log_is_replaced_by_a_peers_snapshot() {
     node.call(None, Request::Install(Slot(5)));
     assert_eq!(node.decided(), [5]);
 }
+
+#[test]
+fn node_does_not_lead_while_it_loads_a_snapshot() {
+    let mut node = Harness::new(Mode::Append);
+    node.become_leader(Vec::new());
+    node.call(None, Request::PauseDelivery);
+    node.run_millis(80);
+    assert!(!node.core().is_leader());
+    node.wake(Duration::from_millis(800));
+    (0..5).for_each(|_| assert_eq!(node.pre_vote(&ProbeReply::default()), None));
+    node.call(None, Request::Install(Slot(5)));
+    node.campaign();
+}

@@ -166,11 +166,9 @@ fn leader_with_stalled_proposal_reports_itself_unhealthy() {
             );
         }
         let healthy_leader = is_healthy.then_some(ballot);
-        let reply = ProbeReply { ballot, healthy_leader, ..ProbeReply::default() };
-        assert_eq!(
-            node.call(Some(N2), paxos::core::Probe { is_pre_vote: false }.into()),
-            Some(reply.into())
-        );
+        let votes = vec![paxos::core::KnownVote { voter: N1, ballot, slot: Slot(0) }];
+        let reply = ProbeReply { ballot, healthy_leader, votes, ..ProbeReply::default() };
+        assert_eq!(node.call(Some(N2), paxos::core::Probe::default().into()), Some(reply.into()));
     }
 }
 

@@ -74,3 +74,25 @@ fn rejected_heartbeats_do_not_pile_up_behind_a_stalled_disk() {
     assert_eq!(node.driver.raw_node.held_count(), held, "no further reply waits for the disk");
     assert_eq!(reply, Some(HeartbeatReply::default().into()), "the reply confirms no read");
 }
+
+/// The node lacks slot 0, and no snapshot arrives.
+#[test]
+fn node_that_cannot_deliver_stops_voting() {
+    let (ballot, value) = (ballot(1, N2), Value::Data(Bytes::from(vec![0; 1 << 20])));
+    let votes = |node: &mut Harness, slot, committed| {
+        let watermark = Watermark { end: Slot(committed), ..Watermark::default() };
+        let accept =
+            Accept { ballot, slot: Slot(slot), value: value.clone(), watermark, in_flight_kib: 0 };
+        matches!(node.call(Some(N2), accept.into()), Some(Reply::Accepted(_)))
+    };
+    let mut node = Harness::new(Mode::Append);
+    assert_eq!((1..600).filter(|slot| votes(&mut node, *slot, *slot)).count(), 512);
+    let reply = node.call(Some(N2), heartbeat(ballot, 600));
+    assert!(matches!(reply, Some(Reply::HeartbeatReply(reply)) if !reply.is_disk_healthy));
+
+    let mut node = Harness::recover(config(Mode::Append), node.driver.records);
+    assert!(!votes(&mut node, 600, 600), "the backlog survives a restart");
+    assert!(votes(&mut node, 601, 0), "the leader has yet to commit slot 0");
+    node.call(None, Request::Install(Slot(1)));
+    assert!(votes(&mut node, 600, 600));
+}

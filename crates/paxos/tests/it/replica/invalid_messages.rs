@@ -68,6 +68,7 @@ fn replies(number: u64) -> Vec<Reply> {
             committed,
             floor: committed,
             is_campaigning: true,
+            votes: vec![paxos::core::KnownVote { voter: N3, ballot, slot }],
         }
         .into(),
         FetchReply {

@@ -1,0 +1,44 @@
+//! Seeded simulations in which a node restarts from an older copy of its log. In all other
+//! simulations, a node that reports lost votes is a violation.
+
+use std::time::Duration;
+
+use paxos::Mode;
+use protocol::Rng;
+use sim::{Fault, FaultPlan, World};
+
+use crate::sim_cluster::{SimCluster, check_logs};
+
+fn run_millis(world: &mut World<SimCluster>, millis: u64) {
+    let end = world.now().plus(Duration::from_millis(millis));
+    world.run_until(end).expect("every invariant holds");
+}
+
+/// The restored node may be the leader, and a second node may restart at the same time.
+#[test]
+fn restored_node_stops_and_its_group_continues() {
+    sim::seeds(20, |seed| {
+        let (mut rng, count) = (Rng::new(seed), [3, 5][seed as usize % 2]);
+        let mut cluster = SimCluster::new(count, Mode::Append);
+        (cluster.remaining_commands, cluster.mean_interval) = (1000, Duration::from_millis(20));
+        let [restored, other] = [(); 2].map(|()| cluster.nodes[rng.below(count.into()) as usize]);
+        let mut world = cluster.into_world(FaultPlan::fault_free(seed, Duration::from_secs(60)));
+        world.start();
+        run_millis(&mut world, rng.below(1000));
+        let copy = world.view().durable(restored).to_vec();
+        run_millis(&mut world, 2000);
+        world.replace_log(restored, copy);
+        world.system.restored = Some(restored);
+        world.inject(&Fault::Crash(other));
+        for node in [other, restored] {
+            run_millis(&mut world, rng.below(2) * rng.below(1000));
+            world.inject(&Fault::Restart(node));
+        }
+        run_millis(&mut world, 500);
+        assert_eq!(world.system.restored, None, "the restored node still runs");
+        let acknowledged = world.system.acknowledged.len();
+        run_millis(&mut world, 3000);
+        assert!(world.system.acknowledged.len() > acknowledged, "the group has stopped");
+        check_logs(&world);
+    });
+}
