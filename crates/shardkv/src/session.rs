@@ -4,7 +4,10 @@
 //! the client's lowest unfinished sequence number, `first_incomplete`. Requests below it are
 //! *closed*: their records are discarded, and late duplicates are refused.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use paxosrsm::{ClientId, SeqNum};
 use protocol::mutants;
@@ -121,7 +124,8 @@ impl Session {
 /// The sessions of all clients of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sessions {
-    clients: BTreeMap<ClientId, Session>,
+    /// A snapshot shares each session until that session changes.
+    clients: BTreeMap<ClientId, Arc<Session>>,
     kept_reads: KeptReads,
 }
 
@@ -163,7 +167,7 @@ impl Sessions {
     /// Raises the client's `first_incomplete` and discards the records below it. Prepared
     /// transactions are kept until they are decided.
     pub fn close_below(&mut self, client: ClientId, first_incomplete: SeqNum) {
-        let session = self.clients.entry(client).or_default();
+        let session = Arc::make_mut(self.clients.entry(client).or_default());
         if first_incomplete > session.first_incomplete {
             session.first_incomplete = first_incomplete;
             let closed = session.records.extract_if(.., |(seq, record)| {
@@ -175,7 +179,7 @@ impl Sessions {
 
     /// Inserts or replaces the record of a request.
     pub fn set(&mut self, id: TxnId, mut record: RequestRecord) {
-        let session = self.clients.entry(id.client).or_default();
+        let session = Arc::make_mut(self.clients.entry(id.client).or_default());
         // The outcome of a request that the client has already closed is not needed.
         if id.seq < session.first_incomplete && record != RequestRecord::Prepared {
             return self.remove(id);
@@ -208,7 +212,7 @@ impl Sessions {
             }
             let session = self.clients.get_mut(&id.client).expect("an indexed session exists");
             let index = session.find(id.seq).expect("an indexed record exists");
-            let record = &mut session.records[index].1;
+            let record = &mut Arc::make_mut(session).records[index].1;
             self.kept_reads.remove(id, record);
             if let RequestRecord::Finished { outcome: RequestOutcome::Committed(results), .. } =
                 record
@@ -224,7 +228,7 @@ impl Sessions {
         if let Some(session) = self.clients.get_mut(&id.client)
             && let Ok(index) = session.find(id.seq)
         {
-            self.kept_reads.remove(id, &session.records.remove(index).1);
+            self.kept_reads.remove(id, &Arc::make_mut(session).records.remove(index).1);
         }
     }
 
@@ -233,6 +237,7 @@ impl Sessions {
     pub fn expire(&mut self, expired: ExpiredClients) {
         let mut emptied = Vec::new();
         for (client, session) in self.clients.range_mut(..expired.below) {
+            let session = Arc::make_mut(session);
             let discarded = session.records.extract_if(.., |(_, record)| match record {
                 RequestRecord::Prepared => false,
                 RequestRecord::Finished { participants, .. } => {
@@ -252,7 +257,9 @@ impl Sessions {
     /// Returns the sessions of the clients with ids above `after`, in order.
     pub fn iter_after(&self, after: ClientId) -> impl Iterator<Item = (ClientId, &Session)> {
         use std::ops::Bound::{Excluded, Unbounded};
-        self.clients.range((Excluded(after), Unbounded)).map(|(client, session)| (*client, session))
+        self.clients
+            .range((Excluded(after), Unbounded))
+            .map(|(client, session)| (*client, &**session))
     }
 
     /// Adds session state copied from the shard's old owner.
@@ -262,7 +269,7 @@ impl Sessions {
         first_incomplete: SeqNum,
         record: Option<(SeqNum, RequestRecord)>,
     ) {
-        let session = self.clients.entry(client).or_default();
+        let session = Arc::make_mut(self.clients.entry(client).or_default());
         session.first_incomplete = session.first_incomplete.max(first_incomplete);
         if let Some((seq, record)) = record
             && let Err(index) = session.find(seq)

@@ -1,4 +1,4 @@
-//! The memory use of sessions and replicas. Each test runs in its own process.
+//! The memory use of sessions and replicas. Each test of resident memory runs in its own process.
 #![cfg(target_os = "linux")]
 
 use bytes::Bytes;
@@ -66,4 +66,21 @@ async fn replicas_need_at_most_twice_their_data() {
         resident_bytes() <= bound
     })
     .await;
+}
+
+/// The replica waits while a snapshot is captured, but not while it is serialized.
+#[test]
+fn timing_snapshot_does_not_copy_keys() {
+    let mut store = Store::default();
+    for key in 0..20_000 {
+        store.apply(Command::Put(b(&key.to_string()), b("v")));
+    }
+    let times = [(); 3].map(|()| {
+        let started = std::time::Instant::now();
+        let snapshot = store.snapshot();
+        let captured = started.elapsed();
+        assert!(snapshot.into_bytes().len() > store.len());
+        (captured, started.elapsed())
+    });
+    assert!(times.iter().any(|(captured, total)| *captured * 20 < *total), "{times:?}");
 }

@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
+    sync::Arc,
     time::Duration,
 };
 
@@ -89,7 +90,8 @@ pub struct State {
     last_session: u64,
     /// The number of acquire requests so far, which orders the queues under `Policy::Detect`.
     pub(super) arrivals: u64,
-    pub(super) owners: BTreeMap<Owner, Box<OwnerState>>,
+    /// A snapshot shares each owner's state until that state changes.
+    pub(super) owners: BTreeMap<Owner, Arc<OwnerState>>,
     /// Derived from `owners`.
     #[serde(skip)]
     pub(super) locks: LockIndex,
@@ -202,7 +204,7 @@ impl State {
     }
 
     pub(super) fn owner_mut(&mut self, owner: Owner) -> &mut OwnerState {
-        self.owners.get_mut(&owner).expect("the caller has looked the owner up")
+        Arc::make_mut(self.owners.get_mut(&owner).expect("the caller has looked the owner up"))
     }
 
     fn open(&mut self, options: OwnerOptions) -> Result<Reply, Refusal> {
@@ -227,7 +229,7 @@ impl State {
             return Err(Refusal::TableFull(TableLimit::Owners));
         }
         self.owners.entry(owner).or_insert_with(|| {
-            Box::new(OwnerState {
+            Arc::new(OwnerState {
                 start_ts,
                 options,
                 phase: Phase::Active,

@@ -193,3 +193,25 @@ fn timing_long_queue_is_not_scanned_by_each_waiter() {
         assert_eq!(table.deadline(), Some(Time::ZERO.plus(MAX_DURATION)), "no search is postponed");
     }
 }
+
+/// The replica waits while a snapshot is captured, but not while it is serialized.
+#[test]
+fn timing_snapshot_does_not_copy_locks() {
+    use lockmgr::{message::Entry, state_machine::LockStateMachine};
+    use paxosrsm::StateMachine;
+
+    let mut machine = LockStateMachine::default();
+    let specs = numbered_specs(MAX_LOCKS_PER_REQUEST, 1, Mode::S);
+    for session in 1..=16 {
+        machine.apply(Entry::Client(OPEN));
+        machine.apply(Entry::Client(acquire(session, 1, specs.clone())));
+    }
+    let times = [(); 3].map(|()| {
+        let started = Instant::now();
+        let snapshot = machine.snapshot();
+        let captured = started.elapsed();
+        assert!(snapshot.into_bytes().len() > 16 * MAX_LOCKS_PER_REQUEST);
+        (captured, started.elapsed())
+    });
+    assert!(times.iter().any(|(captured, total)| *captured * 50 < *total), "{times:?}");
+}

@@ -150,3 +150,15 @@ fn snapshot_of_any_size_passes_through_a_pipe() {
     assert_eq!(read.unwrap(), (header, len));
     writer.join().unwrap().unwrap();
 }
+
+#[test]
+fn snapshot_reaches_the_disk_while_it_is_serialized() {
+    let disk = SimDisk::new();
+    let payload = Box::new(|output: &mut dyn io::Write| {
+        (0..256).try_for_each(|_| output.write_all(&[7; 1024]))?;
+        let written = disk.open(&disk.list()?[0], false)?.size()?;
+        assert!(written >= 128 << 10, "only {written} bytes have left memory");
+        Ok(())
+    });
+    store(&disk).save(&SnapshotId { stream: STREAM, index: 1 }, payload).unwrap();
+}
