@@ -3,14 +3,18 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 use crate::OpenError;
 
 /// Name of the file that the owning process locks. [`Disk::list`] omits it.
 pub const LOCK_FILE: &str = "lock";
+
+/// Bytes that [`RealDisk`] frees at once when it removes a file gradually.
+const REMOVAL_STEP_BYTES: u64 = 8 << 20;
 
 /// A flat directory of files.
 pub trait Disk: Send + Sync {
@@ -32,6 +36,12 @@ pub trait Disk: Send + Sync {
 
     /// Removes the file's directory entry.
     fn remove(&self, name: &str) -> io::Result<()>;
+
+    /// Removes a large file without delaying the syncs of other files. A crash may leave the first
+    /// part of the file.
+    fn remove_gradually(&self, name: &str) -> io::Result<()> {
+        self.remove(name)
+    }
 
     /// Makes all earlier creations, renames and removals durable.
     ///
@@ -191,6 +201,24 @@ fn parents_to_sync(dir: &Path) -> Vec<&Path> {
     parents
 }
 
+/// Frees most of a file in steps, and leaves the disk idle for half of the time. On ext4 with
+/// `discard`, freeing 800 MiB at once blocks all syncs for up to half a second.
+fn shrink(path: &Path) -> io::Result<()> {
+    let metadata = fs::symlink_metadata(path)?;
+    // Another link to the file may be a backup.
+    if metadata.nlink() > 1 {
+        return Ok(());
+    }
+    let file = OpenOptions::new().write(true).open(path)?;
+    for step in (1..metadata.len().div_ceil(REMOVAL_STEP_BYTES)).rev() {
+        let started = Instant::now();
+        file.set_len(step * REMOVAL_STEP_BYTES)?;
+        file.sync_data()?;
+        std::thread::sleep(started.elapsed());
+    }
+    Ok(())
+}
+
 impl Drop for RealDisk {
     fn drop(&mut self) {
         // Closing the file is not enough. A child process that another thread is starting shares
@@ -243,6 +271,13 @@ impl Disk for RealDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         self.check_writable()?;
         fs::remove_file(self.dir.join(name))
+    }
+
+    fn remove_gradually(&self, name: &str) -> io::Result<()> {
+        self.check_writable()?;
+        // If this fails, the removal frees the rest at once.
+        let _ = shrink(&self.dir.join(name));
+        self.remove(name)
     }
 
     fn sync_dir(&self) -> io::Result<()> {

@@ -145,6 +145,8 @@ impl SegmentPool {
             let segment = FreeSegment { number: self.allocate_number(), len, file };
             self.submit(Job::Recycle { old_number, segment });
         } else {
+            // The last close frees the blocks, which must not happen on the writer thread.
+            drop(file);
             self.remove(segment_name(old_number));
         }
     }

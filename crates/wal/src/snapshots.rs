@@ -306,7 +306,7 @@ impl SnapshotStore {
 
     /// Removes the unfinished file of `snapshot`, if there is one.
     pub fn discard(&self, snapshot: &SnapshotId) -> io::Result<()> {
-        match self.disk.remove(&snapshot.unfinished_name()) {
+        match self.disk.remove_gradually(&snapshot.unfinished_name()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
         }
@@ -399,8 +399,11 @@ impl SnapshotStore {
     /// After an error, only some of them may have been removed.
     pub fn retain(&self, stream: StreamId, keep: &dyn Fn(u64) -> bool) -> io::Result<()> {
         for snapshot in self.list(stream)?.iter().filter(|snapshot| !keep(snapshot.index)) {
-            self.disk.remove(&snapshot.file_name())?;
+            // A file that is partly removed must not look like a corrupt snapshot.
+            self.disk.rename(&snapshot.file_name(), &snapshot.unfinished_name())?;
+            self.disk.sync_dir()?;
+            self.discard(snapshot)?;
         }
-        self.disk.sync_dir()
+        Ok(())
     }
 }

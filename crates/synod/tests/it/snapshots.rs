@@ -2,12 +2,14 @@
 
 use std::{
     fs,
+    ops::Range,
     os::unix::fs::FileExt,
     path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
+    thread::JoinHandle,
     time::{Duration, Instant},
 };
 
@@ -183,6 +185,32 @@ fn memory_mb(store: &TestCluster, node: NodeId, field: &str) -> u64 {
     value.unwrap().parse::<u64>().unwrap() / 1000
 }
 
+/// Repeats `operation` on a thread until `is_done`. Returns the calls that took more than 10 ms.
+fn record_slow_calls(
+    is_done: &Arc<AtomicBool>,
+    mut operation: impl FnMut() + Send + 'static,
+) -> JoinHandle<Vec<Range<Instant>>> {
+    let is_done = Arc::clone(is_done);
+    std::thread::spawn(move || {
+        let calls = std::iter::from_fn(|| {
+            let start = Instant::now();
+            (!is_done.load(Relaxed)).then(&mut operation).map(|()| start..Instant::now())
+        });
+        calls.filter(|call| call.end - call.start > Duration::from_millis(10)).collect()
+    })
+}
+
+/// Returns the duration of the slowest call, not counting its overlap with `stalls`.
+fn slowest_call(calls: &[Range<Instant>], stalls: &[Range<Instant>]) -> Duration {
+    let durations = calls.iter().map(|call| {
+        let overlaps = stalls.iter().map(|stall| {
+            stall.end.min(call.end).saturating_duration_since(stall.start.max(call.start))
+        });
+        call.end - call.start - overlaps.sum::<Duration>()
+    });
+    durations.max().unwrap_or_default()
+}
+
 /// Simulations cannot see pauses, because their time stands still while a replica computes.
 #[test]
 #[ignore = "needs an optimized build, an idle machine, 8 GB of memory and 10 GB of disk"]
@@ -200,17 +228,15 @@ fn large_store_takes_and_installs_snapshots_without_pause() {
 
     let is_done = Arc::new(AtomicBool::new(false));
     let writers = [1, 2, 3, 4].map(|seed| {
-        let (mut writer, is_done) = (Operator::new(&store), Arc::clone(&is_done));
+        let (mut writer, mut rng) = (Operator::new(&store), protocol::Rng::new(seed));
         writer.put([0], &VALUE);
-        std::thread::spawn(move || {
-            let (mut rng, mut slowest) = (protocol::Rng::new(seed), Duration::ZERO);
-            while !is_done.load(Relaxed) {
-                let start = Instant::now();
-                writer.put([rng.below(KEYS)], &VALUE);
-                slowest = slowest.max(start.elapsed());
-            }
-            slowest
-        })
+        record_slow_calls(&is_done, move || writer.put([rng.below(KEYS)], &VALUE))
+    });
+    // Syncs of an unrelated file show whether a slow put has waited for the disk or for a replica.
+    let file = fs::File::create(store.dir.path().join("unrelated")).unwrap();
+    let stalls = record_slow_calls(&is_done, move || {
+        file.write_all_at(&VALUE, 0).and_then(|()| file.sync_data()).unwrap();
+        std::thread::sleep(Duration::from_millis(2));
     });
     (0..3).for_each(|_| operator.snapshot(&NODES));
     store.kill(lagging).unwrap();
@@ -220,7 +246,9 @@ fn large_store_takes_and_installs_snapshots_without_pause() {
     operator.wait_until_caught_up(lagging, leader);
     is_done.store(true, Relaxed);
 
-    let slowest = writers.map(|writer| writer.join().unwrap()).into_iter().max().unwrap();
+    let puts = writers.map(|writer| writer.join().unwrap()).concat();
+    let (slowest, own) = (slowest_call(&puts, &[]), slowest_call(&puts, &stalls.join().unwrap()));
+    println!("slowest put without the time in which the disk stalled: {own:?}");
     let syncs = NODES.map(|node| operator.status(node).log.unwrap().max_sync_us);
     let sync = Duration::from_micros(syncs.into_iter().max().unwrap());
     let peaks = [leader, other, lagging].map(|node| memory_mb(&store, node, "VmHWM:"));

@@ -162,3 +162,16 @@ fn snapshot_reaches_the_disk_while_it_is_serialized() {
     });
     store(&disk).save(&SnapshotId { stream: STREAM, index: 1 }, payload).unwrap();
 }
+
+#[test]
+fn old_snapshot_is_freed_in_steps_unless_it_has_another_link() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Arc::new(wal::RealDisk::open(dir.path()).unwrap());
+    let path = |index| dir.path().join(SnapshotId { stream: STREAM, index }.file_name());
+    let files = [1, 2].map(|index| std::fs::File::create(path(index)).unwrap());
+    files.iter().for_each(|file| file.set_len(20 << 20).unwrap());
+    std::fs::hard_link(path(2), dir.path().join("backup")).unwrap();
+    SnapshotStore::new(disk.clone()).retain(STREAM, &|_| false).unwrap();
+    assert_eq!(disk.list().unwrap(), ["backup"]);
+    assert_eq!(files.map(|file| file.metadata().unwrap().len() >> 20), [8, 20]);
+}
