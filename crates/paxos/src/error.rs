@@ -30,6 +30,8 @@ pub enum Error {
     StateTooOld,
     /// This node id has been used with records that the storage no longer holds. The node may have
     /// forgotten its votes, and voting again could undo a committed command.
+    ///
+    /// An older copy of the storage gets this error too, if a running peer remembers a later vote.
     #[error(
         "this node has lost its log and must not vote again: start it with its original storage, \
          or run the group without it"

@@ -399,6 +399,7 @@ impl<C> RawNode<C> {
             Output::Decided { .. } if self.config().mode == Mode::Explicit => {}
             Output::Decided { .. } | Output::ReadReady { .. } => self.delivery.push(output),
             Output::NeedSnapshot { from, .. } => self.on_snapshot_needed(now, from),
+            Output::VotesLost => self.fail(Error::StorageLost),
             Output::RoleChanged { .. } | Output::Ignored(_) => {}
         }
     }
