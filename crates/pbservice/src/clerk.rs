@@ -178,6 +178,12 @@ impl Clerk {
     /// Call this once for each attempt. Never pass the late result of an abandoned attempt.
     pub fn on_result(&mut self, result: AttemptResult) -> NextStep {
         match result {
+            // This view or the cached one came from a view service with an outdated log. The same
+            // session id may belong to another client at the other primary.
+            AttemptResult::View(view) if view.number <= self.view.number && view != self.view => {
+                self.adopt(view);
+                self.on_result(AttemptResult::Error(RequestError::SessionExpired))
+            }
             AttemptResult::View(view) => {
                 let is_newer = view.number > self.view.number;
                 if is_newer {
@@ -229,7 +235,7 @@ impl Clerk {
         }
     }
 
-    /// Caches a newer view and resets the backoff, since failures in the old view say nothing about
+    /// Caches a view and resets the backoff, since failures in the old view say nothing about
     /// the new one.
     fn adopt(&mut self, view: View) {
         self.view = view;

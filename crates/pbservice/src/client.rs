@@ -14,7 +14,7 @@ use net::{
     Retries,
 };
 use protocol::NodeId;
-use viewservice::{SERVICE_NODE, Server, View, ViewNum};
+use viewservice::{SERVICE_NODE, Server, View};
 
 use crate::{
     clerk::{Attempt, AttemptResult, Clerk, NextStep, Target},
@@ -39,14 +39,7 @@ const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Connections {
     view_service: Peers<viewservice::Request, viewservice::Reply>,
     servers: Peers<Request, Reply>,
-    known: Arc<Mutex<KnownServers>>,
-}
-
-/// The newest view number seen, and the server addresses learned so far.
-#[derive(Default)]
-struct KnownServers {
-    view: ViewNum,
-    addresses: AddressBook,
+    addresses: Arc<Mutex<AddressBook>>,
 }
 
 impl Connections {
@@ -74,7 +67,7 @@ impl Connections {
         Self {
             view_service: Peers::new(Arc::clone(&network), service),
             servers: Peers::new(network, servers),
-            known: Arc::default(),
+            addresses: Arc::default(),
         }
     }
 
@@ -135,8 +128,7 @@ impl Connections {
 
     /// Registers the address of a server that is not in the view.
     pub fn add_server(&self, server: &Server) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        known.addresses.update(&self.servers, server);
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).update(&self.servers, server);
     }
 
     /// Returns whether the view service's address is wrong, so that waiting cannot help.
@@ -151,15 +143,10 @@ impl Connections {
         self.servers.close();
     }
 
-    /// Learns the addresses in `view`, unless a newer view was seen.
+    /// Learns the addresses in `view`. If a late reply brings an old address back, the next failed
+    /// call fetches the view again.
     fn update_addresses(&self, view: &View) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if view.number > known.view {
-            known.view = view.number;
-            for server in view.servers() {
-                known.addresses.update(&self.servers, server);
-            }
-        }
+        view.servers().for_each(|server| self.add_server(server));
     }
 }
 

@@ -248,6 +248,9 @@ impl Replica {
                 step_down(old_role, fx);
             }
         }
+        if role != Role::Idle {
+            self.persister.log_view(self.view.number, fx);
+        }
         self.pinger.ping_soon();
     }
 

@@ -514,4 +514,7 @@ pub enum Record {
     Checkpoint(Vec<Incarnation>),
     /// These items were applied, in order.
     Items(Vec<Item>),
+    /// The server was primary or backup of this view. It reports the number after a restart, so
+    /// that a view service with an outdated log notices.
+    ViewAdopted(ViewNum),
 }

@@ -8,7 +8,9 @@
 use protocol::{Core, Effects, Input, Lsn, Responder, Time, mutants};
 
 use crate::{
-    message::{Join, JoinReply, Ping, PingReply, Record, Reply, Request, RequestError, Status},
+    message::{
+        Join, JoinReply, Outage, Ping, PingReply, Record, Reply, Request, RequestError, Status,
+    },
     view::{MAX_ADDR_LEN, MAX_INHERITED, Role, View},
 };
 use failure_detector::FailureDetector;
@@ -30,6 +32,9 @@ pub const CHECKPOINT_INTERVAL: u64 = 1_000;
 pub struct ViewService {
     state: ViewState,
     detector: FailureDetector,
+    /// [`Outage::OutdatedLog`], once a server has reported a view that the log lacks. All joins and
+    /// pings are then rejected, because the members of the logged view may have stale data.
+    outdated_log: Option<Outage>,
     /// The time of the last view change or restart.
     view_started_at: Time,
     records_since_checkpoint: u64,
@@ -58,6 +63,7 @@ impl ViewService {
         Ok(Self {
             state,
             detector: FailureDetector::default(),
+            outdated_log: None,
             view_started_at: Time::ZERO,
             records_since_checkpoint: since_checkpoint,
             is_started: false,
@@ -86,6 +92,9 @@ impl ViewService {
         if responder.peer() != Some(join.node) {
             return Err(RequestError::NodeMismatch);
         }
+        if self.outdated_log.is_some() {
+            return Err(RequestError::NeverIssued);
+        }
         self.detector.check_join(now, &self.state.view, join.node)?;
         let (reply, record) = self.state.issue_incarnation();
         self.save(vec![record], fx);
@@ -106,11 +115,23 @@ impl ViewService {
         if server.addr.len() > MAX_ADDR_LEN || ping.inherited.len() > MAX_INHERITED {
             return Err(RequestError::TooLarge);
         }
+        if ping.view > self.view().number && !mutants::is_enabled("serves-from-an-outdated-log") {
+            let (server, view) = (server.clone(), ping.view);
+            self.outdated_log = Some(Outage::OutdatedLog { server, view });
+        }
+        if self.outdated_log.is_some() {
+            return Err(RequestError::NeverIssued);
+        }
         self.state.validate_ping(ping)?;
         self.detector.on_ping(now, &self.state.view, ping)?;
         let suspicions = self.detector.suspicions(now, self.view(), server.member.node);
         let old_view = self.state.view.clone();
-        let records = self.state.on_ping(ping, &suspicions);
+        // A server that has not reconnected yet may know that the log is outdated.
+        let records = if self.detector.is_awaiting_reconnects(now) {
+            Vec::from_iter(self.state.record_adoption(ping))
+        } else {
+            self.state.on_ping(ping, &suspicions)
+        };
         self.save(records, fx);
         if self.state.view.number != old_view.number {
             self.view_started_at = now;
@@ -125,7 +146,7 @@ impl ViewService {
     fn status(&self, now: Time) -> Status {
         let ViewState { last_incarnation, view, is_adopted, is_acknowledged } = self.state.clone();
         let servers = self.detector.status(now, &view);
-        let outage = self.detector.outage(now, &self.state);
+        let outage = self.outdated_log.clone().or_else(|| self.detector.outage(now, &self.state));
         let view_age = now.since(self.view_started_at);
         Status { view, is_adopted, is_acknowledged, view_age, last_incarnation, servers, outage }
     }

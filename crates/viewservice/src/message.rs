@@ -31,7 +31,7 @@ pub struct JoinReply {
 pub struct Ping {
     /// The sender and its address.
     pub server: Server,
-    /// The newest view that the sender has adopted; 0 if none.
+    /// The newest view that the sender has adopted, or has found in its log; 0 if none.
     pub view: ViewNum,
     /// Set by a primary that has no backup, or whose backup has the full state and must confirm
     /// every further request. This *acknowledges* the view, which allows a failover.
@@ -110,10 +110,11 @@ pub enum RequestError {
         /// The newer incarnation.
         by: Incarnation,
     },
-    /// The ping names an incarnation or view that this service never issued.
+    /// The ping names an incarnation or view that this service never issued, or an earlier ping
+    /// has shown that the service's log is [outdated](Outage::OutdatedLog).
     #[error(
-        "this view service never issued that incarnation or view; check its address and data \
-         directory"
+        "this view service never issued the incarnation or view that a server reports; check its \
+         address and data directory"
     )]
     NeverIssued,
     /// Another incarnation of this node pinged recently. The sender may retry.
@@ -190,6 +191,14 @@ pub enum Outage {
         /// Whether the primary has restarted without its data.
         has_lost_state: bool,
     },
+    /// A server knows a view that the service's log lacks, so the log is an old copy. The service
+    /// rejects all servers until it is restarted.
+    OutdatedLog {
+        /// The server that reported the view.
+        server: Server,
+        /// The reported view.
+        view: ViewNum,
+    },
 }
 
 impl fmt::Display for Outage {
@@ -199,6 +208,15 @@ impl fmt::Display for Outage {
         };
         match self {
             Self::NoServers => return write!(f, "no server has joined yet: start one"),
+            Self::OutdatedLog { server, view } => {
+                return write!(
+                    f,
+                    "the view service runs from an old copy of its directory, which lacks view \
+                     {view} of {server}: restart it with the current directory, and then any server \
+                     that started meanwhile; if that directory is lost, see \
+                     `synod wal export --help`"
+                );
+            }
             Self::Unacknowledged { view, primary, has_lost_state } => write!(
                 f,
                 "view {view} is waiting for primary {primary}, which {} and had not reported a \

@@ -7,7 +7,7 @@
 //! old copy is never served. An operator can export it if the primary's disk fails meanwhile.
 
 use protocol::{Effects, Lsn, mutants};
-use viewservice::{Incarnation, MAX_INHERITED, Pinger, View};
+use viewservice::{Incarnation, MAX_INHERITED, Pinger, View, ViewNum};
 use wal::space::WriteBudget;
 
 use super::{Replica, RoleState};
@@ -47,7 +47,9 @@ pub(super) struct Persister {
     incarnation: Option<Incarnation>,
     /// The incarnations whose state is in the log, including the current one.
     incarnations: Vec<Incarnation>,
-    /// Whether the last record is [`Record::Initialized`].
+    /// The newest view in the log.
+    pub(super) view: ViewNum,
+    /// Whether the state is unchanged since [`Record::Initialized`].
     is_init_logged: bool,
     /// Bytes logged since the last checkpoint began.
     bytes_since_checkpoint: usize,
@@ -74,6 +76,7 @@ impl Persister {
             checkpoint_bytes: config.checkpoint_bytes,
             incarnation: None,
             incarnations: Vec::new(),
+            view: ViewNum(0),
             is_init_logged: false,
             bytes_since_checkpoint: 0,
             checkpoint: None,
@@ -107,6 +110,14 @@ impl Persister {
         {
             fx.save(Record::Initialized(incarnation));
             self.is_init_logged = true;
+        }
+    }
+
+    /// Logs that this server has a role in `view`.
+    pub(super) fn log_view(&mut self, view: ViewNum, fx: &mut Effects<Replica>) {
+        if self.is_durable {
+            self.view = view;
+            fx.save(Record::ViewAdopted(view));
         }
     }
 
@@ -217,6 +228,7 @@ impl Persister {
             let chunk_bytes = self.save(vec![chunk], fx);
             self.chunk_credit -= CHUNK_INTERVAL.max(chunk_bytes / CHECKPOINT_RATIO) as isize;
             if progress == TransferProgress::Complete {
+                self.log_view(self.view, fx);
                 fx.truncate_log(start_lsn);
             } else {
                 self.checkpoint = Some((progress, start_lsn));
@@ -319,6 +331,7 @@ impl Replica {
                     persister.incarnations = vec![incarnation];
                 }
                 Record::Checkpoint(incarnations) => persister.incarnations = incarnations,
+                Record::ViewAdopted(view) => persister.view = view,
                 Record::Items(items) => {
                     for item in &items {
                         persister.replay_item(lsn, item, &state);

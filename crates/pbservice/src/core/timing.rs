@@ -2,7 +2,6 @@
 //! batch for the backup).
 
 use protocol::{CallId, Effects, NodeId, Time};
-use viewservice::ViewNum;
 
 use super::{Replica, RoleState, primary::Phase};
 use crate::{
@@ -32,7 +31,7 @@ impl Replica {
             RoleState::Primary(primary) => primary.stream.has_timed_out(now),
             RoleState::Idle | RoleState::Backup(_) => false,
         };
-        let adopted: ViewNum = self.view.number;
+        let adopted = self.view.number.max(self.persister.view);
         if let Some(request) =
             self.pinger.poll(now, adopted, self.is_backup_synced(), is_backup_lost)
         {

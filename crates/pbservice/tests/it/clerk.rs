@@ -169,14 +169,20 @@ fn reply_of_wrong_type_causes_retry() {
 }
 
 #[test]
-fn older_view_is_ignored() {
-    let mut clerk = clerk_with_session();
-    clerk.get(b("k"));
-    clerk.on_result(AttemptResult::Error(RequestError::NotPrimary(ViewNum(3))));
-    assert_eq!(target(clerk.on_result(AttemptResult::View(view(3, 2)))).0, Some(2));
-    clerk.on_result(AttemptResult::Error(RequestError::NotPrimary(ViewNum(3))));
-    assert_eq!(target(clerk.on_result(AttemptResult::View(view(2, 1)))).0, Some(2));
-    assert_eq!(clerk.view().number, ViewNum(3));
+fn clerk_leaves_view_and_session_that_the_service_does_not_know() {
+    for current in [view(2, 2), view(3, 2)] {
+        let mut clerk = clerk_with_session();
+        let rejection = AttemptResult::Error(RequestError::NotPrimary(ViewNum(3)));
+        clerk.submit(put());
+        clerk.on_result(rejection.clone());
+        clerk.on_result(AttemptResult::View(view(3, 1)));
+        let mut unanswered = clerk.clone();
+        clerk.on_result(rejection);
+        let next = target(clerk.on_result(AttemptResult::View(current.clone())));
+        assert!(matches!(next, (Some(2), Some(Request::OpenSession(_)))), "{next:?}");
+        unanswered.on_result(AttemptResult::NoReply);
+        assert_eq!(unanswered.on_result(AttemptResult::View(current)), NextStep::OutcomeUnknown);
+    }
 }
 
 /// A busy primary may have been replaced. It is retried until a newer view confirms that.

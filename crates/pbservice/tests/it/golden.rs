@@ -73,6 +73,7 @@ fn golden_bytes_of_every_item_and_record() {
         "wiped" => Record::Wiped(_),
         "checkpoint" => Record::Checkpoint(_),
         "items" => Record::Items(_),
+        "view adopted" => Record::ViewAdopted(_),
     );
     let incarnation = Incarnation(70_000);
     let records = [
@@ -81,6 +82,7 @@ fn golden_bytes_of_every_item_and_record() {
         Record::Checkpoint(vec![incarnation, Incarnation(70_000)]),
         Record::Joined(incarnation),
         Record::Items(vec![Item::OpenSession { evict: None }, Item::Probe]),
+        Record::ViewAdopted(ViewNum(300)),
     ];
     let encode = |record: &Record| {
         let mut bytes = Vec::new();

@@ -1,6 +1,7 @@
 //! A primary/backup store: its commands, and its nodes under SIGKILL.
 
 use std::{
+    fs,
     sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
@@ -21,7 +22,7 @@ use crate::{
     commands::check_limits,
     harness::{
         BackgroundProcess, EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster,
-        assert_fails, command, json_lines, run, signal, wait_until,
+        assert_fails, command, json_lines, program, run, signal, wait_until,
     },
 };
 
@@ -30,7 +31,7 @@ const NODE_2: NodeId = NodeId(2);
 const NODE_3: NodeId = NodeId(3);
 // The arguments of `start_pb_store`.
 pub(crate) const DURABLE: bool = true;
-const IN_MEMORY: bool = false;
+pub(crate) const IN_MEMORY: bool = false;
 
 /// Starts a view service and servers 1 and 2, and waits until one is the backup of the other.
 pub(crate) fn start_pb_store(durable: bool) -> TestCluster {
@@ -192,6 +193,32 @@ fn view_survives_view_service_restart() {
         }
         Some(())
     });
+}
+
+/// All processes restart, so only the log of node 2 shows that it has replaced node 1.
+#[test]
+fn view_service_with_old_directory_stops_store_until_current_one_is_back() {
+    let mut store = start_pb_store(DURABLE);
+    let dir = store.data_dir(SERVICE_NODE);
+    let [old, current] = ["old", "current"].map(|name| store.dir.path().join(name));
+    store.kill(SERVICE_NODE).unwrap();
+    assert!(program("cp").arg("-r").args([&dir, &old]).status().unwrap().success());
+    store.start(SERVICE_NODE).unwrap();
+    store.wait_for_status("healthy");
+    store.kill(NODE_1).unwrap();
+    store.run_ok("put k new");
+    [NODE_2, SERVICE_NODE].iter().for_each(|node| store.kill(*node).unwrap());
+
+    fs::rename(&dir, &current).and_then(|()| fs::rename(&old, &dir)).unwrap();
+    [SERVICE_NODE, NODE_2].iter().for_each(|node| store.start(*node).unwrap());
+    store.wait_for_status("not serving: the view service runs from an old copy");
+    store.start(NODE_1).unwrap();
+    assert_fails(&store.run("put k lost --timeout 500"), EXIT_ENVIRONMENT, "not applied");
+
+    store.running().into_iter().for_each(|node| store.kill(node).unwrap());
+    fs::rename(&dir, &old).and_then(|()| fs::rename(&current, &dir)).unwrap();
+    store.start_all().unwrap();
+    assert_eq!(store.run_ok("get k"), "new");
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::{NodeId, Time};
+use protocol::{NodeId, Time, mutants};
 
 use crate::{
     core::succession::{Suspicions, ViewState},
@@ -56,6 +56,8 @@ pub(super) struct FailureDetector {
     last_ping: Time,
     /// Silence before this time does not count toward a timeout.
     timeouts_start: Time,
+    /// The time by which every live server has pinged the restarted service.
+    reconnects_end: Time,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -95,8 +97,15 @@ impl FailureDetector {
             )
         });
         let servers: BTreeMap<NodeId, ServerEntry> = servers.collect();
-        let timeouts_start = if servers.is_empty() { now } else { now.plus(RESTART_GRACE) };
-        Self { servers, last_ping: now, timeouts_start }
+        let after = |delay| if servers.is_empty() { now } else { now.plus(delay) };
+        let timeouts_start = after(RESTART_GRACE);
+        let reconnects_end = after(RESTART_GRACE + FAILURE_TIMEOUT);
+        Self { servers, last_ping: now, timeouts_start, reconnects_end }
+    }
+
+    /// Returns whether the service has just restarted, so a live server may not have pinged yet.
+    pub(super) fn is_awaiting_reconnects(&self, now: Time) -> bool {
+        now < self.reconnects_end && !mutants::is_enabled("changes-view-right-after-restart")
     }
 
     /// Checks that `node` may join: its id is not in use and the table is not full.

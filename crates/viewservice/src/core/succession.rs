@@ -67,18 +67,14 @@ impl ViewState {
     ///
     /// # Errors
     ///
-    /// Fails if the ping names an incarnation or view that was never issued, or if a newer
+    /// Fails if the sender's incarnation or view was never issued, or if a newer
     /// incarnation of the sender is in the view.
     pub fn validate_ping(&self, ping: &Ping) -> Result<(), RequestError> {
-        let Ping { server, view, inherited, .. } = ping;
-        let sender = server.member.incarnation;
-        let was_issued = |incarnation: Incarnation| {
-            incarnation > Incarnation(0) && incarnation <= self.last_incarnation
-        };
-        if !was_issued(sender)
-            || *view > self.view.number
-            || inherited.iter().any(|earlier| !was_issued(*earlier))
-        {
+        // Inherited incarnations are not checked. One that came from a service with an outdated log
+        // stays on the server's disk, and must not lock the server out.
+        let Ping { server, view, .. } = ping;
+        let issued = Incarnation(1)..=self.last_incarnation;
+        if !issued.contains(&server.member.incarnation) || *view > self.view.number {
             return Err(RequestError::NeverIssued);
         }
         match self.view.member_of(server.member.node) {
@@ -101,7 +97,7 @@ impl ViewState {
 
     /// Records that the primary has adopted, and possibly acknowledged, the current view. Neither
     /// is ever revoked.
-    fn record_adoption(&mut self, ping: &Ping) -> Option<Record> {
+    pub(super) fn record_adoption(&mut self, ping: &Ping) -> Option<Record> {
         let is_current_primary =
             self.view.role(ping.member()) == Role::Primary && ping.view == self.view.number;
         let acknowledges = ping.is_backup_synced || self.view.backup.is_none();

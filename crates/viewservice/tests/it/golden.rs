@@ -199,5 +199,6 @@ fn replies() -> Vec<Reply> {
     replies.extend(
         [None, Some(Outage::NoServers), Some(unacknowledged), Some(no_live_backup)].map(status),
     );
+    replies.push(status(Some(Outage::OutdatedLog { server: server(3, 9), view: ViewNum(301) })));
     replies
 }

@@ -38,7 +38,7 @@ fn request_for_another_node_is_rejected() {
 }
 
 #[test]
-fn unissued_incarnation_or_view_is_rejected() {
+fn unissued_incarnation_is_rejected() {
     let mut harness = Harness::pair();
     let before = observable_state(&mut harness);
     let base = harness.make_ping(1, 2);
@@ -47,15 +47,7 @@ fn unissued_incarnation_or_view_is_rejected() {
         ping.server.member.incarnation = Incarnation(incarnation);
         ping
     };
-    let invalid = [
-        with_incarnation(0),
-        with_incarnation(3),
-        with_incarnation(u64::MAX),
-        Ping { view: ViewNum(3), ..base.clone() },
-        Ping { view: ViewNum(u64::MAX), ..base.clone() },
-        Ping { inherited: vec![Incarnation(0)], ..base.clone() },
-        Ping { inherited: vec![Incarnation(3)], ..base.clone() },
-    ];
+    let invalid = [with_incarnation(0), with_incarnation(3), with_incarnation(u64::MAX)];
     for ping in invalid {
         assert_eq!(harness.try_ping(ping.clone()), Err(RequestError::NeverIssued), "{ping:?}");
     }

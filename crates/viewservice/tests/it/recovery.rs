@@ -234,3 +234,39 @@ fn primary_restarted_with_disk_is_not_reported_as_empty() {
     let outage = harness.status().outage.expect("an outage is reported").to_string();
     assert!(outage.contains("is unreachable"), "{outage}");
 }
+
+sim::mutants! {
+    "recovery::service_with_outdated_log_appoints_no_primary" => [
+        serves_from_an_outdated_log,
+        changes_view_right_after_restart,
+    ],
+}
+
+/// The log ends at view 2, but n2 has since replaced n1. n1 does not know that, and pings first.
+#[test]
+fn service_with_outdated_log_appoints_no_primary() {
+    for newer_view in [3, u64::MAX] {
+        let mut harness = Harness::pair();
+        harness.restart_service();
+        let (logged, refused) = (harness.get(), Err(RequestError::NeverIssued));
+        let deposed = Ping { is_backup_lost: true, ..harness.make_ping(1, 2) };
+        for _ in 0..14 {
+            harness.advance_ms(100);
+            assert_eq!(harness.try_ping(deposed.clone()), Ok(logged.clone()));
+        }
+        assert_eq!(harness.try_ping(harness.make_ping(2, newer_view)), refused);
+        harness.advance_ms(60_000);
+        assert_eq!(harness.try_ping(deposed), refused);
+        assert_eq!(harness.try_join(1), Err(RequestError::NeverIssued));
+        assert_eq!(harness.get(), logged);
+    }
+}
+
+#[test]
+fn incarnation_from_outdated_service_does_not_lock_server_out() {
+    let mut harness = Harness::unacknowledged_pair();
+    let inherited = vec![harness.member(1).incarnation, Incarnation(9)];
+    harness.start_empty(1);
+    let view = harness.try_ping(Ping { inherited, ..harness.make_ping(1, 2) }).expect("ping");
+    assert_eq!(view.role(harness.member(1)), Role::Primary);
+}

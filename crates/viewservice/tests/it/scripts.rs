@@ -171,7 +171,7 @@ fn golden_scripts_pass_and_cover_every_error() {
     ] {
         assert!(output.contains(&format!("Err({error})")), "no script shows {error}");
     }
-    for outage in ["NoServers", "Unacknowledged", "NoLiveBackup"] {
+    for outage in ["NoServers", "Unacknowledged", "NoLiveBackup", "OutdatedLog"] {
         assert!(output.contains(&format!(", {outage}\n")), "no script shows {outage}");
     }
 }

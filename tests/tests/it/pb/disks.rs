@@ -45,7 +45,11 @@ impl ShadowDisks {
                         shadow.state.apply(item);
                     }
                 }
-                Record::Server(pbservice::Record::Checkpoint(_) | pbservice::Record::Joined(_))
+                Record::Server(
+                    pbservice::Record::Checkpoint(_)
+                    | pbservice::Record::Joined(_)
+                    | pbservice::Record::ViewAdopted(_),
+                )
                 | Record::Service(_) => {}
             }
         }

@@ -76,7 +76,7 @@ impl CanonicalState {
 }
 
 /// The names of all fields that hold a `Time`.
-const TIME_FIELDS: [&str; 8] = [
+const TIME_FIELDS: [&str; 9] = [
     "next_due",
     "expires_at",
     "retry_at",
@@ -84,6 +84,7 @@ const TIME_FIELDS: [&str; 8] = [
     "view_started_at",
     "last_ping",
     "timeouts_start",
+    "reconnects_end",
     "cooldown",
 ];
 
@@ -98,7 +99,7 @@ fn normalize_time(field: &str, time: Time, now: Time) -> u64 {
         "last_ping" | "timeouts_start" if time <= now => millis(now.since(time)),
         // In the future: count down from the maximum, so that it differs from any past time.
         "timeouts_start" => u64::MAX - millis(time.since(now)),
-        "cooldown" => millis(time.since(now)),
+        "cooldown" | "reconnects_end" => millis(time.since(now)),
         other => unreachable!("`{other}` is in TIME_FIELDS but not handled"),
     }
 }

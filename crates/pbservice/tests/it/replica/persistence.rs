@@ -326,7 +326,7 @@ fn old_copy_is_not_logged_again_without_space_for_it() {
         server.send(Request::Space(old_copy.transfer_bytes() as u64 / 2));
         let start = server.disk.len();
         server.deliver_view(view(number, &[member(2), member(1)]));
-        assert_eq!(server.disk.len(), start + 1, "only `Wiped` may be logged");
+        assert_eq!(server.disk.len(), start + 2, "only `Wiped` and the view may be logged");
         let keys = Item::Keys { pairs: vec![(b("new"), vec![0; 30_000].into())], up_to: None };
         let items = vec![Item::Begin { sessions_opened: 1, clock: 1 }, keys];
         let forward = Forward { view: ViewNum(number), from: member(2), first: Position(1), items };
@@ -407,4 +407,17 @@ fn large_old_copy_is_freed_in_several_steps() {
     assert!(backup.core().memory_bytes() > 0, "the old copy was freed in one step");
     backup.send(Request::Space(u64::MAX));
     assert_eq!(backup.core().memory_bytes(), 0);
+}
+
+#[test]
+fn restarted_server_reports_its_last_view() {
+    let (mut harness, ..) = run_workload(1, 250);
+    let reported_view = |harness: &Harness| {
+        let log = retained(harness, harness.disk.last().expect("records").0);
+        Harness::durable(member(1), CHECKPOINT_BYTES, log).last_ping().view
+    };
+    assert!(!harness.truncations.is_empty());
+    assert_eq!(reported_view(&harness), ViewNum(1), "as primary, after a checkpoint");
+    harness.deliver_view(view(4, &[member(2), member(1)]));
+    assert_eq!(reported_view(&harness), ViewNum(4), "as backup");
 }
