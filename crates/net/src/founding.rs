@@ -19,7 +19,10 @@ use tokio::time::{Instant, sleep};
 use crate::{
     Addr, ConnectionRefusal, Identity, Network,
     handshake::{HandshakeError, INFO_SERVICE, NodeInfo, fetch_info},
-    limits::{FOUNDING_REPORT_DELAY, MAX_FOUNDING_INTERVAL, MIN_FOUNDING_INTERVAL},
+    limits::{
+        CONNECT_TIMEOUT, FOUNDING_REPORT_DELAY, MAX_FOUNDING_INTERVAL, MIN_FOUNDING_INTERVAL,
+        OVERDUE_CONNECT_TIMEOUT,
+    },
 };
 
 /// The service whose cluster a group joins: a shardmaster or a view service.
@@ -63,6 +66,7 @@ pub struct Founding {
     parent: Option<Parent>,
     store: Arc<dyn RosterStore>,
     identity: Identity,
+    started_at: Instant,
 }
 
 /// The roster at each address, or the reason why it could not be read.
@@ -96,7 +100,8 @@ impl Founding {
             }
             others.remove(&me);
             let identity = Identity::new(NodeInfo { roster, addrs: others.clone() });
-            let founding = Self { network, others, parent, store, identity };
+            let founding =
+                Self { network, others, parent, store, identity, started_at: Instant::now() };
             founding.advance(&[]).await?;
             Ok(founding)
         })
@@ -148,10 +153,13 @@ impl Founding {
         service: &str,
     ) -> Replies<'a> {
         let hello = &self.identity.hello(service);
+        // Early rounds do not wait long for a dead node. Later ones allow for a slow name server.
+        let time_limit =
+            CONNECT_TIMEOUT + OVERDUE_CONNECT_TIMEOUT.min(self.started_at.elapsed() / 2);
         let mut calls = Vec::new();
         for (node, addr) in addrs {
             calls.push(async move {
-                match fetch_info(&*self.network, addr, hello).await {
+                match fetch_info(&*self.network, addr, hello, time_limit).await {
                     Ok(info) if info.roster.node == *node => (addr, Ok(info.roster)),
                     Ok(info) => {
                         let (expected, found) = (*node, info.roster.node);
@@ -165,7 +173,7 @@ impl Founding {
     }
 
     async fn found(&self) -> io::Result<()> {
-        let (start, mut reported) = (Instant::now(), Vec::new());
+        let (start, mut reported) = (self.started_at, Vec::new());
         loop {
             let mut missing = self.learn_parent().await?;
             let (roster, mut others) = (self.roster(), Vec::new());
@@ -235,7 +243,7 @@ impl Founding {
     /// The other cluster refuses such a node's connections. But without this check the node would
     /// keep running, and that cluster's clients could connect to it by mistake.
     async fn check_addresses(&self) -> io::Result<()> {
-        let (start, roster) = (Instant::now(), self.roster());
+        let (start, roster) = (self.started_at, self.roster());
         let mut others = self.others.clone();
         let Parent { service, addrs: mut parents } = self.parent.clone().unwrap_or_default();
         loop {

@@ -7,7 +7,7 @@
 //! The header is the same in all versions, so incompatible versions can report the mismatch. A
 //! connection that does not start with the magic bytes is closed without a reply.
 
-use std::{collections::BTreeMap, io};
+use std::{collections::BTreeMap, io, time::Duration};
 
 use protocol::{ClusterId, DiskId, NodeId, Roster};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
     Addr, Network,
-    limits::{CONNECT_TIMEOUT, MAX_HELLO_FRAME, MAX_SERVICE_NAME},
+    limits::{MAX_HELLO_FRAME, MAX_SERVICE_NAME},
 };
 
 /// The first bytes of every connection.
@@ -144,14 +144,15 @@ where
 ///
 /// # Errors
 ///
-/// If there is no reply within [`CONNECT_TIMEOUT`], or as [`client_handshake`].
+/// If there is no reply within `time_limit`, or as [`client_handshake`].
 pub async fn fetch_info(
     network: &dyn Network,
     addr: &Addr,
     hello: &Hello,
+    time_limit: Duration,
 ) -> Result<NodeInfo, HandshakeError> {
     let fetch = async { client_handshake(&mut network.connect(addr).await?, hello).await };
-    tokio::time::timeout(CONNECT_TIMEOUT, fetch).await.map_err(io::Error::from)?
+    tokio::time::timeout(time_limit, fetch).await.map_err(io::Error::from)?
 }
 
 /// Reads the client's [`Hello`]. The caller must apply a timeout.

@@ -111,6 +111,17 @@ pub enum CallError {
     UnexpectedReply,
 }
 
+impl CallError {
+    /// Returns whether connecting took too long. The attempt continues, so a later call may succeed.
+    #[must_use]
+    pub fn is_connect_timeout(&self) -> bool {
+        let Self::NotConnected(error) = self else { return false };
+        error.as_ref().is_none_or(|error| {
+            matches!(&error.cause, HandshakeError::Io(cause) if cause.kind() == io::ErrorKind::TimedOut)
+        })
+    }
+}
+
 /// The error of a client operation, after all retries. `R` is the service's own refusal type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError<R = Infallible> {

@@ -86,7 +86,7 @@ pub(crate) enum CliCommand {
     Shard(ShardFlags),
     /// Show or change the groups and the shard assignment of a sharded store.
     Cluster(ClusterFlags),
-    /// Run a lock service, hold one of its locks, or list them.
+    /// Run a lock service, hold one of its locks, list them, or show its health.
     #[command(after_help = lock::HELP)]
     Lock(LockFlags),
     /// Read or write keys. [`command`] adds [`StoreFlags`] to these commands.

@@ -7,7 +7,7 @@ use net::{
     Addr, Identity, TcpNetwork,
     handshake::{HandshakeError, INFO_SERVICE, NodeInfo, fetch_info},
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::{
     config::{Addresses, HostPort},
@@ -16,7 +16,7 @@ use crate::{
 
 /// The time limit for a node to report its cluster id. A hung node delays each command this long.
 const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_millis(100);
-/// The delay before asking again when no node has replied.
+/// The delay before asking a node again that may be starting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The addresses through which a client reaches a group.
@@ -49,8 +49,8 @@ impl Endpoints {
         };
         let addrs = BTreeSet::from_iter(nodes.0.values().chain(seeds));
         if addrs.len() > 1 {
-            let calls = addrs.into_iter().map(|addr| timeout(CLUSTER_CHECK_TIMEOUT, ask(addr)));
-            check_one_cluster(join_all(calls).await.into_iter().flatten())?;
+            let calls = addrs.into_iter().map(|addr| ask(addr, CLUSTER_CHECK_TIMEOUT));
+            check_one_cluster(join_all(calls).await.into_iter())?;
         }
         Ok(nodes)
     }
@@ -58,38 +58,43 @@ impl Endpoints {
 
 type Reply<'a> = (&'a Addr, Result<NodeInfo, HandshakeError>);
 
-async fn ask(addr: &Addr) -> Reply<'_> {
-    (addr, fetch_info(&TcpNetwork, addr, &Identity::client().hello(INFO_SERVICE)).await)
+async fn ask(addr: &Addr, time_limit: Duration) -> Reply<'_> {
+    (addr, fetch_info(&TcpNetwork, addr, &Identity::client().hello(INFO_SERVICE), time_limit).await)
+}
+
+/// Asks `addr` until it replies, turns out to be wrong, or `deadline` has passed.
+async fn ask_until(addr: &Addr, deadline: Instant) -> Reply<'_> {
+    loop {
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        match ask(addr, time_left.max(CLUSTER_CHECK_TIMEOUT)).await {
+            // `NotFound` is an unknown host.
+            (_, Err(HandshakeError::Io(error)))
+                if error.kind() != io::ErrorKind::NotFound && Instant::now() < deadline =>
+            {
+                sleep(RETRY_INTERVAL).await;
+            }
+            reply => return reply,
+        }
+    }
 }
 
 /// Returns the group of the first seed that replies.
 async fn discover(seeds: &[Addr], time_limit: Duration) -> Result<Addresses, CliError> {
-    let start = Instant::now();
-    loop {
-        let mut replies: FuturesUnordered<_> = seeds.iter().map(ask).collect();
-        let (mut causes, mut should_retry) = (Vec::new(), false);
-        while let Some((addr, reply)) = replies.next().await {
-            match reply {
-                Ok(NodeInfo { roster, mut addrs }) => {
-                    addrs.insert(roster.node, addr.clone());
-                    return Ok(Addresses(addrs));
-                }
-                Err(error) => {
-                    if let HandshakeError::Io(error) = &error {
-                        // `NotFound` is an unknown host.
-                        should_retry |= error.kind() != io::ErrorKind::NotFound;
-                    }
-                    causes.push(format!("{addr} ({error})"));
-                }
+    let deadline = net::deadline_after(time_limit);
+    let mut replies: FuturesUnordered<_> =
+        seeds.iter().map(|addr| ask_until(addr, deadline)).collect();
+    let mut causes = Vec::new();
+    while let Some((addr, reply)) = replies.next().await {
+        match reply {
+            Ok(NodeInfo { roster, mut addrs }) => {
+                addrs.insert(roster.node, addr.clone());
+                return Ok(Addresses(addrs));
             }
+            Err(error) => causes.push(format!("{addr} ({error})")),
         }
-        if !should_retry || start.elapsed() >= time_limit {
-            let message =
-                format!("not applied: cannot reach {}: is it running?", causes.join(", "));
-            return Err(CliError::new(Exit::Environment, message));
-        }
-        sleep(RETRY_INTERVAL).await;
     }
+    let message = format!("not applied: cannot reach {}: is it running?", causes.join(", "));
+    Err(CliError::new(Exit::Environment, message))
 }
 
 /// Fails if the replies come from two clusters, because a client would use either one at random.

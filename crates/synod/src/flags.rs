@@ -25,7 +25,8 @@ pub enum Format {
 pub enum StoreKind {
     /// Use a single Paxos group (`synod kv`).
     Kv,
-    /// Use a primary and a backup (`synod pb`). Supports put, append, get, delete and status.
+    /// Use a primary and a backup (`synod pb`). Supports put, append, get, delete, load, shell
+    /// and status.
     Pb,
     /// Use a sharded store (`synod master` and `synod shard`).
     Shard,

@@ -22,8 +22,8 @@
 //!
 //! # Limits
 //!
-//! A primary/backup store supports only put, append, get, delete and status. There is no daemon
-//! mode: use a service manager to start and stop nodes.
+//! A primary/backup store supports only put, append, get, delete, load, shell and status. There is
+//! no daemon mode: use a service manager to start and stop nodes.
 //!
 //! # Where to start reading
 //!

@@ -106,8 +106,8 @@ pub fn unsupported_by_sharded(feature: &str) -> CliError {
 #[must_use]
 pub fn unsupported_by_pb(feature: &str) -> CliError {
     let message = format!(
-        "a primary/backup store does not support {feature}: only put, append, get, delete and \
-             status"
+        "a primary/backup store does not support {feature}: only put, append, get, delete, load, \
+         shell and status"
     );
     CliError::new(Exit::Usage, message)
 }

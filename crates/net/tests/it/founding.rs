@@ -153,7 +153,7 @@ impl Group {
     }
 
     async fn refusal(&self, node: &Node, hello: Hello) -> Option<ConnectionRefusal> {
-        match fetch_info(&*self.network, &node.addr, &hello).await.err()? {
+        match fetch_info(&*self.network, &node.addr, &hello, FOUNDING_TIME).await.err()? {
             HandshakeError::Refused(refusal) => Some(refusal),
             error => panic!("{error}"),
         }
@@ -249,4 +249,15 @@ async fn group_waits_for_its_parent_and_joins_its_cluster() {
     let _parent = echo_service::serve_with(&*group.network, &addr, server).await;
     sleep(FOUNDING_TIME).await;
     assert_eq!(clusters(&nodes), [Some(ClusterId(7)); 3]);
+}
+
+/// Connecting takes two round trips of 3 s each.
+#[tokio::test(start_paused = true)]
+async fn group_is_founded_although_connecting_takes_seconds() {
+    let (mut group, faults) = (Group::new(), net::FaultInjector::new());
+    group.network = Arc::new(faults.wrap(group.network, "all"));
+    faults.delay("all", "all", Duration::from_millis(1500));
+    let nodes = group.start_all([1, 2, 3].map(disk)).await;
+    sleep(6 * FOUNDING_TIME).await;
+    assert_eq!(clusters(&nodes), [Some(nodes[0].handle.cluster().expect("founded")); 3]);
 }

@@ -1,4 +1,4 @@
-//! `synod lock`: runs a lock service, holds one of its locks, or lists them.
+//! `synod lock`: runs a lock service, holds one of its locks, lists them, or shows its health.
 
 use std::{os::unix::process::ExitStatusExt, process::Command, sync::Arc, time::Duration};
 
@@ -6,15 +6,16 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use humantime::parse_duration;
 use lockmgr::{
-    Connections, Error, LockLoss, LockSpec, Mode, OwnerOptions, Policy, Session, Token, View,
-    table::LockView,
+    Connections, Error, LockLoss, LockSpec, LockStateMachine, Mode, OwnerOptions, Policy, Session,
+    Token, View, message::Query, table::LockView,
 };
 use net::TcpNetwork;
+use paxosrsm::Codec;
 use serde_json::{Value, json};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{
-    commands::node::ReplicaFlags,
+    commands::{node::ReplicaFlags, status},
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::Format,
@@ -41,6 +42,15 @@ pub(crate) enum LockCommand {
     /// List the first 256 locks with their holders and waiters.
     #[command(after_help = "Example:\n  synod lock list --locks 1=127.0.0.1:7200")]
     List(LockEndpoints),
+    /// Show the health of a lock service and the state of each replica, like `synod status`.
+    #[command(after_help = "Example:\n  synod lock status --wait 30s --locks 127.0.0.1:7201")]
+    Status {
+        /// Wait up to this long, such as 30s, for the service to serve.
+        #[arg(long, default_value = "0s", value_parser = parse_duration)]
+        wait: Duration,
+        #[command(flatten)]
+        endpoints: LockEndpoints,
+    },
 }
 
 /// The flags of `synod lock serve`.
@@ -99,6 +109,9 @@ pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliErro
             replica.node.run_until_signal(replica.id, server.with_handle(()), format).await
         }
         LockCommand::With(with) => run_with(with, format).await,
+        LockCommand::Status { wait, endpoints } => {
+            status::print_when_serving(async || inspect(endpoints).await, *wait, format).await
+        }
         LockCommand::List(endpoints) => print_locks(
             &connect(endpoints).await?.view(Duration::from_millis(endpoints.timeout)).await?,
             format,
@@ -109,6 +122,15 @@ pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliErro
 async fn connect(endpoints: &LockEndpoints) -> Result<Connections, CliError> {
     let nodes = endpoints.locks.resolve(Duration::from_millis(endpoints.timeout)).await?;
     Ok(Connections::new(Arc::new(TcpNetwork), nodes.0, std::process::id().into()))
+}
+
+async fn inspect(endpoints: &LockEndpoints) -> Result<status::Report, CliError> {
+    let timeout = Duration::from_millis(endpoints.timeout);
+    let nodes = endpoints.locks.resolve(timeout).await?;
+    let (network, seed) = (Arc::new(TcpNetwork), std::process::id().into());
+    let group = paxosrsm::Connections::<LockStateMachine>::new(network, nodes.0.clone(), seed);
+    let query = Query::Inspect("status".into()).to_bytes();
+    Ok(status::inspect_single_group(&nodes, group, query, timeout).await)
 }
 
 fn print_locks(

@@ -2,7 +2,7 @@
 
 pub mod health;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, fmt::Display, time::Duration};
 
 use bytes::Bytes;
 use clap::Args;
@@ -26,6 +26,8 @@ use crate::{
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limit for a reply from a node that may be down.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit for connecting to a node. It covers a dead name server, which costs 5 s.
+const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 /// The time limit for the read that tests a group. It is long enough for an election.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a migration may leave a shard unserved before the store counts as not serving.
@@ -69,23 +71,30 @@ pub(crate) async fn run(
     store: StoreKind,
     format: Format,
 ) -> Result<(), CliError> {
+    let inspect_once = async || {
+        let store_addr = StoreAddr::from_flags(store, &flags.store_flags).await?;
+        Ok(inspect(&store_addr, flags.store_flags.timeout()).await)
+    };
+    print_when_serving(inspect_once, flags.wait, format).await
+}
+
+/// Repeats an inspection until the service serves or `wait` has passed, and prints the last report.
+pub(crate) async fn print_when_serving(
+    inspect_once: impl AsyncFn() -> Result<Report, CliError>,
+    wait: Duration,
+    format: Format,
+) -> Result<(), CliError> {
     let start = Instant::now();
     loop {
-        let store_addr = match StoreAddr::from_flags(store, &flags.store_flags).await {
-            Ok(store_addr) => store_addr,
+        let report = match inspect_once().await {
+            Ok(report) => report,
             Err(error) if error.exit == Exit::Usage => return Err(error),
-            Err(error) if start.elapsed() >= flags.wait => {
+            Err(error) => {
                 let reason = error.message.trim_start_matches("not applied: ").to_owned();
-                return Report::of_groups(Health(State::NotServing, reason), &[], "-")
-                    .print(format);
-            }
-            Err(_) => {
-                sleep(WAIT_INTERVAL).await;
-                continue;
+                Report::of_groups(Health(State::NotServing, reason), &[], "-")
             }
         };
-        let report = inspect(&store_addr, flags.store_flags.timeout()).await;
-        if report.health.is_serving() || start.elapsed() >= flags.wait {
+        if report.health.is_serving() || start.elapsed() >= wait {
             return report.print(format);
         }
         sleep(WAIT_INTERVAL).await;
@@ -97,14 +106,7 @@ pub(crate) async fn inspect(store_addr: &StoreAddr, time_limit: Duration) -> Rep
     match store_addr.connect(SEED) {
         Connections::Kv(store) => {
             let query = kvpaxos::Query::Get(Bytes::new()).to_bytes();
-            let (group, _) = inspect_group(Gid::NONE, store, query, time_limit).await;
-            let health = match group.nodes.first() {
-                Some((_, Err(reason))) if count_up(&group.nodes) == 0 => {
-                    unreachable(store_addr, reason)
-                }
-                _ => group.health(),
-            };
-            Report::of_groups(health, &[group], "-")
+            inspect_single_group(store_addr, store, query, time_limit).await
         }
         Connections::Shard(store) => inspect_sharded(&store, time_limit).await,
         Connections::Pb(store) => inspect_pair(&store, time_limit).await.unwrap_or_else(|reason| {
@@ -114,8 +116,23 @@ pub(crate) async fn inspect(store_addr: &StoreAddr, time_limit: Duration) -> Rep
     }
 }
 
-fn unreachable(store_addr: &StoreAddr, reason: &str) -> Health {
-    Health(State::NotServing, format!("cannot reach {store_addr} ({reason}): is it running?"))
+/// Inspects a service that consists of one group at `addrs`. `query` is the read that tests it.
+pub(crate) async fn inspect_single_group<M>(
+    addrs: &dyn Display,
+    connections: paxosrsm::Connections<M>,
+    query: Bytes,
+    time_limit: Duration,
+) -> Report {
+    let (group, _) = inspect_group(Gid::NONE, connections, query, time_limit).await;
+    let health = match group.nodes.first() {
+        Some((_, Err(reason))) if count_up(&group.nodes) == 0 => unreachable(addrs, reason),
+        _ => group.health(),
+    };
+    Report::of_groups(health, &[group], "-")
+}
+
+fn unreachable(addrs: &dyn Display, reason: &str) -> Health {
+    Health(State::NotServing, format!("cannot reach {addrs} ({reason}): is it running?"))
 }
 
 /// Asks a group's replicas for their status. If they seem to serve, tests that with a linearizable
@@ -228,7 +245,8 @@ async fn inspect_pair(
     let calls = view_status.servers.iter().map(|entry| async move {
         store.add_server(&entry.server);
         let node = entry.server.member.node;
-        (node, with_timeout(time_limit, store.status(node)).await)
+        let is_needed = entry.role != viewservice::Role::Idle;
+        (node, ask_node(time_limit, is_needed, || store.status(node)).await)
     });
     let servers = join_all(calls).await;
     Ok(Report {
@@ -276,13 +294,41 @@ async fn with_timeout<T>(
         .map_err(|error| error.to_string())
 }
 
+/// Calls a node. If it `is_needed`, repeats the call while connecting is merely slow, for up to
+/// [`SLOW_CONNECT_TIMEOUT`]. A dead machine looks the same, so other nodes are not waited for.
+async fn ask_node<T, F: Future<Output = Result<T, CallError>>>(
+    time_limit: Duration,
+    is_needed: bool,
+    call: impl Fn() -> F,
+) -> Result<T, String> {
+    let deadline = Instant::now() + SLOW_CONNECT_TIMEOUT;
+    let attempts = async {
+        loop {
+            match call().await {
+                Err(error)
+                    if is_needed && error.is_connect_timeout() && Instant::now() < deadline =>
+                {
+                    sleep(RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    };
+    with_timeout(time_limit, attempts).await
+}
+
 /// Asks each replica of a group for its status.
 pub(crate) async fn replica_statuses<M>(
     group: &paxosrsm::Connections<M>,
     time_limit: Duration,
 ) -> Replies<NodeStatus> {
-    let ask = |node| async move { (node, with_timeout(time_limit, group.status(node)).await) };
-    join_all(group.servers().iter().copied().map(ask)).await
+    let ask_all = |is_needed| {
+        join_all(group.servers().iter().map(move |&node| async move {
+            (node, ask_node(time_limit, is_needed, || group.status(node)).await)
+        }))
+    };
+    let nodes = ask_all(false).await;
+    if count_up(&nodes) > nodes.len() / 2 { nodes } else { ask_all(true).await }
 }
 
 pub(crate) fn is_leader(status: &NodeStatus) -> bool {
@@ -387,7 +433,7 @@ Examples:
   synod status --wait 30s --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
 Exits with 0 if the store is healthy or degraded (one more failure stops it), and with 1 if it is
-not serving or raises an alarm.
+not serving or raises an alarm. For a lock service, use synod lock status.
 
 COMMITTED, APPLIED and TRUNCATED are slots of the node's log, and LAG is COMMITTED minus
 APPLIED. BATCH is the mean number of commands per proposal, SYNC-US the duration of the last

@@ -6,9 +6,13 @@ use synod::{
     commands::status::health::{self, Group, ShardCounts},
     testbed::processes::Topology,
 };
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::{
-    harness::{BackgroundProcess, EXIT_CHECK_FAILED, NODES, TestCluster, assert_fails, stdout},
+    harness::{
+        BackgroundProcess, EXIT_CHECK_FAILED, NODES, TestCluster, assert_fails, json_lines, stdout,
+    },
+    primary_backup::{IN_MEMORY, start_pb_store},
     sharded::start_two_groups,
 };
 
@@ -121,4 +125,51 @@ fn group_created_again_on_empty_disks_raises_alarm() {
         store.start(node).unwrap();
     }
     store.wait_for_status("alarm: the group of 256 shards has lost its data");
+}
+
+#[test]
+fn lock_status_tells_whether_service_serves() {
+    let mut service = TestCluster::launch(Topology::Locks);
+    assert_eq!(service.run_ok("lock status --wait 1m").lines().count(), 1 + NODES.len());
+    service.kill(NODES[0]).unwrap();
+    assert_eq!(service.run_json("lock status --wait 1m")["state"], "degraded");
+    service.kill(NODES[1]).unwrap();
+    assert_fails(&service.run("lock status"), EXIT_CHECK_FAILED, "not serving: no majority");
+}
+
+#[test]
+fn pair_does_not_serve_while_its_primary_rejects_requests() {
+    let store = start_pb_store(IN_MEMORY);
+    let mut lines = json_lines(&store.run_ok("status --wait 1m -o json"));
+    let status: viewservice::Status = serde_json::from_value(lines.pop().unwrap()).unwrap();
+    let primary = status.view.primary.as_ref().unwrap().member.node;
+    let line = lines.into_iter().find(|line| line["node"] == primary.0).unwrap();
+    let mut reply: pbservice::message::NodeStatus = serde_json::from_value(line).unwrap();
+    reply.server.view = status.view.clone();
+    for role in [pbservice::ServerRole::Fenced, pbservice::ServerRole::Idle] {
+        reply.server.role = role;
+        let sentence = health::of_pair(&status, &vec![(primary, Ok(reply.clone()))]).to_string();
+        assert!(sentence.starts_with("not serving"), "{sentence}");
+    }
+}
+
+/// The only given address is that of a proxy, which delays each connection like a slow name server.
+#[tokio::test]
+async fn node_is_found_and_counts_as_up_although_connecting_is_slow() {
+    let mut store = TestCluster::kv();
+    store.kill(NODES[1]).unwrap();
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let line = format!("status --wait 30s -o json --peers {}", proxy.local_addr().unwrap());
+    let target = store.addr(NODES[0]).to_string();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = proxy.accept().await {
+            let node = TcpStream::connect(target.clone());
+            tokio::spawn(async move {
+                tokio::time::sleep(net::limits::CONNECT_TIMEOUT * 5 / 4).await;
+                tokio::io::copy_bidirectional(&mut client, &mut node.await?).await
+            });
+        }
+    });
+    let output = tokio::task::spawn_blocking(move || store.run_ok(&line)).await.unwrap();
+    assert_eq!(json_lines(&output)[0]["up"], true, "{output}");
 }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, fmt};
 
 use paxosrsm::message::{NodeStatus, ReplicaStatus};
+use pbservice::ServerRole;
 use protocol::{Gid, NodeId};
 use viewservice::{Outage, Server};
 
@@ -230,7 +231,8 @@ pub fn of_sharded(groups: &[Group], shards: ShardCounts) -> Health {
 }
 
 /// Judges a primary/backup store by its view and by the replies of the two servers.
-pub(super) fn of_pair(
+#[must_use]
+pub fn of_pair(
     status: &viewservice::Status,
     servers: &Replies<pbservice::message::NodeStatus>,
 ) -> Health {
@@ -252,6 +254,13 @@ pub(super) fn of_pair(
     };
     if let Some(defect) = defect(primary) {
         return Health(State::NotServing, format!("the primary has failed: {defect}"));
+    }
+    // A server with an older view is about to adopt the current one.
+    if let Some(reply) = reply(primary).filter(|reply| reply.view.number >= status.view.number)
+        && matches!(reply.role, ServerRole::Fenced | ServerRole::Idle | ServerRole::Backup)
+    {
+        let text = format!("{} does not act as primary: see its log output", name(primary));
+        return Health(State::NotServing, text);
     }
     let mut pair = std::iter::once(primary).chain(&status.view.backup);
     if let Some(full) = pair.find(|server| reply(server).is_some_and(|reply| reply.is_full)) {
