@@ -31,6 +31,8 @@ pub enum Error {
     /// This node id has been used with records that the storage no longer holds. The node may have
     /// forgotten its votes, and voting again could undo a committed command.
     ///
+    /// If this happens before the first start of the group is complete, empty all its storages.
+    ///
     /// An older copy of the storage gets this error too, if a running peer remembers a later vote.
     #[error(
         "this node has lost its log and must not vote again: start it with its original storage, \

@@ -182,8 +182,8 @@ impl<S: Storage, C> Node<S, C> {
 
     /// Reports that the received snapshot is durable and has replaced the program's state.
     ///
-    /// Between the last chunk and this call, the node keeps voting but holds back `Committed`,
-    /// `ReadReady` and `CompactionDue`.
+    /// Between the last chunk and this call, the node votes but does not lead. It holds back
+    /// `Committed`, `ReadReady` and `CompactionDue`.
     ///
     /// # Panics
     ///

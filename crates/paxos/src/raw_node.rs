@@ -221,7 +221,7 @@ impl<C> RawNode<C> {
             self.download.deadline(),
             self.uploads.values().map(Upload::deadline).min(),
         ];
-        timers.into_iter().flatten().min().expect("founding and the core always have a timer")
+        timers.into_iter().flatten().min().unwrap_or(Time(u64::MAX))
     }
 
     /// Reports that the job from [`Action::Disk`] has finished.

@@ -134,6 +134,9 @@ impl<C> RawNode<C> {
         }
         if chunk.is_last {
             self.download = Download::Installing(chunk.index);
+            if !mutants::is_enabled("commits-during-install") {
+                self.submit(Request::PauseDelivery);
+            }
         }
         Some(Event::SnapshotChunk(chunk))
     }

@@ -128,3 +128,16 @@ fn compacted_storage_opens_only_with_its_configuration_state_and_records() {
         }
     }
 }
+
+#[test]
+fn sole_member_refuses_a_log_that_is_older_than_its_state() {
+    let mut group = Group::new(|config| config.members = vec![config.me]);
+    group.commit(0, &["a"]);
+    let backup = group.members[0].storage.clone();
+    let applied = group.commit(0, &["b"]);
+    group.restart(0, applied);
+    group.commit(0, &["c"]);
+    group.members[0] = group.open(0, backup, applied);
+    group.run(0);
+    assert!(matches!(group.members[0].error, Some(Error::StorageLost)));
+}

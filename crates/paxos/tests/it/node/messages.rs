@@ -2,7 +2,8 @@
 
 use std::{io::ErrorKind, mem};
 
-use paxos::{Ballot, Config, ConfigError, Message};
+use paxos::{Ballot, Config, ConfigError, Message, Storage};
+use sim::golden::Golden;
 
 use super::{Group, config, id};
 
@@ -82,4 +83,21 @@ fn same_seeds_give_the_same_messages() {
     assert_ne!(run(|config| config.seed = None), run(|config| config.seed = None));
     let election = || format!("{:?}", Group::elect(|_| {}).0.delivered);
     assert_eq!(election(), election());
+}
+
+#[test]
+fn envelopes_match_golden_bytes() {
+    let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/node.txt");
+    let (mut group, _) = Group::elect(|_| {});
+    golden.section("messages: version, sender, recipient, storage id, body");
+    for kind in ["Roster", "Request", "Reply"] {
+        let message = group.delivered.iter().find(|m| format!("{m:?}").contains(kind));
+        golden.add(&kind.to_lowercase(), &message.unwrap().to_bytes());
+    }
+    golden.section("records: the steps of founding, then a record of the core");
+    let records = group.members[0].storage.load().unwrap();
+    for (name, record) in ["new", "noted", "founded", "promised"].into_iter().zip(records) {
+        golden.add(name, &record.data);
+    }
+    golden.finish();
 }

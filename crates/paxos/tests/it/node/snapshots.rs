@@ -242,3 +242,17 @@ fn crash_after_saving_a_snapshot_needs_no_second_one() {
     assert_eq!(t.group.members[t.lagging].commands(), ["same batch"]);
     assert_eq!(t.requests(), [1, 0]);
 }
+
+#[test]
+fn node_that_installs_a_snapshot_votes_but_does_not_campaign() {
+    let mut t = Transfer::new();
+    t.send(t.leader, &b"state"[..]);
+    t.group.deliver(t.group.held.clone());
+    t.group.isolate(t.leader);
+    t.group.members[t.other].is_disk_stalled = true; // Keeps it from winning first.
+    t.group.run(5000);
+    assert_eq!(t.group.node(t.lagging).status().consensus.campaigns, 0);
+    t.group.members[t.other].is_disk_stalled = false;
+    t.group.run(5000);
+    t.group.commit(t.other, &["later"]);
+}
