@@ -1,94 +1,222 @@
-//! Multi-Paxos: a group of nodes agrees on one value for each slot.
+//! Multi-Paxos as a library: a group of nodes agrees on a log of commands.
 //!
-//! In [`Mode::Append`] the slots form a replicated log: the leader batches commands, and every node
-//! delivers them in order. In [`Mode::Explicit`] they are independent instances that the caller
-//! numbers, as in the 6.824 lab.
-//!
-//! The [`core::Paxos`] core does no I/O. The `server` module (feature `net`) runs it over a network and a
-//! disk. This example drives three nodes in memory instead:
+//! A [`Node`] takes commands and its peers' messages, and returns [`Event`]s: messages to send, and
+//! committed commands to apply. Your program supplies the loop, the transport and the state. Here
+//! three threads replicate a counter:
 //!
 //! ```
-//! use bytes::Bytes;
-//! use paxos::{Config, Slot, core::{Output, Paxos, Request}};
-//! use protocol::{Action, Lsn, NodeId, RawNode, Time};
+//! use std::sync::mpsc::{Receiver, Sender, channel};
 //!
-//! let ids = [1, 2, 3].map(NodeId);
-//! let mut nodes = ids.map(|id| {
-//!     let config = Config::new(id, ids.to_vec());
-//!     let paxos = Paxos::recover(config, u64::from(id.0), Slot(0), []).expect("valid config");
-//!     RawNode::new(id, paxos, Lsn(0))
-//! });
-//! let mut command = Some(Bytes::from("hello"));
-//! let mut calls = Vec::new(); // (caller, call id), indexed by request id.
-//! let mut decided = Vec::new();
+//! use paxos::{Config, Error, Event, MemoryStorage, Message, Node, NodeId, RequestError};
 //!
-//! for millis in 0..1000 {
-//!     let now = Time(millis * 1_000_000);
-//!     for (i, id) in ids.into_iter().enumerate() {
-//!         let node = &mut nodes[i];
-//!         if node.deadline().is_some_and(|deadline| deadline <= now) {
-//!             node.wake(now);
+//! enum Input {
+//!     Peer(Message),
+//!     Add(u64, Sender<Result<u64, RequestError>>),
+//! }
+//!
+//! fn run(id: NodeId, inbox: &Receiver<Input>, nodes: &[Sender<Input>]) -> Result<(), Error> {
+//!     let mut node = Node::open(Config::new(id, (1..=3).map(NodeId)), MemoryStorage::default(), 0)?;
+//!     let inbox_of = |id: NodeId| &nodes[usize::from(id.0) - 1];
+//!     let mut total = 0;
+//!     loop {
+//!         let first = inbox.recv_timeout(node.timeout());
+//!         for input in first.into_iter().chain(inbox.try_iter().take(1000)) {
+//!             match input {
+//!                 Input::Peer(message) => node.receive(message),
+//!                 Input::Add(n, client) => node.propose(n.to_le_bytes(), client),
+//!             }
 //!         }
-//!         if let Some(command) = command.take_if(|_| node.core().is_leader()) {
-//!             let (request_id, peer) = (u64::MAX, None); // A local client.
-//!             node.on_request(now, request_id, peer, Request::Propose(command));
-//!         }
-//!         node.drain_records().for_each(drop); // A real driver writes and syncs these.
-//!         node.on_durable(now, node.saved_lsn());
-//!
-//!         while let Some(action) = nodes[i].next_action() {
-//!             match action {
-//!                 Action::Send { to, call, request } => {
-//!                     let request_id = calls.len() as u64;
-//!                     calls.push((i, call));
-//!                     let peer = &mut nodes[usize::from(to.0) - 1];
-//!                     peer.on_request(now, request_id, Some(id), request);
+//!         while let Some(event) = node.poll()? {
+//!             match event {
+//!                 Event::Send(message) => _ = inbox_of(message.to()).send(Input::Peer(message)),
+//!                 Event::Committed { command, client, .. } => {
+//!                     total += u64::from_le_bytes(command[..].try_into().expect("eight bytes"));
+//!                     client.map(|client| client.send(Ok(total)));
 //!                 }
-//!                 Action::Reply { request_id, reply } => {
-//!                     let (caller, call) = calls[request_id as usize];
-//!                     nodes[caller].on_reply(now, id, call, reply);
-//!                 }
-//!                 Action::Output(Output::Decided { slot, value, .. }) => {
-//!                     decided.push((slot, value));
-//!                 }
-//!                 _ => {}
+//!                 Event::Failed { client, error } => _ = client.send(Err(error)),
+//!                 _ => {} // For reads and snapshots, see `counter_tcp`.
 //!             }
 //!         }
 //!     }
 //! }
-//! assert_eq!(decided.len(), 3, "every node delivered the command");
-//! assert!(decided.iter().all(|(slot, value)| (*slot, value) == (Slot(0), &decided[0].1)));
+//!
+//! fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let (nodes, inboxes): (Vec<_>, Vec<_>) = (1..=3).map(|_| channel()).unzip();
+//!     for (id, inbox) in (1..).zip(inboxes) {
+//!         let nodes = nodes.clone();
+//!         std::thread::spawn(move || run(NodeId(id), &inbox, &nodes).expect("the node runs"));
+//!     }
+//!     let (client, replies) = channel();
+//!     for node in nodes.iter().cycle() {
+//!         node.send(Input::Add(5, client.clone()))?;
+//!         match replies.recv()? {
+//!             Err(RequestError::NotLeader(_)) => continue,
+//!             total => println!("the total is {}", total?),
+//!         }
+//!         break;
+//!     }
+//!     Ok(())
+//! }
 //! ```
+//!
+//! Each *turn* of the loop passes in all input that has arrived, then calls [`Node::poll`] until it
+//! returns `None`. The input of one turn shares one sync. A program that keeps its data also needs
+//! a [`FileStorage`] and [snapshots](#restarts-and-snapshots).
+//!
+//! # Which interface to use
+//!
+//! | for | use | example |
+//! |---|---|---|
+//! | a replicated log over your own transport | [`Node`], on a thread of its own | `counter`, `counter_tcp` |
+//! | the same in tokio, with TCP included | [`server::start`] (feature `net`) | `async` |
+//! | writing the log on another thread, or supplying the clock | [`RawNode`] | |
+//! | separate agreements that you number, as in the 6.824 lab | [`Instances`] | `instances` |
+//! | testing your state machine under faults | [`testing::simulate`] (feature `testing`) | |
+//!
+//! Run an example with `cargo run -p paxos --example counter`. This crate is the only dependency
+//! that you need, by path or by git. Both features are on by default; without `net`, neither tokio
+//! nor tarpc is built.
+//!
+//! # Commands and reads
+//!
+//! **In which order do replies and commands arrive?** There is no separate reply. The `client` that
+//! you pass to [`Node::propose`] is any value of yours, such as a channel's sender. It comes back
+//! once: in [`Event::Committed`] with its command, or in [`Event::Failed`]. Apply the command, then
+//! answer. All other nodes get the same command with `client: None`.
+//!
+//! **How does a batch become commands?** The node packs and unpacks batches itself, and returns one
+//! event for each command. Its `index` is the same on all nodes and increases, but has gaps.
+//! `command` shares the memory of its whole batch, so copy what your state keeps.
+//!
+//! **Which node takes requests?** Only the leader, also for reads. A follower fails them with
+//! [`RequestError::NotLeader`], which names the leader. While no leader is known, requests wait for
+//! up to [`Config::request_timeout`].
+//!
+//! **How do I read?** Call [`Node::read`], and answer from your state at [`Event::ReadReady`]. That
+//! event follows every command that the read must see. Reading your state at any other time may
+//! give a stale result, even on the leader.
+//!
+//! **What do I do after [`RequestError::OutcomeUnknown`]?** The command may have been committed, or
+//! may be committed later, without its client. Propose it again only if your state recognizes a
+//! repeat, for example by a client id and a sequence number in the command. The `paxosrsm` crate
+//! does that. After any other error the command was not applied, and a retry is safe.
+//!
+//! # The transport
+//!
+//! Carry each [`Message`] to the node [`Message::to`], and pass it to [`Node::receive`] there.
+//! [`Message::write_to`] and [`Message::read_from`] frame it for a byte stream.
+//!
+//! **Must I report a failed send?** No. A message may arrive late, out of order, twice or never;
+//! the node has its own timeouts. Never let the loop wait for a peer: if a connection is down or
+//! its queue is full, drop the message.
+//!
+//! # Restarts and snapshots
+//!
+//! **Must my state be durable?** Not until you call [`Node::compact`]. The log is durable, and
+//! after a restart the node returns its commands again. A program may crash between any two calls.
+//!
+//! **What is `applied`?** This argument of [`Node::open`] is the `index` of the last command in the
+//! state that you start with, or 0 for an empty state. Save it atomically with that state.
+//! `compact(index)` lets the node discard the commands up to `index`, so from then on `applied`
+//! must be at least `index`.
+//!
+//! The log grows in memory and on disk until you compact it. A peer that has missed discarded
+//! commands then needs your state as a *snapshot*. [`SnapshotFile`] does the file work:
+//!
+//! ```no_run
+//! # use std::io::{Read, Write};
+//! # use paxos::{Config, Event, FileStorage, Node, NodeId, SnapshotFile};
+//! /// Returns the index and the state of the latest snapshot.
+//! fn restore(snapshots: &SnapshotFile) -> std::io::Result<(u64, u64)> {
+//!     let Some((index, mut file)) = snapshots.read()? else { return Ok((0, 0)) };
+//!     let mut total = [0; 8];
+//!     file.read_exact(&mut total)?;
+//!     Ok((index, u64::from_le_bytes(total)))
+//! }
+//!
+//! # let config = Config::new(NodeId(1), (1..=3).map(NodeId));
+//! let storage = FileStorage::open("counter.log")?;
+//! let mut snapshots = SnapshotFile::open("counter.snapshot")?;
+//! let (mut applied, mut total) = restore(&snapshots)?;
+//! let mut node = Node::open(config, storage, applied)?;
+//! # node.read(());
+//!
+//! // In each turn:
+//! while let Some(event) = node.poll()? {
+//!     match event {
+//!         Event::Committed { index, .. } => applied = index, // Also apply it, as above.
+//!         Event::CompactionDue => {
+//!             snapshots.write(applied, |file| file.write_all(&total.to_le_bytes()))?;
+//!             node.compact(applied);
+//!         }
+//!         Event::SnapshotRequested { by } => {
+//!             if let Some((index, file)) = snapshots.read()? {
+//!                 node.send_snapshot(by, index, file);
+//!             }
+//!         }
+//!         Event::SnapshotChunk(chunk) => {
+//!             let is_complete = snapshots.receive(chunk)?;
+//!             if is_complete {
+//!                 (applied, total) = restore(&snapshots)?;
+//!                 node.snapshot_installed(applied);
+//!             }
+//!         }
+//!         _ => {} // Handle the other events as above.
+//!     }
+//! }
+//! # Ok::<(), paxos::Error>(())
+//! ```
+//!
+//! **Why is a node with emptied storage refused?** It has forgotten its promises and votes, so its
+//! next vote could undo a committed command. The members note each other's storage at their first
+//! start, which therefore **needs all of them**. A node that returns with other storage, such as a
+//! new [`MemoryStorage`], gets [`Error::StorageLost`]. The others go on while they are a majority.
 //!
 //! # Guarantees
 //!
-//! - **Agreement.** At most one value is chosen per slot, despite any number of crashes, concurrent
-//!   leaders, and lost, duplicated or reordered messages. [`core::invariants`] checks this in
-//!   simulations.
-//! - **Validity.** A chosen value was proposed by a caller, or is a no-op that fills a gap in a
-//!   log.
-//! - **Durability.** A promise or vote is sent only after it is durable.
-//! - **Linearizable reads.** A read barrier completes only after every previously acknowledged
-//!   command has been delivered.
-//! - **Progress.** Slots are decided while a majority is up, connected and able to write to disk.
+//! - **Agreement.** All nodes get the same commands in the same order, despite crashes, concurrent
+//!   leaders and network faults. Each proposal is committed at most once.
+//! - **Durability.** A committed command is durable on a majority.
+//! - **Linearizable reads.** A read sees every command that any node had applied when it started.
+//! - **Progress.** Commands are committed while a majority is up, connected and able to write.
 //!
 //! # Assumptions
 //!
-//! - Nodes may crash but are not Byzantine.
-//! - A disk keeps what it reported as durable. A node that may have lost records must not vote; the
-//!   storage layer has to detect that.
-//! - Clocks may drift arbitrarily. They affect when elections happen, never what is chosen.
+//! - Nodes may crash but are not Byzantine. The transport neither alters nor forges messages.
+//! - A [`Storage`] keeps what it reported as durable. Never restore it from an older copy.
+//! - Clocks never affect what is committed. They affect reads only with [`Config::leader_lease`].
 //!
 //! # Limits
 //!
-//! Membership is fixed. Only the leader serves reads, and there are no leases. The application
-//! takes and transfers snapshots; this crate reports when one is needed and truncates the log.
+//! A group has at most 15 members, and they are fixed: a member that has lost its storage cannot be
+//! replaced. A command has at most 1 MiB. The crate has not been used in production.
 //!
-//! # Where to start reading
+//! # Compared with other libraries
 //!
-//! [`core::ballot`] and [`core::message`] for the data, then `acceptor`, `proposer` and `learner` in [`core`]
-//! for the algorithm. `docs/paxos.md` explains each rule with a trace. Phases and rules such as P2c
-//! are named as in Lamport's *Paxos Made Simple* (2001).
+//! | | `paxos` | omnipaxos 0.2 | openraft 0.10 | raft-rs 0.7 | etcd/raft |
+//! |---|---|---|---|---|---|
+//! | membership change while running | no | by starting a new instance | yes | yes | yes |
+//! | learners (non-voting members) | no | no | yes | yes | yes |
+//! | leadership transfer | yes | a node can take over | yes | yes | yes |
+//! | leader priorities | yes | yes | no | yes | no |
+//! | leader leases | optional | no | optional | optional | optional |
+//! | storage interface | 2 methods | 20 methods | 4 traits | 6 methods to read | 6 methods to read |
+//! | persist before send is ensured by | types | blocking storage calls | the library | the program | the program |
+//! | a client's answer | comes with its command | the program searches the log | a future | the program keeps a map | the program keeps a map |
+//! | proposal without a majority | fails within 5 s | no notice | waits, or is refused | no notice once accepted | no notice once accepted |
+//! | snapshots | streamed | in one message | by the program's transport | in one message | in one message |
+//! | member with an emptied disk | is refused | can vote | can vote | can vote | can vote |
+//! | deterministic simulation | yes, also of your state machine | no | yes | a test harness | scripts |
+//! | lines of a small three-node program | 54 | 83 | not counted | not counted | not counted |
+//!
+//! # Where to read on
+//!
+//! `docs/coming-from-raft.md` maps the words and calls of those libraries to this one.
+//! `docs/paxos.md` explains each rule of the protocol, with its line of code and its test. The
+//! protocol itself is in [`core`], which programs do not need.
+
+// The text above links to the modules of both features.
+#![cfg_attr(not(all(feature = "net", feature = "testing")), allow(rustdoc::broken_intra_doc_links))]
 
 pub mod config;
 pub mod core;
@@ -104,6 +232,8 @@ mod raw_node;
 pub mod server;
 mod snapshot_file;
 mod storage;
+#[cfg(feature = "testing")]
+pub mod testing;
 #[cfg(feature = "net")]
 mod wal_storage;
 

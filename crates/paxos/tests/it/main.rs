@@ -17,6 +17,8 @@ mod server;
 mod sim_cluster;
 mod slow_hardware;
 mod storages;
+#[cfg(feature = "testing")]
+mod testing;
 
 // Each test must fail with its mutant (a deliberate bug) enabled. The workspace's simulations catch
 // this crate's other mutants.

@@ -1,0 +1,136 @@
+//! Runs your state machine on a simulated group, under crashes and network faults.
+//!
+//! ```
+//! let random_transfer = |rng: &mut paxos::Rng| [3, 3, 100].map(|n| rng.below(n) as u8).to_vec();
+//! let apply = |balances: &mut [i64; 3], transfer: &[u8]| {
+//!     balances[usize::from(transfer[0])] -= i64::from(transfer[2]);
+//!     balances[usize::from(transfer[1])] += i64::from(transfer[2]);
+//! };
+//! let check = |balances: &[i64; 3]| assert_eq!(balances.iter().sum::<i64>(), 0);
+//! paxos::testing::simulate(0..10, random_transfer, apply, check);
+//! ```
+//!
+//! # What a run does
+//!
+//! Each seed runs a group of one to five [`RawNode`](crate::RawNode)s on the calling thread, with a
+//! simulated network, disks and clocks. For five simulated seconds, clients send a few hundred
+//! commands and reads under these faults:
+//!
+//! - Messages are lost, duplicated, reordered and delayed by seconds. The network is partitioned.
+//! - Nodes pause, and crash between any two calls or during a write. They restart from their last
+//!   saved state, or catch up from a peer's snapshot.
+//! - Disks stall, clocks drift, the leadership moves, and a node starts with empty storage.
+//! - **A client repeats a command whose outcome is unknown**, so `apply` may get it twice.
+//!
+//! Then the faults end, and all replicas must catch up.
+//!
+//! # What it finds
+//!
+//! - A panic in `apply` or `check`.
+//! - Replicas that differ after the same commands, because `apply` depends on the order of a
+//!   `HashMap`, a clock, random numbers or a global variable.
+//! - A violation of this crate's own [guarantees](crate#guarantees).
+//!
+//! A failure names its seed. Passing only that seed repeats the same events; a state machine that
+//! is not deterministic may then fail at another command.
+//!
+//! # Limits
+//!
+//! States are saved and transferred with `clone`, so your encoding of snapshots is not tested.
+//! Neither are your loop, transport and storage. A run keeps a clone of the state for each command.
+
+#![deny(clippy::disallowed_methods)]
+
+mod cluster;
+mod history;
+mod replica;
+
+use std::{
+    any::Any,
+    panic::{self, AssertUnwindSafe},
+};
+
+use protocol::Rng;
+
+/// How often each situation occurred in all runs of [`simulate`] together.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Report {
+    /// The commands that were committed.
+    pub commands: u64,
+    /// The commands that a client proposed again, because their outcome was unknown.
+    pub repeated_commands: u64,
+    /// The reads that were answered.
+    pub reads: u64,
+    /// The messages that the nodes sent.
+    pub messages: u64,
+    /// The crashes of nodes.
+    pub crashes: u64,
+    /// The crashes that left records of an unfinished write on the disk.
+    pub torn_writes: u64,
+    /// The restarts from a state that was saved in the middle of a batch.
+    pub restarts_within_batch: u64,
+    /// The snapshots that nodes installed from a peer.
+    pub snapshots: u64,
+    /// The nodes that were refused because they started with empty storage.
+    pub refused_nodes: u64,
+}
+
+/// Simulates a group that replicates the state machine `M`, once for each seed.
+///
+/// Every replica starts from `M::default()`. `command` draws a random command, and `apply` executes
+/// one. `check` asserts the state's invariants after each command.
+///
+/// # Panics
+///
+/// At the first [failure](self#what-it-finds), with its seed in the message. Also if `seeds` is
+/// empty.
+#[track_caller]
+pub fn simulate<M: Default + Clone + PartialEq + 'static>(
+    seeds: impl IntoIterator<Item = u64>,
+    command: fn(&mut Rng) -> Vec<u8>,
+    apply: fn(&mut M, &[u8]),
+    check: fn(&M),
+) -> Report {
+    let new_state = || Box::new(UserState { machine: M::default(), apply, check }) as _;
+    let mut report = Report::default();
+    for seed in seeds {
+        let run = || cluster::run(seed, command, &new_state, &mut report);
+        if let Err(panic) = panic::catch_unwind(AssertUnwindSafe(run)) {
+            let text = panic.downcast_ref::<String>().map(String::as_str);
+            let reason = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
+            panic!("seed {seed} failed: {reason}\nto repeat the run, pass [{seed}] as the seeds");
+        }
+    }
+    assert!(report.commands > 0, "nothing was simulated: pass at least one seed");
+    report
+}
+
+/// A state machine without its type, so that the simulator is compiled only once.
+trait State: Any {
+    fn apply_and_check(&mut self, command: &[u8]);
+    fn boxed_clone(&self) -> Box<dyn State>;
+    fn is_equal(&self, other: &dyn Any) -> bool;
+}
+
+#[derive(Clone)]
+struct UserState<M> {
+    machine: M,
+    apply: fn(&mut M, &[u8]),
+    check: fn(&M),
+}
+
+impl<M: Clone + PartialEq + 'static> State for UserState<M> {
+    fn apply_and_check(&mut self, command: &[u8]) {
+        (self.apply)(&mut self.machine, command);
+        (self.check)(&self.machine);
+    }
+
+    fn boxed_clone(&self) -> Box<dyn State> {
+        Box::new(self.clone())
+    }
+
+    fn is_equal(&self, other: &dyn Any) -> bool {
+        other.downcast_ref::<Self>().is_some_and(|other| other.machine == self.machine)
+    }
+}

@@ -1,0 +1,285 @@
+//! One simulated run: the clock, the network, the clients and the choice of faults.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use protocol::{NodeId, Rng, Time};
+
+use super::{
+    Report, State,
+    history::{History, ProposalId},
+    replica::{Input, Replica},
+};
+use crate::{Config, Message};
+
+/// The time during which faults occur.
+const FAULT_PHASE: Duration = Duration::from_secs(5);
+/// The time after the fault phase within which the group must have recovered.
+const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
+/// The longest delay of a message. It exceeds most timeouts, and often spans a restart.
+const MAX_DELAY_MILLIS: u64 = 4000;
+
+/// Items in the order of their times. Items with equal times keep the order of insertion.
+pub(super) struct Schedule<T> {
+    items: BTreeMap<(Time, u64), T>,
+    inserted: u64,
+}
+
+impl<T> Schedule<T> {
+    pub(super) fn new() -> Self {
+        Self { items: BTreeMap::new(), inserted: 0 }
+    }
+
+    pub(super) fn insert(&mut self, at: Time, item: T) {
+        self.inserted += 1;
+        self.items.insert((at, self.inserted), item);
+    }
+
+    pub(super) fn next_time(&self) -> Option<Time> {
+        self.items.first_key_value().map(|((at, _), _)| *at)
+    }
+
+    pub(super) fn pop_due(&mut self, now: Time) -> Option<T> {
+        self.items.first_entry().filter(|entry| entry.key().0 <= now).map(|entry| entry.remove())
+    }
+}
+
+/// The rates of the faults that can hit any message, write or call, per mille.
+#[derive(Default)]
+pub(super) struct FaultRates {
+    loss: u64,
+    duplication: u64,
+    long_delay: u64,
+    pub(super) disk_stall: u64,
+    pub(super) crash: u64,
+}
+
+enum Step {
+    Deliver(Message),
+    SendRequests,
+    InjectFault,
+}
+
+/// Everything outside the nodes.
+pub(super) struct World<'a> {
+    pub(super) now: Time,
+    pub(super) rng: Rng,
+    pub(super) rates: FaultRates,
+    pub(super) history: History,
+    pub(super) report: &'a mut Report,
+    pub(super) new_state: &'a dyn Fn() -> Box<dyn State>,
+    /// The proposals with an unknown outcome that their clients have yet to repeat.
+    pub(super) to_repeat: Vec<ProposalId>,
+    steps: Schedule<Step>,
+    /// The longest normal delay of a message.
+    latency_millis: u64,
+    /// The sender and receiver of each link that drops all messages.
+    cut_links: BTreeSet<(NodeId, NodeId)>,
+}
+
+impl World<'_> {
+    /// Returns a random time within the next `millis` milliseconds.
+    pub(super) fn within(&mut self, millis: u64) -> Time {
+        self.now.plus(self.rng.between(Duration::from_micros(10), Duration::from_millis(millis)))
+    }
+
+    pub(super) fn send(&mut self, message: &Message) {
+        self.report.messages += 1;
+        let is_cut = self.cut_links.contains(&(message.from(), message.to()));
+        if is_cut || self.rng.chance(self.rates.loss) {
+            return;
+        }
+        let bytes = message.to_bytes();
+        for _ in 0..=u8::from(self.rng.chance(self.rates.duplication)) {
+            let is_late = self.rng.chance(self.rates.long_delay);
+            let at = self.within(if is_late { MAX_DELAY_MILLIS } else { self.latency_millis });
+            let message = Message::from_bytes(&bytes).expect("a node's message can be decoded");
+            self.steps.insert(at, Step::Deliver(message));
+        }
+    }
+}
+
+struct Cluster<'a> {
+    world: World<'a>,
+    /// The replicas of the nodes 1, 2, and so on.
+    replicas: Vec<Replica>,
+    command: fn(&mut Rng) -> Vec<u8>,
+    /// Once the faults have ended, the last index and the number of answered reads at that time.
+    progress_at_healing: Option<(u64, u64)>,
+}
+
+/// Runs one seed and adds its counts to `report`. Panics if an invariant is violated.
+pub(super) fn run(
+    seed: u64,
+    command: fn(&mut Rng) -> Vec<u8>,
+    new_state: &dyn Fn() -> Box<dyn State>,
+    report: &mut Report,
+) {
+    let mut rng = Rng::new(seed);
+    let replicas = random_configs(&mut rng).into_iter().map(Replica::new).collect();
+    let mut world = World {
+        now: Time::ZERO,
+        rates: FaultRates {
+            loss: pick(&mut rng, &[0, 0, 10, 100]),
+            duplication: pick(&mut rng, &[0, 30, 300]),
+            long_delay: pick(&mut rng, &[0, 10, 100]),
+            disk_stall: pick(&mut rng, &[0, 5]),
+            crash: pick(&mut rng, &[0, 1, 3]),
+        },
+        latency_millis: pick(&mut rng, &[1, 3, 15]),
+        rng,
+        history: History::default(),
+        report,
+        new_state,
+        to_repeat: Vec::new(),
+        steps: Schedule::new(),
+        cut_links: BTreeSet::new(),
+    };
+    world.steps.insert(Time::ZERO, Step::SendRequests);
+    let first_fault = world.within(1000);
+    world.steps.insert(first_fault, Step::InjectFault);
+    let mut cluster = Cluster { world, replicas, command, progress_at_healing: None };
+    while !cluster.is_quiescent() {
+        cluster.step();
+    }
+    cluster.world.report.commands += cluster.world.history.committed_count();
+}
+
+pub(super) fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
+    choices[rng.below(choices.len() as u64) as usize]
+}
+
+/// Returns the configuration of each member. Small limits make rare paths common.
+fn random_configs(rng: &mut Rng) -> Vec<Config> {
+    let members = (1..=pick(rng, &[1, 2, 3, 3, 3, 3, 3, 4, 5, 5])).map(NodeId);
+    let mut config = Config::new(NodeId(1), members.clone());
+    if rng.chance(500) {
+        config.heartbeat_interval /= 3;
+        config.election_timeout /= 4;
+        config.probe_timeout /= 3;
+    }
+    config.request_timeout = Duration::from_millis(pick(rng, &[100, 1000, 5000]));
+    config.compact_after = pick(rng, &[200, 2000, config.compact_after]);
+    config.max_batch_commands = pick(rng, &[2, config.max_batch_commands]);
+    config.max_queue_commands = pick(rng, &[8, config.max_queue_commands]);
+    config.max_page_bytes = pick(rng, &[100, config.max_page_bytes]);
+    let (lease_per_mille, priorities) = (pick(rng, &[0, 700, 1000]), pick(rng, &[1, 1, 3]));
+    let member = |me| Config {
+        me,
+        trailing_slots: pick(rng, &[0, 0, 3, 50]),
+        leader_lease: rng.chance(lease_per_mille),
+        priority: rng.below(priorities) as u8,
+        ..config.clone()
+    };
+    members.map(member).collect()
+}
+
+impl Cluster<'_> {
+    /// Advances the clock to the next thing that happens, and carries it out.
+    fn step(&mut self) {
+        let wake_times = self.replicas.iter().map(Replica::wake_time);
+        let next = wake_times.chain(self.world.steps.next_time()).min();
+        let now = self.world.now.max(next.expect("the clients' next step is always scheduled"));
+        self.world.now = now;
+        assert!(
+            now.since(Time::ZERO) < FAULT_PHASE + RECOVERY_LIMIT,
+            "progress: the group has not recovered {RECOVERY_LIMIT:?} after the last fault\n{}",
+            self.replicas.iter().map(Replica::describe).collect::<Vec<_>>().join("\n"),
+        );
+        match self.world.steps.pop_due(now) {
+            Some(Step::Deliver(message)) => {
+                self.replicas[usize::from(message.to().0) - 1].push(now, Input::Message(message));
+            }
+            Some(Step::SendRequests) => self.send_requests(),
+            Some(Step::InjectFault) if now.since(Time::ZERO) < FAULT_PHASE => self.inject_fault(),
+            Some(Step::InjectFault) => {
+                let world = &mut self.world;
+                world.rates = FaultRates::default();
+                world.cut_links.clear();
+                self.progress_at_healing = Some((world.history.last_index(), world.report.reads));
+            }
+            None => {}
+        }
+        for replica in &mut self.replicas {
+            if replica.wake_time() <= now {
+                replica.wake(&mut self.world);
+            }
+        }
+    }
+
+    /// Returns whether the group has committed a command and answered a read since the faults ended.
+    fn has_recovered(&self) -> bool {
+        self.progress_at_healing.is_some_and(|(index, reads)| {
+            self.world.history.last_index() > index && self.world.report.reads > reads
+        })
+    }
+
+    fn is_quiescent(&self) -> bool {
+        let is_idle = |replica: &Replica| replica.is_idle_at(self.world.history.last_index());
+        self.has_recovered() && self.replicas.iter().all(is_idle)
+    }
+
+    /// Returns the position of a random replica. Prefers those that consider themselves the leader,
+    /// which includes deposed leaders.
+    fn pick_replica(&mut self, leader_per_mille: u64) -> usize {
+        let rng = &mut self.world.rng;
+        let leaders: Vec<_> =
+            (0..self.replicas.len()).filter(|i| self.replicas[*i].is_leader()).collect();
+        if !leaders.is_empty() && rng.chance(leader_per_mille) {
+            return pick(rng, &leaders);
+        }
+        rng.below(self.replicas.len() as u64) as usize
+    }
+
+    /// Sends a few commands and reads to one node.
+    fn send_requests(&mut self) {
+        let next = self.world.within(40);
+        self.world.steps.insert(next, Step::SendRequests);
+        if self.has_recovered() {
+            return;
+        }
+        let target = self.pick_replica(850);
+        let world = &mut self.world;
+        for _ in 0..world.rng.range(1, 6) {
+            let input = if world.rng.chance(400) {
+                Input::Read { must_see: world.history.last_index() }
+            } else if let Some(id) = world.to_repeat.pop_if(|_| world.rng.chance(500)) {
+                world.report.repeated_commands += 1;
+                Input::Propose(world.history.command(id).to_vec())
+            } else {
+                Input::Propose((self.command)(&mut world.rng))
+            };
+            self.replicas[target].push(world.now, input);
+        }
+    }
+
+    fn inject_fault(&mut self) {
+        let (target, other) = (self.pick_replica(500), self.pick_replica(0));
+        let (node, peer) = (self.replicas[target].id(), self.replicas[other].id());
+        let world = &mut self.world;
+        let next = world.within(600);
+        world.steps.insert(next, Step::InjectFault);
+        // A peer can refuse an empty disk only if the group was founded, and it has its own disk.
+        let can_empty_disk = world.history.last_index() > 0
+            && self.replicas.len() > 1
+            && self.replicas.iter().all(Replica::has_own_disk);
+        match world.rng.below(18) {
+            0 => self.replicas.iter_mut().for_each(|replica| replica.crash(world)),
+            1..=3 => self.replicas[target].crash(world),
+            4 if can_empty_disk => self.replicas[target].restart_on_empty_disk(world),
+            5 | 6 => self.replicas[target].pause_until(world.within(1500)),
+            7..=9 => {
+                // Either the node alone, or the node and the peer, are cut off from the others.
+                let side = [node, pick(&mut world.rng, &[node, peer])];
+                let others = self.replicas.iter().map(Replica::id).filter(|id| !side.contains(id));
+                let links = others.flat_map(|far| side.map(|near| [(near, far), (far, near)]));
+                world.cut_links = links.flatten().collect();
+            }
+            10 => world.cut_links.extend([pick(&mut world.rng, &[(node, peer), (peer, node)])]),
+            11 | 12 => self.replicas[target].push(world.now, Input::TransferLeadership(peer)),
+            _ => world.cut_links.clear(),
+        }
+    }
+}

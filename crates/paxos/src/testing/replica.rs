@@ -1,0 +1,417 @@
+//! The simulated program around one [`RawNode`]. It checks each event that the node returns.
+//!
+//! The program takes every freedom that the interface allows: it writes, compacts and answers
+//! requests for snapshots late, and passes in new input between two events.
+
+use std::{
+    collections::BTreeMap,
+    io::{self, Read},
+    time::Duration,
+};
+
+use protocol::{NodeId, Rng, Time};
+
+use super::{
+    State,
+    cluster::{Schedule, World, pick},
+    history::ProposalId,
+};
+use crate::{
+    Action, Ballot, Config, DiskJob, Error, Event, Message, RawNode, Record, RequestError,
+    SnapshotChunk, Storage, core::MAX_CLOCK_DRIFT_PERCENT,
+};
+
+/// The size of a snapshot that takes several chunks, in bytes.
+const LARGE_SNAPSHOT_BYTES: usize = 600 << 10;
+
+/// Something for the program to do.
+pub(super) enum Input {
+    Message(Message),
+    Propose(Vec<u8>),
+    /// A read that must see the command at this index.
+    Read {
+        must_see: u64,
+    },
+    TransferLeadership(NodeId),
+    FinishWrite,
+    Compact,
+    SendSnapshot(NodeId, u64),
+    InstallSnapshot(u64),
+}
+
+/// What a client waits for.
+#[derive(Debug, PartialEq, Eq)]
+enum Request {
+    Propose(ProposalId),
+    Read { must_see: u64 },
+}
+
+/// What survives a crash.
+#[derive(Default)]
+struct Disk {
+    records: Vec<Record>,
+    /// The index of the saved state. The state itself is in the history.
+    saved_index: u64,
+    /// Whether some records that are no longer needed stay, which [`Storage`] allows.
+    is_lazy: bool,
+    /// Makes the next write fail after a part of its records. Holds the seed that picks the part.
+    tear: Option<u64>,
+}
+
+impl Storage for Disk {
+    fn load(&mut self) -> io::Result<Vec<Record>> {
+        Ok(self.records.clone())
+    }
+
+    fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
+        let next = self.records.last().map_or(1, |record| record.number + 1);
+        let is_consecutive = records.iter().zip(next..).all(|(record, n)| record.number == n);
+        assert!(is_consecutive, "write order: the records do not continue at number {next}");
+        if let Some(seed) = self.tear.take() {
+            let count = Rng::new(seed).below(records.len() as u64 + 1) as usize;
+            self.records.extend_from_slice(&records[..count]);
+            return Err(io::Error::other("power loss"));
+        }
+        self.records.extend_from_slice(records);
+        let is_left_over = |number: u64| self.is_lazy && !number.is_multiple_of(3);
+        self.records.retain(|record| record.number >= first_needed || is_left_over(record.number));
+        Ok(())
+    }
+}
+
+/// One member of the group, running or crashed.
+pub(super) struct Replica {
+    config: Config,
+    disk: Disk,
+    /// The node's own disk, while it runs on an empty one. It returns once the node is refused.
+    removed_disk: Option<Disk>,
+    process: Option<Process>,
+    /// The time until which the node is crashed or paused.
+    resume_at: Time,
+}
+
+impl Replica {
+    pub(super) fn new(config: Config) -> Self {
+        let disk = Disk::default();
+        Self { config, disk, removed_disk: None, process: None, resume_at: Time::ZERO }
+    }
+
+    pub(super) fn id(&self) -> NodeId {
+        self.config.me
+    }
+
+    /// Returns whether the node's latest event named itself as the leader.
+    pub(super) fn is_leader(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| process.leader == Some(process.id))
+    }
+
+    pub(super) fn has_own_disk(&self) -> bool {
+        self.removed_disk.is_none()
+    }
+
+    /// Returns whether the node has applied the log up to `index` and returned all its clients.
+    pub(super) fn is_idle_at(&self, index: u64) -> bool {
+        let is_idle = |process: &Process| process.applied == index && process.clients.is_empty();
+        self.process.as_ref().is_some_and(is_idle)
+    }
+
+    pub(super) fn describe(&self) -> String {
+        format!("{}: {:?}", self.id(), self.process.as_ref().map(|process| process.node.status()))
+    }
+
+    /// Queues `input`, unless the node is crashed.
+    pub(super) fn push(&mut self, now: Time, input: Input) {
+        if let Some(process) = &mut self.process {
+            process.inbox.insert(now, input);
+        }
+    }
+
+    pub(super) fn pause_until(&mut self, end: Time) {
+        self.resume_at = self.resume_at.max(end);
+    }
+
+    pub(super) fn crash(&mut self, world: &mut World) {
+        let Some(process) = self.process.take() else { return };
+        world.report.crashes += 1;
+        if let Some(job) = process.job {
+            let length = self.disk.records.len();
+            self.disk.tear = Some(world.rng.next_u64());
+            assert!(job.run(&mut self.disk).is_err(), "write order: a failed write succeeded");
+            world.report.torn_writes += u64::from(self.disk.records.len() > length);
+        }
+        for (request, _) in process.clients.into_values() {
+            if let Request::Propose(id) = request {
+                world.to_repeat.push(id);
+            }
+        }
+        let downtime_millis = pick(&mut world.rng, &[1, 30, 600]);
+        self.resume_at = world.within(downtime_millis);
+    }
+
+    pub(super) fn restart_on_empty_disk(&mut self, world: &mut World) {
+        self.crash(world);
+        self.removed_disk = Some(std::mem::take(&mut self.disk));
+    }
+
+    pub(super) fn wake_time(&self) -> Time {
+        let Some(process) = &self.process else { return self.resume_at };
+        let next_input = process.inbox.next_time().unwrap_or(process.deadline);
+        process.deadline.min(next_input).max(self.resume_at)
+    }
+
+    /// Restarts the node if it is crashed, and runs one turn of its loop.
+    pub(super) fn wake(&mut self, world: &mut World) {
+        let (id, has_own_disk) = (self.id(), self.has_own_disk());
+        let process =
+            self.process.get_or_insert_with(|| Process::start(&self.config, &mut self.disk, world));
+        let result = process.turn(&mut self.disk, world);
+        assert!(
+            has_own_disk || process.node.status().consensus.promised == Ballot::NONE,
+            "lost storage: {id} votes with an empty disk"
+        );
+        match result {
+            Ok(()) => {}
+            Err(Stop::Crash) => self.crash(world),
+            Err(Stop::Error(Error::StorageLost)) if !has_own_disk => {
+                world.report.refused_nodes += 1;
+                self.crash(world);
+                self.disk = self.removed_disk.take().expect("the disk was removed");
+            }
+            Err(Stop::Error(error)) => panic!("progress: {id} stops with an intact disk: {error}"),
+        }
+    }
+}
+
+/// The reason a process ends.
+enum Stop {
+    Crash,
+    Error(Error),
+}
+
+/// What a crash destroys.
+struct Process {
+    id: NodeId,
+    node: RawNode<u64>,
+    inbox: Schedule<Input>,
+    /// The simulated time at which the node's clock showed zero.
+    started_at: Time,
+    /// The speed of the node's clock, in percent.
+    clock_rate: u64,
+    /// The node's deadline, in simulated time.
+    deadline: Time,
+    /// The node's time at the start of an unfinished turn.
+    turn_start: Option<Time>,
+    job: Option<DiskJob>,
+    state: Box<dyn State>,
+    applied: u64,
+    leader: Option<NodeId>,
+    /// The clients that the node holds, each with the node's time when it got the request.
+    clients: BTreeMap<u64, (Request, Time)>,
+    last_client: u64,
+    request_timeout: Duration,
+    /// The chunks received of the current snapshot.
+    download: Vec<u8>,
+    /// Whether a complete snapshot waits for `snapshot_installed`.
+    is_installing: bool,
+}
+
+impl Process {
+    fn start(config: &Config, disk: &mut Disk, world: &mut World) -> Self {
+        let (id, applied, request_timeout) = (config.me, disk.saved_index, config.request_timeout);
+        let config = Config { seed: Some(world.rng.next_u64()), ..config.clone() };
+        let node = RawNode::open(config, disk.records.clone(), applied)
+            .unwrap_or_else(|error| panic!("progress: {id} cannot restart: {error}"));
+        world.report.restarts_within_batch += u64::from(world.history.is_within_batch(applied));
+        disk.is_lazy = world.rng.chance(200);
+        Self {
+            id,
+            node,
+            inbox: Schedule::new(),
+            started_at: world.now,
+            clock_rate: 100 + pick(&mut world.rng, &[0, MAX_CLOCK_DRIFT_PERCENT.into()]),
+            deadline: world.now,
+            turn_start: None,
+            job: None,
+            state: world.history.state_at(applied).unwrap_or_else(world.new_state),
+            applied,
+            leader: None,
+            clients: BTreeMap::new(),
+            last_client: 0,
+            request_timeout,
+            download: Vec::new(),
+            is_installing: false,
+        }
+    }
+
+    /// Passes in the input that has arrived, and polls until the node has no action left.
+    fn turn(&mut self, disk: &mut Disk, world: &mut World) -> Result<(), Stop> {
+        let id = self.id;
+        let now = Time((world.now.0 - self.started_at.0) * self.clock_rate / 100);
+        let turn_start = self.turn_start.take().unwrap_or(now);
+        loop {
+            while let Some(input) = self.inbox.pop_due(world.now) {
+                self.on_input(now, input, disk, world);
+            }
+            let action = self.node.poll(now).map_err(Stop::Error)?;
+            if action.is_some() && world.rng.chance(world.rates.crash) {
+                return Err(Stop::Crash);
+            }
+            match action {
+                Some(Action::Event(event)) => self.on_event(event, disk, world),
+                Some(Action::Disk(job)) => {
+                    assert!(self.job.replace(job).is_none(), "write order: {id} runs two jobs");
+                    let millis = if world.rng.chance(world.rates.disk_stall) { 2000 } else { 4 };
+                    self.inbox.insert(world.within(millis), Input::FinishWrite);
+                }
+                None => break,
+            }
+            if world.rng.chance(30) {
+                // Handling the event took a while, so more input may arrive before the next poll.
+                self.deadline = world.within(3);
+                self.turn_start = Some(turn_start);
+                return Ok(());
+            }
+        }
+        if let Some((request, since)) = self.clients.values().next() {
+            let is_in_time = turn_start.since(*since) <= self.request_timeout;
+            assert!(is_in_time, "one answer: {id} holds {request:?} beyond the request timeout");
+        }
+        let deadline = self.node.deadline();
+        assert!(deadline > turn_start, "progress: {id} has no action, but its deadline has passed");
+        let uptime_nanos = deadline.0.saturating_mul(100).div_ceil(self.clock_rate);
+        self.deadline = self.started_at.plus(Duration::from_nanos(uptime_nanos));
+        Ok(())
+    }
+
+    fn on_input(&mut self, now: Time, input: Input, disk: &mut Disk, world: &mut World) {
+        match input {
+            Input::Message(message) => self.node.receive(message),
+            Input::Propose(command) => {
+                let (proposal, bytes) = world.history.propose(command);
+                let client = self.add_client(now, Request::Propose(proposal));
+                self.node.propose(bytes, client);
+            }
+            Input::Read { must_see } => {
+                let client = self.add_client(now, Request::Read { must_see });
+                self.node.read(client);
+            }
+            Input::TransferLeadership(to) => self.node.transfer_leadership(to),
+            Input::FinishWrite => {
+                let job = self.job.take().expect("a write is in progress");
+                self.node.disk_done(job.run(disk).expect("only a crash fails a write"));
+            }
+            Input::Compact => {
+                disk.saved_index = self.applied;
+                self.node.compact(self.applied);
+            }
+            Input::SendSnapshot(to, index) => {
+                let data = io::Cursor::new(snapshot_bytes(index));
+                let rng = Rng::new(world.rng.next_u64());
+                self.node.send_snapshot(to, index, SlowReader { data, rng });
+            }
+            Input::InstallSnapshot(index) => {
+                self.state = world.history.state_at(index).expect("the sender had this state");
+                (self.applied, disk.saved_index, self.is_installing) = (index, index, false);
+                world.report.snapshots += 1;
+                self.node.snapshot_installed(index);
+            }
+        }
+    }
+
+    fn on_event(&mut self, event: Event<u64>, disk: &mut Disk, world: &mut World) {
+        let (id, applied) = (self.id, self.applied);
+        match event {
+            Event::Send(message) => world.send(&message),
+            Event::Committed { index, command, client } => {
+                assert!(!self.is_installing, "snapshot order: {id} commits during an installation");
+                let proposal =
+                    world.history.on_committed(id, (applied, index), &command, &mut *self.state);
+                self.applied = index;
+                let request = client.map(|client| self.remove_client(client));
+                let is_own = request.is_none_or(|request| request == Request::Propose(proposal));
+                assert!(is_own, "one answer: {id} returns another client with index {index}");
+                // A program may save its state after any command, and need not compact then.
+                match world.rng.below(50) {
+                    0 => self.inbox.insert(world.now, Input::Compact),
+                    1..=4 => disk.saved_index = index,
+                    _ => {}
+                }
+            }
+            Event::ReadReady { client } => {
+                let request = self.remove_client(client);
+                assert!(
+                    matches!(request, Request::Read { must_see } if must_see <= applied),
+                    "linearizability: {id} answers {request:?} at index {applied}"
+                );
+                world.report.reads += 1;
+            }
+            Event::Failed { client, error } => match (self.remove_client(client), error) {
+                (Request::Propose(id), RequestError::OutcomeUnknown) => world.to_repeat.push(id),
+                (Request::Propose(id), _) => world.history.on_not_applied(id),
+                (Request::Read { .. }, _) => {}
+            },
+            Event::LeaderChanged { leader } => self.leader = leader,
+            Event::CompactionDue => self.now_or_later(Input::Compact, world),
+            Event::SnapshotRequested { by } => {
+                let index = pick(&mut world.rng, &[disk.saved_index, applied]);
+                self.now_or_later(Input::SendSnapshot(by, index), world);
+            }
+            Event::SnapshotChunk(chunk) => self.on_chunk(&chunk, world),
+        }
+    }
+
+    fn on_chunk(&mut self, chunk: &SnapshotChunk, world: &mut World) {
+        let id = self.id;
+        if chunk.offset == 0 {
+            self.download.clear();
+        }
+        let is_next = chunk.offset == self.download.len() as u64 && !self.is_installing;
+        assert!(is_next, "snapshot order: {id} gets an unexpected chunk at {}", chunk.offset);
+        self.download.extend_from_slice(&chunk.data);
+        if chunk.is_last {
+            let is_intact = self.download == snapshot_bytes(chunk.index);
+            assert!(is_intact, "snapshot order: {id} gets a damaged snapshot");
+            assert!(chunk.index >= self.applied, "snapshot order: {id} gets an outdated snapshot");
+            self.is_installing = true;
+            self.now_or_later(Input::InstallSnapshot(chunk.index), world);
+        }
+    }
+
+    fn now_or_later(&mut self, input: Input, world: &mut World) {
+        let at = if world.rng.chance(500) { world.now } else { world.within(300) };
+        self.inbox.insert(at, input);
+    }
+
+    fn add_client(&mut self, now: Time, request: Request) -> u64 {
+        self.last_client += 1;
+        self.clients.insert(self.last_client, (request, now));
+        self.last_client
+    }
+
+    fn remove_client(&mut self, client: u64) -> Request {
+        self.clients.remove(&client).expect("one answer: a client came back twice").0
+    }
+}
+
+/// Returns the bytes that stand for the state at `index` in a transfer.
+fn snapshot_bytes(index: u64) -> Vec<u8> {
+    let mut rng = Rng::new(index);
+    // The pattern has an odd length, so that consecutive chunks differ.
+    let pattern = &rng.next_u64().to_le_bytes()[..7];
+    pattern.repeat(pick(&mut rng, &[0, 10, 100, 1000, LARGE_SNAPSHOT_BYTES]) / pattern.len())
+}
+
+/// A source of a snapshot whose data is sometimes not ready.
+struct SlowReader {
+    data: io::Cursor<Vec<u8>>,
+    rng: Rng,
+}
+
+impl Read for SlowReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.rng.chance(100) {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        self.data.read(buffer)
+    }
+}

@@ -1,0 +1,95 @@
+//! Random runs of `RawNode` through `paxos::testing`, and the flaws that it must find for its users.
+
+use std::collections::BTreeSet;
+
+use paxos::{
+    Rng,
+    testing::{Report, simulate},
+};
+use sim::runner::panic_message;
+
+/// The number of random runs.
+const SEEDS: u64 = 150;
+
+fn random_command(rng: &mut Rng) -> Vec<u8> {
+    rng.next_u64().to_le_bytes().to_vec()
+}
+
+fn number(command: &[u8]) -> u64 {
+    u64::from_le_bytes(command.try_into().expect("eight bytes"))
+}
+
+/// Replicates a hash of all commands.
+fn run(seed: u64) -> Report {
+    let apply = |hash: &mut u64, command: &[u8]| *hash = hash.rotate_left(7) ^ number(command);
+    simulate([seed], random_command, apply, |_| {})
+}
+
+#[test]
+fn node_keeps_its_guarantees_under_random_faults() {
+    let reports = sim::seeds(SEEDS, run);
+    let assert_common = |situation: &str, occurs: fn(&Report) -> bool| {
+        let runs = reports.iter().filter(|report| occurs(report)).count();
+        println!("{runs} of {} runs had {situation}", reports.len());
+        assert!(sim::is_replay() || 4 * runs >= reports.len(), "too few runs had {situation}");
+    };
+    assert_common("100 commands", |report| report.commands >= 100);
+    assert_common("100 reads", |report| report.reads >= 100);
+    assert_common("a repeated command", |report| report.repeated_commands > 0);
+    assert_common("a torn write", |report| report.torn_writes > 0);
+    assert_common("a restart within a batch", |report| report.restarts_within_batch > 0);
+    assert_common("a snapshot", |report| report.snapshots > 0);
+    assert_common("a refused node", |report| report.refused_nodes > 0);
+}
+
+#[test]
+fn same_seed_gives_same_report() {
+    sim::seeds(5, |seed| assert_eq!(run(seed), run(seed)));
+}
+
+/// The invariant holds without faults. It breaks when a client repeats a committed command.
+#[test]
+fn broken_invariant_is_found_and_its_seed_repeats_it() {
+    type Orders = (BTreeSet<u64>, usize);
+    let apply = |(orders, charges): &mut Orders, command: &[u8]| {
+        orders.insert(number(command));
+        *charges += 1;
+    };
+    let check = |(orders, charges): &Orders| assert_eq!(orders.len(), *charges, "charged twice");
+    let failure = |seeds| {
+        panic_message("a broken invariant", || _ = simulate(seeds, random_command, apply, check))
+    };
+    let message = failure(100..120);
+    assert!(message.contains("charged twice"), "{message}");
+    let seed = message.split(' ').nth(1).and_then(|word| word.parse().ok()).expect("a seed");
+    assert_eq!(failure(seed..seed + 1), message);
+}
+
+#[test]
+#[expect(clippy::disallowed_types, reason = "hash order is the flaw to find")]
+fn dependence_on_hash_order_is_found() {
+    let apply = |cache: &mut std::collections::HashSet<u64>, command: &[u8]| {
+        cache.insert(number(command));
+        if let Some(victim) = cache.iter().next().copied().filter(|_| cache.len() > 8) {
+            cache.remove(&victim);
+        }
+    };
+    let message =
+        panic_message("hash order", || _ = simulate(0..20, random_command, apply, |_| {}));
+    assert!(message.starts_with("seed ") && message.contains("deterministic apply"), "{message}");
+}
+
+#[test]
+#[should_panic = "at least one seed"]
+fn empty_range_of_seeds_does_not_pass() {
+    simulate([], random_command, |(): &mut (), _| {}, |()| {});
+}
+
+// These show that the checks of the simulator can fail.
+sim::mutants! {
+    "testing::node_keeps_its_guarantees_under_random_faults" => [
+        lease_checked_at_earlier_time,
+        repeats_a_whole_batch,
+        unscoped_watermark,
+    ],
+}
