@@ -42,6 +42,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
         }
         if path.ends_with(".md") {
             findings.extend(broken_links(&workspace.root, path, &text));
+            let read =
+                |link: &str| fs::read_to_string(workspace.root.join(path).with_file_name(link));
+            findings.extend(stale_quotes(path, &text, |link| read(link).unwrap_or_default()));
         }
         findings.extend(prose::check(path, &text));
         files.push((path.to_owned(), text));
@@ -98,6 +101,20 @@ fn stale_scripts(files: &Files) -> Vec<String> {
             .then(|| format!("{page}: {name}.txt has changed"))
     };
     text_after(files, ".md", "<!-- script: ").into_iter().filter_map(stale).collect()
+}
+
+/// Finds links in tables marked `<!-- quotes -->` whose text is not in the linked file exactly once.
+fn stale_quotes(page: &str, text: &str, read: impl Fn(&str) -> String) -> Vec<String> {
+    let tables = text.split("<!-- quotes -->\n").skip(1);
+    let tables = tables.filter_map(|rest| rest.trim_start().split("\n\n").next());
+    let stale = |rest: &str| {
+        let (quote, rest) = rest.split_once("`](")?;
+        let link = rest.split(')').next()?;
+        let count = read(link).matches(quote).count();
+        (count != 1)
+            .then(|| format!("{page}: {link} has `{quote}` {count} times; update the quote"))
+    };
+    tables.flat_map(|table| table.split("[`").skip(1)).filter_map(stale).collect()
 }
 
 /// Finds unit tests in crates with `test = false`.
@@ -215,6 +232,13 @@ mod tests {
         assert_eq!(untested_mutants(&files), ["a/src/lib.rs: no test catches x"]);
         assert_eq!(stale_scripts(&files), ["old.md: s.txt has changed"]);
         assert_eq!(unreachable_tests(&files).len(), 1);
+    }
+
+    #[test]
+    fn quote_must_occur_exactly_once() {
+        let page = "<!-- quotes -->\n\n| [`f(x)`](a.rs) |\n\n[`no quote`](a.rs)";
+        let findings = |code: &str| stale_quotes("a.md", page, |_| code.to_owned()).len();
+        assert_eq!(["f(y)", "f(x)", "f(x) f(x)"].map(findings), [1, 0, 1]);
     }
 
     #[test]
