@@ -48,8 +48,8 @@ use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
 use crate::{
-    Command, Group, Map, Query, QueryResult, Response, TxnId, TxnStart, clock::MAX_CLOCK_LAG,
-    votes::Vote,
+    AbortReason, Command, Group, Map, Query, QueryResult, Response, TxnId, TxnStart,
+    clock::MAX_CLOCK_LAG, votes::Vote,
 };
 use lock_queue::{lock_owner, lock_specs, merge_specs};
 
@@ -60,8 +60,9 @@ pub const QUEUE_TIMEOUT: Duration = Duration::from_millis(500);
 pub const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// The age at which a prepared transaction is considered abandoned. Most last a few milliseconds.
 pub const ABANDON_TIMEOUT: Duration = Duration::from_millis(300);
-/// A retried transaction that blocks no request gets more time than [`ABANDON_TIMEOUT`], up to this
-/// limit. Otherwise a prepare that is slow to reach another group would be fenced in every attempt.
+/// A retried transaction gets more time than [`ABANDON_TIMEOUT`]: up to this limit, or half of it if
+/// a request waits. Otherwise a prepare that is slow to reach another group would be fenced in every
+/// attempt.
 const MAX_ABANDON_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long an idle client keeps the locks of a [`Query::ReadForUpdate`].
 pub const LOCK_LEASE: Duration = Duration::from_secs(3);
@@ -292,8 +293,7 @@ impl Scheduler<Group> for TxnScheduler {
     ) -> Option<(Responder, Response)> {
         match &response {
             Response::Blocked(blocker) => {
-                self.adopt_prepared(group, *blocker);
-                self.check_soon(*blocker);
+                self.on_blocked_by(group, *blocker);
                 let is_still_blocked = self.is_still_prepared(group, *blocker);
                 return match self.on_command(group, responder, command.clone()) {
                     // The command was not queued, because the lock table does not know the blocker.
@@ -306,11 +306,16 @@ impl Scheduler<Group> for TxnScheduler {
                     None => None,
                 };
             }
-            Response::Votes(votes)
-                if !votes.iter().any(|(_, vote)| matches!(vote, Vote::Yes(_))) =>
-            {
-                if let Some(Command::Prepare { id, .. }) = Command::decode(command) {
+            Response::Votes(votes) => {
+                if !votes.iter().any(|(_, vote)| matches!(vote, Vote::Yes(_)))
+                    && let Some(Command::Prepare { id, .. }) = Command::decode(command)
+                {
                     self.release(id);
+                }
+                for (_, vote) in votes {
+                    if let Vote::No(AbortReason::Conflict(blocker)) = vote {
+                        self.on_blocked_by(group, *blocker);
+                    }
                 }
             }
             Response::Outcome(_) if !self.executing.is_empty() => {
@@ -375,8 +380,7 @@ impl Scheduler<Group> for TxnScheduler {
                 None
             }
             QueryResult::Blocked(blocker) => {
-                self.adopt_prepared(group, blocker);
-                self.check_soon(blocker);
+                self.on_blocked_by(group, blocker);
                 self.queued_bytes += query.len();
                 let (query, deadline) = (query.clone(), self.now.plus(QUEUE_TIMEOUT));
                 self.readers.push_back(BlockedRead {
@@ -472,8 +476,7 @@ impl TxnScheduler {
                 let can_wait = decisions < MAX_AWAITED_DECISIONS || !query.can_starve();
                 match group.query(query) {
                     QueryResult::Blocked(blocker) if can_wait => {
-                        self.adopt_prepared(group, blocker);
-                        self.check_soon(blocker);
+                        self.on_blocked_by(group, blocker);
                         self.readers.push_back(BlockedRead { blocker, decisions, ..reader });
                     }
                     result => reply_bytes += self.reply_to_reader(reader, &result),

@@ -6,7 +6,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use lockmgr::{
     Acquire, CancelReason, Command as LockCommand, Discipline, LockEvent, LockSpec, Mode, Name,
-    Owner, OwnerOptions, Refusal, Reply, RequestId, StartTimestamp, WaitPolicy,
+    Owner, OwnerOptions, Refusal, Reply, RequestId, StartTimestamp, WaitPolicy, policy::Priority,
 };
 use paxosrsm::{ClientId, Scheduled, SeqNum};
 use protocol::{Responder, Rng, Time, mutants};
@@ -251,10 +251,18 @@ impl TxnScheduler {
         }
     }
 
-    /// Starts tracking a transaction that was prepared under an earlier leader or arrived with a
-    /// shard.
+    /// Called when the state machine has refused a request because of the locks of `blocker`.
+    pub(super) fn on_blocked_by(&mut self, group: &Group, blocker: TxnId) {
+        self.adopt_prepared(group, blocker);
+        self.check_soon(blocker);
+    }
+
+    /// Tracks a transaction that was prepared under an earlier leader or arrived with a shard, and
+    /// enters its locks into the lock table.
     pub(super) fn adopt_prepared(&mut self, group: &Group, id: TxnId) {
-        if self.prepared.contains_key(&id) || self.is_being_decided(id) {
+        let is_tracked = self.prepared.contains_key(&id);
+        let has_locks = self.table.held_by(lock_owner(id)).next().is_some();
+        if (is_tracked && has_locks) || self.is_being_decided(id) {
             return;
         }
         let intents: Vec<_> = group.intents(id).collect();
@@ -267,10 +275,12 @@ impl TxnScheduler {
         if let (_, Reply::Granted(_)) = self.acquire(id, start_ts, specs) {
             self.step_table(Some(LockCommand::Prepare(lock_owner(id))));
         } else {
-            // The lock table has another holder. The state machine's locks are authoritative.
+            // The lock table has another holder. The next sweep or conflict tries again.
             self.step_table(Some(LockCommand::Close(lock_owner(id))));
         }
-        self.track_prepared(id, participants, start_ts);
+        if !is_tracked {
+            self.track_prepared(id, participants, start_ts);
+        }
     }
 
     fn is_being_decided(&self, id: TxnId) -> bool {
@@ -344,9 +354,12 @@ impl TxnScheduler {
         let waiter = self.table.state().oldest_waiter_behind(lock_owner(id));
         let blocks_read = self.readers.iter().any(|reader| reader.blocker == id);
         let is_blocking = waiter.is_some() || blocks_read;
-        let timeout = if is_blocking { ABANDON_TIMEOUT } else { txn.abandon_timeout };
-        let should_fence =
-            age >= timeout || waiter.is_some_and(|waiter| waiter.start_ts < txn.start_ts);
+        let timeout = match is_blocking {
+            true => ABANDON_TIMEOUT.max(txn.abandon_timeout / 2),
+            false => txn.abandon_timeout,
+        };
+        let priority = Priority { start_ts: txn.start_ts, owner: lock_owner(id) };
+        let should_fence = age >= timeout || waiter.is_some_and(|waiter| waiter < priority);
         if should_fence || is_blocking {
             let participants = txn.participants.clone();
             self.notifications.push_back(StuckTxn { id, participants, should_fence });

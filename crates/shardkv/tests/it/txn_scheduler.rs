@@ -59,6 +59,15 @@ impl Leader {
         self.0.outputs.iter().filter(|output| matches!(output, Output::Notification(_))).count()
     }
 
+    /// Lets time pass, and returns whether the leader asked to fence a transaction meanwhile.
+    fn fences_within(&mut self, duration: Duration) -> bool {
+        self.count_reports(duration);
+        self.0.outputs.iter().any(|output| {
+            matches!(output, Output::Notification(bytes)
+                if StuckTxn::decode(bytes).is_some_and(|stuck| stuck.should_fence))
+        })
+    }
+
     fn take_result(&mut self, read: u64) -> Option<QueryResult> {
         let Reply::Done(done) = self.0.take_reply(read)? else { panic!("the read was refused") };
         QueryResult::decode(&done.bytes)
@@ -158,7 +167,7 @@ fn stuck_transaction_is_reported_rarely_until_a_request_waits() {
 /// Without the extra time, a transaction whose prepare is slow to reach another group would be
 /// fenced in every attempt.
 #[test]
-fn retried_transaction_gets_more_time_unless_a_request_waits() {
+fn retried_transaction_gets_more_time_even_if_requests_wait() {
     for (has_waiter, sync_millis) in [(false, 0), (true, 0), (false, 200)] {
         let mut leader = Leader::new();
         leader.commit(1);
@@ -170,17 +179,63 @@ fn retried_transaction_gets_more_time_unless_a_request_waits() {
         leader.0.now = leader.0.now.plus(Duration::from_millis(sync_millis));
         leader.0.raw_node.wake(leader.0.now);
         leader.0.sync();
-        if has_waiter {
-            leader.read(&["0a"]);
+        let mut waited = Duration::ZERO;
+        while !leader.fences_within(QUEUE_TIMEOUT / 2) {
+            waited += QUEUE_TIMEOUT / 2;
+            assert!(waited.as_secs() < 4, "the transaction is never fenced");
+            if has_waiter {
+                leader.read(&["0a"]);
+            }
         }
-        let mut is_fenced_within = |millis| {
-            leader.count_reports(Duration::from_millis(millis));
-            leader.0.outputs.iter().any(|output| {
-                matches!(output, Output::Notification(bytes)
-                    if StuckTxn::decode(bytes).is_some_and(|stuck| stuck.should_fence))
-            })
-        };
-        assert_eq!(is_fenced_within(1500), has_waiter);
-        assert!(is_fenced_within(3000));
+        let expected_millis = if has_waiter { 750..1500 } else { 1750..4000 };
+        assert!(expected_millis.contains(&waited.as_millis()), "fenced after {waited:?}");
+    }
+}
+
+/// Otherwise a deadlock of the two would last until one of them seems abandoned.
+#[test]
+fn lower_id_wins_between_equal_timestamps() {
+    for (waiter, should_win) in [(2, true), (4, false)] {
+        let mut leader = Leader::new();
+        for client in [3, waiter] {
+            leader.send(&prepare_command(id(client, 1), append("0b", "x"), &[0]));
+        }
+        assert_eq!(leader.fences_within(Duration::from_millis(100)), should_win);
+    }
+}
+
+/// Returns a leader that tracks prepared transaction 2 without its lock on `0a`. An older reader
+/// held that lock when the leader found the transaction.
+fn leader_without_lock_of_prepared_transaction() -> Leader {
+    let mut leader = Leader::new();
+    leader.commit(1);
+    let prepare = prepare_command(id(1, 2), append("0a", "x"), &[0]);
+    leader.0.submit(None, Request::command(prepare.to_bytes()));
+    // The disk is slow, so the scheduler takes the prepare for lost and releases its lock.
+    leader.0.now = leader.0.now.plus(Duration::from_millis(200));
+    leader.0.raw_node.wake(leader.0.now);
+    let lock = |keys| {
+        Request::query(Query::ReadForUpdate(id(2, 1), StartTimestamp(1).into(), keys).to_bytes())
+    };
+    leader.0.call(None, lock(vec![b("0a")]));
+    leader.0.run_until(leader.0.now.plus(Duration::from_secs(1)));
+    leader.0.call(None, lock(Vec::new()));
+    leader
+}
+
+#[test]
+fn prepared_transaction_gets_its_locks_at_next_sweep_or_conflict() {
+    for is_conflict in [false, true] {
+        let mut leader = leader_without_lock_of_prepared_transaction();
+        if is_conflict {
+            leader.prepare(3, "0a");
+        } else {
+            leader.0.run_until(leader.0.now.plus(Duration::from_secs(60)));
+        }
+        leader.prepare(4, "0a");
+        assert!(leader.fences_within(Duration::from_millis(400)), "the waiter was not noticed");
+        leader.commit(2);
+        let prepared = leader.0.core().machine().unwrap().prepared();
+        assert_eq!(prepared, [id(1, 4)].into(), "the prepare was refused instead of queued");
     }
 }

@@ -163,7 +163,7 @@ async fn timing_crashed_client_leaves_nothing_locked() {
                 first_incomplete,
                 body,
                 participants,
-                start: StartTimestamp(1).into(),
+                start: store.txn_start().timestamp.into(),
             };
             store
                 .request(ShardRequest::Command(vec![shard(number)], prepare))
