@@ -80,13 +80,16 @@ pub enum ShardRequest {
     GroupQuery(Gid, Query),
 }
 
-/// A group's reply to a [`ShardRequest`].
+/// The reply to a [`ShardRequest`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum ShardReply {
     /// The reply to a command.
     Response(Response),
     /// The reply to a query.
     QueryResult(QueryResult),
+    /// The shards that the request lists are in several groups. An earlier attempt may have been
+    /// applied, so repeat the request in parts, under the same id.
+    Split,
 }
 
 /// The reason why a request was not applied.
@@ -109,6 +112,8 @@ pub struct PendingRequest {
     /// Whether the clerk assigns this request's id, and may therefore replace it.
     is_id_assigned_by_clerk: bool,
     may_have_applied: bool,
+    /// Whether a new map was requested because the cached one has the keys in several groups.
+    has_rechecked_map: bool,
     backoff: Duration,
     /// Attempts that ended without a result or a usable leader hint.
     failed_attempts: usize,
@@ -321,6 +326,7 @@ impl Clerk {
             request,
             is_id_assigned_by_clerk,
             may_have_applied: false,
+            has_rechecked_map: false,
             backoff: MIN_BACKOFF,
             failed_attempts: 0,
             redirects: 0,
@@ -382,13 +388,17 @@ impl Clerk {
             _ => shards.first().map_or(Gid::NONE, |shard| self.owner(map, *shard)),
         };
         if shards.iter().skip(1).any(|shard| self.owner(map, *shard) != gid) {
-            // The caller repeats the request in parts, which is safe because they keep its id.
             if pending.can_be_split() {
-                return Step::Refused(RefusalReason::MultipleGroups);
+                return Step::Done(ShardReply::Split);
             }
-            // The shards seem to be in different groups, but a stale redirect may be the cause.
+            // The shards seem to be in different groups, but a stale redirect or map may be the
+            // cause. No reply would correct those, because the request is not sent.
+            let cached_config = map.num;
             if self.clear_redirects(&shards) {
                 return self.attempt(pending, delay);
+            }
+            if !std::mem::replace(&mut pending.has_rechecked_map, true) {
+                return Step::FetchMap(cached_config, delay);
             }
             return self.refuse(pending, RefusalReason::MultipleGroups);
         }
@@ -587,14 +597,16 @@ impl Clerk {
                 ShardRequest::Command(_, command) => !matches!(command, Command::Exec { .. }),
                 _ => false,
             };
-            // The answer of one old owner does not show that the shards are in different groups:
-            // the new owner may have them all, and merely be electing a leader.
-            let can_refuse =
-                pending.can_be_split() || is_second_wrong_group && !pending.may_have_applied;
-            if shards.len() > 1 && !is_per_shard && can_refuse {
-                // Some shards may have migrated and others not, so that no group serves them all.
-                // Let the caller split the request.
-                return self.finish(pending, Step::Refused(RefusalReason::MultipleGroups));
+            // Some shards may have migrated and others not, so that no group serves them all.
+            if shards.len() > 1 && !is_per_shard {
+                if pending.can_be_split() {
+                    return Step::Done(ShardReply::Split);
+                }
+                // The answer of one old owner does not show this: the new owner may have all the
+                // shards, and merely be electing a leader.
+                if is_second_wrong_group && !pending.may_have_applied {
+                    return self.refuse(pending, RefusalReason::MultipleGroups);
+                }
             }
             let jitter = self.rng.between(Duration::ZERO, MIN_BACKOFF);
             if wrong_group.config > cached_config && pending.redirects >= MAX_REDIRECTS {

@@ -335,7 +335,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`MultipleGroups`] unless one group serves all shards. See also [`Error`].
+    /// See [`Error`]. Listed shards in several groups are no error, but a [`ShardReply::Split`].
     pub async fn request(&self, request: ShardRequest) -> Result<ShardReply, Error> {
         let started = self.shared.clerk().submit(request);
         self.run(started, self.deadline()).await

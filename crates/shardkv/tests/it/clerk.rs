@@ -194,19 +194,26 @@ fn stale_redirect_does_not_split_multi_key_request() {
     assert_eq!(expect_send(step).gid, Gid(2), "the map has both keys in group 2");
 }
 
+#[test]
+fn stale_map_does_not_split_multi_key_request() {
+    let mut clerk = clerk(first_map());
+    let (mut pending, step) = clerk.read(vec![b("0a"), b("1a")]);
+    assert_eq!(step, Step::FetchMap(ConfigNum(1), Duration::ZERO));
+    clerk.update_map(second_map());
+    assert_eq!(expect_send(clerk.step(&mut pending)).gid, Gid(2));
+}
+
 /// No group serves both shards until the migration ends, so the caller must split the request.
 #[test]
-fn request_split_by_migration_is_refused() {
+fn request_split_by_migration_is_not_reported_as_not_applied() {
     let mut clerk = clerk(second_map());
     let command = exec_command(id(7, 1), 1, body(&[("0a", Op::Get), ("1a", Op::Get)]));
     let both = vec![ShardId(0), ShardId(1)];
     let (mut pending, step) = clerk.submit(ShardRequest::Command(both, command));
     assert_eq!(expect_send(step).gid, Gid(2));
     assert_eq!(expect_send(clerk.on_result(&mut pending, wrong_group(2, 1))).gid, Gid(1));
-    assert_eq!(
-        clerk.on_result(&mut pending, wrong_group(2, 0)),
-        Step::Refused(RefusalReason::MultipleGroups)
-    );
+    expect_send(clerk.on_result(&mut pending, AttemptResult::NoReply));
+    assert_eq!(clerk.on_result(&mut pending, wrong_group(2, 0)), Step::Done(ShardReply::Split));
 }
 
 /// A request may touch at most 64 shards.
@@ -269,7 +276,7 @@ fn request_to_dead_group_is_split_between_old_owners() {
         assert_eq!(expect_send(clerk.step(&mut pending)).gid, Gid(3));
         step = clerk.on_result(&mut pending, AttemptResult::Unreachable);
     }
-    assert_eq!(step, Step::Refused(RefusalReason::MultipleGroups));
+    assert_eq!(step, Step::Done(ShardReply::Split));
     assert_eq!(clerk.step(&mut concurrent), step, "another request must not undo the redirects");
     assert_eq!(["0a", "1a"].map(|key| expect_send(clerk.read(vec![b(key)]).1).gid.0), [1, 2]);
 }
@@ -347,11 +354,11 @@ fn first_incomplete_is_lowest_open_request() {
 fn multi_group_request_is_refused_before_sending() {
     let both = |key1, key2| body(&[(key1, Op::Get), (key2, Op::Get)]);
     let mut clerk = clerk(first_map());
-    assert_eq!(
-        clerk.exec(both("0a", "1a"), StartTimestamp(1)).1,
-        Step::Refused(RefusalReason::MultipleGroups)
-    );
-    assert_eq!(clerk.read(vec![b("0a"), b("1a")]).1, Step::Refused(RefusalReason::MultipleGroups));
+    let write = clerk.exec(both("0a", "1a"), StartTimestamp(1));
+    for (mut pending, step) in [write, clerk.read(vec![b("0a"), b("1a")])] {
+        assert!(matches!(step, Step::FetchMap(..)), "{step:?}");
+        assert_eq!(clerk.step(&mut pending), Step::Refused(RefusalReason::MultipleGroups));
+    }
     // These keys are in one group when they are sent, and are then split by a migration.
     let (mut not_applied, _) = clerk.exec(both("0a", "2a"), StartTimestamp(1));
     let (mut timed_out, step) = clerk.exec(both("0a", "2a"), StartTimestamp(1));
@@ -362,6 +369,9 @@ fn multi_group_request_is_refused_before_sending() {
     );
     clerk.on_result(&mut timed_out, AttemptResult::NoReply);
     clerk.update_map(second_map());
+    for pending in [&mut not_applied, &mut timed_out] {
+        assert!(matches!(clerk.step(pending), Step::FetchMap(..)));
+    }
     assert_eq!(clerk.step(&mut not_applied), Step::Refused(RefusalReason::MultipleGroups));
     assert_eq!(
         clerk.step(&mut timed_out),
