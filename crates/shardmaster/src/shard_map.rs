@@ -123,6 +123,12 @@ impl ShardMap {
         Self { scheme, assignments, ..Self::default() }
     }
 
+    /// Returns whether a group has ever joined. From then on, the shard of a key never changes.
+    #[must_use]
+    pub fn is_sharding_fixed(&self) -> bool {
+        self.assignments.iter().any(|assignment| *assignment != ShardAssignment::default())
+    }
+
     /// Returns the shard that `key` belongs to.
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {

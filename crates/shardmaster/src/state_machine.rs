@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Change, Command, ConfigNum, Gid, GroupIdentity, GroupInfo, JoiningGroup, MAX_ADDRESS_LEN,
     MAX_GID, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Overview, Query, QueryResult, Refusal,
-    Report, Response, Scheme, ShardAssignment, ShardId, ShardMap, balance,
-    client_registry::ClientRegistry, rebalance::LoadBalancer,
+    Report, Response, Scheme, ShardId, ShardMap, balance, client_registry::ClientRegistry,
+    rebalance::LoadBalancer,
 };
 
 /// The maximum number of configurations retained for a lagging group. At this limit, only
@@ -120,14 +120,10 @@ impl ShardMaster {
                 *owner = to;
             }
             Change::SetSharding(scheme, shards) => {
-                let is_unused = latest
-                    .assignments
-                    .iter()
-                    .all(|assignment| *assignment == ShardAssignment::default());
                 if !(1..=MAX_SHARDS).contains(&shards) {
                     return Err(Refusal::InvalidShardCount);
                 }
-                if !is_unused || !groups.is_empty() {
+                if latest.is_sharding_fixed() {
                     return Err(Refusal::ShardingFixed);
                 }
                 let num = latest.num.next();

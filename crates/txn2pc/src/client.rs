@@ -61,6 +61,13 @@ pub enum Error {
          keys to check"
     )]
     Forgotten(TxnHandle),
+    /// Outcome unknown: a server that [`Client::status`] or [`Client::resolve`] needs did not
+    /// answer. The string is either empty or `": <cause>"`.
+    #[error(
+        "outcome unknown: a server needed for transaction {0} did not answer{1}; ask again when it \
+         is back"
+    )]
+    StatusUnavailable(TxnHandle, String),
     /// Not applied: the transaction was aborted.
     #[error("not applied: {0}")]
     Aborted(AbortReason),
@@ -216,7 +223,7 @@ impl Client {
                     self.store.open_txn().await?
                 }
             };
-            let map = self.map().await?;
+            let map = self.map().await.inspect_err(|_| self.store.close_txn(txn_id))?;
             let coordinator = Coordinator::new(txn_id, start, body.clone(), &map, self.ack_at);
             let participants = coordinator.participants().to_vec();
             if participants.len() > MAX_PARTICIPANTS {
@@ -255,11 +262,30 @@ impl Client {
         }
     }
 
+    /// Returns a map from which to compute the shards of keys. Waits for the store's first group,
+    /// because the number of shards can change until then.
     pub(crate) async fn map(&self) -> Result<Arc<ShardMap>, Error> {
         match self.store.map() {
-            Some(map) => Ok(map),
-            None => Ok(self.store.latest_map().await?.into()),
+            Some(map) if map.is_sharding_fixed() => Ok(map),
+            _ => self.wait_for_first_group().await,
         }
+    }
+
+    fn wait_for_first_group(&self) -> BoxFuture<'_, Result<Arc<ShardMap>, Error>> {
+        Box::pin(async move {
+            let deadline = deadline_after(self.timeout);
+            loop {
+                let map = self.store.latest_map().await?;
+                if map.is_sharding_fixed() {
+                    return Ok(map.into());
+                }
+                if Instant::now() >= deadline {
+                    let cause = ": no group has joined yet".to_owned();
+                    return Err(shardkv::Error::Unreachable(cause).into());
+                }
+                sleep(MAX_BACKOFF).await;
+            }
+        })
     }
 
     /// Returns whether one transaction may touch all of `keys`.
@@ -427,7 +453,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// If a group cannot be reached.
+    /// [`Error::StatusUnavailable`] if the servers that answer do not determine the status.
     pub async fn status(&self, handle: &TxnHandle) -> Result<Option<GlobalTxnStatus>, Error> {
         self.run_resolver(handle, false).await
     }
@@ -437,7 +463,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// If a group cannot be reached.
+    /// [`Error::StatusUnavailable`] if the servers that answer do not determine the status.
     pub async fn resolve(&self, handle: &TxnHandle) -> Result<Option<GlobalTxnStatus>, Error> {
         self.run_resolver(handle, true).await
     }
@@ -448,21 +474,34 @@ impl Client {
         should_fence: bool,
     ) -> BoxFuture<'a, Result<Option<GlobalTxnStatus>, Error>> {
         Box::pin(async move {
+            // "Not applied" would be true of the query, but be read as the transaction's outcome.
+            let unavailable = |error| {
+                let cause = match error {
+                    Error::Store(shardkv::Error::Unreachable(cause)) => cause,
+                    _ => String::new(),
+                };
+                Error::StatusUnavailable(handle.clone(), cause)
+            };
             // Prefer the recorded participants: the caller's list may be wrong.
             let given = Some(&handle.participants).filter(|given| !given.is_empty()).cloned();
             let participants = match self.find_participants(handle.id).await {
                 Ok(found) => found.or(given),
-                Err(error) => Some(given.ok_or(error)?),
+                Err(error) => Some(given.ok_or_else(|| unavailable(error))?),
             };
             let Some(participants) = participants else { return Ok(None) };
-            let shard_count = self.map().await?.assignments.len();
+            let shard_count = self.map().await.map_err(unavailable)?.assignments.len();
             if participants.iter().any(|shard| usize::from(shard.0) >= shard_count) {
                 return Ok(None);
             }
             let mut resolver = Resolver::new(handle.id, participants, should_fence);
             let run = tokio::time::timeout(self.timeout, self.run_driver(&mut resolver));
             let _ = run.await; // The status may be known even if delivering it timed out.
-            Ok(Some(resolver.status().unwrap_or(GlobalTxnStatus::Undecided)))
+            match resolver.status().unwrap_or(GlobalTxnStatus::Undecided) {
+                GlobalTxnStatus::Undecided if !resolver.has_all_statuses() => {
+                    Err(Error::StatusUnavailable(handle.clone(), String::new()))
+                }
+                status => Ok(Some(status)),
+            }
         })
     }
 

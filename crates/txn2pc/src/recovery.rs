@@ -122,6 +122,11 @@ impl Resolver {
         self.status
     }
 
+    /// Returns whether every participant has reported its status.
+    pub(crate) fn has_all_statuses(&self) -> bool {
+        self.statuses.len() == self.participants.len()
+    }
+
     fn query_statuses(&mut self, shards: &[ShardId]) -> Vec<OutgoingRequest> {
         let query = |shard: &ShardId| {
             let request = ShardRequest::Query(vec![*shard], Query::TxnStatus(self.id, *shard));
@@ -199,7 +204,7 @@ impl Resolver {
         if !absent.is_empty() && self.should_fence {
             return self.fence(&absent);
         }
-        if !absent.is_empty() || self.statuses.len() < self.participants.len() {
+        if !absent.is_empty() || !self.has_all_statuses() {
             return self.conclude(GlobalTxnStatus::Undecided, by_owner);
         }
         let prepared = self.shards_where(|status| status == TxnStatus::Prepared);

@@ -390,7 +390,8 @@ Example:
 
 Exits with 0 if the transaction committed, 4 if it aborted, and 5 if it is pending or unknown.
 Unknown means that there is no record of it: it was never prepared, or its record was discarded
-after it committed or aborted.";
+after it committed or aborted. If a server that is needed does not answer, the command says so
+and also exits with 5.";
 
 const RESOLVE_HELP: &str = "\
 Example:

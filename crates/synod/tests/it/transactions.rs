@@ -4,8 +4,8 @@ use protocol::{Gid, NodeId};
 use synod::testbed::processes::Topology;
 
 use crate::harness::{
-    EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_UNKNOWN, TestCluster, exit_code, json_lines, stderr,
-    stdout, wait_until,
+    EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_UNKNOWN, TestCluster, assert_fails, exit_code,
+    json_lines, stderr, stdout, wait_until,
 };
 
 #[test]
@@ -55,6 +55,13 @@ fn pending_lists_reachable_groups_while_one_is_away() {
             && stdout(&output).contains(r#""group":2"#)
     };
     wait_until("group 2 lists the transaction", is_listed);
+    // Group 1 may have committed any of these, so they are neither "pending" nor "not applied".
+    let listed = json_lines(&stdout(&store.run("txn pending --timeout 2000 -o json")));
+    let handle = listed[0]["transaction"].as_str().unwrap();
+    for (command, handle) in [("status", handle), ("resolve", handle), ("status", "99.1")] {
+        let output = store.run(&format!("txn {command} {handle} --timeout 500"));
+        assert_fails(&output, EXIT_UNKNOWN, "outcome unknown: a server needed");
+    }
     // Group 2 cannot hand its shard over to the dead group, so it keeps the transaction.
     store.run_ok("cluster leave --group 2");
     wait_until("the draining group lists the transaction", is_listed);

@@ -9,6 +9,7 @@ use shardkv::{
     ClientId, Gid, Query, QueryResult, clerk::ShardRequest, txn_scheduler::StuckTxn,
     votes::TxnStatus,
 };
+use shardmaster::{Change, Scheme};
 use tokio::time::{Instant, sleep};
 use txn2pc::{
     AckAt, Client, Coordinator, Error, GlobalTxnStatus, Op, OutgoingRequest, RecoveryManager,
@@ -139,5 +140,33 @@ async fn transaction_is_found_at_group_that_has_left() {
     let id = id(previous.client.0, previous.seq.0 + 1);
     let status = client.status(&TxnHandle { id, participants: Vec::new() }).await;
     assert_eq!(status, Ok(Some(GlobalTxnStatus::Committed)));
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn status_is_unavailable_while_participants_are_away() {
+    let cluster = start_cluster().await;
+    let client = Client::new(cluster.connections(1), 1);
+    let handles = ["9.1@0,1", "9.1"].map(|text| text.parse::<TxnHandle>().expect("a handle"));
+    assert_eq!(client.status(&handles[0]).await, Ok(Some(GlobalTxnStatus::Undecided)));
+    cluster.shutdown().await;
+    tokio::time::pause();
+    for handle in &handles {
+        for result in [client.status(handle).await, client.resolve(handle).await] {
+            assert!(matches!(result, Err(Error::StatusUnavailable(..))), "{result:?}");
+        }
+    }
+}
+
+/// With the client's first map, a transaction would name the wrong shards as its participants.
+#[tokio::test]
+async fn client_that_started_before_first_group_uses_final_sharding() {
+    let cluster = TestCluster::new(&[&[1, 2]]).await;
+    let client = Client::new(cluster.connections(1), 1);
+    client.store().open_txn().await.expect("a map and an id");
+    cluster.master().change(Change::SetSharding(Scheme::FirstByte, 2)).await.expect("two shards");
+    cluster.join(1).await;
+    cluster.join(2).await;
+    client.txn(on_each_key(&["0a", "1a"], Op::Put(b("v")))).await.expect("a commit");
     cluster.shutdown().await;
 }
