@@ -16,10 +16,11 @@ use paxosrsm::{
 };
 use protocol::{Gid, NodeId};
 use shardkv::{Client, Connections, server::NodeOptions};
-use shardmaster::{Members, Scheme, ShardMaster};
+use shardmaster::{Scheme, ShardMaster};
 
 const SHARDS: u16 = 8;
 const SEED: u64 = 1;
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the example.
 #[tokio::main(flavor = "current_thread")]
@@ -56,22 +57,21 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
         );
     }
     let mut admin = shardmaster::Client::new(connections.master().clone(), SEED);
-    let members = |gid: u16| Members::from([(NodeId(10 * gid), format!("node {}", 10 * gid))]);
-    admin.join(Gid(1), members(1)).await?;
+    admin.join(Gid(1), connections.identify(Gid(1), address(10), TIMEOUT).await?).await?;
 
-    let client = Client::new(connections, SEED);
+    let client = Client::new(connections.clone(), SEED);
     let key = |number: u32| Bytes::from(format!("key {number}"));
     for number in 0..20 {
         client.put(key(number), Bytes::from("first")).await?;
     }
     println!("wrote 20 keys to group 1");
-    admin.join(Gid(2), members(2)).await?;
+    admin.join(Gid(2), connections.identify(Gid(2), address(20), TIMEOUT).await?).await?;
     let config_num = admin.leave(Gid(1)).await?;
     for number in 0..20 {
         client.append(key(number), Bytes::from(", second")).await?;
     }
     println!("appended to 20 keys during the migration");
-    let installed = admin.wait_until_installed(config_num, Duration::from_secs(10)).await?;
+    let installed = admin.wait_until_installed(config_num, TIMEOUT).await?;
     println!("migration complete: {installed}; shutting down group 1");
     if let Some(node) = nodes.remove(&1) {
         node.shutdown().await?;

@@ -4,6 +4,7 @@ mod master;
 
 use std::{
     collections::BTreeMap,
+    hash::{BuildHasher, RandomState},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -13,16 +14,16 @@ use futures_util::future::BoxFuture;
 use kvpaxos::{Expect, Version};
 pub use net::deadline_after;
 use net::{Addr, Network, Retries};
-use paxosrsm::{ClientId, clerk};
+use paxosrsm::{ClientId, Codec, RetryingClient, clerk};
 use protocol::{Gid, NodeId, mutants};
-use shardmaster::{ConfigNum, ShardId, ShardMap};
+use shardmaster::{ConfigNum, GroupIdentity, JoiningGroup, ShardId, ShardMap};
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep, timeout, timeout_at},
 };
 
 use crate::{
-    AbortReason, Clerk, Compare, Group, MiniTransaction, Op, OpResult, Query, QueryResult,
+    AbortReason, Clerk, Command, Compare, Group, MiniTransaction, Op, OpResult, Query, QueryResult,
     ReadResult, Response, StartTimestamp, TxnId, TxnStart,
     clerk::{Attempt, MAX_MAP_WAIT, PendingRequest, RefusalReason, ShardReply, ShardRequest, Step},
     clock::{Correction, wall_clock},
@@ -95,6 +96,30 @@ impl Connections {
         addrs: BTreeMap<NodeId, Addr>,
     ) -> paxosrsm::Connections<Group> {
         self.groups.to_group(gid, &addrs)
+    }
+
+    /// Gives the group at `addrs` a random identity unless it has one, and returns what the
+    /// shardmaster needs to add the group.
+    ///
+    /// # Errors
+    ///
+    /// If the group cannot write to its log within `timeout`. The call can be repeated.
+    pub async fn identify(
+        &self,
+        gid: Gid,
+        addrs: BTreeMap<NodeId, Addr>,
+        timeout: Duration,
+    ) -> Result<JoiningGroup, Error> {
+        // A seed would give a group and its replacement the same identity.
+        let random = RandomState::new().hash_one(gid);
+        let members = addrs.iter().map(|(node, addr)| (*node, addr.to_string())).collect();
+        let mut client = RetryingClient::new(self.group_at(gid, addrs), random);
+        let command = Command::Identify(GroupIdentity(random)).to_bytes();
+        let reply = client.submit_without_session(command, timeout).await;
+        match Response::decode(&reply.map_err(net::ClientError::widen::<MultipleGroups>)?) {
+            Some(Response::Identity(identity)) => Ok(JoiningGroup { members, identity }),
+            _ => Err(Error::Malformed),
+        }
     }
 
     /// Returns connections to a group at the addresses listed in `map`.

@@ -24,7 +24,7 @@ const SET_CLOCK_TAG: u8 = 11;
 /// A change to a group's state.
 ///
 /// `Exec` is a client request. `Prepare`, `Decide`, `Fence` and `Forget` implement two-phase
-/// commit. `synod cluster join` sends `Identify` before it adds the group. The rest come from
+/// commit. An administrator sends `Identify` before adding the group. The rest come from
 /// [migrators](crate::migrator).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {

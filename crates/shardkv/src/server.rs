@@ -296,8 +296,7 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
             }
             MigratorRequest::NextConfig(gid, current, identity) => {
                 let query = shardmaster::Query::NextConfig { gid, current, identity };
-                let reply = self.query_master(&query, seed).await;
-                reply.filter(|reply| self.is_for_this_replica(reply))
+                self.query_master(&query, seed).await
             }
             MigratorRequest::Installed(groups) => {
                 self.query_master(&shardmaster::Query::Installed(groups), seed).await
@@ -312,18 +311,6 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
             }
         };
         (id, result)
-    }
-
-    /// Returns `false` if the reply holds a configuration that lists this group without this node.
-    /// That happens if the group was removed and other nodes have joined under its id. The
-    /// shardmaster detects this itself only if that join named a group identity.
-    fn is_for_this_replica(&self, reply: &Bytes) -> bool {
-        match shardmaster::QueryResult::decode(reply) {
-            Some(shardmaster::QueryResult::NextConfig(Some(map), _)) => {
-                map.members(self.gid).is_none_or(|members| members.contains_key(&self.me))
-            }
-            _ => true,
-        }
     }
 
     async fn call_local(

@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The format version, stored in the first byte of a snapshot.
-const SNAPSHOT_VERSION: u8 = 2;
+const SNAPSHOT_VERSION: u8 = 3;
 /// The maximum total size of the values in one read result. A single value always fits.
 const MAX_RESULT_BYTES: usize = 2 << 20;
 /// The maximum number of keys examined for one page of a scan.

@@ -14,7 +14,8 @@ use paxosrsm::{
 };
 use protocol::{Gid, NodeId};
 use shardmaster::{
-    Client, Connections, Members, Scheme, ShardId, ShardMaster, state_machine::shards_by_group,
+    Client, Connections, GroupIdentity, JoiningGroup, Members, Scheme, ShardId, ShardMaster,
+    state_machine::shards_by_group,
 };
 
 const SHARDS: u16 = 12;
@@ -48,7 +49,9 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     for gid in 1..=3 {
         let members = Members::from([(NodeId(gid * 10), format!("127.0.0.1:70{gid}0"))]);
-        let num = client.join(Gid(u32::from(gid)), members).await?;
+        // A real group is asked for its identity; see the quickstart of `shardkv`.
+        let group = JoiningGroup { members, identity: GroupIdentity(gid.into()) };
+        let num = client.join(Gid(u32::from(gid)), group).await?;
         println!("{num}: {:?}", shards_by_group(&client.map(None).await?));
     }
     let num = client.move_shard(ShardId(0), Gid(3)).await?;

@@ -50,12 +50,8 @@ impl Client {
     }
 
     /// Adds a group and assigns it its share of the shards.
-    pub async fn join(
-        &mut self,
-        gid: Gid,
-        group: impl Into<JoiningGroup>,
-    ) -> Result<ConfigNum, Error> {
-        self.change(Change::Join(BTreeMap::from([(gid, group.into())]))).await
+    pub async fn join(&mut self, gid: Gid, group: JoiningGroup) -> Result<ConfigNum, Error> {
+        self.change(Change::Join(BTreeMap::from([(gid, group)]))).await
     }
 
     /// Removes a group. It must keep running until

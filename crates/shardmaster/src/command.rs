@@ -37,16 +37,8 @@ pub enum Change {
 pub struct JoiningGroup {
     /// The group's replicas.
     pub members: Members,
-    /// The identity in the group's log. If it is `None`, the shardmaster cannot tell this group
-    /// from an earlier one with the same group id and node ids, so shut that one down before the
-    /// join.
-    pub identity: Option<GroupIdentity>,
-}
-
-impl From<Members> for JoiningGroup {
-    fn from(members: Members) -> Self {
-        Self { members, identity: None }
-    }
+    /// The identity in the group's log. `shardkv::Connections::identify` asks the group for it.
+    pub identity: GroupIdentity,
 }
 
 /// A command in the shardmaster's log.

@@ -5,10 +5,10 @@
 //! `examples/quickstart.rs` does both in one process.
 //!
 //! ```
-//! use shardmaster::{Client, Error, Gid, Members};
+//! use shardmaster::{Client, Error, Gid, JoiningGroup};
 //!
-//! async fn add_group(client: &mut Client, members: Members) -> Result<(), Error> {
-//!     let num = client.join(Gid(1), members).await?;
+//! async fn add_group(client: &mut Client, group: JoiningGroup) -> Result<(), Error> {
+//!     let num = client.join(Gid(1), group).await?;
 //!     let map = client.map(Some(num)).await?;
 //!     println!("{} serves the key", map.owner(map.shard_of(b"greeting")));
 //!     Ok(())

@@ -43,7 +43,7 @@ pub type Members = BTreeMap<NodeId, String>;
 
 /// A random number in a group's log. It distinguishes the group from an earlier one with the same
 /// group id and node ids.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GroupIdentity(pub u64);
 
 /// The maximum number of replicas in a group.
@@ -82,8 +82,8 @@ pub struct GroupInfo {
     pub joined_at: ConfigNum,
     /// The group's replicas.
     pub members: Members,
-    /// The group's identity, if its join named one.
-    pub identity: Option<GroupIdentity>,
+    /// The group's identity.
+    pub identity: GroupIdentity,
 }
 
 /// A group that has left but may still be draining.

@@ -29,7 +29,7 @@ pub const MIN_RETAINED_CONFIGS: usize = 100;
 const MAX_CONFIG_BYTES: u64 = 512 << 10;
 
 /// The first byte of a snapshot.
-const FORMAT_VERSION: u8 = 3;
+const FORMAT_VERSION: u8 = 4;
 
 /// The history of configurations, the progress of the groups, and the issued client ids.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -171,9 +171,8 @@ impl ShardMaster {
             }
             if let Some(before) = latest.groups.get(&gid) {
                 // Only the identity shows that the nodes at the new addresses have the group's data.
-                let is_same_group = identity.is_some()
-                    && identity == before.identity
-                    && members.keys().eq(before.members.keys());
+                let is_same_group =
+                    identity == before.identity && members.keys().eq(before.members.keys());
                 if !is_same_group || members == before.members {
                     return Err(Refusal::GroupExists(gid));
                 }
@@ -185,9 +184,9 @@ impl ShardMaster {
             // A group that rejoins while draining must have the same node ids and identity. It
             // continues from its current configuration.
             if let Some(before) = latest.group_info(gid).filter(|_| draining.contains(&gid)) {
-                (info.since, info.identity) = (before.since, identity.or(before.identity));
+                info.since = before.since;
                 let has_same_nodes = before.members.keys().eq(info.members.keys());
-                if !has_same_nodes || !self.is_listed(gid, info.identity) {
+                if !has_same_nodes || identity != before.identity {
                     return Err(Refusal::MembersChanged(gid));
                 }
             }
@@ -196,13 +195,10 @@ impl ShardMaster {
         Ok(())
     }
 
-    /// Returns whether the latest configuration lists group `gid` with this identity. A group that
-    /// joined without an identity matches any.
+    /// Returns whether the latest configuration lists group `gid` with this identity.
     fn is_listed(&self, gid: Gid, identity: Option<GroupIdentity>) -> bool {
         self.latest().group_info(gid).is_some_and(|group| {
-            group.identity.is_none()
-                || group.identity == identity
-                || mutants::is_enabled("ignores-group-identity")
+            Some(group.identity) == identity || mutants::is_enabled("ignores-group-identity")
         })
     }
 

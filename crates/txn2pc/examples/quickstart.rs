@@ -5,7 +5,11 @@
 //! cargo run -p txn2pc --example quickstart
 //! ```
 
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use net::{Addr, MemoryNetwork, Network};
 use paxosrsm::{
@@ -15,11 +19,12 @@ use paxosrsm::{
 };
 use protocol::{Gid, NodeId};
 use shardkv::{Connections, server::NodeOptions};
-use shardmaster::{Change, Members, Scheme, ShardMaster};
+use shardmaster::{Change, Scheme, ShardMaster};
 use txn2pc::{Client, MiniTransaction, Op, RecoveryRunner, Txn};
 
 const SHARDS: u16 = 8;
 const SEED: u64 = 1;
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -41,8 +46,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let resolver = Arc::new(RecoveryRunner);
         let options = NodeOptions { network_config, master, snapshot_bytes: 1 << 20, resolver };
         nodes.push(shardkv::server::open(options, vec![(single_node(10 * gid), storage)]).await?);
-        let members = Members::from([(NodeId(10 * gid), format!("node {}", 10 * gid))]);
-        groups.insert(Gid(u32::from(gid)), members.into());
+        let group = connections.identify(Gid(u32::from(gid)), address(10 * gid), TIMEOUT).await?;
+        groups.insert(Gid(u32::from(gid)), group);
     }
     let mut admin = shardmaster::Client::new(connections.master().clone(), SEED);
     admin.change(Change::Join(groups)).await?;

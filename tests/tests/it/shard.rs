@@ -22,7 +22,7 @@ use std::{
 
 use paxos::core::Paxos;
 use paxosrsm::{
-    Codec, Consensus, Replica, Sessions,
+    Codec, Consensus, Replica, Sessions, StateMachine,
     message::{Output, Reply, Request},
 };
 use protocol::{Action, Gid, NodeId, Rng, Time};
@@ -159,7 +159,9 @@ impl ShardedStore {
     fn recover_node(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
         let gid = gid_of(node);
         let empty = if gid != Gid::NONE {
-            Machine::Group(Box::new(ObservedGroup::new(Group::new(gid))))
+            let mut group = Group::new(gid);
+            group.apply(shardkv::Command::Identify(admin::IDENTITY));
+            Machine::Group(Box::new(ObservedGroup::new(group)))
         } else {
             let master = ShardMaster::new(self.params.scheme, self.params.shards);
             Machine::Master(Box::new(Sessions::new(master)))

@@ -18,7 +18,7 @@ use shardkv::{
 
 use crate::{
     fixture::{b, body, exec_command, id, written},
-    harness::{Harness, members},
+    harness::{Harness, joining, members},
 };
 
 /// Returns configuration 1: group 1 owns shards 0 and 2, and group 2 owns shards 1 and 3.
@@ -286,7 +286,7 @@ fn request_to_dead_group_is_split_between_old_owners() {
 #[test]
 fn election_does_not_split_keys_of_one_group() {
     let mut harness = Harness::new(4, &[1, 2]);
-    harness.change(shardmaster::Change::Join([(Gid(3), members(3).into())].into()));
+    harness.change(joining(&[3]));
     for shard in 0..3 {
         if harness.master.latest().owner(ShardId(shard)) != Gid(3) {
             harness.assign(shard, 3);

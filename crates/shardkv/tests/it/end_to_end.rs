@@ -5,13 +5,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use kvpaxos::{Expect, MAX_VALUE};
 use net::TcpNetwork;
-use paxosrsm::{Codec, RetryingClient};
 use protocol::NodeId;
 use shardkv::{
     Client, Command, Error, Gid, MiniTransaction, Op, ShardId, TxnId, clerk::ShardRequest,
     command::Decision, txn_scheduler::QUEUE_TIMEOUT,
 };
-use shardmaster::{GroupIdentity, JoiningGroup};
 
 use crate::{
     fixture::{append, prepare_command},
@@ -293,18 +291,12 @@ async fn reply_polled_after_deadline_is_returned() {
 #[tokio::test]
 async fn group_on_new_addresses_is_reachable_after_repeated_join() {
     let mut cluster = TestCluster::new(&[&[1], &[2]]).await;
-    let (identity, mut client) = (GroupIdentity(7), cluster.client(1));
+    let mut client = cluster.client(1);
     client.timeout = Duration::from_secs(20);
-    let joining = |members| JoiningGroup { members, identity: Some(identity) };
-    cluster.master().join(Gid(1), joining(cluster.members(1))).await.expect("join");
-    let group = cluster.connections(2).group(Gid(1), &client.latest_map().await.expect("a map"));
-    RetryingClient::new(group, 2)
-        .submit_without_session(Command::Identify(identity).to_bytes(), client.timeout)
-        .await
-        .expect("identify");
+    cluster.join(1).await;
     client.put(b("k"), b("a")).await.expect("put");
     cluster.relocate(1).await;
-    cluster.master().join(Gid(1), joining(cluster.members(1))).await.expect("the repeated join");
+    cluster.join(1).await;
     client.append(b("k"), b("b")).await.expect("the client learns the new addresses");
     // Group 2 must pull its shards from the new addresses.
     cluster.join(2).await;

@@ -6,7 +6,7 @@ use shardmaster::{Change, GroupIdentity, JoiningGroup};
 
 use crate::{
     fixture::{append, b, exec, exec_command, id, prepare_command, value, written},
-    harness::{Harness, joining, members},
+    harness::{Harness, IDENTITY, joining, members},
 };
 
 /// The freeze that group 2 would send next in [`half_migrated`].
@@ -73,14 +73,14 @@ fn frozen_shard_waits_for_its_new_owner() {
 fn replaced_group_gets_no_configuration_and_cannot_report() {
     let mut harness = Harness::new(1, &[1, 2]);
     exec(harness.group(1), id(1, 1), append("0k", "a"));
-    let [old, new] = [7, 8].map(GroupIdentity);
+    let (old, new) = (IDENTITY, GroupIdentity(8));
     // Only the first `Identify` takes effect.
     for identity in [old, new] {
         assert_eq!(harness.group(1).apply(Command::Identify(identity)), Response::Identity(old));
     }
     harness.change(leaving(&[1]));
     harness.migrate();
-    let replacement = JoiningGroup { members: members(1), identity: Some(new) };
+    let replacement = JoiningGroup { members: members(1), identity: new };
     harness.change(Change::Join([(Gid(1), replacement)].into()));
     harness.assign(0, 1);
     harness.migrate();

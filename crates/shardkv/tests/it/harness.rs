@@ -8,7 +8,12 @@ use shardkv::{
     Gid, Group, Response,
     migrator::{Migrator, MigratorReply, MigratorRequest},
 };
-use shardmaster::{Change, Command, Members, Query, QueryResult, Scheme, ShardMaster};
+use shardmaster::{
+    Change, Command, GroupIdentity, JoiningGroup, Members, Query, QueryResult, Scheme, ShardMaster,
+};
+
+/// The identity of every group, unless a test replaces one.
+pub const IDENTITY: GroupIdentity = GroupIdentity(7);
 
 /// A shardmaster and its groups. A key belongs to the shard that its first digit names.
 #[derive(Clone)]
@@ -23,7 +28,8 @@ pub fn members(gid: u32) -> Members {
 }
 
 pub fn joining(gids: &[u32]) -> Change {
-    Change::Join(gids.iter().map(|gid| (Gid(*gid), members(*gid).into())).collect())
+    let group = |gid| JoiningGroup { members: members(gid), identity: IDENTITY };
+    Change::Join(gids.iter().map(|gid| (Gid(*gid), group(*gid))).collect())
 }
 
 impl Harness {
@@ -40,7 +46,11 @@ impl Harness {
 
     /// Returns a group, which is created on first use.
     pub fn group(&mut self, gid: u32) -> &mut Group {
-        self.groups.entry(Gid(gid)).or_insert_with(|| Group::new(Gid(gid)))
+        self.groups.entry(Gid(gid)).or_insert_with(|| {
+            let mut group = Group::new(Gid(gid));
+            group.apply(shardkv::Command::Identify(IDENTITY));
+            group
+        })
     }
 
     /// Creates the next configuration. No group knows it yet.

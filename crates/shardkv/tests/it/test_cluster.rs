@@ -15,7 +15,7 @@ use paxosrsm::{
 };
 use protocol::{Gid, NodeId};
 use shardkv::{Client, Connections, IntentResolver, NoResolver, server::NodeOptions};
-use shardmaster::{Members, Scheme, ShardMaster};
+use shardmaster::{JoiningGroup, Members, Scheme, ShardMaster};
 use tempfile::TempDir;
 
 /// The number of shards.
@@ -146,9 +146,15 @@ impl TestCluster {
         hosts.map(|(node, (_, addrs))| (*node, addrs[node].to_string())).collect()
     }
 
+    pub async fn identify(&self, gid: u32) -> JoiningGroup {
+        let addrs = self.members(gid).into_iter().map(|(node, addr)| (node, addr.into())).collect();
+        let timeout = Duration::from_secs(20);
+        self.connections(78).identify(Gid(gid), addrs, timeout).await.expect("an identity")
+    }
+
     pub async fn join(&self, gid: u32) {
         let mut master = self.master();
-        let num = master.join(Gid(gid), self.members(gid)).await.expect("join");
+        let num = master.join(Gid(gid), self.identify(gid).await).await.expect("join");
         let installed = master.wait_until_installed(num, Duration::from_secs(20)).await;
         assert_eq!(installed, Ok(true), "group {gid} installs its shards");
     }

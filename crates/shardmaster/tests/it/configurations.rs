@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use paxosrsm::{Codec, StateMachine, client_service::RequestValidator, sessions};
 use protocol::{Gid, NodeId};
 
-use crate::fixture::{assert_applied, assert_refused, join, leave, members, report};
+use crate::fixture::{
+    IDENTITY, assert_applied, assert_refused, group, join, leave, members, report,
+};
 use shardmaster::{
     Change, Command, ConfigNum, GroupIdentity, JoiningGroup, Members, Query, QueryResult, Refusal,
     Report, Scheme, ShardId, ShardMap, ShardMaster,
@@ -42,7 +44,7 @@ fn invalid_change_creates_no_configuration() {
         Change::Move(ShardId(10), Gid(1)),
         Refusal::NoSuchShard(ShardId(10)),
     );
-    let no_members = Change::Join(BTreeMap::from([(Gid(3), Members::new().into())]));
+    let no_members = Change::Join(BTreeMap::from([(Gid(3), group(Members::new()))]));
     assert_refused(&mut master, no_members, Refusal::InvalidGroup(Gid(3)));
 }
 
@@ -90,7 +92,8 @@ fn configuration_records_previous_owners() {
 
 /// Returns the number of the configuration that group `gid` must adopt after `current`.
 fn next_config(master: &ShardMaster, gid: u32, current: u64) -> Option<u64> {
-    let query = Query::NextConfig { gid: Gid(gid), current: ConfigNum(current), identity: None };
+    let query =
+        Query::NextConfig { gid: Gid(gid), current: ConfigNum(current), identity: Some(IDENTITY) };
     let QueryResult::NextConfig(map, _) = master.query(query) else {
         panic!("expected NextConfig")
     };
@@ -167,7 +170,7 @@ fn join_with_conflicting_nodes_is_refused() {
     (1..=2).for_each(|gid| report(&mut master, gid, 1, &[]));
     let (node, _) = members(1).pop_first().expect("the group has members");
     let join_with =
-        |gid: u32, members: Members| Change::Join(BTreeMap::from([(Gid(gid), members.into())]));
+        |gid: u32, members: Members| Change::Join(BTreeMap::from([(Gid(gid), group(members))]));
     let duplicate = Members::from([(node, "another:1".to_owned())]);
     assert_refused(&mut master, join_with(3, duplicate), Refusal::DuplicateNodeId(node));
     assert_applied(&mut master, leave(&[1]));
@@ -295,7 +298,7 @@ fn sharding_is_fixed_after_first_join() {
 fn draining_group_keeps_its_node_ids_and_identity() {
     let join_at = |gid, addr: &str, identity| {
         let members = Members::from([(NodeId(1), addr.to_owned())]);
-        let identity = Some(GroupIdentity(identity));
+        let identity = GroupIdentity(identity);
         Change::Join([(Gid(gid), JoiningGroup { members, identity })].into())
     };
     let mut master = ShardMaster::new(Scheme::HashTag, 1);
@@ -308,28 +311,27 @@ fn draining_group_keeps_its_node_ids_and_identity() {
 
 #[test]
 fn repeated_join_updates_only_addresses() {
-    let join_at = |gids: &[u32], node, addr: &str, identity: Option<u64>| {
+    let join_at = |gids: &[u32], node, addr: &str, identity| {
         let members = Members::from([(NodeId(node), addr.to_owned())]);
-        let group = JoiningGroup { members, identity: identity.map(GroupIdentity) };
+        let group = JoiningGroup { members, identity: GroupIdentity(identity) };
         Change::Join(gids.iter().map(|gid| (Gid(*gid), group.clone())).collect())
     };
     let mut master = ShardMaster::new(Scheme::HashTag, 2);
-    assert_applied(&mut master, join_at(&[1, 2], 1, "old:1", Some(7)));
-    assert_applied(&mut master, join_at(&[3], 3, "old:3", None));
+    assert_applied(&mut master, join_at(&[1, 2], 1, "old:1", 7));
+    assert_applied(&mut master, join_at(&[3], 3, "old:3", 9));
     let mut expected = assert_applied(&mut master, Change::Move(ShardId(0), Gid(2)));
     expected.num = expected.num.next();
     for group in expected.groups.values_mut().take(2) {
         group.members.insert(NodeId(1), "new:1".to_owned());
     }
-    assert_eq!(assert_applied(&mut master, join_at(&[1, 2], 1, "new:1", Some(7))), expected);
+    assert_eq!(assert_applied(&mut master, join_at(&[1, 2], 1, "new:1", 7)), expected);
     for (change, refusal) in [
-        // Unchanged addresses, another identity, another node id, and no identity.
-        (join_at(&[1, 2], 1, "new:1", Some(7)), Refusal::GroupExists(Gid(1))),
-        (join_at(&[1, 2], 1, "other:1", Some(8)), Refusal::GroupExists(Gid(1))),
-        (join_at(&[1, 2], 2, "other:1", Some(7)), Refusal::GroupExists(Gid(1))),
-        (join_at(&[3], 3, "other:3", None), Refusal::GroupExists(Gid(3))),
+        // Unchanged addresses, another identity, and another node id.
+        (join_at(&[1, 2], 1, "new:1", 7), Refusal::GroupExists(Gid(1))),
+        (join_at(&[1, 2], 1, "other:1", 8), Refusal::GroupExists(Gid(1))),
+        (join_at(&[1, 2], 2, "other:1", 7), Refusal::GroupExists(Gid(1))),
         // Group 2 would keep the node's previous address.
-        (join_at(&[1], 1, "other:1", Some(7)), Refusal::DuplicateNodeId(NodeId(1))),
+        (join_at(&[1], 1, "other:1", 7), Refusal::DuplicateNodeId(NodeId(1))),
     ] {
         assert_refused(&mut master, change, refusal);
     }

@@ -3,8 +3,12 @@
 use paxosrsm::StateMachine;
 use protocol::{Gid, NodeId};
 use shardmaster::{
-    Change, Command, ConfigNum, Members, Refusal, Report, Response, ShardId, ShardMap, ShardMaster,
+    Change, Command, ConfigNum, GroupIdentity, JoiningGroup, Members, Refusal, Report, Response,
+    ShardId, ShardMap, ShardMaster,
 };
+
+/// The identity of every group, unless a test replaces one.
+pub const IDENTITY: GroupIdentity = GroupIdentity(7);
 
 /// Returns three replicas whose ids and addresses are unique to group `gid`.
 pub fn members(gid: u32) -> Members {
@@ -13,8 +17,12 @@ pub fn members(gid: u32) -> Members {
     (1..=3).map(member).collect()
 }
 
+pub fn group(members: Members) -> JoiningGroup {
+    JoiningGroup { members, identity: IDENTITY }
+}
+
 pub fn join(gids: &[u32]) -> Change {
-    Change::Join(gids.iter().map(|gid| (Gid(*gid), members(*gid).into())).collect())
+    Change::Join(gids.iter().map(|gid| (Gid(*gid), group(members(*gid)))).collect())
 }
 
 pub fn leave(gids: &[u32]) -> Change {
@@ -42,6 +50,7 @@ pub fn assert_refused(master: &mut ShardMaster, change: Change, reason: Refusal)
 /// shard id and operations per second.
 pub fn report(master: &mut ShardMaster, gid: u32, installed: u64, load: &[(u16, u32)]) {
     let load = load.iter().map(|(shard, load)| (ShardId(*shard), *load)).collect();
-    let report = Report { gid: Gid(gid), identity: None, installed: ConfigNum(installed), load };
+    let report =
+        Report { gid: Gid(gid), identity: Some(IDENTITY), installed: ConfigNum(installed), load };
     assert_eq!(master.apply(Command::Report(report)), Response::Ok);
 }

@@ -87,7 +87,7 @@ async fn kill_new_group(
     let mut rng = Rng::new(testbed.seed);
     let gid = Gid(GROUPS);
     let replicas = Vec::from_iter(testbed.nodes.members(gid).0.into_keys());
-    let join = cluster::join_change(&testbed.nodes, GROUPS..=GROUPS);
+    let join = cluster::join_change(store, &testbed.nodes, GROUPS..=GROUPS).await?;
     let mut master = cluster::master_client(store);
 
     // The group is dead before it can take over a shard. So the store must stay available, and

@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    hash::{BuildHasher, RandomState},
     sync::Arc,
     time::Duration,
 };
@@ -17,8 +16,8 @@ use clap::{
 use paxosrsm::{Codec, RetryingClient};
 use protocol::mutants;
 use serde_json::json;
-use shardkv::{Command, ConfigNum, Gid, Query, QueryResult, Response, ShardId};
-use shardmaster::{Change, Client, GroupIdentity, JoiningGroup, Refusal};
+use shardkv::{ConfigNum, Gid, Query, QueryResult, ShardId};
+use shardmaster::{Change, Client, JoiningGroup, Refusal};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -317,29 +316,16 @@ impl Admin {
             self.check_can_join(gid, &peers).await.map_err(|CliError { exit, message }| {
                 CliError::new(exit, format!("not applied: {gid} cannot join: {message}"))
             })?;
-            let members = peers.0.iter().map(|(node, addr)| (*node, addr.to_string()));
-            let identity = Some(self.identify(gid, &peers).await?);
-            if joining.insert(gid, JoiningGroup { members: members.collect(), identity }).is_some()
-            {
+            let Ok(group) = self.store.identify(gid, peers.0, self.master.timeout).await else {
+                let message =
+                    format!("not applied: {gid} cannot write to its log: check its nodes");
+                return Err(CliError::new(Exit::Environment, message));
+            };
+            if joining.insert(gid, group).is_some() {
                 return Err(CliError::usage(format!("{gid} is listed twice")));
             }
         }
         Ok(joining)
-    }
-
-    /// Gives a group a random identity unless it has one, and returns its identity.
-    async fn identify(&mut self, gid: Gid, peers: &Addresses) -> Result<GroupIdentity, CliError> {
-        let random = RandomState::new().hash_one(gid);
-        let mut client = RetryingClient::new(self.store.group_at(gid, peers.0.clone()), random);
-        let command = Command::Identify(GroupIdentity(random)).to_bytes();
-        let reply = client.submit_without_session(command, self.master.timeout).await;
-        let Some(Response::Identity(identity)) =
-            reply.ok().and_then(|bytes| Response::decode(&bytes))
-        else {
-            let message = format!("not applied: {gid} cannot write to its log: check its nodes");
-            return Err(CliError::new(Exit::Environment, message));
-        };
-        Ok(identity)
     }
 
     /// Returns the configuration in which the last of `gids` left, so that a repeated `leave

@@ -167,7 +167,7 @@ impl Demo<'_> {
         // This node stays down while shards move.
         let killed = self.testbed.kill_leader(Gid(1)).await?;
         self.pause().await;
-        let join = cluster::join_change(&self.testbed.nodes, GROUPS..=GROUPS);
+        let join = cluster::join_change(store, &self.testbed.nodes, GROUPS..=GROUPS).await?;
         self.reconfigure(store, join, &format!("group {GROUPS} joined")).await?;
         self.reconfigure(store, Change::Leave([Gid(3)].into()), "group 3 left").await?;
         let retired: Vec<_> = self.testbed.nodes.members(Gid(3)).0.into_keys().collect();

@@ -96,7 +96,8 @@ pub async fn start(
                 let change = Change::SetSharding(shardmaster::Scheme::HashTag, shards);
                 master_client(store).change(change).await?;
             }
-            describe_shard_counts(&reconfigure(store, join_change(nodes, 1..=groups)).await?)
+            let join = join_change(store, nodes, 1..=groups).await?;
+            describe_shard_counts(&reconfigure(store, join).await?)
         }
     })
 }
@@ -172,14 +173,17 @@ pub(crate) fn describe_shard_counts(map: &ShardMap) -> String {
     format!("{} shards: {}", map.assignments.len(), counts.join(", "))
 }
 
-/// Returns the configuration change that adds these groups.
-pub(crate) fn join_change(nodes: &Processes, groups: RangeInclusive<u32>) -> Change {
-    let members = |gid| nodes.members(gid).0.into_iter().map(|(id, addr)| (id, addr.to_string()));
-    Change::Join(
-        groups
-            .map(|gid| (Gid(gid), shardmaster::Members::from_iter(members(Gid(gid))).into()))
-            .collect(),
-    )
+/// Returns the configuration change that adds these groups, which must be running.
+pub(crate) async fn join_change(
+    store: &shardkv::Connections,
+    nodes: &Processes,
+    groups: RangeInclusive<u32>,
+) -> Result<Change, CliError> {
+    let mut joining = BTreeMap::new();
+    for gid in groups.map(Gid) {
+        joining.insert(gid, store.identify(gid, nodes.members(gid).0, TIMEOUT).await?);
+    }
+    Ok(Change::Join(joining))
 }
 
 /// Changes the configuration and waits until all groups have installed it.

@@ -139,8 +139,8 @@ impl Cluster {
         self.nodes.insert(MASTER, node.await.unwrap());
         let mut master = shardmaster::Client::new(self.sharded("admin").master().clone(), 0);
         for gid in GROUPS {
-            let members = addrs().into_iter().map(|(node, addr)| (node, addr.to_string()));
-            let config = master.join(gid, shardmaster::Members::from_iter(members)).await.unwrap();
+            let group = self.sharded("admin").identify(gid, addrs(), Duration::MAX).await.unwrap();
+            let config = master.join(gid, group).await.unwrap();
             assert_eq!(master.wait_until_installed(config, Duration::MAX).await, Ok(true));
         }
     }

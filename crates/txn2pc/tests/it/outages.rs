@@ -128,11 +128,12 @@ async fn coordinators_end_while_group_is_away() {
 async fn transaction_is_found_at_group_that_has_left() {
     let mut cluster = TestCluster::new(&[&[1], &[2]]).await;
     cluster.join(1).await;
+    let group = cluster.identify(2).await;
     for node in cluster.members(2).into_keys() {
         cluster.stop(node).await;
     }
     let mut master = cluster.master();
-    master.join(Gid(2), cluster.members(2)).await.expect("join");
+    master.join(Gid(2), group).await.expect("join");
     master.leave(Gid(1)).await.expect("leave");
     let client = Client::new(cluster.connections(1), 1);
     let previous = client.store().open_txn().await.expect("an id");

@@ -14,6 +14,7 @@ use super::{NO_LOSS, scenario_on, serving_groups, unjoined_groups};
 use crate::{
     shard::{
         Params,
+        admin::IDENTITY,
         script::{KEYS, ShardedCluster, keys},
     },
     sim_cluster::{append, get, put, scenario},
@@ -254,7 +255,7 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
             let load: Vec<(ShardId, u32)> = shards.into_iter().zip(rates).collect();
             reports.push(Command::Report(Report {
                 gid,
-                identity: None,
+                identity: Some(IDENTITY),
                 installed: before.num,
                 load,
             }));

@@ -5,9 +5,12 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use paxosrsm::{Clerk, Codec};
 use protocol::{Gid, Time};
-use shardmaster::{Change, Command, Members, Query, ShardId};
+use shardmaster::{Change, Command, GroupIdentity, JoiningGroup, Members, Query, ShardId};
 
 use super::{Callback, Io, Params, ShardedStore, network::SHARDMASTER_TIMEOUT};
+
+/// The identity with which every simulated group starts.
+pub const IDENTITY: GroupIdentity = GroupIdentity(7);
 
 /// A request from an administrator to the shardmaster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,5 +106,6 @@ pub fn members(params: &Params, gid: Gid) -> Members {
 
 /// Returns the change that adds these groups.
 pub fn join_change(params: &Params, gids: &[Gid]) -> Change {
-    Change::Join(gids.iter().map(|gid| (*gid, members(params, *gid).into())).collect())
+    let group = |gid| JoiningGroup { members: members(params, gid), identity: IDENTITY };
+    Change::Join(gids.iter().map(|gid| (*gid, group(*gid))).collect())
 }
