@@ -267,9 +267,16 @@ impl Admin {
         for &gid in
             map.groups.keys().chain(&draining).filter(|gid| installed.get(gid) < Some(&map.num))
         {
-            let overview = group_overview(self.store.group(gid, &map), PROBE_TIMEOUT).await;
-            let state =
-                if overview.is_some() { "is not done" } else { "does not answer but is needed" };
+            let group = self.store.group(gid, &map);
+            let nodes = status::replica_statuses(&group, PROBE_TIMEOUT).await;
+            let is_full =
+                nodes.iter().flat_map(|(_, status)| status).any(|status| status.replica.is_full);
+            let overview = group_overview(group, PROBE_TIMEOUT).await;
+            let state = match overview {
+                None => "does not answer but is needed",
+                Some(_) if is_full => "has a node that is out of space",
+                Some(_) => "is not done",
+            };
             behind += &format!("; {gid} {state}");
             let serving = overview.unwrap_or_default().serving;
             let missing = map.shards().filter(|(shard, assignment)| {

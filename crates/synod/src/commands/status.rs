@@ -201,12 +201,17 @@ async fn inspect_groups(
         for (group, result) in
             join_all(map.groups.keys().copied().chain(draining).map(inspect)).await
         {
-            let gid = group.gid;
+            let (gid, is_full) = (group.gid, group.has_full_node());
             groups.push(group);
             if let Some(shardkv::QueryResult::Overview(own)) =
                 result.as_ref().and_then(Codec::decode)
             {
-                served.extend(own.serving.iter().map(|(shard, _)| *shard));
+                let serving = BTreeSet::from_iter(own.serving.iter().map(|(shard, _)| *shard));
+                if is_full {
+                    counts.without_space +=
+                        map.shards_of(gid).filter(|shard| !serving.contains(shard)).count();
+                }
+                served.extend(serving);
                 // The group once reported its join as installed, but no longer knows of the join.
                 if let (Some(overview), Some(info)) = (&overview, map.groups.get(&gid))
                     && overview.installed.get(&gid) >= Some(&info.joined_at)

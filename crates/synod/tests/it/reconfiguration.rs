@@ -4,7 +4,7 @@ use protocol::{Gid, NodeId};
 use synod::testbed::processes::Topology;
 
 use crate::{
-    harness::{BackgroundProcess, EXIT_REFUSED, TestCluster, assert_fails, json_lines},
+    harness::{BackgroundProcess, EXIT_REFUSED, TestCluster, assert_fails, assert_ok, json_lines},
     sharded::join_flags,
 };
 
@@ -65,4 +65,29 @@ fn new_client_reads_while_shardmaster_has_no_majority() {
     store.kill(NodeId(2)).unwrap();
     assert_eq!(store.run_ok("get k"), "w");
     assert_eq!(store.run_ok("scan"), "k\tw");
+}
+
+#[test]
+fn group_without_space_for_its_shard_is_reported_and_can_leave() {
+    let mut store = start(&[1, 2]);
+    let _nodes = Vec::from_iter(store.members(Gid(2)).0.into_keys().map(|node| {
+        store.kill(node).unwrap();
+        let line = format!("shard --data node-{} --quota-bytes 100000", node.0);
+        BackgroundProcess::start(&mut store.command(&line))
+    }));
+    for key in 0..8 {
+        assert_ok(&store.run_with_stdin(&format!("put {key} -"), "v".repeat(60_000)));
+    }
+    store.run_ok(&format!("cluster join --wait {}", join_flags(&store, 2)));
+    let line = "cluster move --shard 0 --group 2";
+    store.run_ok(line);
+    store.wait_for_status("the new owner of 1 of the shards has no space");
+    store.run_ok("append k w");
+    // The first progress line takes ten seconds.
+    if sim::is_soak() {
+        let mut waiting = BackgroundProcess::start(&mut store.command(&format!("{line} --wait")));
+        waiting.wait_for_output("group 2 has a node that is out of space");
+    }
+    store.run_ok("cluster leave --group 2 --drain");
+    assert_eq!(store.run_ok("get k"), "vw");
 }

@@ -116,6 +116,11 @@ impl Group {
         self.replicas().find(|replica| replica.is_full).map(|replica| out_of_space(replica.me))
     }
 
+    /// Returns whether any node is out of space.
+    pub(super) fn has_full_node(&self) -> bool {
+        self.replicas().any(|replica| replica.is_full)
+    }
+
     fn count_up(&self) -> usize {
         self.replicas().filter(|replica| self.defect(replica).is_none()).count()
     }
@@ -187,6 +192,8 @@ pub struct ShardCounts {
     pub unserved: usize,
     /// The shards that stayed unserved for longer than a migration needs, with all groups up.
     pub stuck: usize,
+    /// The shards that have not reached their new owner, where a node is out of space.
+    pub without_space: usize,
     /// The shards that their new owner has not installed yet, if the shardmaster has replied.
     pub moving: Option<usize>,
 }
@@ -214,6 +221,11 @@ pub fn of_sharded(groups: &[Group], shards: ShardCounts) -> Health {
         let hint = "check that the groups can reach the shardmaster and each other";
         let text = format!("no group serves {} of the shards: {hint}", shards.stuck);
         findings.push((State::NotServing, text));
+    }
+    if shards.without_space > 0 {
+        let (count, hint) = (shards.without_space, "add space, or assign them to another group");
+        let text = format!("the new owner of {count} of the shards has no space for them: {hint}");
+        findings.push((State::Alarm, text));
     }
     if shards.lost > 0 {
         let hint = "start its nodes with their original --data";
