@@ -34,23 +34,33 @@ fn start_with_leases() -> TestCluster {
 
 #[test]
 fn stopped_leader_answers_no_stale_read_when_it_continues() {
-    let cluster = start_with_leases();
+    let mut cluster = start_with_leases();
     let leader = lease_holder(&cluster);
     let shell = format!("shell -o plain --peers {}={}", leader.0, cluster.addr(leader));
     let mut reader = BackgroundProcess::start(&mut cluster.command(&shell));
     reader.send_input("get k\n");
     reader.wait_for_output("old");
-    let others = NODES.into_iter().filter(|node| *node != leader);
-    let send = |node, kind| signal(cluster.pid(node).unwrap(), kind);
+    let leader_pid = cluster.pid(leader).unwrap();
+    signal(leader_pid, Signal::STOP);
 
-    send(leader, Signal::STOP);
-    cluster.run_ok("put k new");
-    // Only the old leader can answer this read, which waits in its socket.
-    others.clone().for_each(|node| send(node, Signal::STOP));
+    // The others restart without the leader's address, or their `Prepare` would wait in its socket.
+    let mut peers = cluster.endpoints();
+    peers.0.insert(leader, "127.0.0.1:1".into());
+    let mut others = Vec::new();
+    for node in NODES.into_iter().filter(|node| *node != leader) {
+        cluster.kill(node).unwrap();
+        let line = format!("kv --data node-{} --peers {peers}", node.0);
+        others.push(BackgroundProcess::start(&mut cluster.command(&line)));
+    }
+    cluster.run_ok(&format!("put k new --peers {peers}"));
+
+    // Only its clock can tell the old leader that it must not answer this read.
+    others.iter().for_each(|other| signal(other.child.id(), Signal::STOP));
     reader.send_input("get k\n");
-    send(leader, Signal::CONT);
+    signal(leader_pid, Signal::CONT);
     wait_until("the leader steps down", || cluster.log(leader).contains("knows no leader"));
-    others.for_each(|node| send(node, Signal::CONT));
+    others.iter().for_each(|other| signal(other.child.id(), Signal::CONT));
+    assert_eq!(reader.output().lines().filter(|line| *line == "old").count(), 1, "a stale read");
     reader.wait_for_output("new");
 }
 
