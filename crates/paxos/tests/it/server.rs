@@ -51,7 +51,8 @@ async fn start(
         request_timeout: TEST_TIMEOUT,
         ..Config::new(id, ids)
     };
-    let (handle, events) = server::start(config, ids.into_iter().zip(addrs), open(id), 0).await?;
+    let starting = server::start(config, ids.into_iter().zip(addrs.to_vec()), open(id), 0);
+    let (handle, events) = tokio::spawn(starting).await.unwrap()?;
     Ok(Server { id, handle, events })
 }
 
@@ -212,8 +213,11 @@ fn snapshot_arrives_no_faster_than_it_is_read() {
         assert!(sent.load(SeqCst) <= 2 << 20, "{sent:?} bytes were sent, and none was read");
 
         loop {
-            let Event::SnapshotChunk(chunk) = third.next().await else {
-                panic!("expected a chunk")
+            let chunk = match third.next().await {
+                Event::SnapshotChunk(chunk) => chunk,
+                // The first proposals may have waited for the connection.
+                Event::Committed { command, .. } if command == "missed" => continue,
+                other => panic!("{other:?}"),
             };
             if chunk.is_last {
                 assert_eq!((chunk.index, chunk.offset as usize + chunk.data.len()), (index, LEN));
