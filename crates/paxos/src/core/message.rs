@@ -425,7 +425,7 @@ pub struct Accepted {
     pub committed: Slot,
 }
 
-/// A rejection: the acceptor has promised a higher ballot, the slot is already decided, a lease
+/// A rejection. The acceptor has promised a higher ballot, the slot is already decided, a lease
 /// forbids a promise, or the acceptor must catch up before it votes again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nack {
