@@ -113,6 +113,7 @@ impl<R> PeerReply<R> {
 
     /// Returns the payload.
     #[must_use]
+    #[inline]
     pub fn reply(&self) -> &R {
         &self.reply
     }
@@ -185,6 +186,7 @@ impl<C: Core> Effects<C> {
 
     /// Appends a record to the log and returns its LSN, for a later
     /// [`truncate_log`](Self::truncate_log).
+    #[inline]
     pub fn save(&mut self, record: C::Record) -> Lsn {
         self.records.push(record);
         self.saved.0 += 1;
@@ -199,8 +201,18 @@ impl<C: Core> Effects<C> {
     }
 
     /// Replies once every record saved in this step and in all earlier ones is durable.
+    #[inline]
     pub fn reply(&mut self, responder: Responder, reply: C::Reply) {
         self.hold(HeldAction::Reply { request_id: responder, reply });
+    }
+
+    /// Replies to this core as if it had called itself, and returns the id of that call. The reply
+    /// waits for the log like any other.
+    #[inline]
+    pub fn reply_to_self(&mut self, reply: C::Reply) -> CallId {
+        let call = self.next_call_id();
+        self.reply(Responder(Origin::Loopback { me: self.me, call }), reply);
+        call
     }
 
     /// Emits `output` once every record saved in this step and in all earlier ones is durable.
@@ -214,28 +226,31 @@ impl<C: Core> Effects<C> {
     }
 
     /// Calls `to` without waiting for the log.
+    #[inline]
     pub fn send_immediately<M: Immediate + Into<C::Request>>(
         &mut self,
         to: NodeId,
         request: M,
     ) -> CallId {
         let call = self.next_call_id();
-        self.release(HeldAction::Send { to, call, request: request.into() });
+        self.release_send(to, call, request);
         call
     }
 
     /// Replies without waiting for the log.
+    #[inline]
     pub fn reply_immediately<M: Immediate + Into<C::Reply>>(
         &mut self,
         responder: Responder,
         reply: M,
     ) {
-        self.release(HeldAction::Reply { request_id: responder, reply: reply.into() });
+        self.release_reply(responder, reply);
     }
 
     /// Emits `output` without waiting for the log.
+    #[inline]
     pub fn output_immediately<M: Immediate + Into<C::Output>>(&mut self, output: M) {
-        self.release(HeldAction::Output(output.into()));
+        self.ready.push_back(Action::Output(output.into()));
     }
 
     /// Runs a step of a core that is embedded in this one, and adds its effects to `self`. Its held
@@ -267,6 +282,7 @@ impl<C: Core> Effects<C> {
         outputs
     }
 
+    #[inline]
     fn hold(&mut self, action: HeldAction<C>) {
         self.held.push_back(action);
         self.held_in_step += 1;
@@ -276,24 +292,32 @@ impl<C: Core> Effects<C> {
     #[inline]
     pub(crate) fn release(&mut self, action: HeldAction<C>) {
         match action {
-            HeldAction::Send { to, call, request } if to == self.me => {
-                self.loopback.push_back(Loopback::Request { call, request });
-            }
-            HeldAction::Send { to, call, request } => {
-                self.ready.push_back(Action::Send { to, call, request });
-            }
-            HeldAction::Reply { request_id: Responder(Origin::Loopback { call, .. }), reply } => {
-                self.loopback.push_back(Loopback::Reply { call, reply });
-            }
-            HeldAction::Reply {
-                request_id: Responder(Origin::External { request_id, .. }),
-                reply,
-            } => {
-                self.ready.push_back(Action::Reply { request_id, reply });
-            }
+            HeldAction::Send { to, call, request } => self.release_send(to, call, request),
+            HeldAction::Reply { request_id, reply } => self.release_reply(request_id, reply),
             HeldAction::Output(output) => self.ready.push_back(Action::Output(output)),
             HeldAction::TruncateLog(first_needed) => {
                 self.ready.push_back(Action::TruncateLog(first_needed))
+            }
+        }
+    }
+
+    #[inline]
+    fn release_send(&mut self, to: NodeId, call: CallId, request: impl Into<C::Request>) {
+        if to == self.me {
+            self.loopback.push_back(Loopback::Request { call, request: request.into() });
+        } else {
+            self.ready.push_back(Action::Send { to, call, request: request.into() });
+        }
+    }
+
+    #[inline]
+    fn release_reply(&mut self, responder: Responder, reply: impl Into<C::Reply>) {
+        match responder.0 {
+            Origin::Loopback { call, .. } => {
+                self.loopback.push_back(Loopback::Reply { call, reply: reply.into() })
+            }
+            Origin::External { request_id, .. } => {
+                self.ready.push_back(Action::Reply { request_id, reply: reply.into() })
             }
         }
     }

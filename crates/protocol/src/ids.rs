@@ -43,6 +43,7 @@ impl Time {
 
     /// Adds `duration`, saturating on overflow.
     #[must_use]
+    #[inline]
     pub fn plus(self, duration: Duration) -> Self {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(nanos))
@@ -50,6 +51,7 @@ impl Time {
 
     /// Returns the time elapsed since `earlier`, saturating at zero.
     #[must_use]
+    #[inline]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }

@@ -109,7 +109,7 @@ impl<C: Core> RawNode<C> {
         self.core.step(now, Input::Wake, &mut self.fx);
         let is_due = self.core.deadline().is_some_and(|deadline| deadline <= now);
         assert!(!is_due, "the core's deadline is still due after `Input::Wake`");
-        self.process_effects(now);
+        self.finish_step(now);
     }
 
     /// Reports that all records up to `lsn` are durable, and releases the actions that waited for
@@ -146,7 +146,14 @@ impl<C: Core> RawNode<C> {
 
     fn step(&mut self, now: Time, input: Input<C>) {
         self.core.step(now, input, &mut self.fx);
-        self.process_effects(now);
+        self.finish_step(now);
+    }
+
+    #[inline]
+    fn finish_step(&mut self, now: Time) {
+        if self.fx.held_in_step > 0 || !self.fx.loopback.is_empty() {
+            self.process_effects(now);
+        }
     }
 
     /// Releases actions and delivers the node's messages to itself, until no more are ready.

@@ -5,7 +5,7 @@
 //!
 //! Branches behind `mutants::is_enabled` are deliberate bugs that only mutation tests turn on.
 
-use protocol::{Lsn, Responder, Time, mutants};
+use protocol::{CallId, Lsn, Responder, Time, mutants};
 
 use super::{Fx, Paxos, SlotRanges};
 use crate::{
@@ -283,32 +283,51 @@ impl Paxos {
         }
         let Accept { ballot, slot, value, watermark, .. } = accept;
         self.election.observe_ballot(ballot);
-        self.instances.observe_slot(slot);
-        match self.acceptor.vote(ballot, slot, &value) {
-            VoteResult::HigherBallot | VoteResult::OtherValueChosen => {
-                let nack = self.nack(Some(slot));
-                return fx.reply(responder, nack.into());
-            }
-            VoteResult::Truncated => {
-                let nack = self.nack(None);
-                return fx.reply(responder, nack.into());
+        match self.vote(ballot, slot, value, fx) {
+            VoteResult::New | VoteResult::Duplicate => {}
+            VoteResult::HigherBallot | VoteResult::OtherValueChosen | VoteResult::Truncated => {
+                return fx.reply(responder, self.nack(Some(slot)).into());
             }
             VoteResult::Contradiction => return self.ignore(Ignored::Contradiction, fx),
-            VoteResult::Duplicate => {}
-            VoteResult::New => {
-                self.backlog.add(self.delivered, &value);
-                let committed = self.acceptor.committed;
-                let lsn = fx.save(Record::Accepted { ballot, slot, value, committed });
-                self.record_index.insert(slot, lsn);
-                // The announcement that this slot is chosen may have arrived before the proposal.
-                // Make the next watermark check the slot again.
-                self.applied_watermark.1 = self.applied_watermark.1.min(slot);
-            }
         }
         self.follow(now, ballot, fx);
         let committed = self.acceptor.committed;
         fx.reply(responder, Reply::from(Accepted { ballot, slot, committed }));
         self.on_watermark(ballot, &watermark, fx);
+    }
+
+    /// Votes on this leader's own proposal. The vote counts only when its reply arrives, which
+    /// `fx.reply_to_self` holds until the vote is durable.
+    pub(super) fn accept_own(
+        &mut self,
+        ballot: Ballot,
+        slot: Slot,
+        value: Value,
+        fx: &mut Fx,
+    ) -> CallId {
+        match self.vote(ballot, slot, value, fx) {
+            VoteResult::New | VoteResult::Duplicate => {
+                let committed = self.acceptor.committed;
+                fx.reply_to_self(Accepted { ballot, slot, committed }.into())
+            }
+            _ => fx.reply_to_self(self.nack(Some(slot)).into()),
+        }
+    }
+
+    /// Votes on a proposal, and saves the vote if it is new.
+    fn vote(&mut self, ballot: Ballot, slot: Slot, value: Value, fx: &mut Fx) -> VoteResult {
+        self.instances.observe_slot(slot);
+        let result = self.acceptor.vote(ballot, slot, &value);
+        if result == VoteResult::New {
+            self.backlog.add(self.delivered, &value);
+            let committed = self.acceptor.committed;
+            let lsn = fx.save(Record::Accepted { ballot, slot, value, committed });
+            self.record_index.insert(slot, lsn);
+            // The announcement that this slot is chosen may have arrived before the proposal.
+            // Make the next watermark check the slot again.
+            self.applied_watermark.1 = self.applied_watermark.1.min(slot);
+        }
+        result
     }
 
     /// Builds a rejection. It includes the chosen value of `slot`, if known, so that a deposed

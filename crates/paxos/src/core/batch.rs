@@ -1,22 +1,40 @@
 //! Encoding of several commands into the value of one slot.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
 /// The maximum command count in a batch header. A higher count means the batch is malformed.
 const MAX_COMMANDS: u32 = 1 << 20;
+
+/// The maximum size in bytes of a buffer that consecutive small batches share.
+const SHARED_BUFFER_BYTES: usize = 8 << 10;
 
 /// Encodes `commands` as a count followed by each command's length and bytes. Numbers are
 /// little-endian `u32`s.
 #[must_use]
 pub fn pack<'a>(commands: impl ExactSizeIterator<Item = &'a Bytes> + Clone) -> Bytes {
-    let size: usize = commands.clone().map(|c| 4 + c.len()).sum();
-    let mut packed = BytesMut::with_capacity(4 + size);
-    packed.put_u32_le(commands.len() as u32);
-    for command in commands {
-        packed.put_u32_le(command.len() as u32);
-        packed.put_slice(command);
+    pack_into(&mut BytesMut::with_capacity(packed_len(commands.clone())), commands)
+}
+
+/// Like [`pack`], but uses the free space of the empty `buffer`, so that most small batches need no
+/// allocation.
+pub(super) fn pack_into<'a>(
+    buffer: &mut BytesMut,
+    commands: impl ExactSizeIterator<Item = &'a Bytes> + Clone,
+) -> Bytes {
+    let size = packed_len(commands.clone());
+    if buffer.capacity() < size {
+        *buffer = BytesMut::with_capacity(size * (SHARED_BUFFER_BYTES / size).max(1));
     }
-    packed.freeze()
+    buffer.extend_from_slice(&(commands.len() as u32).to_le_bytes());
+    for command in commands {
+        buffer.extend_from_slice(&(command.len() as u32).to_le_bytes());
+        buffer.extend_from_slice(command);
+    }
+    buffer.split().freeze()
+}
+
+fn packed_len<'a>(commands: impl Iterator<Item = &'a Bytes>) -> usize {
+    4 + commands.map(|command| 4 + command.len()).sum::<usize>()
 }
 
 /// Returns the commands of `batch` without copying them, or `None` if it is malformed.

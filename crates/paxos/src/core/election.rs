@@ -655,7 +655,7 @@ impl Paxos {
         let is_stalled = self
             .replication
             .undecided
-            .first_key_value()
+            .first()
             .is_some_and(|(_, since)| now.since(*since) > self.config.stall_timeout);
         let is_cause_of_stall =
             is_stalled && self.has_active_quorum(now, |peer| peer.is_disk_healthy);

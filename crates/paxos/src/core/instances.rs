@@ -45,10 +45,16 @@ impl Instances {
 
     /// Returns the first slot that each member still needs, as far as this node knows.
     pub(super) fn done(&self) -> Vec<(NodeId, Slot)> {
+        if self.done.is_empty() {
+            return Vec::new();
+        }
         self.done.iter().map(|(node, slot)| (*node, *slot)).collect()
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
+        if self.pending.is_empty() {
+            return None;
+        }
         let idle = self.pending.values().filter(|pending| pending.forward_call.is_none());
         idle.map(|pending| pending.retry_at).min()
     }
@@ -141,6 +147,9 @@ impl Paxos {
 
     /// Proposes pending instances, or forwards them to the leader.
     pub(super) fn tick_instances(&mut self, now: Time, fx: &mut Fx) {
+        if self.instances.pending.is_empty() {
+            return;
+        }
         let is_due =
             |pending: &PendingStart| pending.forward_call.is_none() && pending.retry_at <= now;
         let slots: Vec<Slot> =
@@ -154,7 +163,7 @@ impl Paxos {
             match (&self.role, leader) {
                 (Role::Leader(leader), _) => {
                     if leader.can_propose(slot) && self.replication.has_capacity(&self.config) {
-                        self.propose(now, slot, value, Vec::new(), fx);
+                        self.propose(now, slot, value, fx);
                     }
                 }
                 (Role::Follower, Some(leader)) if leader != self.config.me => {
@@ -202,7 +211,7 @@ impl Paxos {
             return fx.reply_immediately(responder, ForwardReply::NotLeader(None));
         }
         if is_free {
-            self.propose(now, slot, value, Vec::new(), fx);
+            self.propose(now, slot, value, fx);
         }
         let waiting = self.instances.forward_responders.entry(slot).or_default();
         // A peer forwards a slot again only after it has given up on its previous call.

@@ -37,26 +37,20 @@ impl AcceptorState {
         end: Slot,
         newly_chosen: &mut Vec<Slot>,
     ) {
-        let previous_len = newly_chosen.len();
         let is_covered =
             |entry: &Entry| entry.ballot >= ballot || mutants::is_enabled("unscoped-watermark");
         let mut from = start.max(self.committed);
-        while let Some((gap_start, gap_end)) = self.chosen_ranges.first_gap(from, end) {
-            // Iterate over stored slots, because the range comes from a peer and may be huge.
-            newly_chosen.extend(
-                self.slots
-                    .iter_from(gap_start)
-                    .take_while(|(slot, _)| *slot < gap_end)
-                    .filter(|(_, entry)| !entry.is_chosen && is_covered(entry))
-                    .map(|(slot, _)| slot),
-            );
-            from = gap_end;
-        }
-        for slot in &newly_chosen[previous_len..] {
-            if let Some(entry) = self.slots.get_mut(*slot) {
+        // Visit only stored slots, because the range comes from a peer and may be huge.
+        while let Some(slot) = self.slots.first_in(from, end) {
+            let entry = self.slots.get_mut(slot).expect("the slot has an entry");
+            from = slot.next();
+            if entry.is_chosen {
+                from = self.first_unknown(from, end).unwrap_or(end);
+            } else if is_covered(entry) {
                 entry.is_chosen = true;
+                newly_chosen.push(slot);
+                self.on_entry_chosen(slot);
             }
-            self.on_entry_chosen(*slot);
         }
     }
 

@@ -273,8 +273,6 @@ pub enum Ignored {
     StaleBallot,
     /// The reply was already counted.
     Duplicate,
-    /// The vote is for a slot that is already chosen.
-    AlreadyChosen,
     /// The reply matches no pending call, or the `Forward` is not valid for this group.
     Unsolicited,
     /// The value conflicts with a chosen value or a vote at the same ballot. The sender is faulty.
@@ -287,10 +285,9 @@ pub enum Ignored {
 
 impl Ignored {
     /// All variants, so that a test can check that each has an example.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 6] = [
         Self::StaleBallot,
         Self::Duplicate,
-        Self::AlreadyChosen,
         Self::Unsolicited,
         Self::Contradiction,
         Self::NotAMember,

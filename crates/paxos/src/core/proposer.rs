@@ -238,12 +238,10 @@ impl Leader {
         if accepted.ballot != self.ballot && !mutants::is_enabled("counts-mixed-ballots") {
             return Err(Ignored::StaleBallot);
         }
-        let Some(tally) = self.tallies.get_mut(accepted.slot) else {
-            return Err(Ignored::AlreadyChosen);
+        let Some(tally) = self.tallies.get_mut(accepted.slot).filter(|tally| !tally.is_chosen)
+        else {
+            return Ok(false); // The quorum was complete without this vote.
         };
-        if tally.is_chosen {
-            return Err(Ignored::AlreadyChosen);
-        }
         if !tally.votes.insert(members, origin) {
             return Err(Ignored::Duplicate);
         }

@@ -8,9 +8,9 @@
 //! The *watermark* is the range of slots that the leader announces as chosen, like Raft's commit
 //! index.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use protocol::{CallId, NodeId, PeerReply, Responder, Time, mutants};
 
 use super::{Fx, Members, Paxos, Role, transfer::Transfer};
@@ -63,11 +63,14 @@ pub(super) struct Progress {
 pub(super) struct Replication {
     pub(super) queue: VecDeque<(Bytes, Waiter)>,
     queue_bytes: usize,
-    /// The clients of each proposed batch, in slot order.
-    waiters: VecDeque<(Slot, Vec<Waiter>)>,
-    /// The undecided slots, each with the time by which its value should have reached the peers.
-    pub(super) undecided: BTreeMap<Slot, Time>,
-    /// The leader's unanswered `Accept` calls to itself, oldest first, each with its size.
+    /// Free space for the next batches.
+    batch_buffer: BytesMut,
+    /// The client of each proposed command with the command's slot, in log order.
+    waiters: VecDeque<(Slot, Waiter)>,
+    /// The undecided slots in order, each with the time by which its value should have reached the
+    /// peers.
+    pub(super) undecided: Vec<(Slot, Time)>,
+    /// The leader's own votes that wait for its disk, oldest first, each with its size.
     unsynced: VecDeque<(CallId, usize)>,
     unsynced_bytes: usize,
     /// The time at which the leader noticed that no majority replies.
@@ -148,8 +151,7 @@ impl Replication {
         }
         match config.mode {
             Mode::Append => {
-                let oldest =
-                    self.undecided.first_key_value().map_or(self.next_slot, |(slot, _)| *slot);
+                let oldest = self.undecided.first().map_or(self.next_slot, |(slot, _)| *slot);
                 self.undecided.len() < config.max_in_flight_batches
                     && self.next_slot.0 - oldest.0 < config.max_undecided_slots as u64
             }
@@ -203,17 +205,17 @@ impl Paxos {
         while self.has_ready_proposal() {
             let Role::Leader(leader) = &mut self.role else { return };
             if let Some((slot, value)) = leader.next_recovery_proposal() {
-                self.propose(now, slot, value, Vec::new(), fx);
+                self.propose(now, slot, value, fx);
             } else if self.replication.is_batch_ready() {
                 let slot = leader.next_slot;
-                let (value, waiters) = self.next_batch();
-                self.propose(now, slot, value, waiters, fx);
+                let value = self.next_batch(slot);
+                self.propose(now, slot, value, fx);
             }
         }
     }
 
-    /// Removes as many queued commands as fit in one batch.
-    fn next_batch(&mut self) -> (Value, Vec<Waiter>) {
+    /// Removes as many queued commands as fit in one batch. Their clients then wait for `slot`.
+    fn next_batch(&mut self, slot: Slot) -> Value {
         let queue = &mut self.replication.queue;
         let mut bytes = 0;
         let mut count = 0;
@@ -224,24 +226,20 @@ impl Paxos {
             bytes += command.len();
             count += 1;
         }
-        let packed = batch::pack(queue.iter().take(count).map(|(command, _)| command));
+        let commands = queue.iter().take(count).map(|(command, _)| command);
+        let packed = batch::pack_into(&mut self.replication.batch_buffer, commands);
         self.replication.queue_bytes -= bytes;
         self.replication.last_batch_len = count;
         let (batches, commands) = self.replication.batches;
         self.replication.batches = (batches + 1, commands + count as u64);
-        let waiters = queue.drain(..count).map(|(_, waiter)| waiter).collect();
-        (Value::Data(packed), waiters)
+        for (_, waiter) in std::iter::from_fn(|| queue.pop_front()).take(count) {
+            self.replication.waiters.push_back((slot, waiter));
+        }
+        Value::Data(packed)
     }
 
-    /// Phase 2a: sends `Accept` to this node and to every reachable peer whose window is not full.
-    pub(super) fn propose(
-        &mut self,
-        now: Time,
-        slot: Slot,
-        value: Value,
-        waiters: Vec<Waiter>,
-        fx: &mut Fx,
-    ) {
+    /// Phase 2a: sends `Accept` to every reachable peer whose window is not full, and votes.
+    pub(super) fn propose(&mut self, now: Time, slot: Slot, value: Value, fx: &mut Fx) {
         let Role::Leader(leader) = &mut self.role else { return };
         leader.propose(&self.members, slot, value.clone());
         let ballot = leader.ballot;
@@ -250,19 +248,18 @@ impl Paxos {
         let bytes = value.len();
         let in_flight_kib =
             (self.replication.in_flight_bytes() + bytes * self.replication.peers.len()) / 1024;
-        self.replication.undecided.insert(slot, now.plus(transfer_time(in_flight_kib)));
+        let index = self.replication.undecided.partition_point(|(other, _)| *other < slot);
+        self.replication.undecided.insert(index, (slot, now.plus(transfer_time(in_flight_kib))));
         self.replication.next_slot = self.replication.next_slot.max(slot.next());
-        if !waiters.is_empty() {
-            self.replication.waiters.push_back((slot, waiters));
-        }
-        let accept = Accept { ballot, slot, value, watermark, in_flight_kib };
         for peer in &mut self.replication.peers {
             if !peer.is_paused && peer.in_flight.len() < self.config.max_in_flight_per_peer {
-                let call = fx.send_immediately(peer.node, accept.clone());
+                let (value, watermark) = (value.clone(), watermark.clone());
+                let accept = Accept { ballot, slot, value, watermark, in_flight_kib };
+                let call = fx.send_immediately(peer.node, accept);
                 peer.in_flight.push((call, slot, bytes));
             }
         }
-        let call = fx.send_immediately(self.config.me, accept);
+        let call = self.accept_own(ballot, slot, value, fx);
         self.replication.unsynced.push_back((call, bytes + UNSYNCED_VOTE_OVERHEAD));
         self.replication.unsynced_bytes += bytes + UNSYNCED_VOTE_OVERHEAD;
         self.replication.announce_at = None;
@@ -279,7 +276,7 @@ impl Paxos {
         let Some(index) = replication.peers.iter().position(|peer| peer.node == node) else {
             return;
         };
-        for &slot in replication.undecided.keys() {
+        for &(slot, _) in &replication.undecided {
             let peer = &replication.peers[index];
             if peer.is_paused || peer.in_flight.len() >= window {
                 return;
@@ -321,7 +318,7 @@ impl Paxos {
             Ok(false) => {}
             Ok(true) => self.on_chosen(now, accepted.slot, fx),
         }
-        if !self.replication.undecided.is_empty() {
+        if !self.replication.undecided.is_empty() && origin.from() != self.config.me {
             self.send_missing_accepts(origin.from(), fx);
         }
     }
@@ -330,7 +327,7 @@ impl Paxos {
     fn on_chosen(&mut self, now: Time, slot: Slot, fx: &mut Fx) {
         let Role::Leader(leader) = &self.role else { return };
         let Some(value) = leader.tally(slot).map(|tally| tally.value.clone()) else { return };
-        self.replication.undecided.remove(&slot);
+        self.replication.undecided.retain(|(other, _)| *other != slot);
         self.learn(slot, &value, fx);
         if let Role::Leader(leader) = &mut self.role {
             leader.advance_watermark();
@@ -344,19 +341,16 @@ impl Paxos {
     ///
     /// All of them get `OutcomeUnknown` instead unless this leader's own proposal was chosen.
     pub(super) fn complete_waiters(&mut self, slot: Slot, fx: &mut Fx) -> Vec<Option<Responder>> {
-        let Some((first, _)) = self.replication.waiters.front() else { return Vec::new() };
-        if *first != slot {
-            return Vec::new();
-        }
         let Role::Leader(leader) = &self.role else { return Vec::new() };
         let is_own_proposal = leader.has_chosen(slot);
-        let Some((_, waiters)) = self.replication.waiters.pop_front() else { return Vec::new() };
+        let waiters = &mut self.replication.waiters;
         let mut responders = Vec::new();
-        let count = waiters.len();
-        for (index, waiter) in waiters.into_iter().enumerate() {
+        for index in 0.. {
+            let Some((_, waiter)) = waiters.pop_front_if(|(first, _)| *first == slot) else {
+                break;
+            };
             match waiter {
                 Waiter::Propose(responder) if is_own_proposal => {
-                    responders.reserve(count - responders.len());
                     // Pad with `None`, so that each responder has the index of its command.
                     responders.resize_with(index, || None);
                     responders.push(Some(responder));
@@ -415,10 +409,8 @@ impl Paxos {
     /// `OutcomeUnknown`; queued ones get `NotLeader`.
     pub(super) fn fail_proposals(&mut self, successor: Option<NodeId>, fx: &mut Fx) {
         let replication = std::mem::take(&mut self.replication);
-        for (_, waiters) in replication.waiters {
-            waiters
-                .into_iter()
-                .for_each(|waiter| reply_error(waiter, RequestError::OutcomeUnknown, fx));
+        for (_, waiter) in replication.waiters {
+            reply_error(waiter, RequestError::OutcomeUnknown, fx);
         }
         for (_, waiter) in replication.queue {
             reply_error(waiter, RequestError::NotLeader(successor), fx);
@@ -429,13 +421,11 @@ impl Paxos {
     /// Fails the proposals below `start` with `OutcomeUnknown`: these slots are committed, possibly
     /// with another leader's values.
     pub(super) fn fail_proposals_below(&mut self, start: Slot, fx: &mut Fx) {
-        self.replication.undecided = self.replication.undecided.split_off(&start);
-        while self.replication.waiters.front().is_some_and(|(slot, _)| *slot < start) {
-            if let Some((_, waiters)) = self.replication.waiters.pop_front() {
-                waiters
-                    .into_iter()
-                    .for_each(|waiter| reply_error(waiter, RequestError::OutcomeUnknown, fx));
-            }
+        self.replication.undecided.retain(|(slot, _)| *slot >= start);
+        while let Some((_, waiter)) =
+            self.replication.waiters.pop_front_if(|(slot, _)| *slot < start)
+        {
+            reply_error(waiter, RequestError::OutcomeUnknown, fx);
         }
     }
 }

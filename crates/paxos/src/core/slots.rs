@@ -24,9 +24,9 @@ pub struct Slots<T> {
     /// The end (exclusive) of the dense range.
     end: u64,
     /// The rows that cover `base..end`.
-    rows: VecDeque<Box<[Option<T>]>>,
+    rows: VecDeque<Box<[Option<T>; ROW_LEN]>>,
     /// A truncated row, kept to save an allocation.
-    spare_row: Option<Box<[Option<T>]>>,
+    spare_row: Option<Box<[Option<T>; ROW_LEN]>>,
     /// The entries at or beyond `end`.
     sparse: BTreeMap<u64, T>,
 }
@@ -96,16 +96,12 @@ impl<T> Slots<T> {
     /// # Panics
     ///
     /// If `slot` was truncated.
+    #[inline]
     pub fn insert(&mut self, slot: Slot, value: T) -> Option<T> {
-        assert!(slot.0 >= self.base, "slot {slot} was truncated: the base is {}", self.base);
-        if slot.0 - self.base >= self.end - self.base + MAX_DENSE_GAP {
-            return self.sparse.insert(slot.0, value);
+        match self.position(slot.0).or_else(|| self.extend(slot)) {
+            Some((row, column)) => self.rows[row][column].replace(value),
+            None => self.sparse.insert(slot.0, value),
         }
-        if slot.0 >= self.end {
-            self.extend(slot.0 + 1);
-        }
-        let (row, column) = self.position(slot.0).expect("the rows were extended to this slot");
-        self.rows[row][column].replace(value)
     }
 
     /// Discards all entries below `slot`. The base never decreases.
@@ -146,21 +142,39 @@ impl<T> Slots<T> {
         dense.chain(self.sparse.range(from..).map(|(slot, value)| (Slot(*slot), value)))
     }
 
+    /// Returns the first slot in `from..end` that has an entry.
+    #[inline]
+    pub(super) fn first_in(&self, from: Slot, end: Slot) -> Option<Slot> {
+        if from >= end {
+            None
+        } else if self.get(from).is_some() {
+            Some(from)
+        } else {
+            self.iter_from(from).next().map(|(slot, _)| slot).filter(|slot| *slot < end)
+        }
+    }
+
     /// Returns the number of entries. Takes linear time.
     #[must_use]
     pub fn count(&self) -> usize {
         self.iter_from(Slot(0)).count()
     }
 
-    /// Extends the dense range to `end`.
-    fn extend(&mut self, end: u64) {
-        self.end = end;
-        let rows = (end.div_ceil(ROW_LEN as u64) - self.base / ROW_LEN as u64) as usize;
+    /// Adds rows up to that of `slot` and returns its position, unless `slot` is too far ahead.
+    #[cold]
+    fn extend(&mut self, slot: Slot) -> Option<(usize, usize)> {
+        assert!(slot.0 >= self.base, "slot {slot} was truncated: the base is {}", self.base);
+        if slot.0 - self.end >= MAX_DENSE_GAP {
+            return None;
+        }
+        self.end = slot.next().0.next_multiple_of(ROW_LEN as u64);
+        let rows = (self.end / ROW_LEN as u64 - self.base / ROW_LEN as u64) as usize;
         while self.rows.len() < rows {
             let row = self.spare_row.take();
-            self.rows.push_back(row.unwrap_or_else(|| (0..ROW_LEN).map(|_| None).collect()));
+            self.rows.push_back(row.unwrap_or_else(|| Box::new([const { None }; ROW_LEN])));
         }
         self.move_sparse_to_rows();
+        self.position(slot.0)
     }
 
     /// Moves the sparse entries that now lie in the dense range into the rows.

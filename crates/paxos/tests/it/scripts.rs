@@ -19,7 +19,7 @@ use sim::ScriptRunner;
 /// Returns whether a message is routine traffic, which is hidden until a script runs
 /// `show heartbeats`.
 fn is_hidden(text: &str) -> bool {
-    const PREFIXES: [&str; 4] = ["Heartbeat", "Probe", "Ignored(AlreadyChosen)", "RoleChanged"];
+    const PREFIXES: [&str; 3] = ["Heartbeat", "Probe", "RoleChanged"];
     PREFIXES.iter().any(|prefix| text.starts_with(prefix))
 }
 
