@@ -26,7 +26,7 @@ pub mod slots;
 mod timeouts;
 mod transfer;
 
-use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
+use protocol::{CallId, Core, Effects, Input, Lsn, NodeId, PeerReply, Responder, Time};
 
 pub use acceptor::{AcceptorState, Entry};
 pub use ballot::Value;
@@ -300,6 +300,29 @@ impl Paxos {
         }
     }
 
+    fn on_reply(&mut self, now: Time, origin: &PeerReply<()>, reply: Reply, fx: &mut Fx) {
+        if let Err(reason) = message::validate_reply(&reply) {
+            return self.ignore(reason, fx);
+        }
+        match reply {
+            Reply::Promise(promise) => self.on_promise(now, origin, promise, fx),
+            Reply::Accepted(accepted) => self.on_accepted(now, origin, &accepted, fx),
+            Reply::HeartbeatReply(reply) => self.on_heartbeat_reply(now, origin, &reply, fx),
+            Reply::Nack(nack) => self.on_nack(now, origin, &nack, fx),
+            Reply::ProbeReply(reply) => self.on_probe_reply(now, origin, &reply, fx),
+            Reply::FetchReply(reply) => self.on_fetch_reply(origin, reply, fx),
+            Reply::ForwardReply(reply) => self.on_forward_reply(now, origin, &reply, fx),
+            Reply::LocalReply(_) => self.ignore(Ignored::Unsolicited, fx),
+        }
+    }
+
+    fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId, fx: &mut Fx) {
+        self.on_election_call_failed(now, to, call, fx);
+        self.on_accept_failed(to, call, fx);
+        self.on_fetch_failed(call);
+        self.on_forward_failed(now, call);
+    }
+
     fn on_wake(&mut self, now: Time, fx: &mut Fx) {
         // Finish the parts of recovery that need a clock or have effects.
         if !self.is_started {
@@ -338,6 +361,7 @@ impl Core for Paxos {
     type Record = Record;
     type Output = Output;
 
+    #[inline(always)]
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
         if self.known_votes.is_stopped {
             return self.step_stopped(input, fx);
@@ -346,28 +370,9 @@ impl Core for Paxos {
             Input::Request { responder, request } => self.on_request(now, responder, request, fx),
             Input::Reply(peer_reply) => {
                 let (origin, reply) = peer_reply.split();
-                if let Err(reason) = message::validate_reply(&reply) {
-                    return self.ignore(reason, fx);
-                }
-                match reply {
-                    Reply::Promise(promise) => self.on_promise(now, &origin, promise, fx),
-                    Reply::Accepted(accepted) => self.on_accepted(now, &origin, &accepted, fx),
-                    Reply::HeartbeatReply(reply) => {
-                        self.on_heartbeat_reply(now, &origin, &reply, fx)
-                    }
-                    Reply::Nack(nack) => self.on_nack(now, &origin, &nack, fx),
-                    Reply::ProbeReply(reply) => self.on_probe_reply(now, &origin, &reply, fx),
-                    Reply::FetchReply(reply) => self.on_fetch_reply(&origin, reply, fx),
-                    Reply::ForwardReply(reply) => self.on_forward_reply(now, &origin, &reply, fx),
-                    Reply::LocalReply(_) => self.ignore(Ignored::Unsolicited, fx),
-                }
+                self.on_reply(now, &origin, reply, fx)
             }
-            Input::CallFailed { to, call } => {
-                self.on_election_call_failed(now, to, call, fx);
-                self.on_accept_failed(to, call, fx);
-                self.on_fetch_failed(call);
-                self.on_forward_failed(now, call);
-            }
+            Input::CallFailed { to, call } => self.on_call_failed(now, to, call, fx),
             Input::DiskHealthy(is_healthy) => self.election.is_disk_healthy = is_healthy,
             Input::Wake => self.on_wake(now, fx),
         }

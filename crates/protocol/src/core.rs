@@ -3,9 +3,9 @@
 //! A core does no I/O. It asks for [`Action`]s, which are *held* until the records saved so far are
 //! durable. They are then *released* to the *driver*, the code that does the I/O.
 
-use std::{collections::VecDeque, fmt::Debug};
+use std::fmt::Debug;
 
-use crate::{CallId, Lsn, NodeId, Time};
+use crate::{CallId, Lsn, NodeId, Time, queue::Queue};
 
 /// The deterministic, I/O-free logic of one participant in a protocol.
 ///
@@ -30,6 +30,7 @@ pub trait Core: Sized {
 }
 
 /// An input to [`Core::step`].
+#[repr(u64)]
 pub enum Input<C: Core> {
     /// A request arrived. The core may reply now, later or never.
     Request {
@@ -113,7 +114,7 @@ impl<R> PeerReply<R> {
 
     /// Returns the payload.
     #[must_use]
-    #[inline]
+    #[inline(always)]
     pub fn reply(&self) -> &R {
         &self.reply
     }
@@ -144,16 +145,16 @@ pub trait Immediate {
 /// A core can only append effects; it cannot inspect, reorder or remove them.
 pub struct Effects<C: Core> {
     pub(crate) me: NodeId,
-    pub(crate) records: Vec<C::Record>,
+    pub(crate) records: Queue<C::Record>,
     /// Actions that wait for the log, oldest first.
-    pub(crate) held: VecDeque<HeldAction<C>>,
+    pub(crate) held: Queue<HeldAction<C>>,
     /// The number of actions that the current step added to `held`. The LSN that they wait for is
     /// known only when the step ends, because the step may still save more records.
     pub(crate) held_in_step: usize,
     /// Released actions, for the driver.
-    pub(crate) ready: VecDeque<Action<C>>,
+    pub(crate) ready: Queue<Action<C>>,
     /// Released messages from this node to itself.
-    pub(crate) loopback: VecDeque<Loopback<C>>,
+    pub(crate) loopback: Queue<Loopback<C>>,
     pub(crate) saved: Lsn,
     pub(crate) last_call_id: u64,
 }
@@ -174,11 +175,11 @@ impl<C: Core> Effects<C> {
     pub(crate) fn new(me: NodeId, saved: Lsn) -> Self {
         Self {
             me,
-            records: Vec::new(),
-            held: VecDeque::new(),
+            records: Queue::new(),
+            held: Queue::new(),
             held_in_step: 0,
-            ready: VecDeque::new(),
-            loopback: VecDeque::new(),
+            ready: Queue::new(),
+            loopback: Queue::new(),
             saved,
             last_call_id: 0,
         }
@@ -186,7 +187,7 @@ impl<C: Core> Effects<C> {
 
     /// Appends a record to the log and returns its LSN, for a later
     /// [`truncate_log`](Self::truncate_log).
-    #[inline]
+    #[inline(always)]
     pub fn save(&mut self, record: C::Record) -> Lsn {
         self.records.push(record);
         self.saved.0 += 1;
@@ -201,14 +202,14 @@ impl<C: Core> Effects<C> {
     }
 
     /// Replies once every record saved in this step and in all earlier ones is durable.
-    #[inline]
+    #[inline(always)]
     pub fn reply(&mut self, responder: Responder, reply: C::Reply) {
         self.hold(HeldAction::Reply { request_id: responder, reply });
     }
 
     /// Replies to this core as if it had called itself, and returns the id of that call. The reply
     /// waits for the log like any other.
-    #[inline]
+    #[inline(always)]
     pub fn reply_to_self(&mut self, reply: C::Reply) -> CallId {
         let call = self.next_call_id();
         self.reply(Responder(Origin::Loopback { me: self.me, call }), reply);
@@ -226,7 +227,7 @@ impl<C: Core> Effects<C> {
     }
 
     /// Calls `to` without waiting for the log.
-    #[inline]
+    #[inline(always)]
     pub fn send_immediately<M: Immediate + Into<C::Request>>(
         &mut self,
         to: NodeId,
@@ -238,7 +239,7 @@ impl<C: Core> Effects<C> {
     }
 
     /// Replies without waiting for the log.
-    #[inline]
+    #[inline(always)]
     pub fn reply_immediately<M: Immediate + Into<C::Reply>>(
         &mut self,
         responder: Responder,
@@ -248,9 +249,9 @@ impl<C: Core> Effects<C> {
     }
 
     /// Emits `output` without waiting for the log.
-    #[inline]
+    #[inline(always)]
     pub fn output_immediately<M: Immediate + Into<C::Output>>(&mut self, output: M) {
-        self.ready.push_back(Action::Output(output.into()));
+        self.ready.push(Action::Output(output.into()));
     }
 
     /// Runs a step of a core that is embedded in this one, and adds its effects to `self`. Its held
@@ -268,23 +269,28 @@ impl<C: Core> Effects<C> {
         step(&mut inner);
         self.saved = inner.saved;
         self.last_call_id = inner.last_call_id;
-        self.records.extend(inner.records.into_iter().map(map.record));
-        self.held_in_step += inner.held_in_step;
-        self.held.extend(inner.held.into_iter().map(|action| action.wrap(&map)));
-        self.loopback.extend(inner.loopback.into_iter().map(|message| message.wrap(&map)));
+        while let Some(record) = inner.records.pop() {
+            self.records.push((map.record)(record));
+        }
+        while let Some(action) = inner.held.pop() {
+            self.hold(action.wrap(&map));
+        }
+        while let Some(message) = inner.loopback.pop() {
+            self.loopback.push(message.wrap(&map));
+        }
         let mut outputs = Vec::new();
-        for action in inner.ready {
+        while let Some(action) = inner.ready.pop() {
             match action {
                 Action::Output(output) => outputs.push(output),
-                action => self.ready.push_back(action.wrap(&map)),
+                action => self.ready.push(action.wrap(&map)),
             }
         }
         outputs
     }
 
-    #[inline]
+    #[inline(always)]
     fn hold(&mut self, action: HeldAction<C>) {
-        self.held.push_back(action);
+        self.held.push(action);
         self.held_in_step += 1;
     }
 
@@ -294,30 +300,30 @@ impl<C: Core> Effects<C> {
         match action {
             HeldAction::Send { to, call, request } => self.release_send(to, call, request),
             HeldAction::Reply { request_id, reply } => self.release_reply(request_id, reply),
-            HeldAction::Output(output) => self.ready.push_back(Action::Output(output)),
+            HeldAction::Output(output) => self.ready.push(Action::Output(output)),
             HeldAction::TruncateLog(first_needed) => {
-                self.ready.push_back(Action::TruncateLog(first_needed))
+                self.ready.push(Action::TruncateLog(first_needed))
             }
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn release_send(&mut self, to: NodeId, call: CallId, request: impl Into<C::Request>) {
         if to == self.me {
-            self.loopback.push_back(Loopback::Request { call, request: request.into() });
+            self.loopback.push(Loopback::Request { call, request: request.into() });
         } else {
-            self.ready.push_back(Action::Send { to, call, request: request.into() });
+            self.ready.push(Action::Send { to, call, request: request.into() });
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn release_reply(&mut self, responder: Responder, reply: impl Into<C::Reply>) {
         match responder.0 {
             Origin::Loopback { call, .. } => {
-                self.loopback.push_back(Loopback::Reply { call, reply: reply.into() })
+                self.loopback.push(Loopback::Reply { call, reply: reply.into() })
             }
             Origin::External { request_id, .. } => {
-                self.ready.push_back(Action::Reply { request_id, reply: reply.into() })
+                self.ready.push(Action::Reply { request_id, reply: reply.into() })
             }
         }
     }
@@ -333,6 +339,8 @@ pub(crate) type HeldAction<C> = Action<C, Responder>;
 
 /// Work that the driver must carry out. `T` identifies the recipient of a reply.
 #[derive(Debug)]
+// A shorter tag makes the compiler copy the fields from odd offsets, which stalls the processor.
+#[repr(u64)]
 pub enum Action<C: Core, T = u64> {
     /// Call a peer, and pass the result to [`RawNode::on_reply`](crate::RawNode::on_reply)
     /// or [`RawNode::on_call_failed`](crate::RawNode::on_call_failed).
@@ -373,6 +381,7 @@ impl<I: Core, T> Action<I, T> {
 }
 
 /// A message from a node to itself. Bypasses the network, but waits for the log like any other.
+#[repr(u64)]
 pub(crate) enum Loopback<C: Core> {
     Request { call: CallId, request: C::Request },
     Reply { call: CallId, reply: C::Reply },

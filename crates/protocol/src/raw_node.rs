@@ -1,12 +1,11 @@
 //! [`RawNode`] passes inputs to a core, and holds the core's actions back until its log records are
 //! durable.
 
-use std::collections::VecDeque;
-
 use crate::{
     Action, CallId, Core, Effects, Input, Lsn, NodeId, PeerReply, Responder, Time,
     core::{Loopback, Origin},
     mutants,
+    queue::Queue,
 };
 
 /// A core and its pending effects, without any I/O. The counterpart of `RawNode` in etcd/raft.
@@ -22,13 +21,13 @@ pub struct RawNode<C: Core> {
     fx: Effects<C>,
     durable: Lsn,
     /// An entry `(lsn, n)` holds back the next `n` actions of `fx.held` until `lsn` is durable.
-    barriers: VecDeque<(Lsn, usize)>,
+    barriers: Queue<(Lsn, usize)>,
 }
 
 impl<C: Core> RawNode<C> {
     /// Wraps a recovered core. `saved` is the LSN of its last record, which must be durable.
     pub fn new(me: NodeId, core: C, saved: Lsn) -> Self {
-        Self { me, core, fx: Effects::new(me, saved), durable: saved, barriers: VecDeque::new() }
+        Self { me, core, fx: Effects::new(me, saved), durable: saved, barriers: Queue::new() }
     }
 
     /// Returns the core for inspection.
@@ -74,6 +73,7 @@ impl<C: Core> RawNode<C> {
     /// Delivers a request. Its [`Action::Reply`] will carry `request_id`.
     ///
     /// `peer` is the sender's id from the handshake, or `None` for a client or the local process.
+    #[inline]
     pub fn on_request(
         &mut self,
         now: Time,
@@ -86,6 +86,7 @@ impl<C: Core> RawNode<C> {
     }
 
     /// Delivers a peer's reply to `call`.
+    #[inline]
     pub fn on_reply(&mut self, now: Time, from: NodeId, call: CallId, reply: C::Reply) {
         self.step(now, Input::Reply(PeerReply { from, call, reply }));
     }
@@ -121,12 +122,13 @@ impl<C: Core> RawNode<C> {
     pub fn on_durable(&mut self, now: Time, lsn: Lsn) {
         assert!(lsn <= self.fx.saved, "the log reports records that were never saved");
         self.durable = self.durable.max(lsn);
-        self.process_effects(now);
+        self.release_durable();
+        self.finish_step(now);
     }
 
     /// Removes and returns the records saved since the last call, in log order.
-    pub fn drain_records(&mut self) -> std::vec::Drain<'_, C::Record> {
-        self.fx.records.drain(..)
+    pub fn drain_records(&mut self) -> impl Iterator<Item = C::Record> {
+        std::iter::from_fn(|| self.fx.records.pop())
     }
 
     /// Skips one LSN, so that the driver can append a record of its own to the core's log.
@@ -140,10 +142,12 @@ impl<C: Core> RawNode<C> {
     }
 
     /// Removes and returns the next action that is safe to carry out.
+    #[inline]
     pub fn next_action(&mut self) -> Option<Action<C>> {
-        self.fx.ready.pop_front()
+        self.fx.ready.pop()
     }
 
+    #[inline]
     fn step(&mut self, now: Time, input: Input<C>) {
         self.core.step(now, input, &mut self.fx);
         self.finish_step(now);
@@ -151,15 +155,15 @@ impl<C: Core> RawNode<C> {
 
     #[inline]
     fn finish_step(&mut self, now: Time) {
-        if self.fx.held_in_step > 0 || !self.fx.loopback.is_empty() {
-            self.process_effects(now);
+        self.add_barrier();
+        if !self.fx.loopback.is_empty() {
+            self.deliver_loopback(now);
         }
     }
 
-    /// Releases actions and delivers the node's messages to itself, until no more are ready.
-    fn process_effects(&mut self, now: Time) {
-        self.release_durable();
-        while let Some(message) = self.fx.loopback.pop_front() {
+    /// Delivers the node's messages to itself, until no more are ready.
+    fn deliver_loopback(&mut self, now: Time) {
+        while let Some(message) = self.fx.loopback.pop() {
             match message {
                 Loopback::Request { call, request } => {
                     let responder = Responder(Origin::Loopback { me: self.me, call });
@@ -170,24 +174,32 @@ impl<C: Core> RawNode<C> {
                     self.core.step(now, Input::Reply(peer_reply), &mut self.fx);
                 }
             }
-            self.release_durable();
+            self.add_barrier();
         }
     }
 
-    /// Adds a barrier for the last step's actions, then releases all actions whose barrier is
-    /// durable.
-    fn release_durable(&mut self) {
+    /// Makes the last step's held actions wait for all records saved so far.
+    #[inline]
+    fn add_barrier(&mut self) {
         if self.fx.held_in_step > 0 {
             let barrier =
                 if mutants::is_enabled("send-before-sync") { Lsn(0) } else { self.fx.saved };
-            self.barriers.push_back((barrier, self.fx.held_in_step));
+            self.barriers.push((barrier, self.fx.held_in_step));
             self.fx.held_in_step = 0;
+            if barrier <= self.durable {
+                self.release_durable();
+            }
         }
-        while let Some((_, count)) =
-            self.barriers.pop_front_if(|(barrier, _)| *barrier <= self.durable)
+    }
+
+    /// Releases all actions whose barrier is durable.
+    fn release_durable(&mut self) {
+        while let Some(&(barrier, count)) = self.barriers.front()
+            && barrier <= self.durable
         {
+            self.barriers.pop();
             for _ in 0..count {
-                let action = self.fx.held.pop_front().expect("barriers count only held actions");
+                let action = self.fx.held.pop().expect("barriers count only held actions");
                 self.fx.release(action);
             }
         }
@@ -224,7 +236,7 @@ impl<C: Fork> RawNode<C> {
         assert!(self.is_drained(), "cannot fork a node with pending records or actions");
         let mut fx = Effects::new(self.me, self.fx.saved);
         fx.last_call_id = self.fx.last_call_id;
-        let barriers = self.barriers.clone();
+        let barriers = Queue::new();
         Self {
             me: self.me,
             core: self.core.fork(&ForkToken(())),

@@ -143,7 +143,8 @@ impl AcceptorState {
         if slot < self.floor {
             return VoteResult::Truncated;
         }
-        let is_chosen = match self.slots.get(slot) {
+        let cell = self.slots.cell(slot);
+        let is_chosen = match cell {
             Some(entry) if entry.is_chosen && !entry.value.fast_eq(value) => {
                 return VoteResult::OtherValueChosen;
             }
@@ -155,7 +156,7 @@ impl AcceptorState {
             None => false,
         };
         self.promised = self.promised.max(ballot);
-        self.slots.insert(slot, Entry { ballot, value: value.clone(), is_chosen });
+        *cell = Some(Entry { ballot, value: value.clone(), is_chosen });
         VoteResult::New
     }
 
@@ -204,6 +205,7 @@ impl AcceptorState {
     }
 
     /// Extends the committed prefix or `chosen_ranges` by `slot`, which was just marked as chosen.
+    #[inline]
     pub(crate) fn on_entry_chosen(&mut self, slot: Slot) {
         if slot > self.committed {
             self.chosen_ranges.insert(slot);
@@ -212,6 +214,7 @@ impl AcceptorState {
     }
 
     /// Advances `committed` over consecutive chosen slots.
+    #[inline]
     pub(crate) fn advance_committed(&mut self) {
         while self.slots.get(self.committed).is_some_and(|entry| entry.is_chosen) {
             self.committed = self.committed.next();
@@ -238,6 +241,7 @@ impl AcceptorState {
 impl Paxos {
     /// Handles `Prepare`. `fx.reply` holds the reply until the promise and all reported votes are
     /// durable.
+    #[cold]
     pub(super) fn on_prepare(
         &mut self,
         now: Time,
@@ -332,6 +336,7 @@ impl Paxos {
 
     /// Builds a rejection. It includes the chosen value of `slot`, if known, so that a deposed
     /// leader learns it.
+    #[cold]
     pub(super) fn nack(&self, slot: Option<Slot>) -> Nack {
         let chosen = slot.and_then(|slot| Some((slot, self.acceptor.chosen(slot)?.clone())));
         Nack { promised: self.acceptor.promised, committed: self.acceptor.committed, chosen }

@@ -11,30 +11,27 @@ const SHARED_BUFFER_BYTES: usize = 8 << 10;
 /// Encodes `commands` as a count followed by each command's length and bytes. Numbers are
 /// little-endian `u32`s.
 #[must_use]
-pub fn pack<'a>(commands: impl ExactSizeIterator<Item = &'a Bytes> + Clone) -> Bytes {
-    pack_into(&mut BytesMut::with_capacity(packed_len(commands.clone())), commands)
+pub fn pack<'a>(commands: impl ExactSizeIterator<Item = &'a Bytes>) -> Bytes {
+    let mut buffer = BytesMut::from(&(commands.len() as u32).to_le_bytes()[..]);
+    commands.for_each(|command| push(&mut buffer, command));
+    buffer.freeze()
 }
 
-/// Like [`pack`], but uses the free space of the empty `buffer`, so that most small batches need no
-/// allocation.
-pub(super) fn pack_into<'a>(
-    buffer: &mut BytesMut,
-    commands: impl ExactSizeIterator<Item = &'a Bytes> + Clone,
-) -> Bytes {
-    let size = packed_len(commands.clone());
+/// Begins a batch of `count` commands with `bytes` in total in the empty `buffer`. Small batches
+/// share an allocation: the caller splits each one off, and keeps the rest for the next.
+pub(super) fn begin(buffer: &mut BytesMut, count: usize, bytes: usize) {
+    let size = 4 + 4 * count + bytes;
     if buffer.capacity() < size {
         *buffer = BytesMut::with_capacity(size * (SHARED_BUFFER_BYTES / size).max(1));
     }
-    buffer.extend_from_slice(&(commands.len() as u32).to_le_bytes());
-    for command in commands {
-        buffer.extend_from_slice(&(command.len() as u32).to_le_bytes());
-        buffer.extend_from_slice(command);
-    }
-    buffer.split().freeze()
+    buffer.extend_from_slice(&(count as u32).to_le_bytes());
 }
 
-fn packed_len<'a>(commands: impl Iterator<Item = &'a Bytes>) -> usize {
-    4 + commands.map(|command| 4 + command.len()).sum::<usize>()
+/// Adds `command` to the batch in `buffer`.
+#[inline]
+pub(super) fn push(buffer: &mut BytesMut, command: &[u8]) {
+    buffer.extend_from_slice(&(command.len() as u32).to_le_bytes());
+    buffer.extend_from_slice(command);
 }
 
 /// Returns the commands of `batch` without copying them, or `None` if it is malformed.

@@ -247,9 +247,13 @@ impl Paxos {
 
     /// Becomes a follower of the leader or candidate that owns `ballot`.
     pub(super) fn follow(&mut self, now: Time, ballot: Ballot, fx: &mut Fx) {
-        if self.role.ballot() == Some(ballot) || self.election.following == Some(ballot) {
-            return;
+        if self.election.following != Some(ballot) && self.role.ballot() != Some(ballot) {
+            self.follow_new(now, ballot, fx);
         }
+    }
+
+    #[cold]
+    fn follow_new(&mut self, now: Time, ballot: Ballot, fx: &mut Fx) {
         if ballot.node == self.config.me {
             return; // A delayed message from this node's own earlier leadership.
         }

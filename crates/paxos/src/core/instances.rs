@@ -40,7 +40,7 @@ struct PendingStart {
 
 impl Instances {
     pub(super) fn observe_slot(&mut self, slot: Slot) {
-        self.max = self.max.max(Some(slot));
+        self.max = Some(self.max.map_or(slot, |max| max.max(slot)));
     }
 
     /// Returns the first slot that each member still needs, as far as this node knows.

@@ -27,7 +27,7 @@ pub struct KnownVote {
 #[derive(Debug, Default)]
 pub(super) struct KnownVotes {
     /// The latest vote that this node has received from each member.
-    received: BTreeMap<NodeId, (Ballot, Slot)>,
+    received: Vec<KnownVote>,
     /// The latest vote that each member was told of and has found in its log. A restored node may
     /// vote before its first probe. That vote replaces the evidence in `received`, but not here.
     checked: BTreeMap<NodeId, (Ballot, Slot)>,
@@ -47,18 +47,23 @@ impl KnownVotes {
     }
 
     pub(super) fn on_accepted(&mut self, voter: NodeId, accepted: &Accepted) {
-        let latest = self.received.entry(voter).or_default();
-        *latest = (*latest).max((accepted.ballot, accepted.slot));
+        let Accepted { ballot, slot, .. } = *accepted;
+        match self.received.iter_mut().find(|latest| latest.voter == voter) {
+            Some(latest) if (latest.ballot, latest.slot) >= (ballot, slot) => return,
+            Some(latest) => (latest.ballot, latest.slot) = (ballot, slot),
+            None => self.received.push(KnownVote { voter, ballot, slot }),
+        }
         if mutants::is_enabled("new-vote-hides-lost-votes") {
-            self.checked.insert(voter, *latest);
+            self.checked.insert(voter, (ballot, slot));
         }
     }
 
     /// Returns the votes that node `me` reports to `peer`.
     pub(super) fn report(&self, me: NodeId, peer: NodeId) -> Vec<KnownVote> {
-        let received = self.received.iter().filter(|(voter, _)| [me, peer].contains(voter));
-        let votes = self.checked.iter().chain(received);
-        votes.map(|(&voter, &(ballot, slot))| KnownVote { voter, ballot, slot }).collect()
+        let received = self.received.iter().filter(|vote| [me, peer].contains(&vote.voter));
+        let checked =
+            self.checked.iter().map(|(&voter, &(ballot, slot))| KnownVote { voter, ballot, slot });
+        checked.chain(received.copied()).collect()
     }
 }
 
@@ -94,7 +99,7 @@ impl Paxos {
     }
 
     /// Handles an input of a stopped node, which refuses local requests and ignores its peers.
-    #[cold]
+    #[inline(always)]
     pub(super) fn step_stopped(&mut self, input: Input<Self>, fx: &mut Fx) {
         match input {
             Input::Wake if !self.is_started => {

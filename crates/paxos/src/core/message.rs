@@ -3,6 +3,8 @@
 //! A message that implements [`Immediate`] may be sent before the node's records are durable.
 //! [`Promise`], [`Accepted`] and [`Nack`] must never implement it: they report a promise or vote
 //! that a crash could otherwise undo.
+//!
+//! The enums have `repr(u64)` because they are moved often, and aligned copies are faster.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -20,6 +22,7 @@ use crate::{Ballot, Slot, core::Value};
 /// Local requests cannot be serialized, so a peer cannot send them. They must stay last, because
 /// the wire format numbers variants by position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[repr(u64)]
 pub enum Request {
     /// Phase 1a, from a candidate.
     Prepare(Prepare),
@@ -80,6 +83,7 @@ pub enum Request {
 
 /// The reply to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[repr(u64)]
 pub enum Reply {
     /// Phase 1b: the reply to `Prepare`.
     Promise(Promise),
@@ -102,6 +106,7 @@ pub enum Reply {
 
 /// The reply to a request from the local application.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[repr(u64)]
 pub enum LocalReply {
     /// The command was committed in this slot.
     Appended(Slot),
@@ -196,6 +201,7 @@ pub struct Status {
 
 /// A notification from a node to the application.
 #[derive(Debug)]
+#[repr(u64)]
 pub enum Output {
     /// A value was chosen. In `Append` mode, slots are output in order, without gaps. A slot is
     /// output again only after a restart.
@@ -384,7 +390,7 @@ pub struct Watermark {
     /// All slots in `start..end` were chosen at this leader's ballot.
     pub end: Slot,
     /// Further half-open ranges chosen at this ballot, in `Explicit` mode. At most [`MAX_RANGES`].
-    pub ranges: Vec<(Slot, Slot)>,
+    pub ranges: Box<[(Slot, Slot)]>,
 }
 
 /// The maximum number of ranges in one [`Watermark`].

@@ -77,6 +77,7 @@ impl Candidate {
     }
 
     /// Merges one page of a promise. An acceptor counts toward the quorum only with its last page.
+    #[cold]
     pub(crate) fn on_promise(
         &mut self,
         members: &Members,
@@ -228,19 +229,19 @@ impl Leader {
         self.next_slot = self.next_slot.max(slot.next());
     }
 
-    /// Counts a durable vote. Returns `Ok(true)` if it completes a quorum.
+    /// Counts a durable vote. If it completes a quorum, moves the chosen value out of the tally.
     pub(crate) fn count_vote(
         &mut self,
         members: &Members,
         origin: &PeerReply<()>,
         accepted: &Accepted,
-    ) -> Result<bool, Ignored> {
+    ) -> Result<Option<Value>, Ignored> {
         if accepted.ballot != self.ballot && !mutants::is_enabled("counts-mixed-ballots") {
             return Err(Ignored::StaleBallot);
         }
         let Some(tally) = self.tallies.get_mut(accepted.slot).filter(|tally| !tally.is_chosen)
         else {
-            return Ok(false); // The quorum was complete without this vote.
+            return Ok(None); // The quorum was complete without this vote.
         };
         if !tally.votes.insert(members, origin) {
             return Err(Ignored::Duplicate);
@@ -249,10 +250,11 @@ impl Leader {
         if tally.is_chosen && accepted.slot > self.chosen_end {
             self.chosen_ranges.insert(accepted.slot);
         }
-        Ok(tally.is_chosen)
+        Ok(tally.is_chosen.then(|| std::mem::replace(&mut tally.value, Value::Noop)))
     }
 
     /// Advances `chosen_end` over consecutive chosen slots and drops their tallies.
+    #[inline]
     pub(crate) fn advance_watermark(&mut self) {
         while self.tallies.get(self.chosen_end).is_some_and(|tally| tally.is_chosen) {
             self.chosen_end = self.chosen_end.next();
@@ -289,7 +291,7 @@ impl Leader {
     /// ranges beyond `chosen_end`, starting at `from`.
     pub(crate) fn watermark(&self, mode: Mode, from: Slot) -> Watermark {
         let ranges = match mode {
-            Mode::Append => Vec::new(),
+            Mode::Append => Box::default(),
             Mode::Explicit => self.chosen_ranges.iter_from(from).take(MAX_RANGES).collect(),
         };
         Watermark { start: self.start, end: self.chosen_end, ranges }
@@ -301,6 +303,7 @@ impl Paxos {
     ///
     /// The node saves its own promise first, and `fx.send` holds each `Prepare` until that record
     /// is durable. The node therefore cannot reuse the ballot after a restart.
+    #[cold]
     pub(super) fn campaign(&mut self, now: Time, fx: &mut Fx) {
         let mut round = self.election.highest_round.max(self.acceptor.promised.round) + 1;
         if mutants::is_enabled("ballot-reused-after-restart") {
@@ -344,6 +347,7 @@ impl Paxos {
     }
 
     /// Handles one page of a promise.
+    #[cold]
     pub(super) fn on_promise(
         &mut self,
         now: Time,

@@ -123,17 +123,19 @@ impl Replication {
     }
 
     /// Removes an answered call from the peer's window or, if the leader answered itself, from
-    /// `unsynced`.
-    fn on_reply(&mut self, now: Time, origin: &PeerReply<()>) {
-        if let Some(peer) = self.progress_mut(origin.from()) {
+    /// `unsynced`. Returns the peer.
+    #[inline]
+    fn on_reply(&mut self, now: Time, origin: &PeerReply<()>) -> Option<&mut Progress> {
+        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.node == origin.from()) {
             peer.last_reply_at = now;
             peer.in_flight.retain(|(call, ..)| *call != origin.call());
-            return;
+            return Some(peer);
         }
         while let Some((_, bytes)) = self.unsynced.pop_front_if(|(call, _)| *call <= origin.call())
         {
             self.unsynced_bytes -= bytes;
         }
+        None
     }
 
     /// Returns whether another slot may be proposed.
@@ -193,6 +195,7 @@ impl Paxos {
     }
 
     /// Returns whether a proposal can be made now.
+    #[inline]
     pub(super) fn has_ready_proposal(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let is_ready = self.replication.is_batch_ready() || leader.has_recovery_proposals();
@@ -219,23 +222,27 @@ impl Paxos {
         let queue = &mut self.replication.queue;
         let mut bytes = 0;
         let mut count = 0;
-        for (command, _) in queue.iter().take(self.config.max_batch_commands) {
+        while count < self.config.max_batch_commands
+            && let Some((command, _)) = queue.get(count)
+        {
             if count > 0 && bytes + command.len() > self.config.max_batch_bytes {
                 break;
             }
             bytes += command.len();
             count += 1;
         }
-        let commands = queue.iter().take(count).map(|(command, _)| command);
-        let packed = batch::pack_into(&mut self.replication.batch_buffer, commands);
         self.replication.queue_bytes -= bytes;
         self.replication.last_batch_len = count;
         let (batches, commands) = self.replication.batches;
         self.replication.batches = (batches + 1, commands + count as u64);
-        for (_, waiter) in std::iter::from_fn(|| queue.pop_front()).take(count) {
+        let buffer = &mut self.replication.batch_buffer;
+        batch::begin(buffer, count, bytes);
+        for _ in 0..count {
+            let (command, waiter) = queue.pop_front().expect("the commands were counted");
+            batch::push(buffer, &command);
             self.replication.waiters.push_back((slot, waiter));
         }
-        Value::Data(packed)
+        Value::Data(buffer.split().freeze())
     }
 
     /// Phase 2a: sends `Accept` to every reachable peer whose window is not full, and votes.
@@ -268,6 +275,9 @@ impl Paxos {
     /// Sends `node` the undecided proposals that it has not voted for and that are not in flight,
     /// up to its window.
     pub(super) fn send_missing_accepts(&mut self, node: NodeId, fx: &mut Fx) {
+        if self.replication.undecided.is_empty() || node == self.config.me {
+            return;
+        }
         let watermark =
             next_watermark(&self.role, &mut self.replication.ranges_from, self.config.mode);
         let Role::Leader(leader) = &self.role else { return };
@@ -308,27 +318,22 @@ impl Paxos {
         let Role::Leader(leader) = &mut self.role else {
             return self.ignore(Ignored::StaleBallot, fx);
         };
-        self.replication.on_reply(now, origin);
-        if let Some(peer) = self.replication.progress_mut(origin.from()) {
+        if let Some(peer) = self.replication.on_reply(now, origin) {
             peer.is_paused = false;
             peer.committed = peer.committed.max(accepted.committed);
         }
         match leader.count_vote(&self.members, origin, accepted) {
             Err(reason) => self.ignore(reason, fx),
-            Ok(false) => {}
-            Ok(true) => self.on_chosen(now, accepted.slot, fx),
+            Ok(None) => {}
+            Ok(Some(value)) => self.on_chosen(now, accepted.slot, &value, fx),
         }
-        if !self.replication.undecided.is_empty() && origin.from() != self.config.me {
-            self.send_missing_accepts(origin.from(), fx);
-        }
+        self.send_missing_accepts(origin.from(), fx);
     }
 
     /// Delivers this leader's chosen proposal and advances the watermark.
-    fn on_chosen(&mut self, now: Time, slot: Slot, fx: &mut Fx) {
-        let Role::Leader(leader) = &self.role else { return };
-        let Some(value) = leader.tally(slot).map(|tally| tally.value.clone()) else { return };
+    fn on_chosen(&mut self, now: Time, slot: Slot, value: &Value, fx: &mut Fx) {
         self.replication.undecided.retain(|(other, _)| *other != slot);
-        self.learn(slot, &value, fx);
+        self.learn(slot, value, fx);
         if let Role::Leader(leader) = &mut self.role {
             leader.advance_watermark();
         }
@@ -432,6 +437,7 @@ impl Paxos {
 
 /// Returns the leader's watermark. If the ranges do not fit in one message, successive calls cycle
 /// through them.
+#[inline]
 pub(super) fn next_watermark(role: &Role, ranges_from: &mut Slot, mode: Mode) -> Watermark {
     let Role::Leader(leader) = role else { return Watermark::default() };
     let watermark = leader.watermark(mode, *ranges_from);
@@ -497,6 +503,7 @@ impl Paxos {
     }
 
     /// Returns when `tick_catch_up` must run next.
+    #[inline]
     pub(super) fn fetch_deadline(&self) -> Option<Time> {
         if self.catch_up.in_flight.is_some() || self.is_delivery_paused {
             return None;

@@ -38,6 +38,13 @@ impl SlotRanges {
 
     /// Removes the ranges that lie entirely below `slot`.
     pub(super) fn truncate_below(&mut self, slot: Slot) {
+        if !self.0.is_empty() {
+            self.remove_below(slot);
+        }
+    }
+
+    #[cold]
+    fn remove_below(&mut self, slot: Slot) {
         while self.0.first_key_value().is_some_and(|(end, _)| *end <= slot) {
             self.0.pop_first();
         }

@@ -1,7 +1,7 @@
 //! A map keyed by slot, optimized for consecutive slots.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     hash::{Hash, Hasher},
 };
 
@@ -21,19 +21,15 @@ const ROW_LEN: usize = 64;
 pub struct Slots<T> {
     /// The first slot that has not been truncated.
     base: u64,
-    /// The end (exclusive) of the dense range.
-    end: u64,
-    /// The rows that cover `base..end`.
-    rows: VecDeque<Box<[Option<T>; ROW_LEN]>>,
-    /// A truncated row, kept to save an allocation.
-    spare_row: Option<Box<[Option<T>; ROW_LEN]>>,
-    /// The entries at or beyond `end`.
-    sparse: BTreeMap<u64, T>,
+    /// Consecutive rows, starting with that of `base`. Truncated slots are `None`.
+    rows: Vec<Box<[Option<T>; ROW_LEN]>>,
+    /// The entries beyond the last row.
+    sparse: BTreeMap<u64, Option<T>>,
 }
 
 impl<T> Default for Slots<T> {
     fn default() -> Self {
-        Self { base: 0, end: 0, rows: VecDeque::new(), spare_row: None, sparse: BTreeMap::new() }
+        Self { base: 0, rows: Vec::new(), sparse: BTreeMap::new() }
     }
 }
 
@@ -62,14 +58,16 @@ impl<T> Slots<T> {
         Slot(self.base)
     }
 
-    /// Returns the row and column of `slot`, or `None` if it is outside the dense range.
+    /// Returns the row and column of `slot`, or `None` if no row covers it.
     #[inline]
     fn position(&self, slot: u64) -> Option<(usize, usize)> {
-        if slot < self.base || slot >= self.end {
-            return None;
-        }
-        let row = slot / ROW_LEN as u64 - self.base / ROW_LEN as u64;
-        Some((row as usize, (slot % ROW_LEN as u64) as usize))
+        let row = (slot / ROW_LEN as u64).wrapping_sub(self.base / ROW_LEN as u64);
+        (row < self.rows.len() as u64).then_some((row as usize, slot as usize % ROW_LEN))
+    }
+
+    /// Returns the first slot beyond the rows.
+    fn end(&self) -> u64 {
+        (self.base / ROW_LEN as u64 + self.rows.len() as u64) * ROW_LEN as u64
     }
 
     /// Returns the value at `slot`.
@@ -78,7 +76,7 @@ impl<T> Slots<T> {
     pub fn get(&self, slot: Slot) -> Option<&T> {
         match self.position(slot.0) {
             Some((row, column)) => self.rows[row][column].as_ref(),
-            None => self.sparse.get(&slot.0),
+            None => cold(move || self.sparse.get(&slot.0)?.as_ref()),
         }
     }
 
@@ -87,7 +85,7 @@ impl<T> Slots<T> {
     pub fn get_mut(&mut self, slot: Slot) -> Option<&mut T> {
         match self.position(slot.0) {
             Some((row, column)) => self.rows[row][column].as_mut(),
-            None => self.sparse.get_mut(&slot.0),
+            None => cold(move || self.sparse.get_mut(&slot.0)?.as_mut()),
         }
     }
 
@@ -98,9 +96,16 @@ impl<T> Slots<T> {
     /// If `slot` was truncated.
     #[inline]
     pub fn insert(&mut self, slot: Slot, value: T) -> Option<T> {
-        match self.position(slot.0).or_else(|| self.extend(slot)) {
-            Some((row, column)) => self.rows[row][column].replace(value),
-            None => self.sparse.insert(slot.0, value),
+        self.cell(slot).replace(value)
+    }
+
+    /// Returns the place for the value of `slot`, which must not be truncated.
+    #[inline]
+    pub(super) fn cell(&mut self, slot: Slot) -> &mut Option<T> {
+        assert!(slot.0 >= self.base, "the slot was truncated");
+        match self.position(slot.0) {
+            Some((row, column)) => &mut self.rows[row][column],
+            None => self.cell_beyond_rows(slot),
         }
     }
 
@@ -109,37 +114,33 @@ impl<T> Slots<T> {
         if slot.0 <= self.base {
             return;
         }
-        let (first_row, new_first_row) = (self.base / ROW_LEN as u64, slot.0 / ROW_LEN as u64);
-        // Drop the rows that lie entirely below `slot`, keeping one for reuse.
-        for _ in first_row..new_first_row {
-            let Some(mut row) = self.rows.pop_front() else { break };
-            if self.spare_row.is_none() {
-                row.fill_with(|| None);
-                self.spare_row = Some(row);
-            }
+        let rows = self.position(slot.0).map_or(self.rows.len(), |(row, _)| row);
+        let mut first_column = self.base as usize % ROW_LEN;
+        if rows > 0 {
+            self.rows.drain(..rows);
+            first_column = 0;
         }
-        // Clear the truncated part of the new first row.
-        let first_column =
-            if new_first_row == first_row { (self.base % ROW_LEN as u64) as usize } else { 0 };
-        if let Some(row) = self.rows.front_mut() {
-            row[first_column..(slot.0 % ROW_LEN as u64) as usize].fill_with(|| None);
+        if let Some(row) = self.rows.first_mut() {
+            row[first_column..slot.0 as usize % ROW_LEN].fill_with(|| None);
         }
         self.base = slot.0;
-        self.end = self.end.max(slot.0);
         if !self.sparse.is_empty() {
             self.sparse = self.sparse.split_off(&slot.0);
-            self.move_sparse_to_rows();
         }
     }
 
     /// Returns the entries of `from` and later slots, in order.
     pub fn iter_from(&self, from: Slot) -> impl Iterator<Item = (Slot, &T)> {
         let from = from.0.max(self.base);
-        let dense = (from..self.end).filter_map(|slot| {
+        let dense = (from..self.end()).filter_map(|slot| {
             let (row, column) = self.position(slot)?;
             Some((Slot(slot), self.rows[row][column].as_ref()?))
         });
-        dense.chain(self.sparse.range(from..).map(|(slot, value)| (Slot(*slot), value)))
+        dense.chain(
+            self.sparse
+                .range(from..)
+                .filter_map(|(slot, value)| Some((Slot(*slot), value.as_ref()?))),
+        )
     }
 
     /// Returns the first slot in `from..end` that has an entry.
@@ -150,7 +151,7 @@ impl<T> Slots<T> {
         } else if self.get(from).is_some() {
             Some(from)
         } else {
-            self.iter_from(from).next().map(|(slot, _)| slot).filter(|slot| *slot < end)
+            cold(|| self.iter_from(from).next().map(|(slot, _)| slot).filter(|slot| *slot < end))
         }
     }
 
@@ -160,33 +161,26 @@ impl<T> Slots<T> {
         self.iter_from(Slot(0)).count()
     }
 
-    /// Adds rows up to that of `slot` and returns its position, unless `slot` is too far ahead.
+    /// Adds rows up to that of `slot`, unless it is too far ahead, and returns its place.
     #[cold]
-    fn extend(&mut self, slot: Slot) -> Option<(usize, usize)> {
-        assert!(slot.0 >= self.base, "slot {slot} was truncated: the base is {}", self.base);
-        if slot.0 - self.end >= MAX_DENSE_GAP {
-            return None;
+    fn cell_beyond_rows(&mut self, slot: Slot) -> &mut Option<T> {
+        if slot.0 - self.end() >= MAX_DENSE_GAP {
+            return self.sparse.entry(slot.0).or_default();
         }
-        self.end = slot.next().0.next_multiple_of(ROW_LEN as u64);
-        let rows = (self.end / ROW_LEN as u64 - self.base / ROW_LEN as u64) as usize;
-        while self.rows.len() < rows {
-            let row = self.spare_row.take();
-            self.rows.push_back(row.unwrap_or_else(|| Box::new([const { None }; ROW_LEN])));
+        while self.end() <= slot.0 {
+            self.rows.push(Box::new([const { None }; ROW_LEN]));
         }
-        self.move_sparse_to_rows();
-        self.position(slot.0)
+        let beyond = self.sparse.split_off(&self.end());
+        for (slot, value) in std::mem::replace(&mut self.sparse, beyond) {
+            *self.cell(Slot(slot)) = value;
+        }
+        self.cell(slot)
     }
+}
 
-    /// Moves the sparse entries that now lie in the dense range into the rows.
-    fn move_sparse_to_rows(&mut self) {
-        while let Some(entry) = self.sparse.first_entry() {
-            let slot = *entry.key();
-            if slot >= self.end {
-                return;
-            }
-            let value = entry.remove();
-            let (row, column) = self.position(slot).expect("the slot is in the dense range");
-            self.rows[row][column] = Some(value);
-        }
-    }
+/// Keeps a rare lookup out of line, so that its caller is small enough to be inlined.
+#[cold]
+#[inline(never)]
+fn cold<R>(lookup: impl FnOnce() -> R) -> R {
+    lookup()
 }

@@ -82,12 +82,14 @@ impl Group for Replicas {
             if node.raw_node.deadline().is_some_and(|at| at <= self.now) {
                 node.raw_node.wake(self.now);
             }
-            node.log.extend(node.raw_node.drain_records());
             let saved = node.raw_node.saved_lsn();
             if saved > node.raw_node.durable_lsn() {
+                node.log.extend(node.raw_node.drain_records());
                 node.raw_node.on_durable(self.now, saved);
-                // A message to the node itself may have waited for the log.
-                self.run_queue.push(index);
+                // The leader's own vote may have given it more work.
+                if index == self.leader {
+                    self.run_queue.push(index);
+                }
             }
             while let Some(action) = self.nodes[index].raw_node.next_action() {
                 self.deliver(index, action);
