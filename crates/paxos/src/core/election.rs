@@ -563,7 +563,7 @@ impl Paxos {
         let done = self.instances.done();
         let sent_at = self.config.leader_lease.then_some(now);
         for peer in &self.replication.peers {
-            let (watermark, done) = (watermark.clone(), done.clone());
+            let (watermark, done) = (peer.limit_watermark(now, watermark.clone()), done.clone());
             fx.send_immediately(
                 peer.node,
                 Heartbeat { ballot, watermark, read_seq, sent_at, done },

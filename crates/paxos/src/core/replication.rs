@@ -27,6 +27,9 @@ use crate::{
 const MAX_UNSYNCED_BYTES: usize = 16 << 20;
 /// The estimated memory of an unsynced vote in bytes, besides its value.
 const UNSYNCED_VOTE_OVERHEAD: usize = 1024;
+/// The size from which a peer waits for a value in transit. A smaller value is cheap to fetch, and
+/// its `Accept` is more likely lost than slow.
+const LARGE_VALUE_BYTES: usize = 16 << 10;
 
 /// A client that waits for its command to be committed.
 #[derive(Debug)]
@@ -43,8 +46,8 @@ pub(super) struct Progress {
     pub(super) node: NodeId,
     /// The peer's index in `Members`.
     position: usize,
-    /// The unanswered `Accept` calls, each with its slot and the size of its value.
-    in_flight: Vec<(CallId, Slot, usize)>,
+    /// The unanswered `Accept` calls.
+    in_flight: Vec<PendingAccept>,
     /// The time of the peer's latest reply.
     pub(super) last_reply_at: Time,
     /// The highest read sequence number that the peer acknowledged.
@@ -56,6 +59,35 @@ pub(super) struct Progress {
     /// Set when an `Accept` call fails. The peer gets only heartbeats until it reports a healthy
     /// disk, because further values would pile up in its memory while its disk is stalled.
     pub(super) is_paused: bool,
+}
+
+/// An unanswered `Accept` call.
+#[derive(Debug)]
+struct PendingAccept {
+    call: CallId,
+    slot: Slot,
+    /// The size of the value.
+    bytes: usize,
+    /// The time by which the value should have reached the peers.
+    arrives_by: Time,
+}
+
+impl Progress {
+    /// Shortens `watermark` to end before the first large value that is on its way to this peer. A
+    /// heartbeat can overtake that value, and would make the peer fetch a second copy.
+    pub(super) fn limit_watermark(&self, now: Time, mut watermark: Watermark) -> Watermark {
+        let is_on_its_way =
+            |accept: &&PendingAccept| accept.bytes >= LARGE_VALUE_BYTES && now < accept.arrives_by;
+        if let Some(first) =
+            self.in_flight.iter().filter(is_on_its_way).map(|accept| accept.slot).min()
+            && !mutants::is_enabled("announces-values-in-transit")
+        {
+            watermark.end = watermark.end.min(first).max(watermark.start);
+            watermark.ranges =
+                watermark.ranges.into_iter().filter(|(_, end)| *end <= first).collect();
+        }
+        watermark
+    }
 }
 
 /// A leader's queued and in-flight proposals. Empty in the other roles.
@@ -119,7 +151,7 @@ impl Replication {
     /// Returns the size of the values in all unanswered `Accept` calls. The calls to all peers
     /// count, because they may share the leader's uplink.
     fn in_flight_bytes(&self) -> usize {
-        self.peers.iter().flat_map(|peer| &peer.in_flight).map(|(_, _, bytes)| bytes).sum()
+        self.peers.iter().flat_map(|peer| &peer.in_flight).map(|accept| accept.bytes).sum()
     }
 
     /// Removes an answered call from the peer's window or, if the leader answered itself, from
@@ -128,7 +160,7 @@ impl Replication {
     fn on_reply(&mut self, now: Time, origin: &PeerReply<()>) -> Option<&mut Progress> {
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.node == origin.from()) {
             peer.last_reply_at = now;
-            peer.in_flight.retain(|(call, ..)| *call != origin.call());
+            peer.in_flight.retain(|accept| accept.call != origin.call());
             return Some(peer);
         }
         while let Some((_, bytes)) = self.unsynced.pop_front_if(|(call, _)| *call <= origin.call())
@@ -255,15 +287,16 @@ impl Paxos {
         let bytes = value.len();
         let in_flight_kib =
             (self.replication.in_flight_bytes() + bytes * self.replication.peers.len()) / 1024;
+        let arrives_by = now.plus(transfer_time(in_flight_kib));
         let index = self.replication.undecided.partition_point(|(other, _)| *other < slot);
-        self.replication.undecided.insert(index, (slot, now.plus(transfer_time(in_flight_kib))));
+        self.replication.undecided.insert(index, (slot, arrives_by));
         self.replication.next_slot = self.replication.next_slot.max(slot.next());
         for peer in &mut self.replication.peers {
             if !peer.is_paused && peer.in_flight.len() < self.config.max_in_flight_per_peer {
                 let (value, watermark) = (value.clone(), watermark.clone());
                 let accept = Accept { ballot, slot, value, watermark, in_flight_kib };
                 let call = fx.send_immediately(peer.node, accept);
-                peer.in_flight.push((call, slot, bytes));
+                peer.in_flight.push(PendingAccept { call, slot, bytes, arrives_by });
             }
         }
         let call = self.accept_own(ballot, slot, value, fx);
@@ -286,14 +319,14 @@ impl Paxos {
         let Some(index) = replication.peers.iter().position(|peer| peer.node == node) else {
             return;
         };
-        for &(slot, _) in &replication.undecided {
+        for &(slot, arrives_by) in &replication.undecided {
             let peer = &replication.peers[index];
             if peer.is_paused || peer.in_flight.len() >= window {
                 return;
             }
             let Some(tally) = leader.tally(slot) else { continue };
             if tally.votes.contains(peer.position)
-                || peer.in_flight.iter().any(|(_, sent, _)| *sent == slot)
+                || peer.in_flight.iter().any(|accept| accept.slot == slot)
             {
                 continue;
             }
@@ -302,7 +335,12 @@ impl Paxos {
             let accept =
                 Accept { ballot, slot, value, watermark: watermark.clone(), in_flight_kib };
             let call = fx.send_immediately(node, accept);
-            replication.peers[index].in_flight.push((call, slot, bytes));
+            replication.peers[index].in_flight.push(PendingAccept {
+                call,
+                slot,
+                bytes,
+                arrives_by,
+            });
         }
     }
 
@@ -396,7 +434,7 @@ impl Paxos {
     pub(super) fn on_accept_failed(&mut self, to: NodeId, call: CallId, fx: &mut Fx) {
         let Some(peer) = self.replication.progress_mut(to) else { return };
         let before = peer.in_flight.len();
-        peer.in_flight.retain(|(sent, ..)| *sent != call);
+        peer.in_flight.retain(|accept| accept.call != call);
         if peer.in_flight.len() == before || peer.is_paused {
             return;
         }

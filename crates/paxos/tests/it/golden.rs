@@ -59,7 +59,7 @@ fn records_match_golden_bytes() {
 fn peer_messages_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/calls.txt");
     let (ballot, slot, value) = (ballot(), Slot(70_000), data());
-    let watermark = Watermark { start: Slot(1), end: Slot(3), ranges: vec![(Slot(5), Slot(7))] };
+    let watermark = Watermark { start: Slot(1), end: Slot(3), ranges: [(Slot(5), Slot(7))].into() };
     let done = vec![(NodeId(1), Slot(2))];
     let votes = vec![paxos::core::KnownVote { voter: NodeId(1), ballot, slot }];
     golden.section("requests");

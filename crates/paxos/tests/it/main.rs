@@ -56,6 +56,8 @@ sim::mutants! {
     "replica::lost_votes::leader_reports_a_vote_until_the_voter_has_checked_a_later_one"
         => [new_vote_hides_lost_votes],
     "restored_copies::restored_node_stops_and_its_group_continues" => [ignores_lost_votes],
+    "replica::flow_control::heartbeat_does_not_announce_a_large_value_in_transit"
+        => [announces_values_in_transit],
     "replica::instances::waiting_forwards_are_bounded" => [forwards_pile_up],
     "replica::leases::follower_promises_nothing_until_its_grant_ends" => [promises_during_lease],
     "replica::leases::follower_does_not_campaign_until_its_grant_ends" => [campaigns_during_lease],

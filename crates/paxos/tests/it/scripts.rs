@@ -295,7 +295,7 @@ impl PaxosScript {
             "accept" => Accept { ballot, slot, value, watermark, in_flight_kib: 0 }.into(),
             "forward" => Forward { slot, value }.into(),
             "watermark" => {
-                let watermark = Watermark { start: Slot(0), end: slot, ranges: Vec::new() };
+                let watermark = Watermark { start: Slot(0), end: slot, ranges: Box::default() };
                 Heartbeat { ballot, watermark, ..Heartbeat::default() }.into()
             }
             other => return Err(format!("unknown request {other}").into()),

@@ -96,3 +96,29 @@ fn node_that_cannot_deliver_stops_voting() {
     node.call(None, Request::Install(Slot(1)));
     assert!(votes(&mut node, 600, 600));
 }
+
+#[test]
+fn heartbeat_does_not_announce_a_large_value_in_transit() {
+    for has_arrived in [true, false] {
+        let mut node = Harness::new(Mode::Append);
+        let ballot = node.become_leader(Vec::new());
+        for (slot, bytes) in [(0, 100), (1, 32 << 10)] {
+            node.append(bytes);
+            node.reply(N2, is_accept, vote(ballot, slot));
+        }
+        let announced = |node: &Harness, peer| {
+            node.driver.sent.iter().rev().find_map(|(to, _, request)| match request {
+                Request::Heartbeat(heartbeat) if *to == peer => Some(heartbeat.watermark.end.0),
+                _ => None,
+            })
+        };
+        node.run_millis(5);
+        assert_eq!((announced(&node, N2), announced(&node, N3)), (Some(2), Some(1)));
+        if has_arrived {
+            node.reply(N3, is_accept, vote(ballot, 1));
+        }
+        // The transfer to both peers may take 128 ms. After that, the value is probably lost.
+        node.run_millis(if has_arrived { 75 } else { 150 });
+        assert_eq!(announced(&node, N3), Some(2));
+    }
+}

@@ -63,7 +63,7 @@ fn values_reported_as_chosen_are_announced_without_new_votes() {
     node.reply(N2, is_accept, vote(ballot, 3));
     assert_eq!(node.decided(), [1, 2, 4, 7, 3]);
     let Request::Heartbeat(heartbeat) = last_heartbeat(&mut node) else { unreachable!() };
-    assert_eq!(heartbeat.watermark.ranges, [(Slot(1), Slot(5)), (Slot(7), Slot(8))]);
+    assert_eq!(*heartbeat.watermark.ranges, [(Slot(1), Slot(5)), (Slot(7), Slot(8))]);
 }
 
 /// The follower never learns slot 0. The test compares the time per slot in the first and the last

@@ -11,7 +11,7 @@ fn extreme_watermark(number: u64) -> Watermark {
     Watermark {
         start: slot,
         end: slot,
-        ranges: vec![(Slot(0), slot), (slot, slot), (slot, Slot(0))],
+        ranges: [(Slot(0), slot), (slot, slot), (slot, Slot(0))].into(),
     }
 }
 

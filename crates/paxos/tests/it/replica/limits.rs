@@ -124,7 +124,7 @@ fn lagging_node_fetches_immediately_with_zero_linger() {
     let mut config = config(Mode::Append);
     config.commit_linger = Duration::ZERO;
     let mut node = Harness::recover(config, Vec::new());
-    let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Vec::new() };
+    let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Box::default() };
     let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, ..Heartbeat::default() };
     node.call(Some(N2), Request::Heartbeat(heartbeat));
     node.wake(Duration::ZERO);

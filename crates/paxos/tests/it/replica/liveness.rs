@@ -11,7 +11,7 @@ fn fetch_count(node: &Harness) -> usize {
 fn fetch_without_new_values_backs_off() {
     let mut node = Harness::new(Mode::Append);
     // The heartbeat announces that slots 0 to 4 are chosen, so the node starts to fetch them.
-    let watermark = Watermark { start: Slot(0), end: Slot(5), ranges: Vec::new() };
+    let watermark = Watermark { start: Slot(0), end: Slot(5), ranges: Box::default() };
     let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, ..Heartbeat::default() };
     node.call(Some(N2), Request::Heartbeat(heartbeat));
     node.wake(Duration::ZERO);

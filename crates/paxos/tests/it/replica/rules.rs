@@ -91,7 +91,7 @@ fn watermark_does_not_cover_votes_at_lower_ballots() {
     for (vote_ballot, is_chosen) in [(ballot(1, N3), false), (ballot(2, N2), true)] {
         let mut node = Harness::new(Mode::Append);
         node.call(Some(vote_ballot.node), accept(vote_ballot, 0, "v"));
-        let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Vec::new() };
+        let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Box::default() };
         let (read_seq, done) = (0, Vec::new());
         let heartbeat =
             Heartbeat { ballot: ballot(2, N2), watermark, read_seq, sent_at: None, done };
@@ -208,7 +208,7 @@ fn leader_proposes_and_announces_only_above_committed_slots() {
     node.reply(N2, is_accept, vote(ballot, 8));
     node.driver.sent.clear();
     node.run_millis(5); // After `commit_linger`, a heartbeat announces the chosen slot.
-    let watermark = Watermark { start: Slot(8), end: Slot(9), ranges: Vec::new() };
+    let watermark = Watermark { start: Slot(8), end: Slot(9), ranges: Box::default() };
     assert_eq!(
         node.driver.sent[0].2,
         Heartbeat { ballot, watermark, ..Heartbeat::default() }.into()
