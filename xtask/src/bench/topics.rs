@@ -38,6 +38,7 @@ pub(super) const TOPICS: &[Topic] = &[
             "--replicas 3 --window 1 --batch 1 --size 8 --mode bytes --seconds 0.2",
             "--replicas 3 --window 1000 --batch 100 --size 8 --mode bytes --seconds 0.2",
             "--replicas 3 --window 1 --batch 1 --size 64 --mode all-know --seconds 0.2",
+            "--replicas 3,5 --window 1,100 --batch 1 --size 64 --mode read --seconds 0.2",
         ],
         columns: &["messages_per_entry"],
     },

@@ -18,6 +18,8 @@ pub(crate) struct Params {
     pub(crate) forces_bytes: bool,
     /// Whether all replicas must learn that a window is decided before the next is proposed.
     pub(crate) waits_for_followers: bool,
+    /// Whether each replica reads every decided entry, as a state machine would.
+    pub(crate) reads_entries: bool,
 }
 
 impl Params {

@@ -29,7 +29,7 @@ fn main() -> Result<()> {
         return Err(again.args(std::env::args_os().skip(1)).envs(MALLOC_SETTINGS).exec().into());
     }
     let (mode, time): (String, _) = (flag("--mode")?, seconds("--seconds")?);
-    ensure!(["plain", "bytes", "all-know"].contains(&&mode[..]), "unknown --mode {mode}");
+    ensure!(["plain", "bytes", "all-know", "read"].contains(&&mode[..]), "unknown --mode {mode}");
     let params = Params {
         replicas: flag("--replicas")?,
         window: flag("--window")?,
@@ -37,6 +37,7 @@ fn main() -> Result<()> {
         size: flag("--size")?,
         forces_bytes: mode == "bytes",
         waits_for_followers: mode == "all-know",
+        reads_entries: mode == "read",
     };
     ensure!(
         (2..=9).contains(&params.replicas) && params.window > 0,

@@ -1,5 +1,7 @@
 //! A group of `omnipaxos` replicas with their in-memory storage.
 
+use std::hint::black_box;
+
 use omnipaxos::{
     ClusterConfig, OmniPaxos, ServerConfig,
     messages::Message,
@@ -42,6 +44,8 @@ where
     nodes: Vec<OmniPaxos<Payload<T>, MemoryStorage<Payload<T>>>>,
     leader: usize,
     size: usize,
+    /// The number of entries that each replica has read. Empty if the replicas do not read.
+    read: Vec<usize>,
     run_queue: RunQueue,
     outbox: Vec<Message<Payload<T>>>,
     messages: u64,
@@ -66,6 +70,7 @@ where
             nodes,
             leader: 0,
             size: params.size,
+            read: vec![0; if params.reads_entries { params.replicas } else { 0 }],
             run_queue: RunQueue::default(),
             outbox: Vec::new(),
             messages: 0,
@@ -100,6 +105,9 @@ where
                 self.run_queue.push(to);
                 self.messages += 1;
             }
+        }
+        for (node, read) in self.nodes.iter().zip(&mut self.read) {
+            *read += black_box(node.read_decided_suffix(*read)).map_or(0, |entries| entries.len());
         }
     }
 

@@ -1,9 +1,11 @@
 //! A group of `paxos` replicas with in-memory logs that are durable immediately.
 
+use std::hint::black_box;
+
 use bytes::Bytes;
 use paxos::{
     Config, Slot,
-    core::{LocalReply, Output, Paxos, Record, Reply, Request, Value},
+    core::{LocalReply, Output, Paxos, Record, Reply, Request, Value, batch::unpack},
 };
 use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
 
@@ -19,6 +21,7 @@ pub(crate) struct Replicas {
     nodes: Vec<Node>,
     leader: usize,
     size: usize,
+    reads_entries: bool,
     now: Time,
     run_queue: RunQueue,
     messages: u64,
@@ -48,6 +51,7 @@ impl Group for Replicas {
             nodes: members.iter().copied().map(node).collect(),
             leader: 0,
             size: params.size,
+            reads_entries: params.reads_entries,
             now: Time::ZERO,
             run_queue: RunQueue::default(),
             messages: 0,
@@ -142,7 +146,7 @@ impl Replicas {
                 self.messages += 1;
             }
             Action::Output(Output::Decided { value, .. }) => {
-                self.nodes[from].decided += commands(&value);
+                self.nodes[from].decided += commands(&value, self.reads_entries);
             }
             Action::Output(_) | Action::TruncateLog(_) => {}
         }
@@ -150,9 +154,12 @@ impl Replicas {
 }
 
 /// Returns the number of commands in a value. A batch starts with that number.
-fn commands(value: &Value) -> u64 {
+fn commands(value: &Value, reads_entries: bool) -> u64 {
     match value {
         Value::Noop => 0,
+        Value::Data(batch) if reads_entries => {
+            black_box(unpack(batch)).map_or(0, |commands| commands.len() as u64)
+        }
         Value::Data(batch) => {
             let count = batch.first_chunk().expect("a batch begins with a number");
             u64::from(u32::from_le_bytes(*count))
