@@ -267,6 +267,9 @@ impl Paxos {
     }
 
     fn on_request(&mut self, now: Time, responder: Responder, request: Request, fx: &mut Fx) {
+        if self.known_votes.is_stopped {
+            return self.on_request_while_stopped(responder, &request, fx);
+        }
         if responder.peer().is_some_and(|peer| self.members.position(peer).is_none()) {
             return self.ignore(Ignored::NotAMember, fx);
         }
@@ -301,6 +304,9 @@ impl Paxos {
     }
 
     fn on_reply(&mut self, now: Time, origin: &PeerReply<()>, reply: Reply, fx: &mut Fx) {
+        if self.known_votes.is_stopped {
+            return;
+        }
         if let Err(reason) = message::validate_reply(&reply) {
             return self.ignore(reason, fx);
         }
@@ -317,6 +323,9 @@ impl Paxos {
     }
 
     fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId, fx: &mut Fx) {
+        if self.known_votes.is_stopped {
+            return;
+        }
         self.on_election_call_failed(now, to, call, fx);
         self.on_accept_failed(to, call, fx);
         self.on_fetch_failed(call);
@@ -324,6 +333,9 @@ impl Paxos {
     }
 
     fn on_wake(&mut self, now: Time, fx: &mut Fx) {
+        if self.known_votes.is_stopped {
+            return self.on_wake_while_stopped(fx);
+        }
         // Finish the parts of recovery that need a clock or have effects.
         if !self.is_started {
             self.is_started = true;
@@ -363,9 +375,6 @@ impl Core for Paxos {
 
     #[inline(always)]
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
-        if self.known_votes.is_stopped {
-            return self.step_stopped(input, fx);
-        }
         match input {
             Input::Request { responder, request } => self.on_request(now, responder, request, fx),
             Input::Reply(peer_reply) => {
@@ -378,6 +387,7 @@ impl Core for Paxos {
         }
     }
 
+    #[inline]
     fn deadline(&self) -> Option<Time> {
         if !self.is_started {
             return Some(Time::ZERO);

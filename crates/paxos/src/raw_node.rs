@@ -164,7 +164,8 @@ impl<C> RawNode<C> {
     /// See [`Node::propose`](crate::Node::propose).
     pub fn propose(&mut self, command: impl Into<Vec<u8>>, client: C) {
         self.start_turn();
-        self.add_request(Some(command.into().into()), client);
+        // The log may keep this buffer, so free its spare capacity.
+        self.add_request(Some(command.into().into_boxed_slice().into()), client);
     }
 
     /// See [`Node::read`](crate::Node::read).

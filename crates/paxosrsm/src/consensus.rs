@@ -25,7 +25,7 @@ pub use paxos::{
 ///
 /// A replica makes five requests: [`Request::Propose`], [`Request::ReadIndex`],
 /// [`Request::Compact`], [`Request::PauseDelivery`] and [`Request::Install`]. It acts on
-/// [`Output::Decided`], whose value is a [`paxos::core::batch`], and on [`Output::ReadReady`],
+/// [`Output::Decided`], whose value holds the commands of a slot, and on [`Output::ReadReady`],
 /// [`Output::NeedSnapshot`] and [`Output::VotesLost`]. The implementation defines its own peer
 /// messages and log records.
 ///

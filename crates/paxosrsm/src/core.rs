@@ -248,12 +248,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             self.applied
         );
         self.applied = Index(index.0 + 1);
-        let batch = match value {
-            Value::Noop => Bytes::new(),
-            Value::Data(batch) => batch,
-        };
-        let commands = paxos::core::batch::unpack(&batch).unwrap_or_default();
-        self.applied_hash = fingerprint(self.applied_hash, &batch);
+        let (batch, commands) = (value.as_bytes(), value.commands().unwrap_or_default());
+        self.applied_hash = fingerprint(self.applied_hash, batch);
         self.applied_commands += commands.len() as u64;
         let mut responders = responders.into_iter();
         for command in commands {

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use paxos::core::{LocalReply, Output, Paxos, Reply, Request, Value, batch};
+use paxos::core::{LocalReply, Output, Paxos, Reply, Request, Value};
 use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 use serde::{Deserialize, Serialize};
 
@@ -144,7 +144,7 @@ impl SingleNode {
     fn commit(&mut self, upto: Index, fx: &mut Effects<Self>) {
         while self.committed < upto {
             let Some((command, responder)) = self.pending.pop_front() else { return };
-            let value = Value::Data(batch::pack([command].iter()));
+            let value = Value::Command(command.into());
             fx.output_immediately(Output::Decided {
                 slot: self.committed,
                 value,

@@ -43,6 +43,7 @@ impl<C: Core> RawNode<C> {
 
     /// Returns the time at which to call [`wake`](Self::wake).
     #[must_use]
+    #[inline]
     pub fn deadline(&self) -> Option<Time> {
         self.core.deadline()
     }

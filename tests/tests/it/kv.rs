@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, time::Duration};
 use kvpaxos::{Command, Store};
 use paxos::{
     Slot,
-    core::{Paxos, Value, batch},
+    core::{Paxos, Value},
 };
 use paxosrsm::{
     Clerk, Codec, Replica, Restored, Sessions, StateMachine,
@@ -131,8 +131,8 @@ pub fn replay(kv: &KvStore) -> (CodeProbes, Sessions<Store>) {
     let mut snapshots = kv.group.snapshots.all_snapshots().peekable();
     for (next, (slot, value)) in (0..).map(Slot).zip(kv.group.paxos_checker.decisions()) {
         assert!(slot == next, "apply order: slot {next} is undecided, but {slot} is chosen");
-        if let Value::Data(packed) = value {
-            for bytes in batch::unpack(packed).expect("validity: a chosen value is a batch") {
+        if *value != Value::Noop {
+            for bytes in value.commands().expect("validity: a chosen value is a batch") {
                 probes.add("command byte", bytes.len() as u64);
                 let command =
                     sessions::Command::<Command>::decode(&bytes).expect("a valid command");

@@ -145,17 +145,19 @@ impl AcceptorState {
         }
         let cell = self.slots.cell(slot);
         let is_chosen = match cell {
-            Some(entry) if entry.is_chosen && !entry.value.fast_eq(value) => {
+            Some(entry) if entry.is_chosen && entry.value != *value => {
                 return VoteResult::OtherValueChosen;
             }
-            Some(entry) if entry.ballot == ballot && entry.value.fast_eq(value) => {
+            Some(entry) if entry.ballot == ballot && entry.value == *value => {
                 return VoteResult::Duplicate;
             }
             Some(entry) if entry.ballot == ballot => return VoteResult::Contradiction,
             Some(entry) => entry.is_chosen,
             None => false,
         };
-        self.promised = self.promised.max(ballot);
+        if ballot > self.promised {
+            self.promised = ballot;
+        }
         *cell = Some(Entry { ballot, value: value.clone(), is_chosen });
         VoteResult::New
     }
@@ -209,6 +211,8 @@ impl AcceptorState {
     pub(crate) fn on_entry_chosen(&mut self, slot: Slot) {
         if slot > self.committed {
             self.chosen_ranges.insert(slot);
+        } else if slot == self.committed {
+            self.committed = slot.next();
         }
         self.advance_committed();
     }

@@ -1,6 +1,6 @@
 //! Slots, ballots and values.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
 use protocol::NodeId;
@@ -54,33 +54,47 @@ impl fmt::Display for Ballot {
 }
 
 /// The value of a slot.
+///
+/// A node clones and moves each value several times, so the bytes are behind a single pointer.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Value {
     /// A placeholder with which a new leader fills a gap in the log.
     Noop,
     /// Application data: the value of a `Start` request, or a [batch](crate::core::batch) of commands.
-    Data(Bytes),
+    Data(Arc<Bytes>),
+    /// A single command. It needs no batch, which saves a copy.
+    Command(Arc<Bytes>),
 }
 
 impl Value {
-    /// Returns the size in bytes.
+    /// Creates a [`Value::Data`].
+    pub fn data(bytes: impl Into<Bytes>) -> Self {
+        Self::Data(Arc::new(bytes.into()))
+    }
+
+    /// Returns the bytes, of which a no-op has none.
     #[must_use]
-    pub fn len(&self) -> usize {
+    pub fn as_bytes(&self) -> &[u8] {
         match self {
-            Self::Noop => 0,
-            Self::Data(bytes) => bytes.len(),
+            Self::Noop => &[],
+            Self::Data(bytes) | Self::Command(bytes) => bytes,
         }
     }
 
-    /// Compares like `==`, but skips the bytes if both values share a buffer, as copies of a
-    /// leader's own proposal do.
-    pub(crate) fn fast_eq(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Data(left), Self::Data(right)) => {
-                (left.as_ptr(), left.len()) == (right.as_ptr(), right.len()) || left == right
-            }
-            _ => self == other,
+    /// Returns the commands in a slot of a log without copying them, or `None` for a malformed batch.
+    #[must_use]
+    pub fn commands(&self) -> Option<Vec<Bytes>> {
+        match self {
+            Self::Noop => Some(Vec::new()),
+            Self::Data(batch) => super::batch::unpack(batch),
+            Self::Command(command) => Some(vec![Bytes::clone(command)]),
         }
+    }
+
+    /// Returns the size in bytes.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.as_bytes().len()
     }
 
     /// Returns whether the value has no bytes.
@@ -98,11 +112,10 @@ impl fmt::Debug for Value {
             Self::Data(bytes) if bytes.len() <= 24 && bytes.iter().all(u8::is_ascii_graphic) => {
                 write!(f, "{:?}", String::from_utf8_lossy(bytes))
             }
-            Self::Data(bytes) if bytes.len() <= 64 => match crate::core::batch::unpack(bytes) {
+            _ => match (self.len() <= 64).then(|| self.commands()).flatten() {
                 Some(commands) => f.debug_list().entries(commands).finish(),
-                None => write!(f, "<{} bytes>", bytes.len()),
+                None => write!(f, "<{} bytes>", self.len()),
             },
-            Self::Data(bytes) => write!(f, "<{} bytes>", bytes.len()),
         }
     }
 }

@@ -1,37 +1,22 @@
 //! Encoding of several commands into the value of one slot.
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 
 /// The maximum command count in a batch header. A higher count means the batch is malformed.
 const MAX_COMMANDS: u32 = 1 << 20;
 
-/// The maximum size in bytes of a buffer that consecutive small batches share.
-const SHARED_BUFFER_BYTES: usize = 8 << 10;
-
 /// Encodes `commands` as a count followed by each command's length and bytes. Numbers are
 /// little-endian `u32`s.
 #[must_use]
-pub fn pack<'a>(commands: impl ExactSizeIterator<Item = &'a Bytes>) -> Bytes {
-    let mut buffer = BytesMut::from(&(commands.len() as u32).to_le_bytes()[..]);
-    commands.for_each(|command| push(&mut buffer, command));
-    buffer.freeze()
-}
-
-/// Begins a batch of `count` commands with `bytes` in total in the empty `buffer`. Small batches
-/// share an allocation: the caller splits each one off, and keeps the rest for the next.
-pub(super) fn begin(buffer: &mut BytesMut, count: usize, bytes: usize) {
-    let size = 4 + 4 * count + bytes;
-    if buffer.capacity() < size {
-        *buffer = BytesMut::with_capacity(size * (SHARED_BUFFER_BYTES / size).max(1));
+pub fn pack<'a>(commands: impl ExactSizeIterator<Item = &'a Bytes> + Clone) -> Bytes {
+    let size: usize = commands.clone().map(|c| 4 + c.len()).sum();
+    let mut packed = BytesMut::with_capacity(4 + size);
+    packed.put_u32_le(commands.len() as u32);
+    for command in commands {
+        packed.put_u32_le(command.len() as u32);
+        packed.put_slice(command);
     }
-    buffer.extend_from_slice(&(count as u32).to_le_bytes());
-}
-
-/// Adds `command` to the batch in `buffer`.
-#[inline]
-pub(super) fn push(buffer: &mut BytesMut, command: &[u8]) {
-    buffer.extend_from_slice(&(command.len() as u32).to_le_bytes());
-    buffer.extend_from_slice(command);
+    packed.freeze()
 }
 
 /// Returns the commands of `batch` without copying them, or `None` if it is malformed.

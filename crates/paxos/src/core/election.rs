@@ -669,7 +669,7 @@ impl Paxos {
     /// Returns whether enough peers for a quorum have replied recently and satisfy `condition`.
     fn has_active_quorum(&self, now: Time, condition: impl Fn(&Progress) -> bool) -> bool {
         let is_active = |peer: &&Progress| {
-            now.since(peer.last_reply_at) < self.config.election_timeout && condition(peer)
+            now < peer.last_reply_at.plus(self.config.election_timeout) && condition(peer)
         };
         self.is_quorum_with(self.replication.peers.iter().filter(is_active).count())
     }

@@ -83,7 +83,7 @@ impl Paxos {
             LocalReply::Error(RequestError::Busy)
         } else {
             self.instances.observe_slot(slot);
-            let value = Value::Data(value);
+            let value = Value::data(value);
             let pending = PendingStart { value, forward_call: None, retry_at: Time::ZERO };
             self.instances.pending.insert(slot, pending);
             if self.election.leader().is_none() && self.role.ballot().is_none() {
@@ -99,7 +99,7 @@ impl Paxos {
     pub fn fate(&self, slot: Slot) -> Fate {
         match self.acceptor.chosen(slot) {
             _ if slot < self.acceptor.floor => Fate::Forgotten,
-            Some(Value::Data(value)) => Fate::Decided(value.clone()),
+            Some(Value::Data(value) | Value::Command(value)) => Fate::Decided(Bytes::clone(value)),
             // Only a log has no-ops.
             Some(Value::Noop) => Fate::Decided(Bytes::new()),
             None => Fate::Pending,

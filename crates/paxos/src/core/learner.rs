@@ -60,10 +60,10 @@ impl AcceptorState {
             return LearnResult::AlreadyKnown;
         }
         let result = match self.slots.get_mut(slot) {
-            Some(entry) if entry.value.fast_eq(value) && entry.is_chosen => {
+            Some(entry) if entry.value == *value && entry.is_chosen => {
                 return LearnResult::AlreadyKnown;
             }
-            Some(entry) if entry.value.fast_eq(value) => {
+            Some(entry) if entry.value == *value => {
                 entry.is_chosen = true;
                 LearnResult::Confirmed
             }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use protocol::{Input, NodeId, mutants};
+use protocol::{NodeId, Responder, mutants};
 use serde::{Deserialize, Serialize};
 
 use super::{Accepted, Fx, LocalReply, Output, Paxos, Probe, Record, Request, RoleChangeReason};
@@ -98,23 +98,33 @@ impl Paxos {
             && !mutants::is_enabled("ignores-lost-votes")
     }
 
-    /// Handles an input of a stopped node, which refuses local requests and ignores its peers.
-    #[inline(always)]
-    pub(super) fn step_stopped(&mut self, input: Input<Self>, fx: &mut Fx) {
-        match input {
-            Input::Wake if !self.is_started => {
-                self.is_started = true;
-                fx.output_immediately(Output::VotesLost);
-            }
-            Input::Request { responder, request: Request::Probe(probe) }
-                if responder.peer() == Some(self.config.me) && !probe.votes.is_empty() =>
+    /// Reports the loss again after a restart.
+    pub(super) fn on_wake_while_stopped(&mut self, fx: &mut Fx) {
+        if !self.is_started {
+            self.is_started = true;
+            fx.output_immediately(Output::VotesLost);
+        }
+    }
+
+    /// Refuses local requests and ignores peers. The node's own probe means that the loss is on
+    /// record.
+    #[cold]
+    pub(super) fn on_request_while_stopped(
+        &self,
+        responder: Responder,
+        request: &Request,
+        fx: &mut Fx,
+    ) {
+        match (responder.peer(), request) {
+            (Some(peer), Request::Probe(probe))
+                if peer == self.config.me && !probe.votes.is_empty() =>
             {
                 fx.output_immediately(Output::VotesLost);
             }
-            Input::Request { responder, .. } if responder.peer().is_none() => {
-                fx.reply_immediately(responder, LocalReply::Error(RequestError::NotLeader(None)));
+            (Some(_), _) => {}
+            (None, _) => {
+                fx.reply_immediately(responder, LocalReply::Error(RequestError::NotLeader(None)))
             }
-            _ => {}
         }
     }
 }

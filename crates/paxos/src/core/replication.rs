@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use protocol::{CallId, NodeId, PeerReply, Responder, Time, mutants};
 
 use super::{Fx, Members, Paxos, Role, transfer::Transfer};
@@ -95,8 +95,6 @@ impl Progress {
 pub(super) struct Replication {
     pub(super) queue: VecDeque<(Bytes, Waiter)>,
     queue_bytes: usize,
-    /// Free space for the next batches.
-    batch_buffer: BytesMut,
     /// The client of each proposed command with the command's slot, in log order.
     waiters: VecDeque<(Slot, Waiter)>,
     /// The undecided slots in order, each with the time by which its value should have reached the
@@ -267,14 +265,15 @@ impl Paxos {
         self.replication.last_batch_len = count;
         let (batches, commands) = self.replication.batches;
         self.replication.batches = (batches + 1, commands + count as u64);
-        let buffer = &mut self.replication.batch_buffer;
-        batch::begin(buffer, count, bytes);
-        for _ in 0..count {
-            let (command, waiter) = queue.pop_front().expect("the commands were counted");
-            batch::push(buffer, &command);
+        if count == 1
+            && let Some((command, waiter)) = queue.pop_front()
+        {
             self.replication.waiters.push_back((slot, waiter));
+            return Value::Command(command.into());
         }
-        Value::Data(buffer.split().freeze())
+        let packed = batch::pack(queue.range(..count).map(|(command, _)| command));
+        self.replication.waiters.extend(queue.drain(..count).map(|(_, waiter)| (slot, waiter)));
+        Value::data(packed)
     }
 
     /// Phase 2a: sends `Accept` to every reachable peer whose window is not full, and votes.
@@ -308,7 +307,7 @@ impl Paxos {
     /// Sends `node` the undecided proposals that it has not voted for and that are not in flight,
     /// up to its window.
     pub(super) fn send_missing_accepts(&mut self, node: NodeId, fx: &mut Fx) {
-        if self.replication.undecided.is_empty() || node == self.config.me {
+        if self.replication.undecided.is_empty() {
             return;
         }
         let watermark =
@@ -363,18 +362,20 @@ impl Paxos {
         match leader.count_vote(&self.members, origin, accepted) {
             Err(reason) => self.ignore(reason, fx),
             Ok(None) => {}
-            Ok(Some(value)) => self.on_chosen(now, accepted.slot, &value, fx),
+            Ok(Some(value)) => {
+                leader.advance_watermark();
+                self.on_chosen(now, accepted.slot, &value, fx);
+            }
         }
-        self.send_missing_accepts(origin.from(), fx);
+        if !self.replication.undecided.is_empty() && origin.from() != self.config.me {
+            self.send_missing_accepts(origin.from(), fx);
+        }
     }
 
-    /// Delivers this leader's chosen proposal and advances the watermark.
+    /// Delivers this leader's chosen proposal and schedules its announcement.
     fn on_chosen(&mut self, now: Time, slot: Slot, value: &Value, fx: &mut Fx) {
         self.replication.undecided.retain(|(other, _)| *other != slot);
         self.learn(slot, value, fx);
-        if let Role::Leader(leader) = &mut self.role {
-            leader.advance_watermark();
-        }
         let deadline = now.plus(self.config.commit_linger);
         self.replication.announce_at = Some(self.replication.announce_at.unwrap_or(deadline));
     }

@@ -13,7 +13,7 @@ use super::RawNode;
 use crate::{
     Event, RequestError, Slot,
     config::MAX_BATCH_COMMANDS,
-    core::{Output, Request, Value, batch},
+    core::{Output, Request},
 };
 
 /// The low bits of an index, which hold the command's place in its batch.
@@ -73,9 +73,9 @@ impl<C> RawNode<C> {
                 }
             }
             match self.delivery.outputs.pop_front() {
-                Some(Output::Decided { slot, value: Value::Data(batch), responders }) => {
+                Some(Output::Decided { slot, value, responders }) => {
                     // Only a faulty leader proposes a malformed batch. All nodes skip it alike.
-                    let commands = batch::unpack(&batch).unwrap_or_default();
+                    let commands = value.commands().unwrap_or_default();
                     let indexes = ((slot.0 << PLACE_BITS) + 1..).take(MAX_BATCH_COMMANDS);
                     let responders = responders.into_iter().chain(iter::repeat_with(|| None));
                     self.delivery.commands.extend(indexes.zip(commands).zip(responders));

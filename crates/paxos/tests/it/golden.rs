@@ -19,19 +19,20 @@ fn ballot() -> Ballot {
 }
 
 fn data() -> Value {
-    Value::Data(pack([Bytes::from_static(b"a"), Bytes::from_static(b"bcd")].iter()))
+    Value::data(pack([Bytes::from_static(b"a"), Bytes::from_static(b"bcd")].iter()))
 }
 
 #[test]
 fn records_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/records.txt");
-    golden.section("a version byte, then the record; a value is a no-op or a batch of commands");
+    golden.section("a version byte, then the record; a value is a no-op, a batch or one command");
     let (ballot, slot, committed) = (ballot(), Slot(70_000), Slot(5));
     let values = [
         Record::Promised { ballot },
         Record::Accepted { ballot, slot, value: data(), committed },
         Record::Accepted { ballot, slot: Slot(0), value: Value::Noop, committed: Slot(0) },
         Record::Learned { slot, value: data() },
+        Record::Learned { slot, value: Value::Command(Bytes::from("a").into()) },
         Record::Checkpoint { promised: ballot, floor: Slot(4), committed },
         Record::Checkpoint { promised: Ballot::NONE, floor: Slot(4), committed },
         Record::Lease { length: Duration::from_millis(500) },

@@ -63,7 +63,7 @@ pub fn check_validity(world: &World<SimCluster>) {
     for (slot, value) in cluster.checker.decisions().filter(|_| cluster.mode == Mode::Explicit) {
         let Value::Data(bytes) = value else { panic!("a no-op in slot {slot}") };
         assert!(
-            cluster.started.contains(&(slot, bytes.clone())),
+            cluster.started.contains(&(slot, (**bytes).clone())),
             "{value:?} was chosen in slot {slot}, but never started there"
         );
     }

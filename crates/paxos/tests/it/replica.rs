@@ -38,7 +38,7 @@ fn ballot(round: u64, node: NodeId) -> Ballot {
 }
 
 fn value(text: &str) -> Value {
-    Value::Data(Bytes::copy_from_slice(text.as_bytes()))
+    Value::data(Bytes::copy_from_slice(text.as_bytes()))
 }
 
 fn accepted_value(slot: u64, ballot: Ballot, text: &str) -> AcceptedValue {

@@ -83,7 +83,7 @@ impl Scenario {
     fn decided_nodes(&self, slot: u64) -> Vec<(u16, Value)> {
         let decided =
             self.live_nodes().into_iter().filter_map(|node| match fate(&self.world, node, slot) {
-                Fate::Decided(value) => Some((node, Value::Data(value))),
+                Fate::Decided(value) => Some((node, Value::data(value))),
                 Fate::Pending | Fate::Forgotten => None,
             });
         decided.collect()

@@ -271,7 +271,7 @@ impl PaxosScript {
         let (round, node) = fields[3].split_once('.').ok_or("a ballot is missing")?;
         let ballot = Ballot { round: round.parse()?, node: NodeId(node.parse()?) };
         let slot = Slot(fields.get(4).map_or(Ok(0), |slot| slot.parse())?);
-        let value = Value::Data(Bytes::from(fields.get(5).unwrap_or(&"x").to_string()));
+        let value = Value::data(Bytes::from(fields.get(5).unwrap_or(&"x").to_string()));
         let watermark = Watermark::default();
         if command.name == "reply" {
             let reply: Reply = match fields[2] {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use paxos::{
     Config, Fate, Mode, Slot,
     core::{
-        LocalReply, Output, Paxos, Record, Reply, Request, RoleChangeReason, Value, batch,
+        LocalReply, Output, Paxos, Record, Reply, Request, RoleChangeReason, Value,
         invariants::{InvariantChecker, check_reply_is_durable, check_request_is_durable},
     },
 };
@@ -310,10 +310,8 @@ pub fn check_logs(world: &World<SimCluster>) {
     let cluster = &world.system;
     let mut commands = BTreeMap::<Bytes, u64>::new();
     for (_, value) in cluster.checker.decisions() {
-        if let Value::Data(bytes) = value {
-            for command in batch::unpack(bytes).expect("a batch") {
-                *commands.entry(command).or_default() += 1;
-            }
+        for command in value.commands().expect("a batch") {
+            *commands.entry(command).or_default() += 1;
         }
     }
     for command in commands.keys() {

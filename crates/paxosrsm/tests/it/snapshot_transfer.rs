@@ -72,7 +72,7 @@ impl Follower {
         let fetch =
             requests.position(|r| matches!(r, Request::Consensus(paxos::core::Request::Fetch(_))));
         let (peer, call, _) = self.0.sent.remove(fetch.expect("the replica fetches"));
-        let value = Value::Data(paxos::core::batch::pack([Bytes::from("a")].iter()));
+        let value = Value::data(paxos::core::batch::pack([Bytes::from("a")].iter()));
         let chosen = (floor.0..end.0).map(|slot| (Index(slot), value.clone())).collect();
         let reply = FetchReply { chosen, committed: end, floor, snapshot: Some(floor) };
         (peer, call, Reply::Consensus(reply.into()))

@@ -14,7 +14,7 @@ use kvpaxos::{Client, Connections, Query, Store};
 use net::TcpNetwork;
 use paxos::{
     Ballot,
-    core::{Paxos, Record, Value, batch},
+    core::{Paxos, Record},
 };
 use paxosrsm::{
     ClientRequest, Codec, Index, Restored, Sessions, StateMachine, clerk::AttemptResult,
@@ -265,11 +265,10 @@ fn apply_chosen(state: &mut State, log: wal::RecoveredStream, id: NodeId) -> Res
         return Ok(());
     };
     while let Some(value) = paxos.acceptor().chosen(state.applied) {
-        let value = if let Value::Data(value) = value { value } else { &Bytes::new() };
-        for command in batch::unpack(value).iter().flatten().filter_map(Codec::decode) {
+        for command in value.commands().iter().flatten().filter_map(Codec::decode) {
             state.machine.apply(command);
         }
-        state.applied_hash = fingerprint(state.applied_hash, value);
+        state.applied_hash = fingerprint(state.applied_hash, value.as_bytes());
         state.applied.0 += 1;
     }
     let omitted = paxos.acceptor().entries_from(state.applied).count();

@@ -11,7 +11,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use histcheck::bytes_to_json;
-use paxos::core::{Record, Value, batch};
+use paxos::core::{Record, Value};
 use paxosrsm::{Codec, sessions::Command};
 use protocol::record::{decode, replay};
 use serde_json::json;
@@ -272,15 +272,15 @@ fn format_record(service: &str, bytes: &[u8]) -> Option<String> {
 /// Formats a Paxos record, with its value decoded as a batch of commands `C`.
 fn format_paxos_record<C: Codec + Debug>(bytes: &[u8]) -> Option<String> {
     let (fields, value) = match decode(bytes).ok()? {
-        Record::Accepted { ballot, slot, committed, value: Value::Data(value) } => (
+        Record::Accepted { ballot, slot, committed, value } if value != Value::Noop => (
             format!("Accepted {{ ballot: {ballot:?}, slot: {slot:?}, committed: {committed:?}"),
             value,
         ),
-        Record::Learned { slot, value: Value::Data(value) } => {
+        Record::Learned { slot, value } if value != Value::Noop => {
             (format!("Learned {{ slot: {slot:?}"), value)
         }
         record => return Some(format!("{record:?}")),
     };
-    let commands: Vec<C> = batch::unpack(&value)?.iter().map(C::decode).collect::<Option<_>>()?;
+    let commands: Vec<C> = value.commands()?.iter().map(C::decode).collect::<Option<_>>()?;
     Some(format!("{fields}, value: {commands:?} }}"))
 }

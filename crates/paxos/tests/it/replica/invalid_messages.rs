@@ -19,7 +19,7 @@ fn extreme_watermark(number: u64) -> Watermark {
 fn requests(number: u64) -> Vec<Request> {
     let (ballot, slot) = (ballot(number, N2), Slot(number));
     let (watermark, done) = (extreme_watermark(number), vec![(N1, slot), (N2, slot), (N3, slot)]);
-    let huge = Value::Data(Bytes::from(vec![0; 5 << 20]));
+    let huge = Value::data(Bytes::from(vec![0; 5 << 20]));
     vec![
         Request::Prepare(Prepare { ballot, from: slot, released: None }),
         Request::Prepare(Prepare { ballot: super::ballot(7, N1), from: slot, released: None }),

@@ -3,7 +3,7 @@
 use paxos::{
     Slot,
     config::MAX_VALUE,
-    core::{LocalReply, Output, Paxos, Record, Reply, Request, Value, batch},
+    core::{LocalReply, Output, Paxos, Record, Reply, Request, Value},
 };
 use paxosrsm::{Consensus, RequestError, conformance, consensus::Status};
 use protocol::{Core, Effects, Input, MessageMap, NodeId, Responder, Time};
@@ -49,7 +49,7 @@ impl Core for FlawedPaxos {
                 (Flaw::CommitsBeforeDurable, Request::Propose(command))
                     if self.paxos.is_leader() =>
                 {
-                    let value = Value::Data(batch::pack([command].iter()));
+                    let value = Value::Command(command.into());
                     return self.commit(value, vec![Some(responder)], fx);
                 }
                 (Flaw::AcceptsAnySize, Request::Propose(command)) if command.len() > MAX_VALUE => {

@@ -5,7 +5,7 @@ use std::hint::black_box;
 use bytes::Bytes;
 use paxos::{
     Config, Slot,
-    core::{LocalReply, Output, Paxos, Record, Reply, Request, Value, batch::unpack},
+    core::{LocalReply, Output, Paxos, Record, Reply, Request, Value},
 };
 use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
 
@@ -89,11 +89,8 @@ impl Group for Replicas {
             let saved = node.raw_node.saved_lsn();
             if saved > node.raw_node.durable_lsn() {
                 node.log.extend(node.raw_node.drain_records());
+                // A node's own vote is no majority, so it has no more work until a peer replies.
                 node.raw_node.on_durable(self.now, saved);
-                // The leader's own vote may have given it more work.
-                if index == self.leader {
-                    self.run_queue.push(index);
-                }
             }
             while let Some(action) = self.nodes[index].raw_node.next_action() {
                 self.deliver(index, action);
@@ -157,9 +154,10 @@ impl Replicas {
 fn commands(value: &Value, reads_entries: bool) -> u64 {
     match value {
         Value::Noop => 0,
-        Value::Data(batch) if reads_entries => {
-            black_box(unpack(batch)).map_or(0, |commands| commands.len() as u64)
+        _ if reads_entries => {
+            black_box(value.commands()).map_or(0, |commands| commands.len() as u64)
         }
+        Value::Command(_) => 1,
         Value::Data(batch) => {
             let count = batch.first_chunk().expect("a batch begins with a number");
             u64::from(u32::from_le_bytes(*count))
