@@ -562,8 +562,9 @@ impl Paxos {
         let (ballot, read_seq) = (leader.ballot, self.reads.read_seq);
         let done = self.instances.done();
         let sent_at = self.config.leader_lease.then_some(now);
-        for peer in &self.replication.peers {
-            let (watermark, done) = (peer.limit_watermark(now, watermark.clone()), done.clone());
+        for peer in &mut self.replication.peers {
+            let watermark = peer.limit_watermark(now, &self.config, watermark.clone());
+            let done = done.clone();
             fx.send_immediately(
                 peer.node,
                 Heartbeat { ballot, watermark, read_seq, sent_at, done },

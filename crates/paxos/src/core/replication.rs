@@ -75,7 +75,16 @@ struct PendingAccept {
 impl Progress {
     /// Shortens `watermark` to end before the first large value that is on its way to this peer. A
     /// heartbeat can overtake that value, and would make the peer fetch a second copy.
-    pub(super) fn limit_watermark(&self, now: Time, mut watermark: Watermark) -> Watermark {
+    pub(super) fn limit_watermark(
+        &mut self,
+        now: Time,
+        config: &Config,
+        mut watermark: Watermark,
+    ) -> Watermark {
+        if now >= self.last_reply_at.plus(config.election_timeout) {
+            // The peer is down or cut off, so the values are probably lost.
+            self.in_flight.iter_mut().for_each(|accept| accept.arrives_by = now);
+        }
         let is_on_its_way =
             |accept: &&PendingAccept| accept.bytes >= LARGE_VALUE_BYTES && now < accept.arrives_by;
         if let Some(first) =
