@@ -93,6 +93,7 @@ impl Responder {
 /// Only a [`RawNode`](crate::RawNode) creates one, and a node's reply to itself waits for its log.
 /// A quorum count that requires a `&PeerReply<_>` therefore sees only durable votes.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[repr(C)] // Puts the reply at the same offset in an `Input` as a request, which speeds up moves.
 pub struct PeerReply<R> {
     pub(crate) from: NodeId,
     pub(crate) call: CallId,

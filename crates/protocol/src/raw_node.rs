@@ -128,8 +128,8 @@ impl<C: Core> RawNode<C> {
     }
 
     /// Removes and returns the records saved since the last call, in log order.
-    pub fn drain_records(&mut self) -> impl Iterator<Item = C::Record> {
-        std::iter::from_fn(|| self.fx.records.pop())
+    pub fn drain_records(&mut self) -> impl ExactSizeIterator<Item = C::Record> {
+        (0..self.fx.records.len()).map(|_| self.fx.records.pop().expect("the records were counted"))
     }
 
     /// Skips one LSN, so that the driver can append a record of its own to the core's log.

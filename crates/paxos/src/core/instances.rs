@@ -44,6 +44,7 @@ impl Instances {
     }
 
     /// Returns the first slot that each member still needs, as far as this node knows.
+    #[inline]
     pub(super) fn done(&self) -> Vec<(NodeId, Slot)> {
         if self.done.is_empty() {
             return Vec::new();
@@ -51,6 +52,7 @@ impl Instances {
         self.done.iter().map(|(node, slot)| (*node, *slot)).collect()
     }
 
+    #[inline]
     pub(super) fn deadline(&self) -> Option<Time> {
         if self.pending.is_empty() {
             return None;
@@ -128,6 +130,7 @@ impl Paxos {
     ///
     /// Heartbeats carry the entries of all members because followers may never contact each other.
     /// Entries only increase, so reordering and duplication are harmless.
+    #[inline]
     pub(super) fn merge_done(&mut self, done: &[(NodeId, Slot)], fx: &mut Fx) {
         if self.config.mode != Mode::Explicit {
             return;
