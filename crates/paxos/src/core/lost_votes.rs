@@ -77,7 +77,7 @@ impl Paxos {
                 self.election.following = None;
                 self.known_votes.is_stopped = true;
                 fx.save(Record::VotesLost);
-                // This call arrives in `step_stopped` once the record is durable.
+                // `on_request_while_stopped` gets this call once the record is durable.
                 fx.send(voter, Probe { is_pre_vote: false, votes: votes.to_vec() }.into());
                 return false;
             }
