@@ -65,12 +65,31 @@ pub enum FrameError {
 
 /// A serializable value of any type.
 trait Encode: Send {
-    fn encode(&self, limit: u64, dst: &mut Vec<u8>) -> Result<(), Malformed>;
+    fn encode(&self, limit: u64, dst: &mut BytesMut) -> Result<(), Malformed>;
 }
 
 impl<T: Serialize + Send> Encode for T {
-    fn encode(&self, limit: u64, dst: &mut Vec<u8>) -> Result<(), Malformed> {
-        codec::encode_into(self, limit, dst)
+    fn encode(&self, limit: u64, dst: &mut BytesMut) -> Result<(), Malformed> {
+        codec::encode_into(self, limit, &mut Appender(dst))
+    }
+}
+
+/// Like `BufMut::writer`, but cheaper for the many short writes of a serializer.
+struct Appender<'a>(&'a mut BytesMut);
+
+impl io::Write for Appender<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_all(bytes).map(|()| bytes.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -255,35 +274,31 @@ impl Encoder<ClientMessage<Outgoing>> for ClientCodec {
 /// Length-prefixed framing.
 struct Framer {
     limit: usize,
-    /// A reusable buffer for the payload, whose length must be known before the frame is written.
-    scratch: Vec<u8>,
 }
 
 impl Framer {
     fn new(limit: usize) -> Self {
-        Self { limit, scratch: Vec::new() }
+        Self { limit }
     }
 
     /// Appends a frame to `dst`. Appends nothing on error.
     fn write_frame(
-        &mut self,
+        &self,
         header: &dyn Encode,
         body: &dyn Encode,
         dst: &mut BytesMut,
     ) -> Result<(), FrameError> {
-        self.scratch.clear();
-        header.encode(self.limit as u64, &mut self.scratch)?;
-        body.encode((self.limit - self.scratch.len()) as u64, &mut self.scratch)?;
-        let needed = PREFIX_LEN + self.scratch.len();
-        dst.reserve(needed); // May reclaim consumed space, which `capacity` then includes.
-        if dst.is_empty() && dst.capacity() > 4 * FLUSH_THRESHOLD.max(needed) {
-            *dst = BytesMut::with_capacity(needed); // Shrink after an earlier large frame.
-        }
-        dst.put_u32(u32::try_from(self.scratch.len()).unwrap_or(u32::MAX));
-        dst.put_slice(&self.scratch);
-        if self.scratch.capacity() > READ_BUFFER_SIZE {
-            // Otherwise every connection would retain a buffer as large as its largest frame.
-            self.scratch = Vec::new();
+        let start = dst.len();
+        dst.put_u32(0); // The length is filled in below.
+        let payload = dst.len();
+        header
+            .encode(self.limit as u64, dst)
+            .and_then(|()| body.encode((self.limit - (dst.len() - payload)) as u64, dst))
+            .inspect_err(|_| dst.truncate(start))?;
+        let length = u32::try_from(dst.len() - payload).unwrap_or(u32::MAX);
+        dst[start..payload].copy_from_slice(&length.to_be_bytes());
+        if start == 0 && dst.capacity() > 4 * FLUSH_THRESHOLD.max(dst.len()) {
+            *dst = BytesMut::from(&dst[..]); // Shrink after an earlier large frame.
         }
         Ok(())
     }

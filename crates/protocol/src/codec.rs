@@ -39,7 +39,7 @@ pub fn encode<T: Serialize>(value: &T, limit: u64) -> Result<Vec<u8>, Malformed>
 pub fn encode_into<T: Serialize>(
     value: &T,
     limit: u64,
-    buf: &mut Vec<u8>,
+    buf: &mut impl io::Write,
 ) -> Result<(), Malformed> {
     options(limit).serialize_into(buf, value).map_err(|e| malformed::<T>(&e))
 }
