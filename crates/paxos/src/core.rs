@@ -387,7 +387,7 @@ impl Core for Paxos {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn deadline(&self) -> Option<Time> {
         if !self.is_started {
             return Some(Time::ZERO);

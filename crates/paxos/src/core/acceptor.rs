@@ -136,6 +136,7 @@ impl AcceptorState {
     }
 
     /// Phase 2b: accepts the proposal unless a higher ballot was promised (rule P1a).
+    #[inline(always)]
     pub(crate) fn vote(&mut self, ballot: Ballot, slot: Slot, value: &Value) -> VoteResult {
         if ballot < self.promised && !mutants::is_enabled("accepts-below-promise") {
             return VoteResult::HigherBallot;
@@ -207,7 +208,7 @@ impl AcceptorState {
     }
 
     /// Extends the committed prefix or `chosen_ranges` by `slot`, which was just marked as chosen.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn on_entry_chosen(&mut self, slot: Slot) {
         if slot > self.committed {
             self.chosen_ranges.insert(slot);
@@ -323,6 +324,7 @@ impl Paxos {
     }
 
     /// Votes on a proposal, and saves the vote if it is new.
+    #[inline(always)]
     fn vote(&mut self, ballot: Ballot, slot: Slot, value: Value, fx: &mut Fx) -> VoteResult {
         self.instances.observe_slot(slot);
         let result = self.acceptor.vote(ballot, slot, &value);

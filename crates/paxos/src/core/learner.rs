@@ -30,6 +30,7 @@ pub(crate) enum LearnResult {
 impl AcceptorState {
     /// Marks the slots in `start..end` as chosen if their vote is at `ballot` or higher, and
     /// appends them to `newly_chosen`.
+    #[inline(always)]
     pub(crate) fn mark_chosen(
         &mut self,
         ballot: Ballot,
@@ -90,6 +91,7 @@ impl AcceptorState {
 
 impl Paxos {
     /// Applies a leader's watermark, and records which values must be fetched.
+    #[inline(always)]
     pub(super) fn on_watermark(&mut self, ballot: Ballot, watermark: &Watermark, fx: &mut Fx) {
         let mut newly_chosen = std::mem::take(&mut self.newly_chosen);
         let start = match self.applied_watermark {

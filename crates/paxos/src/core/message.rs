@@ -649,6 +649,7 @@ fn is_valid_value(value: &Value) -> bool {
     value.len() as u64 <= MAX_RECORD - MAX_RECORD_OVERHEAD
 }
 
+#[inline(always)]
 fn is_valid_watermark(watermark: &Watermark) -> bool {
     let Watermark { start, end, ranges } = watermark;
     is_valid_bound(*start)

@@ -198,6 +198,7 @@ pub(crate) struct Tally {
 impl Leader {
     /// Returns whether `slot` is free for any value: it is not committed, has no proposal at this
     /// ballot, and has no adopted value (P2c).
+    #[inline(always)]
     pub(crate) fn can_propose(&self, slot: Slot) -> bool {
         let needs_recovery =
             self.recovery_proposals.binary_search_by_key(&slot, |(slot, _)| *slot).is_ok();
@@ -289,6 +290,7 @@ impl Leader {
 
     /// Returns the slots chosen at this ballot. In `Explicit` mode, includes up to [`MAX_RANGES`]
     /// ranges beyond `chosen_end`, starting at `from`.
+    #[inline(always)]
     pub(crate) fn watermark(&self, mode: Mode, from: Slot) -> Watermark {
         let ranges = match mode {
             Mode::Append => Box::default(),

@@ -113,6 +113,7 @@ impl Paxos {
     }
 
     /// Completes the confirmed reads whose read index has been delivered.
+    #[inline(always)]
     pub(super) fn deliver_reads(&mut self, fx: &mut Fx) {
         while self.reads.confirmed.front().is_some_and(|read| read.read_index <= self.delivered) {
             let Some(PendingRead { responder, query, .. }) = self.reads.confirmed.pop_front()

@@ -213,6 +213,7 @@ impl Replication {
 
 impl Paxos {
     /// Queues a command for the next batch.
+    #[inline(always)]
     pub(super) fn on_append(&mut self, command: Bytes, waiter: Waiter, fx: &mut Fx) {
         let Role::Leader(_) = &self.role else {
             let error = RequestError::NotLeader(self.election.leader());
@@ -485,7 +486,7 @@ impl Paxos {
 
 /// Returns the leader's watermark. If the ranges do not fit in one message, successive calls cycle
 /// through them.
-#[inline]
+#[inline(always)]
 pub(super) fn next_watermark(role: &Role, ranges_from: &mut Slot, mode: Mode) -> Watermark {
     let Role::Leader(leader) = role else { return Watermark::default() };
     let watermark = leader.watermark(mode, *ranges_from);
