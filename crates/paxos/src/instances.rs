@@ -96,10 +96,12 @@ impl<S: Storage> Instances<S> {
         self.node.raw.core().acceptor().floor()
     }
 
-    /// Returns the highest slot that this node has seen.
+    /// Returns the highest slot that this node has seen or forgotten.
     #[must_use]
     pub fn max(&self) -> Option<Slot> {
-        self.node.raw.core().max_slot().max(self.started.last().copied())
+        // After a restart, the log no longer holds the forgotten slots.
+        let last_forgotten = self.min().0.checked_sub(1).map(Slot);
+        self.node.raw.core().max_slot().max(self.started.last().copied()).max(last_forgotten)
     }
 
     /// See [`Node::receive`].

@@ -99,6 +99,13 @@ fn slots_are_decided_and_forgotten_across_restarts() {
     assert_eq!(group.decided(2), "by a majority");
     group.node(3).start(Slot(8), "after the restart").unwrap();
     assert_eq!(group.decided(8), "after the restart");
+
+    // A program that continues after `max` must not pick a forgotten slot.
+    (1..=3).for_each(|id| group.node(id).done(Slot(8)));
+    group.run_until(&|node| node.min() == Slot(9));
+    group.running.clear();
+    group.open(1);
+    assert_eq!((group.running[&1].min(), group.running[&1].max()), (Slot(9), Some(Slot(8))));
 }
 
 #[test]
