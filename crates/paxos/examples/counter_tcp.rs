@@ -176,6 +176,7 @@ pub(crate) fn call(addrs: &[SocketAddr], request: &str) -> Result<u64, Error> {
             match io::read_to_string(stream).unwrap_or_default().strip_suffix('\n') {
                 Some("retry") => {}
                 Some(reply) => return reply.parse().map_err(|_| reply.into()),
+                None if request == "get" => {}
                 // A second attempt could add the number twice.
                 None => return Err("outcome unknown: the node did not reply".into()),
             }

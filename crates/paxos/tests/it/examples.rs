@@ -14,6 +14,7 @@ use std::{
     collections::BTreeMap,
     env,
     fs::{self, File},
+    io::{BufRead, BufReader, Write},
     net::{Ipv4Addr, SocketAddr, TcpListener},
     path::PathBuf,
     process::{self, Child, Command, Stdio},
@@ -76,6 +77,21 @@ fn async_counter_adds_and_stops() {
     }
     let printed = output_of("examples::async_counter_adds_and_stops");
     assert!(printed.contains("added 7: the total is 12\n"), "{printed}");
+}
+
+#[test]
+fn counter_tcp_repeats_an_unanswered_read_but_no_addition() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addrs = [listener.local_addr().unwrap()];
+    thread::spawn(move || {
+        for reply in ["", "", "5\n"] {
+            let (mut stream, _) = listener.accept().unwrap();
+            BufReader::new(&stream).read_line(&mut String::new()).unwrap();
+            stream.write_all(reply.as_bytes()).unwrap();
+        }
+    });
+    assert!(counter_tcp::call(&addrs, "add 5").unwrap_err().to_string().contains("unknown"));
+    assert_eq!(counter_tcp::call(&addrs, "get").unwrap(), 5);
 }
 
 /// A child that gets SIGKILL when it is dropped.
