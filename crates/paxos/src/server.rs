@@ -60,6 +60,7 @@ use crate::{Config, Error, Event, Message, Node, NodeId, NodeStatus, Storage};
 pub const MAX_PENDING_REQUESTS: usize = 16_384;
 
 /// The maximum total size of the requests whose event the program has not read yet, in bytes.
+/// Each request counts as at least 2 KiB.
 pub const MAX_PENDING_BYTES: usize = 32 << 20;
 
 /// The capacity of the channel of events. Further events wait in the node.
@@ -194,7 +195,8 @@ impl<C> Handle<C> {
         _ = self.inbox.send(Input::TransferLeadership(to));
     }
 
-    /// Returns [`Node::status`] as of the end of the node's last turn.
+    /// Returns [`Node::status`] as of the end of the node's last turn. Its `applied` includes
+    /// commands that still wait in [`Events`], so do not pass it to [`compact`](Self::compact).
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         self.status.borrow().clone()

@@ -78,8 +78,9 @@ pub(super) async fn start(
     Ok((running, Outbox { queue, budgets: BTreeMap::new() }))
 }
 
-/// Sends one message. The first call to a peer that has returned fails, and only reopens the
-/// connection. The node repeats an urgent message soon, but any other only after seconds.
+/// Sends one message. After a peer's restart, the first call fails and only reopens the connection.
+/// Messages that are not urgent are retried here, because the node would repeat them only after
+/// seconds.
 async fn send(peers: PerClassTransport<Message, ()>, message: Message) {
     let retries = Retries::new(CONNECT_WAIT);
     while let Err(CallError::NotConnected(_)) = peers.call(message.to(), message.clone()).await {

@@ -83,7 +83,7 @@ impl Storage for Disk {
 pub(super) struct Replica {
     config: Config,
     disk: Disk,
-    /// The node's own disk, while it runs on an empty one. It returns once the node is refused.
+    /// The node's own disk, while it runs on an empty one. Restored once the node is refused.
     removed_disk: Option<Disk>,
     process: Option<Process>,
     /// The time until which the node is crashed or paused.
