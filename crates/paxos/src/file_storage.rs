@@ -5,7 +5,7 @@
 //! each record: checksum (4) | length (4) | number (8) | data
 //! ```
 //!
-//! The *durable mark* is the length of the file at an earlier sync. An invalid record behind the
+//! The *durable mark* is the length of the file at an earlier sync. An invalid record after the
 //! mark is a torn tail, and is dropped. One before the mark is corruption: dropping it could undo a
 //! vote.
 
@@ -34,8 +34,8 @@ const MIN_FREED_BYTES: u64 = 64 << 10;
 /// or missing. The exception is the last write before a power loss, whose corruption looks like an
 /// unfinished write. The disk must write each sector completely or not at all.
 ///
-/// Once half of the file is no longer needed, a write copies the rest to a new file, and the node
-/// waits for that. `WalStorage` (feature `net`) has no such pause.
+/// Once half of the file is no longer needed, a write copies the rest to a new file while the node
+/// waits. `WalStorage` (feature `net`) has no such pause.
 #[derive(Debug)]
 pub struct FileStorage {
     path: PathBuf,
@@ -49,14 +49,15 @@ pub struct FileStorage {
 }
 
 impl FileStorage {
-    /// Opens or creates the file `path` in an existing directory. Also uses that name with `.lock`
-    /// and `.new` appended.
+    /// Opens or creates the file `path` in an existing directory. The storage also creates
+    /// `<path>.lock` and `<path>.new`. Do not create `path` yourself: `load` refuses an empty file.
     ///
     /// # Errors
     ///
     /// If the file cannot be opened, or another `FileStorage` has it open.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
-        let path = path.as_ref();
+        // The program may change its working directory before the file is rewritten.
+        let path = &std::path::absolute(path)?;
         files::at(path, || {
             let lock = File::create(path.with_added_extension("lock"))?;
             lock.try_lock().map_err(|error| match error {
@@ -89,7 +90,7 @@ impl FileStorage {
         if !mutants::is_enabled("file-keeps-torn-tail") {
             self.file.set_len(end as u64)?;
         }
-        // The node will rely on all loaded records. After a failed sync, those behind the mark may
+        // The node will rely on all loaded records. After a failed sync, those after the mark may
         // exist only in the page cache, and a second sync would skip them. So write them again.
         let start = mark.clamp(HEADER_LEN, end as u64);
         let len = self.write_at(start, &bytes[start as usize..end])?;

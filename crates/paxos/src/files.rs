@@ -15,7 +15,7 @@ pub(crate) const fn header_len(fields: usize) -> u64 {
     8 + 8 * fields as u64 + 4
 }
 
-/// Overwrites the header of `file`, and leaves the cursor behind it.
+/// Overwrites the header of `file`, and leaves the cursor after it.
 pub(crate) fn write_header(mut file: &File, magic: Magic, fields: &[u64]) -> io::Result<()> {
     let mut header = magic.to_vec();
     header.extend(fields.iter().flat_map(|field| field.to_le_bytes()));
@@ -24,7 +24,7 @@ pub(crate) fn write_header(mut file: &File, magic: Magic, fields: &[u64]) -> io:
     file.write_all(&header)
 }
 
-/// Verifies the header of `file`, returns its fields, and leaves the cursor behind it.
+/// Verifies the header of `file`, returns its fields, and leaves the cursor after it.
 pub(crate) fn read_header<const N: usize>(mut file: &File, magic: Magic) -> io::Result<[u64; N]> {
     let mut header = Vec::new();
     file.rewind()?;

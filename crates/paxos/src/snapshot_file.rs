@@ -21,7 +21,8 @@ const HEADER_LEN: u64 = files::header_len(3);
 /// Keeps the latest snapshot of a program's state, with its index and a checksum.
 ///
 /// A crash leaves either the previous snapshot or the whole new one. An older snapshot never
-/// replaces a newer one. The file is not locked, so open the node's storage first.
+/// replaces a newer one. The file has no lock of its own. Open the node's storage first, whose lock
+/// keeps a second process out.
 ///
 /// ```
 /// use std::io::Read;
@@ -45,13 +46,13 @@ pub struct SnapshotFile {
 
 impl SnapshotFile {
     /// Verifies the snapshot at `path`, if there is one. The directory must exist. Unfinished
-    /// snapshots have that name with `.new` or `.incoming` appended.
+    /// snapshots are written to `<path>.new` or `<path>.incoming`.
     ///
     /// # Errors
     ///
     /// If the disk fails or the snapshot is corrupt.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
-        let path = path.as_ref();
+        let path = &std::path::absolute(path)?;
         // The previous run may have crashed between a rename and its sync.
         files::at(path, || files::sync_directory_of(path))?;
         let snapshots = Self { path: path.to_owned(), incoming: None };

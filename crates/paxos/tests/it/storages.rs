@@ -225,6 +225,24 @@ fn corrupt_snapshot_is_never_read_to_its_end() {
 }
 
 #[test]
+fn files_stay_in_place_when_the_working_directory_changes() {
+    sim::runner::in_own_process(|| {
+        let (dir, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        std::env::set_current_dir(&dir).unwrap();
+        let mut storage = FileStorage::open("log").unwrap();
+        let mut snapshots = SnapshotFile::open("snapshot").unwrap();
+        storage.load().unwrap();
+        std::env::set_current_dir(&other).unwrap();
+        storage.write(&records(1..=3, 50_000), 3).unwrap(); // Rewrites the file.
+        storage.write(&records(4..=4, 1), 3).unwrap();
+        write(&mut snapshots, 5, "five");
+        drop(storage);
+        let last = load(&dir.path().join("log")).unwrap().pop().unwrap().number;
+        assert_eq!((last, restored(&dir.path().join("snapshot"))), (4, Some((5, "five".into()))));
+    });
+}
+
+#[test]
 fn file_formats_are_stable() {
     let (dir, path) = temporary_file();
     let mut golden = sim::golden::Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/files.txt");
