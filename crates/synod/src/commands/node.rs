@@ -25,7 +25,7 @@ use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep},
 };
-use viewservice::{MAX_SERVERS, RequestError, SERVICE_NODE};
+use viewservice::{MAX_SERVERS, Outage, RequestError, SERVICE_NODE};
 
 use crate::{
     config::{Addresses, HostPort},
@@ -464,6 +464,9 @@ async fn report_role_changes(flags: &PbFlags, handle: ReplicaHandle) -> Infallib
 /// Returns the reason why the view service has not registered this server.
 async fn unregistered_reason(id: NodeId, connections: &Connections) -> String {
     let servers = match connections.view_status().await {
+        Ok(viewservice::Status { outage: Some(outage @ Outage::OutdatedLog { .. }), .. }) => {
+            return outage.to_string();
+        }
         Ok(status) => status.servers,
         Err(error) => return format!("cannot reach the view service ({error})"),
     };

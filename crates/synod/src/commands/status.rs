@@ -299,8 +299,8 @@ async fn with_timeout<T>(
         .map_err(|error| error.to_string())
 }
 
-/// Calls a node. If it `is_needed`, repeats the call while connecting is merely slow, for up to
-/// [`SLOW_CONNECT_TIMEOUT`]. A dead machine looks the same, so other nodes are not waited for.
+/// Calls a node. If the verdict depends on it (`is_needed`), waits up to [`SLOW_CONNECT_TIMEOUT`]
+/// for a connection. Waiting for every node would let any dead machine delay the report.
 async fn ask_node<T, F: Future<Output = Result<T, CallError>>>(
     time_limit: Duration,
     is_needed: bool,

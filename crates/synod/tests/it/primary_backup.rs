@@ -214,6 +214,10 @@ fn view_service_with_old_directory_stops_store_until_current_one_is_back() {
     store.wait_for_status("not serving: the view service runs from an old copy");
     store.start(NODE_1).unwrap();
     assert_fails(&store.run("put k lost --timeout 500"), EXIT_ENVIRONMENT, "not applied");
+    let log = store.data_dir(NODE_1).with_extension("log");
+    wait_until("node 1 says why it cannot register", || {
+        fs::read_to_string(&log).unwrap().contains("has not registered: the view service runs")
+    });
 
     store.running().into_iter().for_each(|node| store.kill(node).unwrap());
     fs::rename(&dir, &old).and_then(|()| fs::rename(&current, &dir)).unwrap();

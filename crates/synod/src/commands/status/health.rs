@@ -192,7 +192,7 @@ pub struct ShardCounts {
     pub unserved: usize,
     /// The shards that stayed unserved for longer than a migration needs, with all groups up.
     pub stuck: usize,
-    /// The shards that have not reached their new owner, where a node is out of space.
+    /// The shards that are still migrating to a group in which a node is out of space.
     pub without_space: usize,
     /// The shards that their new owner has not installed yet, if the shardmaster has replied.
     pub moving: Option<usize>,
