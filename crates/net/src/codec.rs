@@ -3,8 +3,8 @@
 //! A frame is a 4-byte big-endian payload length, followed by a tarpc message in
 //! [`protocol::codec`] format.
 //!
-//! Requests have a header of their own. tarpc's would carry an unused trace context, and its
-//! deserializer panics if the remaining time overflows the clock. The server clamps that time to
+//! Requests do not use tarpc's header, which has an unused trace context and whose deserializer
+//! panics if the remaining time overflows the clock. The server clamps that time to
 //! [`MAX_DEADLINE`].
 //!
 //! The messages of all services are type-erased as [`Outgoing`] and [`Incoming`], so tarpc and the
@@ -330,7 +330,7 @@ impl Framer {
     }
 }
 
-/// The fields of tarpc's [`ClientMessage`] that precede the request itself.
+/// The wire form of tarpc's [`ClientMessage`], without the request itself.
 #[derive(Serialize, Deserialize)]
 enum Header {
     Request { time_left: Duration, id: u64 },

@@ -178,8 +178,8 @@ impl Clerk {
     /// Call this once for each attempt. Never pass the late result of an abandoned attempt.
     pub fn on_result(&mut self, result: AttemptResult) -> NextStep {
         match result {
-            // This view or the cached one came from a view service with an outdated log. The same
-            // session id may belong to another client at the other primary.
+            // This view or the cached one came from a view service with an outdated log. Drop the
+            // session, because this view's primary may have given its id to another client.
             AttemptResult::View(view) if view.number <= self.view.number && view != self.view => {
                 self.adopt(view);
                 self.on_result(AttemptResult::Error(RequestError::SessionExpired))

@@ -212,8 +212,8 @@ impl fmt::Display for Outage {
                 return write!(
                     f,
                     "the view service runs from an old copy of its directory, which lacks view \
-                     {view} of {server}: restart it with the current directory, and then any server \
-                     that started meanwhile; if that directory is lost, see \
+                     {view} of {server}: stop the servers that started meanwhile, and then restart \
+                     the service with its current directory; if that directory is lost, see \
                      `synod wal export --help`"
                 );
             }

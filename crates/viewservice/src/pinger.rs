@@ -116,6 +116,12 @@ impl Pinger {
         match reply {
             // A late reply to another join attempt. Its incarnation stays unused.
             Reply::Join(_) if self.incarnation.is_some() => PingerEvent::Ignored,
+            // Only a service with an outdated log issues a number twice. With its current log, it
+            // would mistake this process for the earlier one, which may be a synced backup.
+            Reply::Join(Ok(joined)) if self.inherited.contains(&joined.incarnation) => {
+                self.ping_soon();
+                PingerEvent::Ignored
+            }
             Reply::Join(Ok(joined)) => {
                 self.incarnation = Some(joined.incarnation);
                 self.in_flight = None;

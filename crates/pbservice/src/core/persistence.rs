@@ -103,7 +103,7 @@ impl Persister {
         }
     }
 
-    /// Logs that the state is complete and empty, unless the last record already says so.
+    /// Logs that the state is complete and empty, unless the log already says so.
     pub(super) fn log_init(&mut self, fx: &mut Effects<Replica>) {
         if !self.is_init_logged
             && let Some(incarnation) = self.reset()

@@ -70,8 +70,8 @@ impl ViewState {
     /// Fails if the sender's incarnation or view was never issued, or if a newer
     /// incarnation of the sender is in the view.
     pub fn validate_ping(&self, ping: &Ping) -> Result<(), RequestError> {
-        // Inherited incarnations are not checked. One that came from a service with an outdated log
-        // stays on the server's disk, and must not lock the server out.
+        // Inherited incarnations are not checked. A service with an outdated log may have issued one
+        // that this log lacks. It stays on the server's disk, and must not lock the server out.
         let Ping { server, view, .. } = ping;
         let issued = Incarnation(1)..=self.last_incarnation;
         if !issued.contains(&server.member.incarnation) || *view > self.view.number {

@@ -142,3 +142,13 @@ fn view_member_stops_reporting_inherited_incarnations() {
     pinger.on_reply(at(101), CallId(3), Reply::Ping(Ok(PingReply { view })));
     assert_eq!(inherited(&mut pinger, at(200)), []);
 }
+
+#[test]
+fn server_joins_again_if_it_is_offered_one_of_its_earlier_incarnations() {
+    let mut pinger = Pinger::new(NodeId(2), "host2".to_owned(), vec![Incarnation(3)]);
+    for (offered, event) in [(3, PingerEvent::Ignored), (4, PingerEvent::Joined(Incarnation(4)))] {
+        assert!(matches!(poll(&mut pinger, Time::ZERO), Some(Request::Join(_))));
+        pinger.on_sent(CallId(offered));
+        assert_eq!(pinger.on_reply(Time::ZERO, CallId(offered), join_reply(offered)), event);
+    }
+}

@@ -10,6 +10,9 @@ use crate::{message::Response, state::State};
 /// Small enough to cause frequent checkpoints.
 const CHECKPOINT_BYTES: usize = 64 << 10;
 
+/// A later incarnation of `member(1)`.
+const RESTARTED: Member = Member { node: NodeId(1), incarnation: Incarnation(7) };
+
 /// The replica's state after each input, keyed by the last record that the input saved.
 struct StateHistory(BTreeMap<Lsn, State>);
 
@@ -105,7 +108,7 @@ fn every_primary_log_prefix_recovers_matching_state() {
         // After a restart, a retry of the last acknowledged command is detected.
         for (up_to, seq) in acked {
             let restarted =
-                Harness::durable(member(1), CHECKPOINT_BYTES, retained(&harness, up_to));
+                Harness::durable(RESTARTED, CHECKPOINT_BYTES, retained(&harness, up_to));
             let status = restarted.core().state().classify(SessionId(1), SeqNum(seq));
             assert!(matches!(status, crate::sessions::RequestStatus::Duplicate(_)));
         }
@@ -273,7 +276,7 @@ fn old_copy_survives_failed_transfers_in_bounded_log() {
         assert!(log_bytes(&server) < max_bytes, "the log is too large in view {number}");
     }
     for (up_to, _) in &server.disk[start..] {
-        let restarted = Harness::durable(member(1), CHECKPOINT_BYTES, retained(&server, *up_to));
+        let restarted = Harness::durable(RESTARTED, CHECKPOINT_BYTES, retained(&server, *up_to));
         assert_eq!(restarted.last_ping().inherited, []);
         assert!(
             restarted.core().last_complete_state() == Some(&old_copy),
@@ -414,7 +417,7 @@ fn restarted_server_reports_its_last_view() {
     let (mut harness, ..) = run_workload(1, 250);
     let reported_view = |harness: &Harness| {
         let log = retained(harness, harness.disk.last().expect("records").0);
-        Harness::durable(member(1), CHECKPOINT_BYTES, log).last_ping().view
+        Harness::durable(RESTARTED, CHECKPOINT_BYTES, log).last_ping().view
     };
     assert!(!harness.truncations.is_empty());
     assert_eq!(reported_view(&harness), ViewNum(1), "as primary, after a checkpoint");
