@@ -12,7 +12,8 @@ use crate::{Message, RequestError, Status};
 /// handle one must drop the node and open it again.
 ///
 /// `C` is the program's means to answer a client, such as the sender of a channel. Each `client`
-/// passed to `propose` or `read` comes back in exactly one event.
+/// passed to `propose` or `read` comes back in exactly one event, unless the node fails or is
+/// dropped first.
 #[derive(Debug)]
 pub enum Event<C> {
     /// Send this message to node [`Message::to`]. Do not wait for that node, and do not report a
@@ -52,7 +53,8 @@ pub enum Event<C> {
     /// the storage and in memory.
     CompactionDue,
     /// A peer needs commands that this node has compacted. Call
-    /// [`send_snapshot`](crate::Node::send_snapshot). The peer waits for up to ten minutes.
+    /// [`send_snapshot`](crate::Node::send_snapshot). The peer waits for up to ten minutes, then
+    /// asks another node or this one again.
     SnapshotRequested {
         /// The peer.
         by: NodeId,

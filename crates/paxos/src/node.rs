@@ -80,6 +80,9 @@ impl<S: Storage, C> Node<S, C> {
     }
 
     /// Passes in a message from a peer. Messages for other nodes or from other groups are ignored.
+    ///
+    /// Until the first start of its group is complete, a node cannot recognize another group with
+    /// the same node ids. A message from such a group can make [`poll`](Self::poll) fail.
     pub fn receive(&mut self, message: Message) {
         self.raw.receive(message);
     }

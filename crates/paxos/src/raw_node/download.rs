@@ -14,12 +14,14 @@ use crate::{
     message::{Body, ChunkReply, UniqueId},
 };
 
-/// The time after which a request for a chunk, or a failed download, is repeated.
+/// The minimum time after which a request for a chunk, or a failed download, is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum time after which a request is repeated. A chunk takes this long at 0.26 Mbit/s.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(8);
 /// The number of unanswered requests in a row after which the sender counts as unreachable.
 const MAX_UNANSWERED: u32 = 10;
 /// The time that the program of a reachable sender may take to supply the next chunk.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const CHUNK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The state of this node's download.
 pub(super) enum Download {
@@ -43,6 +45,9 @@ pub(super) struct Transfer {
     /// The chunk at `offset`, until the program takes it.
     chunk: Option<SnapshotChunk>,
     send_at: Time,
+    /// Twice the time that the previous chunk took, within limits. Each repeated request brings
+    /// another copy of the chunk, so with a fixed interval the copies would fill a slow link.
+    retry_interval: Duration,
     unanswered: u32,
     advanced_at: Time,
 }
@@ -80,6 +85,7 @@ impl<C> RawNode<C> {
                 offset: 0,
                 chunk: None,
                 send_at: Time::ZERO,
+                retry_interval: RETRY_INTERVAL,
                 unanswered: 0,
                 advanced_at: now,
             });
@@ -95,7 +101,7 @@ impl<C> RawNode<C> {
                 return self.abandon_download(now);
             }
             transfer.unanswered += 1;
-            transfer.send_at = now.plus(RETRY_INTERVAL);
+            transfer.send_at = now.plus(transfer.retry_interval);
             self.send(from, Body::FetchChunk { download: id, offset });
         }
     }
@@ -125,6 +131,8 @@ impl<C> RawNode<C> {
         transfer.offset += chunk.data.len() as u64;
         transfer.send_at = Time::ZERO;
         transfer.unanswered = 0;
+        transfer.retry_interval =
+            (2 * now.since(transfer.advanced_at)).clamp(RETRY_INTERVAL, MAX_RETRY_INTERVAL);
         transfer.advanced_at = now;
         // The snapshot may be old, or this node may have caught up from another peer's log.
         let is_useless = slot_of(chunk.index) <= self.core().delivered();

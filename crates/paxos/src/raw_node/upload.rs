@@ -11,7 +11,7 @@ use std::{
 
 use protocol::{NodeId, Time};
 
-use super::RawNode;
+use super::{RawNode, download::CHUNK_TIMEOUT};
 use crate::{
     Event, SnapshotChunk,
     message::{Body, ChunkReply, UniqueId},
@@ -35,6 +35,8 @@ pub(super) struct Upload {
     source: Option<Source>,
     /// The time of the next attempt to read, while the peer waits for `source`.
     read_at: Option<Time>,
+    /// The time at which the program was asked for the snapshot.
+    asked_at: Time,
     expires_at: Time,
 }
 
@@ -59,6 +61,13 @@ impl Upload {
 
     fn is_waiting_for_program(&self) -> bool {
         self.source.is_none() && matches!(self.reply, ChunkReply::Pending)
+    }
+
+    /// Returns whether this upload can serve `download`. A new download takes over a recent request
+    /// to the program, so that the program does not prepare a second snapshot.
+    fn can_serve(&self, now: Time, download: UniqueId) -> bool {
+        download == self.download
+            || (self.is_waiting_for_program() && now.since(self.asked_at) < CHUNK_TIMEOUT)
     }
 
     /// Returns the answer to a request for `offset`, or `None` if that request is outdated or the
@@ -121,7 +130,7 @@ impl<C> RawNode<C> {
         let expires_at = now.plus(IDLE_TIMEOUT);
         let reply = match self.uploads.get_mut(&from) {
             Some(upload) if download < upload.download => None,
-            Some(upload) if download == upload.download || upload.is_waiting_for_program() => {
+            Some(upload) if upload.can_serve(now, download) => {
                 upload.download = download;
                 upload.expires_at = expires_at;
                 upload.on_fetch(offset)
@@ -129,7 +138,8 @@ impl<C> RawNode<C> {
             _ if offset > 0 => Some(ChunkReply::Failed),
             _ => {
                 let (reply, source, read_at) = (ChunkReply::Pending, None, None);
-                let upload = Upload { download, offset, reply, source, read_at, expires_at };
+                let upload =
+                    Upload { download, offset, reply, source, read_at, asked_at: now, expires_at };
                 self.uploads.insert(from, upload);
                 self.events.push_back(Event::SnapshotRequested { by: from });
                 Some(ChunkReply::Pending)

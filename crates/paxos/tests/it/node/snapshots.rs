@@ -170,6 +170,35 @@ fn transfer_survives_a_slow_program_losses_repeats_and_a_newer_snapshot() {
 }
 
 #[test]
+fn repeated_chunks_do_not_clog_a_slow_link() {
+    let mut t = Transfer::new();
+    t.group.held.clear();
+    t.group.hold = Box::new(|message| !message.is_urgent() && message.to_bytes().len() > 1000);
+    t.send(t.leader, io::repeat(7).take(2_000_000));
+    // The link carries one chunk in 2.5 s, in order. It has time for the 8 chunks and 4 repeats.
+    for _ in 0..12 {
+        t.group.run(2500);
+        let next = (!t.group.held.is_empty()).then(|| t.group.held.remove(0));
+        t.group.deliver(next);
+    }
+    t.group.run(0);
+    assert_eq!(t.received().map(|bytes| bytes.len()), Some(2_000_000));
+}
+
+#[test]
+fn program_that_sends_no_snapshot_is_asked_again_after_ten_minutes() {
+    let mut t = Transfer::new();
+    t.group.isolate(t.other);
+    t.group.restart(t.lagging, 0);
+    t.group.run(590_000);
+    assert_eq!(t.requests(), [1, 0]);
+    t.group.run(30_000);
+    assert_eq!(t.requests(), [2, 0]);
+    t.send(t.leader, &b"state"[..]);
+    assert_eq!(t.received().unwrap(), b"state");
+}
+
+#[test]
 fn source_is_read_only_as_fast_as_the_receiver_takes_chunks() {
     let mut t = Transfer::new();
     t.group.isolate(t.lagging);
