@@ -37,8 +37,8 @@ pub trait Disk: Send + Sync {
     /// Removes the file's directory entry.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Removes a large file without delaying the syncs of other files. A crash may leave the first
-    /// part of the file.
+    /// Removes a large file in steps, so that other files can sync in between. A crash may leave
+    /// the first part of the file.
     fn remove_gradually(&self, name: &str) -> io::Result<()> {
         self.remove(name)
     }

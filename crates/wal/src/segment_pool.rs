@@ -145,7 +145,7 @@ impl SegmentPool {
             let segment = FreeSegment { number: self.allocate_number(), len, file };
             self.submit(Job::Recycle { old_number, segment });
         } else {
-            // The last close frees the blocks, which must not happen on the writer thread.
+            // Close first: closing a removed file would free its blocks on the writer thread.
             drop(file);
             self.remove(segment_name(old_number));
         }

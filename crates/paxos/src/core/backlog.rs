@@ -1,7 +1,7 @@
 //! The limit on the values that a lagging node votes for but cannot deliver.
 //!
 //! A node that waits for a snapshot keeps voting, because its group may need it for a majority. It
-//! can neither deliver nor truncate these values, so it stops voting if the wait lasts too long.
+//! can neither deliver nor truncate these values, so it stops voting once they exceed a size limit.
 
 use protocol::mutants;
 
@@ -44,7 +44,7 @@ impl Paxos {
             && !mutants::is_enabled("backlog-grows-without-bound")
     }
 
-    /// Returns whether the node must catch up before it votes for `accept`. That is possible only if
+    /// Returns whether the node must catch up before it votes for `accept`. The node refuses only if
     /// the awaited slot is committed: otherwise the leader may need this vote to commit it.
     pub(super) fn must_catch_up_first(&self, accept: &Accept) -> bool {
         self.is_backlog_full() && self.delivered < accept.watermark.end && !self.is_leader()

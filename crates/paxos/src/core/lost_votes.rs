@@ -2,7 +2,8 @@
 //!
 //! The leader notes the latest vote of each member, and probes spread these notes through the group.
 //! A vote is durable before it is sent, so a node that is told of a vote that it lacks has lost it.
-//! The notes are kept in memory: a loss goes unnoticed if no running peer remembers the vote.
+//! The notes are kept in memory: a loss goes unnoticed if no running peer remembers the vote. A
+//! restored node can also promise and vote until the first note reaches it.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +32,8 @@ pub(super) struct KnownVotes {
     /// The latest vote that each member was told of and has found in its log. A restored node may
     /// vote before its first probe. That vote replaces the evidence in `received`, but not here.
     checked: BTreeMap<NodeId, (Ballot, Slot)>,
-    /// The highest slot with a recovered `Learned` record. Such a record replaces the slot's vote.
+    /// The highest slot with a recovered `Learned` record. Truncation may delete the vote that
+    /// such a record supersedes, so up to this slot a chosen value counts in place of a vote.
     last_learned: Option<Slot>,
     /// Whether this node has lost votes. It then takes no further part in its group.
     pub(super) is_stopped: bool,
@@ -106,8 +108,8 @@ impl Paxos {
         }
     }
 
-    /// Refuses local requests and ignores peers. The node's own probe means that the loss is on
-    /// record.
+    /// Refuses local requests and ignores peers. Reports the loss when the node's probe to itself
+    /// arrives, because the `VotesLost` record is then durable.
     #[cold]
     pub(super) fn on_request_while_stopped(
         &self,

@@ -264,7 +264,7 @@ pub enum RoleChangeReason {
     CampaignFailed,
     /// The node has stopped; see [`Output::VotesLost`].
     VotesLost,
-    /// A new leader could not fetch the slots committed before its election.
+    /// A leader could not fetch the slots committed before its election, or is loading a snapshot.
     CatchUpStalled,
     /// A leader had no replies from a majority for two election timeouts.
     QuorumLost,

@@ -3,7 +3,8 @@
 //! Chunks go straight to a file. A failed call pauses the download until the consensus core repeats
 //! `NeedSnapshot`. Snapshots with the same index are identical, so the download can resume at any
 //! peer. Once the file is verified and durable, the old state is freed, and only then is the new one
-//! decoded. In between, the replica votes and forwards requests, but does not apply, evaluate or lead.
+//! decoded. In between, the replica votes and forwards requests, but does not apply commands,
+//! answer queries or lead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

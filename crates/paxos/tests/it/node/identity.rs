@@ -141,3 +141,48 @@ fn sole_member_refuses_a_log_that_is_older_than_its_state() {
     group.run(0);
     assert!(matches!(group.members[0].error, Some(Error::StorageLost)));
 }
+
+#[test]
+fn older_copy_is_refused_for_good_but_the_original_is_not() {
+    for role in 0..2 {
+        let (mut group, members @ [leader, _, other]) = Group::elect(|_| {});
+        let restored = members[role];
+        let copy = group.members[restored].storage.clone();
+        group.commit(leader, &["a"]);
+        group.run(200);
+        let original = group.members[restored].storage.clone();
+        group.members[restored] = group.open(restored, copy, 0);
+        group.run(500);
+        assert!(matches!(group.members[restored].error, Some(Error::StorageLost)));
+        group.isolate(restored);
+        group.restart(restored, 0);
+        group.run(0);
+        assert!(matches!(group.members[restored].error, Some(Error::StorageLost)));
+
+        group.heal();
+        group.members[restored] = group.open(restored, original, 0);
+        group.run(2000);
+        let leader = group.leader_of(other);
+        group.commit(leader, &["b"]);
+        group.run(500);
+        assert!(group.members.iter().all(|m| m.error.is_none() && m.commands() == ["a", "b"]));
+    }
+}
+
+/// The copy's vote has committed a command, so the original must not vote without it.
+#[test]
+fn original_is_refused_too_if_the_copy_has_voted() {
+    let (mut group, [leader, restored, other]) = Group::elect(|_| {});
+    let copy = group.members[restored].storage.clone();
+    group.commit(leader, &["a"]);
+    group.run(200);
+    let original = group.members[restored].storage.clone();
+    group.isolate(other);
+    group.members[restored] = group.open(restored, copy, 0);
+    group.run(0);
+    group.commit(leader, &["b"]);
+    assert!(matches!(group.members[restored].error, Some(Error::StorageLost)));
+    group.members[restored] = group.open(restored, original, 0);
+    group.run(500);
+    assert!(matches!(group.members[restored].error, Some(Error::StorageLost)));
+}

@@ -101,3 +101,15 @@ fn restarted_node_does_not_take_over_during_its_wait() {
     node.call(Some(N2), TimeoutNow { ballot: LEADER }.into());
     assert_eq!(node.core().status().campaigns, 0);
 }
+
+#[test]
+fn node_does_not_take_over_while_it_loads_a_snapshot() {
+    let mut node = Harness::recover(lease_config(), Vec::new());
+    node.call(None, Request::PauseDelivery);
+    assert_eq!(follow(&mut node, LEADER).priority, None);
+    node.call(Some(N2), TimeoutNow { ballot: LEADER }.into());
+    assert_eq!(node.core().status().campaigns, 0);
+    node.call(None, Request::Install(Slot(1)));
+    node.call(Some(N2), TimeoutNow { ballot: LEADER }.into());
+    assert_eq!(node.core().status().campaigns, 1);
+}
