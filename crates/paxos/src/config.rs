@@ -61,7 +61,8 @@ pub struct Config {
     /// this option: a lease needs it on a majority that includes the leader.
     pub leader_lease: bool,
     /// The preference for this node as the leader. A leader transfers its leadership to a healthy
-    /// peer of higher priority once that peer has caught up. Default: 0.
+    /// peer of higher priority once that peer has caught up. If the peer then fails to lead, the
+    /// transfer is repeated at most every 60 election timeouts. Default: 0.
     pub priority: u8,
     /// The duration of one round of a pre-vote, in which a node probes all peers. The round is
     /// repeated if no majority has replied by then. The timeout of a first campaign is four times

@@ -90,8 +90,10 @@ pub struct Paxos {
     grants: Grants,
     /// See [`Status::lease_reads`].
     lease_reads: u64,
-    /// The end of the pause after a failed transfer of leadership from or to this node.
+    /// After it has abandoned a transfer, this leader ignores its peers' priorities until this time.
     priorities_ignored_until: Time,
+    /// After a transfer to this node, it reports priority 0 until this time, or until it hands over.
+    own_priority_withheld_until: Time,
     catch_up: CatchUp,
     instances: Instances,
     record_index: RecordIndex,
@@ -169,6 +171,7 @@ impl Paxos {
             grants,
             lease_reads: 0,
             priorities_ignored_until: Time::ZERO,
+            own_priority_withheld_until: Time::ZERO,
             catch_up: CatchUp::default(),
             instances,
             record_index,

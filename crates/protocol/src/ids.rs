@@ -31,7 +31,7 @@ impl Gid {
 
 crate::display_newtype!(Gid, "group {}");
 
-/// Monotonic time in nanoseconds since the driver started.
+/// Monotonic time in nanoseconds. The driver chooses the origin, usually its own start.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

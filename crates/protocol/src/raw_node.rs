@@ -15,6 +15,9 @@ use crate::{
 /// 1. Pass inputs to the `on_*` methods and to [`wake`](Self::wake).
 /// 2. Append the records from [`drain_records`](Self::drain_records) to the log.
 /// 3. Carry out each [`next_action`](Self::next_action).
+///
+/// The driver reads `now` after the requests have arrived. With an earlier reading, a core could
+/// answer under a lease that is already over.
 pub struct RawNode<C: Core> {
     me: NodeId,
     core: C,
@@ -127,7 +130,8 @@ impl<C: Core> RawNode<C> {
         self.finish_step(now);
     }
 
-    /// Removes and returns the records saved since the last call, in log order.
+    /// Removes and returns the core's new records, in log order. Unlike `Vec::drain`, the iterator
+    /// removes only the records that it yields.
     pub fn drain_records(&mut self) -> impl ExactSizeIterator<Item = C::Record> {
         (0..self.fx.records.len()).map(|_| self.fx.records.pop().expect("the records were counted"))
     }

@@ -73,7 +73,7 @@ pub enum Request {
     #[serde(skip)]
     Install(Slot),
     /// Asks the leader to transfer its leadership to this member. [`LocalReply::Ack`] means that the
-    /// attempt has started, and [`Output::RoleChanged`] reports a success.
+    /// attempt has started, and [`Output::RoleChanged`] reports the new leader.
     #[serde(skip)]
     Transfer(NodeId),
     /// Looks up the node's state. The reply is [`LocalReply::Status`].
@@ -93,7 +93,7 @@ pub enum Reply {
     Accepted(Accepted),
     /// The reply to `Heartbeat`.
     HeartbeatReply(HeartbeatReply),
-    /// The reply to `Probe`.
+    /// The reply to `Probe` or `TimeoutNow`.
     ProbeReply(ProbeReply),
     /// The reply to `Fetch`.
     FetchReply(FetchReply),

@@ -14,7 +14,7 @@ use crate::{Ballot, RequestError};
 const MAX_SUCCESSOR_LAG_SLOTS: u64 = 64;
 /// The time allowed for each of the two steps, in election timeouts.
 const STEP_TIMEOUTS: u32 = 2;
-/// The time for which priorities start no transfer after one has failed, in election timeouts.
+/// The time before a priority may repeat a transfer, in election timeouts.
 const RETRY_TIMEOUTS: u32 = 60;
 
 /// A transfer that the leader has started.
@@ -49,13 +49,9 @@ impl Paxos {
 
     /// Abandons an overdue transfer. This needs no deadline, because heartbeats wake the leader.
     pub(super) fn tick_transfer(&mut self, now: Time) {
-        if self.replication.transfer.take_if(|transfer| now >= transfer.deadline).is_some() {
-            self.ignore_priorities(now);
-        }
-    }
-
-    fn ignore_priorities(&mut self, now: Time) {
-        if !mutants::is_enabled("failed-transfer-repeats") {
+        if self.replication.transfer.take_if(|transfer| now >= transfer.deadline).is_some()
+            && !mutants::is_enabled("failed-transfer-repeats")
+        {
             self.priorities_ignored_until = now.plus(self.config.election_timeout * RETRY_TIMEOUTS);
         }
     }
@@ -82,8 +78,10 @@ impl Paxos {
                 self.step_down(RoleChangeReason::Transferred, Some(from), fx);
             }
             fx.send_immediately(from, TimeoutNow { ballot: reply.ballot });
-            // If the successor does not campaign, this node does.
-            self.election.timeout_at = now.plus(self.config.probe_timeout);
+            self.own_priority_withheld_until = Time::ZERO;
+            // If the successor does not campaign, this node does. The successor's `Prepare` takes a
+            // round trip and a sync to arrive, and a campaign before then would compete with it.
+            self.election.timeout_at = now.plus(self.config.election_timeout);
         } else if self.replication.transfer.is_none_or(|transfer| !transfer.is_draining) {
             let transfer = Transfer { is_draining: true, ..self.new_transfer(now, from) };
             self.replication.transfer = Some(transfer);
@@ -98,7 +96,8 @@ impl Paxos {
             && !self.is_delivery_paused
             && self.next_needed() >= self.acceptor.floor
             && now >= self.grants.end(Some(ballot));
-        let priority = if now < self.priorities_ignored_until { 0 } else { self.config.priority };
+        let priority =
+            if now < self.own_priority_withheld_until { 0 } else { self.config.priority };
         can_take_over.then_some(priority)
     }
 
@@ -111,8 +110,9 @@ impl Paxos {
         fx: &mut Fx,
     ) {
         if self.successor_priority(now, ballot).is_some() {
-            // A node that cannot win must not depose one leader after another. Winning undoes this.
-            self.ignore_priorities(now);
+            // A node that cannot win or cannot lead must not displace one leader after another.
+            self.own_priority_withheld_until =
+                now.plus(self.config.election_timeout * RETRY_TIMEOUTS);
             self.election.released = Some(ballot);
             self.campaign(now, fx);
         }

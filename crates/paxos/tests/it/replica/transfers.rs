@@ -113,3 +113,38 @@ fn node_does_not_take_over_while_it_loads_a_snapshot() {
     node.call(Some(N2), TimeoutNow { ballot: LEADER }.into());
     assert_eq!(node.core().status().campaigns, 1);
 }
+
+#[test]
+fn former_leader_gives_a_distant_successor_time_to_campaign() {
+    let mut node = Harness::new(Mode::Append);
+    let ballot = node.become_leader(Vec::new());
+    offer(&mut node, ballot, 1, 0);
+    // Node 2 is nearby. A round trip to node 3 and its sync take 300 ms each.
+    for _ in 0..6 {
+        node.run_millis(100);
+        node.reply(N2, is_probe, ProbeReply::default());
+    }
+    assert_eq!(node.core().role().ballot(), None);
+    node.run_millis(100);
+    assert!(node.core().role().ballot().is_some(), "the successor has stayed silent");
+}
+
+/// A node may be a healthy follower but fail as the leader, for example if it cannot send values.
+#[test]
+fn deposed_successor_does_not_take_over_again_soon() {
+    for (is_deposed, priority) in [(true, 0), (false, 3)] {
+        let mut node = Harness::recover(Config { priority: 3, ..lease_config() }, Vec::new());
+        follow(&mut node, LEADER);
+        node.call(Some(N2), TimeoutNow { ballot: LEADER }.into());
+        node.reply(N2, is_prepare, promise(ballot(6, N1), 0));
+        node.wake(Duration::ZERO);
+        assert!(node.core().is_leader());
+        if !is_deposed {
+            node.call(None, Request::Transfer(N3));
+            offer(&mut node, ballot(6, N1), 0, 0);
+        }
+        assert_eq!(follow(&mut node, ballot(7, N3)).priority, Some(priority));
+        node.wake(millis(30_000));
+        assert_eq!(follow(&mut node, ballot(8, N3)).priority, Some(3));
+    }
+}
