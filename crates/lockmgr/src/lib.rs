@@ -39,7 +39,8 @@
 //!
 //! - The protected resource checks tokens, because a client whose lease has expired may still be
 //!   running. For other resources, the lock delay gives best-effort protection.
-//! - Clocks run at about the same rate.
+//! - Clocks run at about the same rate. A client whose machine was suspended may consider an expired
+//!   lease valid until its next renewal.
 //! - A client does not use another client's session: sessions are not authenticated.
 //!
 //! # Limits

@@ -392,7 +392,8 @@ impl Clerk {
                 return Step::Done(ShardReply::Split);
             }
             // The shards seem to be in different groups, but a stale redirect or map may be the
-            // cause. No reply would correct those, because the request is not sent.
+            // cause. Refresh both before refusing: a request that is never sent gets no
+            // `WrongGroup` reply to correct them.
             let cached_config = map.num;
             if self.clear_redirects(&shards) {
                 return self.attempt(pending, delay);

@@ -110,7 +110,7 @@ impl Connections {
         addrs: BTreeMap<NodeId, Addr>,
         timeout: Duration,
     ) -> Result<JoiningGroup, Error> {
-        // A seed would give a group and its replacement the same identity.
+        // Not derived from a seed: a group and its replacement could then get the same identity.
         let random = RandomState::new().hash_one(gid);
         let members = addrs.iter().map(|(node, addr)| (*node, addr.to_string())).collect();
         let mut client = RetryingClient::new(self.group_at(gid, addrs), random);
@@ -360,7 +360,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`]. Listed shards in several groups are no error, but a [`ShardReply::Split`].
+    /// See [`Error`]. If the listed shards are in several groups, the call succeeds with
+    /// [`ShardReply::Split`].
     pub async fn request(&self, request: ShardRequest) -> Result<ShardReply, Error> {
         let started = self.shared.clerk().submit(request);
         self.run(started, self.deadline()).await

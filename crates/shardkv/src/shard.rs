@@ -68,26 +68,13 @@ const MAX_EXCESS_DELETIONS: usize = 65_536;
 const VERSIONS_PER_PAGE: u64 = 1024;
 
 /// The changed keys in one range of versions. Copy-on-write, so that taking a snapshot is cheap.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct ChangePage(Arc<BTreeMap<Version, Bytes>>);
-
-impl Serialize for ChangePage {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        BTreeMap::serialize(&self.0, serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for ChangePage {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        BTreeMap::deserialize(deserializer).map(|keys| Self(Arc::new(keys)))
-    }
-}
+type ChangePage = Arc<BTreeMap<Version, Bytes>>;
 
 impl ChangeTracker {
     /// Returns the keys whose last change is later than `version`, oldest first.
     pub(crate) fn after(&self, version: Version) -> impl Iterator<Item = (&Version, &Bytes)> {
         let pages = self.pages.range(version.0 / VERSIONS_PER_PAGE..);
-        pages.flat_map(move |(_, page)| page.0.range((Excluded(version), Unbounded)))
+        pages.flat_map(move |(_, page)| page.range((Excluded(version), Unbounded)))
     }
 
     fn record(
@@ -100,8 +87,8 @@ impl ChangeTracker {
         if let Some(old_version) = old_version.or_else(|| self.deleted.swap_remove(key))
             && let Entry::Occupied(mut page) = self.pages.entry(old_version.0 / VERSIONS_PER_PAGE)
         {
-            Arc::make_mut(&mut page.get_mut().0).remove(&old_version);
-            if page.get().0.is_empty() {
+            Arc::make_mut(page.get_mut()).remove(&old_version);
+            if page.get().is_empty() {
                 page.remove();
             }
         }
@@ -109,7 +96,7 @@ impl ChangeTracker {
             self.deleted.insert(key.clone(), new_version);
         }
         let page = self.pages.entry(new_version.0 / VERSIONS_PER_PAGE).or_default();
-        Arc::make_mut(&mut page.0).insert(new_version, key.clone());
+        Arc::make_mut(page).insert(new_version, key.clone());
     }
 }
 

@@ -58,11 +58,12 @@ use lock_queue::{lock_owner, lock_specs, merge_specs};
 pub const QUEUE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long after a prepare the leader first checks whether the transaction blocks other requests.
 pub const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// The age at which a prepared transaction is considered abandoned. Most last a few milliseconds.
+/// The minimum age at which a prepared transaction is considered abandoned. Most are decided within
+/// a few milliseconds.
 pub const ABANDON_TIMEOUT: Duration = Duration::from_millis(300);
-/// A retried transaction gets more time than [`ABANDON_TIMEOUT`]: up to this limit, or half of it if
-/// a request waits. Otherwise a prepare that is slow to reach another group would be fenced in every
-/// attempt.
+/// The upper limit of the abandon timeout, which grows with the time since a transaction's first
+/// attempt. With a fixed timeout, a prepare that is slow to reach another group would be fenced in
+/// every attempt. Half of this limit applies while the transaction blocks a request.
 const MAX_ABANDON_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long an idle client keeps the locks of a [`Query::ReadForUpdate`].
 pub const LOCK_LEASE: Duration = Duration::from_secs(3);

@@ -64,8 +64,8 @@ pub enum Error {
     /// Outcome unknown: a server that [`Client::status`] or [`Client::resolve`] needs did not
     /// answer. The string is either empty or `": <cause>"`.
     #[error(
-        "outcome unknown: a server needed for transaction {0} did not answer{1}; ask again when it \
-         is back"
+        "outcome unknown: a server needed for transaction {0} did not answer{1}; ask again when \
+         the server is back"
     )]
     StatusUnavailable(TxnHandle, String),
     /// Not applied: the transaction was aborted.
@@ -453,7 +453,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::StatusUnavailable`] if the servers that answer do not determine the status.
+    /// [`Error::StatusUnavailable`] if the status depends on a server that does not answer.
     pub async fn status(&self, handle: &TxnHandle) -> Result<Option<GlobalTxnStatus>, Error> {
         self.run_resolver(handle, false).await
     }
@@ -463,7 +463,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::StatusUnavailable`] if the servers that answer do not determine the status.
+    /// [`Error::StatusUnavailable`] if the status depends on a server that does not answer.
     pub async fn resolve(&self, handle: &TxnHandle) -> Result<Option<GlobalTxnStatus>, Error> {
         self.run_resolver(handle, true).await
     }
@@ -474,7 +474,8 @@ impl Client {
         should_fence: bool,
     ) -> BoxFuture<'a, Result<Option<GlobalTxnStatus>, Error>> {
         Box::pin(async move {
-            // "Not applied" would be true of the query, but be read as the transaction's outcome.
+            // A store error says "not applied", which the caller would take for the transaction's
+            // outcome.
             let unavailable = |error| {
                 let cause = match error {
                     Error::Store(shardkv::Error::Unreachable(cause)) => cause,

@@ -174,7 +174,7 @@ impl Coordinator {
             }
             // A migration split the shards. If the `Exec` was applied first, the votes will report
             // that.
-            RequestResult::MultipleGroups => {
+            RequestResult::Reply(ShardReply::Split) => {
                 return self.prepare(&self.participants.clone(), by_owner);
             }
             _ => return self.resolve(by_owner),
@@ -190,7 +190,7 @@ impl Coordinator {
     ) -> Vec<OutgoingRequest> {
         let votes = match result {
             RequestResult::Reply(ShardReply::Response(Response::Votes(votes))) => votes,
-            RequestResult::MultipleGroups => return self.prepare(&shards, by_owner),
+            RequestResult::Reply(ShardReply::Split) => return self.prepare(&shards, by_owner),
             RequestResult::Reply(ShardReply::Response(Response::ClockBehind(_)))
                 if mutants::is_enabled("takes-clock-refusal-for-no") =>
             {

@@ -114,10 +114,8 @@ pub struct OutgoingRequest {
 /// The result of an [`OutgoingRequest`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum RequestResult {
-    /// The group replied.
+    /// The group replied, or the request must be [split](ShardReply::Split).
     Reply(ShardReply),
-    /// The shards no longer belong to one group, so the request must be split.
-    MultipleGroups,
     /// No usable reply arrived in time. The request may have been applied.
     Timeout,
     /// Not applied: the request exceeds a size limit.

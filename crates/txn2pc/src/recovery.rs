@@ -268,7 +268,7 @@ impl Resolver {
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
         use TxnStatus::{Aborted, ClientExpired, Closed, Committed};
-        let delay = if matches!(result, RequestResult::MultipleGroups) {
+        let delay = if matches!(result, RequestResult::Reply(ShardReply::Split)) {
             Duration::ZERO
         } else {
             RETRY_DELAY

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use protocol::Time;
-use shardkv::{IntentResolver, clerk::ShardReply, server::ResolverContext};
+use shardkv::{IntentResolver, server::ResolverContext};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{OutgoingRequest, RecoveryManager, RequestId, RequestResult};
@@ -58,7 +58,6 @@ pub(crate) async fn send_request(
         tokio::time::sleep(delay).await;
     }
     let result = match store.request(request).await {
-        Ok(ShardReply::Split) => RequestResult::MultipleGroups,
         Ok(reply) => RequestResult::Reply(reply),
         Err(shardkv::Error::TooLarge) => RequestResult::TooLarge,
         Err(shardkv::Error::NoSpace(node)) => RequestResult::NoSpace(node),

@@ -178,7 +178,7 @@ impl RequestDriver for SnapshotRead {
             RequestResult::Reply(ShardReply::QueryResult(QueryResult::Blocked(_))) => {
                 return self.finish(SnapshotReadResult::Contended);
             }
-            RequestResult::MultipleGroups => {
+            RequestResult::Reply(ShardReply::Split) => {
                 self.is_per_shard = true;
                 return self.read_again(by_owner);
             }

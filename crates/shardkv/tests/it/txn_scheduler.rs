@@ -192,7 +192,7 @@ fn retried_transaction_gets_more_time_even_if_requests_wait() {
     }
 }
 
-/// Otherwise a deadlock of the two would last until one of them seems abandoned.
+/// Without this rule, two such transactions could deadlock until one of them seems abandoned.
 #[test]
 fn lower_id_wins_between_equal_timestamps() {
     for (waiter, should_win) in [(2, true), (4, false)] {

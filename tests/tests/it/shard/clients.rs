@@ -220,7 +220,6 @@ impl ShardedStore {
             let (request, step) = self.clients[client].clerk.submit(request);
             let callback: Callback<Step> = Box::new(move |store, io, step| {
                 let result = match step {
-                    Step::Done(ShardReply::Split) => RequestResult::MultipleGroups,
                     Step::Done(reply) => RequestResult::Reply(reply),
                     Step::Refused(RefusalReason::TooLarge) => RequestResult::TooLarge,
                     _ => RequestResult::Timeout,
