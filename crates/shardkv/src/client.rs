@@ -437,11 +437,18 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// If the shardmaster cannot be reached.
+    /// If the shardmaster cannot be reached in time. A client without a map retries until its
+    /// [`timeout`](Self::timeout). One that has a cached map gives up after about a second.
     pub async fn latest_map(&self) -> Result<ShardMap, Error> {
         // No cached map is newer than this, so the shardmaster is always asked.
         let request = MasterRequest::FetchMap(ConfigNum(u64::MAX));
-        self.call_master(request, self.deadline()).await.map_err(Error::Unreachable)?;
+        let deadline = self.deadline();
+        while let Err(cause) = self.call_master(request, deadline).await {
+            let should_retry = self.map().is_none() && Instant::now() < deadline;
+            if !should_retry || self.shared.connections.master.is_misconfigured() {
+                return Err(Error::Unreachable(cause));
+            }
+        }
         self.map().map(Arc::unwrap_or_clone).ok_or(Error::Malformed)
     }
 
@@ -449,7 +456,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// If the shardmaster cannot be reached.
+    /// If the shardmaster cannot be reached in time.
     pub async fn serving_groups(&self) -> Result<Vec<Gid>, Error> {
         let ShardMap { groups, mut removed, .. } = self.latest_map().await?;
         if !removed.is_empty()

@@ -213,6 +213,9 @@ impl Client {
         // A leader would mistake the transfer time of a large transaction for a slow clock, and the
         // client would have to send all of it again.
         start.should_check &= bytes <= MAX_CLOCK_CHECKED_BYTES;
+        // Wait for the map before opening an id, which would stay open if this future were dropped.
+        // A caller that passes `id` already has the map.
+        let map = self.map().await?;
         loop {
             let txn_id = match id.take() {
                 Some(id) if !self.store.is_stale() => id,
@@ -223,7 +226,6 @@ impl Client {
                     self.store.open_txn().await?
                 }
             };
-            let map = self.map().await.inspect_err(|_| self.store.close_txn(txn_id))?;
             let coordinator = Coordinator::new(txn_id, start, body.clone(), &map, self.ack_at);
             let participants = coordinator.participants().to_vec();
             if participants.len() > MAX_PARTICIPANTS {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::{FutureExt, future::join_all};
 use paxosrsm::StateMachine;
 use shardkv::{
     ClientId, Gid, Query, QueryResult, clerk::ShardRequest, txn_scheduler::StuckTxn,
@@ -169,5 +169,29 @@ async fn client_that_started_before_first_group_uses_final_sharding() {
     cluster.join(1).await;
     cluster.join(2).await;
     client.txn(on_each_key(&["0a", "1a"], Op::Put(b("v")))).await.expect("a commit");
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn new_client_waits_for_shardmaster_until_its_timeout() {
+    let cluster = TestCluster::new(&[]).await;
+    let client = Client::new(cluster.connections(1), 1);
+    cluster.shutdown().await;
+    tokio::time::pause();
+    let started = Instant::now();
+    let result = client.get_many(vec![b("k")]).await;
+    assert!(matches!(result, Err(Error::Store(shardkv::Error::Unreachable(_)))), "{result:?}");
+    assert_eq!(started.elapsed().as_secs(), client.timeout.as_secs());
+}
+
+/// An id that stays open makes the shards keep all later outcomes of its client.
+#[tokio::test]
+async fn transaction_dropped_before_first_group_leaves_no_id_open() {
+    let cluster = TestCluster::new(&[]).await;
+    let client = Client::new(cluster.connections(1), 1);
+    let before = client.store().open_txn().await.expect("an id");
+    assert_eq!(client.txn(on_each_key(&["k"], Op::Delete)).now_or_never(), None);
+    let after = client.store().open_txn().await.expect("an id");
+    assert_eq!(after.seq.0, before.seq.0 + 1, "the dropped transaction took an id");
     cluster.shutdown().await;
 }
