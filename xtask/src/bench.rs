@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn flags_select_rows_and_only_whole_tables_are_written() -> Result<()> {
-        assert_eq!(plan("core --write --seconds 1")?.cases.len(), 33);
+        assert_eq!(plan("core --write --seconds 1")?.cases.len(), 37);
         assert_eq!(plan("txn --clients 8 --cross 5")?.cases.len(), 2);
         for flags in ["--writers 3", "--size", "--only x", "--rounds 0"] {
             assert!(plan(&format!("peers {flags}")).is_err(), "{flags}");

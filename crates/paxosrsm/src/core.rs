@@ -21,7 +21,7 @@ use paxos::core::Value;
 use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time, mutants};
 
 use crate::{
-    consensus::{Consensus, Index, RequestError},
+    consensus::{self, Consensus, Index, RequestError},
     message::{ClientReply, ClientRequest, NodeStatus, Output, ReplicaStatus, Reply, Request},
     scheduler::Scheduled,
     state_machine::{StateMachine, fingerprint},
@@ -205,20 +205,20 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let outputs = fx.nest(map, |fx| self.consensus.step(now, input, fx));
         for output in outputs {
             match output {
-                paxos::core::Output::Decided { slot, value, responders } => {
+                consensus::Output::Decided { slot, value, responders } => {
                     self.apply(slot, value, responders, fx)
                 }
-                paxos::core::Output::ReadReady { responder, query } => {
+                consensus::Output::ReadReady { responder, query } => {
                     self.on_read_ready(now, responder, query, fx)
                 }
-                paxos::core::Output::NeedSnapshot { from, upto } => {
+                consensus::Output::NeedSnapshot { from, upto } => {
                     self.on_need_snapshot(now, from, upto, fx)
                 }
-                paxos::core::Output::RoleChanged { ballot, reason, .. } => {
+                consensus::Output::RoleChanged { ballot, reason, .. } => {
                     fx.output_immediately(Output::RoleChanged { ballot, reason })
                 }
-                paxos::core::Output::VotesLost => fx.output_immediately(Output::VotesLost),
-                paxos::core::Output::Ignored(_) => {}
+                consensus::Output::VotesLost => fx.output_immediately(Output::VotesLost),
+                consensus::Output::Ignored(_) => {}
             }
         }
     }
@@ -227,7 +227,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         &mut self,
         now: Time,
         responder: Responder,
-        request: paxos::core::Request,
+        request: consensus::Request,
         fx: &mut Effects<Self>,
     ) {
         self.step_consensus(now, Input::Request { responder, request: request.into() }, fx);
@@ -288,9 +288,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             return self.run_query(responder, &request.bytes, fx);
         }
         let to_request = if request.is_command {
-            paxos::core::Request::Propose
+            consensus::Request::Propose
         } else {
-            paxos::core::Request::ReadIndex
+            consensus::Request::ReadIndex
         };
         let admitted = match self.consensus.leader() {
             Some(leader) if leader == self.config.me => {
@@ -576,16 +576,13 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                     self.request_consensus(
                         now,
                         responder,
-                        paxos::core::Request::Propose(command),
+                        consensus::Request::Propose(command),
                         fx,
                     );
                 }
-                Scheduled::Query(responder, query) => self.request_consensus(
-                    now,
-                    responder,
-                    paxos::core::Request::ReadIndex(query),
-                    fx,
-                ),
+                Scheduled::Query(responder, query) => {
+                    self.request_consensus(now, responder, consensus::Request::ReadIndex(query), fx)
+                }
                 Scheduled::AnswerNow(responder, query) => self.run_query(responder, &query, fx),
                 Scheduled::Reply(responder, result) => {
                     fx.reply_immediately(responder, ClientReply::local(result))

@@ -285,7 +285,10 @@ impl ReplicaGroup {
         self.paxos_checker.check_node(node, core.consensus(), view.durable(node))?;
         let deposed =
             self.checker.check(node, core, &self.snapshots, &self.paxos_checker, probes)?;
-        self.checker.assert_bounded_log(node, &self.params, &self.snapshots);
+        // A downloaded snapshot truncates the log only once it is decoded.
+        if core.machine().is_some() {
+            self.checker.assert_bounded_log(node, &self.params, &self.snapshots);
+        }
         Ok(deposed)
     }
 

@@ -9,7 +9,7 @@ use protocol::{Effects, Responder, Time, mutants};
 
 use super::{Application, ReplicaCore};
 use crate::{
-    consensus::{Consensus, Index, RequestError},
+    consensus::{self, Consensus, Index, RequestError},
     message::{ChunkRequest, Output, Request, SnapshotChunk, SnapshotReply},
     snapshot::{self, Job, JobResult},
 };
@@ -135,7 +135,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let keep = self.snapshots.intact();
         fx.output_immediately(Output::Job(Job::Save { upto, keep, payload }));
         if mutants::is_enabled("log-shortened-before-snapshot") {
-            fx.send(self.config.me, Request::Consensus(paxos::core::Request::Compact(upto).into()));
+            fx.send(self.config.me, Request::Consensus(consensus::Request::Compact(upto).into()));
         }
     }
 
@@ -212,7 +212,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         // snapshot and the log since then.
         let has_peers = self.consensus.has_peers();
         let upto = if has_peers { self.snapshots.durable } else { self.snapshots.previous };
-        self.request_consensus(now, responder, paxos::core::Request::Compact(upto), fx);
+        self.request_consensus(now, responder, consensus::Request::Compact(upto), fx);
     }
 
     /// Stops offering a corrupt or unreadable snapshot, and replaces it from the state in memory.
