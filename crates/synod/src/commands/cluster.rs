@@ -362,7 +362,6 @@ impl Admin {
         let group = self.store.group_at(gid, peers.0.clone());
         let timeout = self.master.timeout;
         let deadline = Instant::now() + timeout;
-        // Only the leader's status lists the other voters.
         let leader = loop {
             let nodes = status::replica_statuses(&group, PROBE_TIMEOUT).await;
             match status::check_quorum(&nodes) {
@@ -379,8 +378,7 @@ impl Admin {
                 }
             }
         };
-        let voters = leader.consensus.peers.iter().map(|peer| peer.0).chain([leader.me]);
-        let voters = BTreeSet::from_iter(voters);
+        let voters = BTreeSet::from_iter(leader.consensus.voters);
         if !voters.iter().eq(peers.0.keys()) {
             let voters = output::comma_separated(voters.iter().map(|node| node.0));
             return Err(CliError::new(
