@@ -260,8 +260,7 @@ impl Replica {
             self.persister.log_init(fx);
         }
         // A store is empty in view 1, so existing data means that the view service has forgotten
-        // its views.
-        // Other servers may have newer data, so an operator has to decide.
+        // its views. Other servers may have newer data, so an operator has to decide.
         let has_foreign_state = self.view.number == FIRST_VIEW && !self.state.is_unused();
         if !self.state.is_complete() || has_foreign_state {
             step_down(old_role, fx);
