@@ -114,7 +114,8 @@ pub(crate) struct BenchFlags {
     #[arg(long, env = "SYNOD_IN_MEMORY", value_parser = FalseyValueParser::new())]
     in_memory: bool,
     /// Start the replicas with --leader-lease.
-    #[arg(long, env = "SYNOD_LEADER_LEASE", value_parser = FalseyValueParser::new())]
+    // No environment variable: the setting of a running store's nodes would conflict with `--peers`.
+    #[arg(long)]
     leader_lease: bool,
     /// Run this many clients, each with one request in flight.
     #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 64)]
@@ -165,7 +166,8 @@ pub(crate) async fn run(
             "keys": flags.keys,
             "colocated": flags.colocated,
             "in_memory": flags.in_memory,
-            "leader_lease": flags.leader_lease,
+            // The setting of a running store is not known.
+            "leader_lease": flags.peers.is_none().then_some(flags.leader_lease),
             "cross": flags.cross,
             "commit": value_name(&flags.commit.unwrap_or(CommitProtocol::Votes)),
             "round_trip_ms": flags.round_trip.as_secs_f64() * 1e3,

@@ -51,6 +51,15 @@ fn single_key_workloads_run_on_existing_store() {
 }
 
 #[test]
+fn lease_setting_of_nodes_does_not_apply_to_bench() {
+    let (store, dir) = (TestCluster::kv(), tempdir());
+    let config = dir.path().join("shared.toml");
+    std::fs::write(&config, "leader-lease = true").expect("a writable directory");
+    let arguments = format!("put --keys 20 --config {} --peers {}", config.display(), store.peers);
+    assert_eq!(bench(&arguments, 1)["leader_lease"], Value::Null);
+}
+
+#[test]
 fn primary_backup_and_lock_workloads_run() {
     for (arguments, kind) in [
         ("put --store pb", "put"),

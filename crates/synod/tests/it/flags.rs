@@ -40,8 +40,9 @@ fn every_flag_has_matching_environment_variable() {
             // `bench` writes keys, so it must not pick up a real store from `SYNOD_PEERS`.
             // `SYNOD_GROUPS` lists group ids, while `bench --groups` is a count.
             // `bench --shards` requires `--groups`, so it has no variable either.
-            let is_bench_exception =
-                path.ends_with("bench") && ["peers", "groups", "shards"].contains(&long);
+            // `SYNOD_LEADER_LEASE` may be exported for the nodes that `bench --peers` measures.
+            let is_bench_exception = path.ends_with("bench")
+                && ["peers", "groups", "shards", "leader-lease"].contains(&long);
             // An exported variable must not change which keys or files a command affects.
             // `SYNOD_WAIT` is the time to wait for a lock, and nothing else.
             let is_command_line_only = match long {
