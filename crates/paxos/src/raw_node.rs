@@ -354,7 +354,7 @@ impl<C> RawNode<C> {
         if self.founding.is_some() {
             return;
         }
-        self.expire_calls(now, turn_start);
+        self.tick_calls(now, turn_start);
         loop {
             self.submit_requests(now);
             self.submit_compaction();

@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use protocol::mutants;
 
-use crate::core::Request;
+use crate::{
+    Config,
+    core::{Accept, Request},
+};
 
 /// The timeout of a small message that does not wait for a disk.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,6 +38,15 @@ pub(crate) fn with_backoff(timeout: Duration, failures: u32) -> Duration {
         return timeout;
     }
     timeout * (1 << failures.min(MAX_DOUBLINGS))
+}
+
+impl Accept {
+    /// Returns the interval at which to resend this proposal over a transport that may lose it
+    /// silently. The first copy leaves before the leader would report itself unhealthy.
+    pub(crate) fn resend_interval(&self, config: &Config) -> Duration {
+        (config.stall_timeout / 2).max(config.heartbeat_interval)
+            + transfer_time(self.in_flight_kib)
+    }
 }
 
 impl Request {

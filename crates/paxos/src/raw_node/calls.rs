@@ -2,6 +2,10 @@
 //!
 //! The core gets exactly one result for each call: the first reply, or a failure after the call's
 //! timeout. It numbers its calls from 1 after each start, so messages also name the incarnation.
+//!
+//! The timeout of an `Accept` is too long to repair a loss: if the majority depends on that vote,
+//! the leader is replaced first. An undecided `Accept` is therefore resent within its call. Unlike
+//! a shorter timeout, this lets a slow reply to the first copy still count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +13,8 @@ use protocol::{CallId, NodeId, Time, mutants};
 
 use super::RawNode;
 use crate::{
-    core::{Reply, Request},
+    Fate,
+    core::{Accept, Reply, Request},
     message::{Body, UniqueId},
 };
 
@@ -20,15 +25,29 @@ const MAX_INCOMING_CALLS: usize = 16_384;
 /// The unanswered calls in both directions.
 #[derive(Default)]
 pub(super) struct Calls {
-    /// The recipient and the deadline of each of this node's calls.
-    outgoing: BTreeMap<CallId, (NodeId, Time)>,
+    outgoing: BTreeMap<CallId, Outgoing>,
     /// An index of `outgoing`.
     deadlines: BTreeSet<(Time, CallId)>,
     /// The caller and its id for the call, by the request id that the core knows.
     incoming: BTreeMap<u64, (NodeId, UniqueId)>,
 }
 
+/// One of this node's calls.
+struct Outgoing {
+    to: NodeId,
+    /// The time of the next resend, or else `fails_at`.
+    deadline: Time,
+    fails_at: Time,
+    /// The request, if it may have to be resent.
+    accept: Option<Accept>,
+}
+
 impl Calls {
+    fn insert(&mut self, call: CallId, outgoing: Outgoing) {
+        self.deadlines.insert((outgoing.deadline, call));
+        self.outgoing.insert(call, outgoing);
+    }
+
     #[inline]
     pub(super) fn deadline(&self) -> Option<Time> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
@@ -37,9 +56,16 @@ impl Calls {
 
 impl<C> RawNode<C> {
     pub(super) fn call(&mut self, now: Time, to: NodeId, call: CallId, request: Request) {
-        let deadline = now.plus(request.timeout());
-        self.calls.outgoing.insert(call, (to, deadline));
-        self.calls.deadlines.insert((deadline, call));
+        self.send_call(now, to, call, now.plus(request.timeout()), request);
+    }
+
+    fn send_call(&mut self, now: Time, to: NodeId, call: CallId, fails_at: Time, request: Request) {
+        let mut outgoing = Outgoing { to, deadline: fails_at, fails_at, accept: None };
+        if let Request::Accept(accept) = &request {
+            outgoing.deadline = fails_at.min(now.plus(accept.resend_interval(self.config())));
+            outgoing.accept = Some(accept.clone());
+        }
+        self.calls.insert(call, outgoing);
         let id = UniqueId { incarnation: self.log.incarnation, seq: call.0 };
         self.send(to, Body::Request(id, request));
     }
@@ -47,7 +73,7 @@ impl<C> RawNode<C> {
     pub(super) fn on_peer_reply(&mut self, now: Time, from: NodeId, id: UniqueId, reply: Reply) {
         let call = CallId(id.seq);
         if (id.incarnation == self.log.incarnation || mutants::is_enabled("reply-outlives-restart"))
-            && let Some(&(to, deadline)) = self.calls.outgoing.get(&call)
+            && let Some(&Outgoing { to, deadline, .. }) = self.calls.outgoing.get(&call)
             && to == from
         {
             self.calls.outgoing.remove(&call);
@@ -56,12 +82,23 @@ impl<C> RawNode<C> {
         }
     }
 
-    pub(super) fn expire_calls(&mut self, now: Time, turn_start: Time) {
+    pub(super) fn tick_calls(&mut self, now: Time, turn_start: Time) {
         while self.calls.deadline().is_some_and(|deadline| deadline <= turn_start)
             && let Some((_, call)) = self.calls.deadlines.pop_first()
-            && let Some((to, _)) = self.calls.outgoing.remove(&call)
+            && let Some(Outgoing { to, fails_at, accept, .. }) = self.calls.outgoing.remove(&call)
         {
-            self.paxos.on_call_failed(now, to, call);
+            if fails_at <= turn_start {
+                self.paxos.on_call_failed(now, to, call);
+            } else if let Some(accept) = accept
+                && self.core().role().ballot() == Some(accept.ballot)
+                && self.core().fate(accept.slot) == Fate::Pending
+                && !mutants::is_enabled("lost-accept-waits-for-timeout")
+            {
+                self.send_call(now, to, call, fails_at, accept.into());
+            } else {
+                self.calls
+                    .insert(call, Outgoing { to, deadline: fails_at, fails_at, accept: None });
+            }
         }
     }
 

@@ -80,7 +80,7 @@ pub(super) async fn start(
 
 /// Sends one message. After a peer's restart, the first call fails and only reopens the connection.
 /// Messages that are not urgent are retried here, because the node would repeat them only after
-/// seconds.
+/// half a second or more.
 async fn send(peers: PerClassTransport<Message, ()>, message: Message) {
     let retries = Retries::new(CONNECT_WAIT);
     while let Err(CallError::NotConnected(_)) = peers.call(message.to(), message.clone()).await {

@@ -25,6 +25,7 @@ mod testing;
 sim::mutants! {
     "node::identity::crash_before_the_first_write_does_not_block_the_group"
         => [uses_unsaved_identity],
+    "node::messages::lost_accept_or_vote_causes_no_election" => [lost_accept_waits_for_timeout],
     "node::messages::reply_from_before_a_restart_matches_no_call" => [reply_outlives_restart],
     "node::requests::restart_continues_in_the_middle_of_a_batch" => [repeats_a_whole_batch],
     "node::snapshots::nothing_is_committed_while_a_snapshot_is_installed"

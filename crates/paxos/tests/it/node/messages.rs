@@ -77,6 +77,38 @@ fn lost_call_is_repeated_without_a_report() {
 }
 
 #[test]
+fn lost_accept_or_vote_causes_no_election() {
+    for is_vote_lost in [false, true] {
+        let (mut group, [leader, follower, down]) = Group::elect(|_| {});
+        let ballot = group.node(leader).status().consensus.ballot;
+        let recipients = [id(down), id(if is_vote_lost { leader } else { follower })];
+        group.hold = Box::new(move |message| recipients.contains(&message.to()));
+        group.node(leader).propose("a", 7);
+        group.run(0);
+        assert_eq!(group.members[leader].committed(), []);
+        group.isolate(down);
+        group.run(3000);
+        assert_eq!(group.members[leader].failed(), []);
+        assert_eq!(group.members[leader].commands(), ["a"]);
+        assert_eq!(group.node(leader).status().consensus.ballot, ballot);
+    }
+}
+
+#[test]
+fn accept_is_resent_only_while_undecided_and_its_first_copy_still_counts() {
+    let (mut group, [leader, ..]) = Group::elect(|_| {});
+    group.hold = Box::new(move |message| message.from() == id(leader) && !message.is_urgent());
+    group.node(leader).propose("a", 7);
+    group.run(600);
+    let accepts = mem::take(&mut group.held);
+    assert_eq!(accepts.len(), 4, "two for each follower");
+    group.deliver(accepts.into_iter().take(1));
+    group.run(3000);
+    assert_eq!(group.members[leader].commands(), ["a"]);
+    assert!(!format!("{:?}", group.held).contains("Accept"));
+}
+
+#[test]
 fn same_seeds_give_the_same_messages() {
     let run = |configure| format!("{:?}", Group::new(configure).members[0].turn(paxos::Time::ZERO));
     assert_eq!(run(|_| {}), run(|_| {}));
