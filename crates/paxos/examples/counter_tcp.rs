@@ -14,6 +14,7 @@
 
 use std::{
     collections::BTreeMap,
+    fs::{self, File},
     io::{self, BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     path::Path,
@@ -50,7 +51,11 @@ fn serve(addrs: &[SocketAddr], id: NodeId, dir: &Path) -> Result<(), Error> {
     let mut config = Config::new(id, addrs.keys().copied());
     // Far below the defaults, so that a few dozen additions show a snapshot.
     (config.compact_after, config.trailing_slots) = (512, 4);
-    std::fs::create_dir_all(dir)?;
+    if !dir.exists() {
+        fs::create_dir(dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
+    }
+    // A power loss can remove a new directory, and the votes in it, until its parent is synced.
+    File::open(dir.join(".."))?.sync_all()?;
     let storage = FileStorage::open(dir.join("log"))?;
     let mut snapshots = SnapshotFile::open(dir.join("snapshot"))?;
     let (mut applied, mut total) = restore(&snapshots)?;
