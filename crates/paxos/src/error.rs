@@ -23,9 +23,12 @@ pub enum Error {
     )]
     WrongStorage,
     /// `applied` lies before the start of the log, so the commands in between are gone.
+    ///
+    /// Keep the storage, and open the node with a newer state. If its own is lost, save a copy of a
+    /// peer's current state and pass that state's index. The node does not fetch one by itself.
     #[error(
         "the program's state ends before the log begins: restore the state for which `compact` or \
-         `snapshot_installed` was last called"
+         `snapshot_installed` was last called, or copy a peer's current state"
     )]
     StateTooOld,
     /// This node id has been used with records that the storage no longer holds. The node may have

@@ -8,8 +8,8 @@ use crate::{Message, RequestError, Status};
 
 /// Something that the program must do or may want to know.
 ///
-/// Handle events in the order in which they come. No event is repeated, so a program that cannot
-/// handle one must drop the node and open it again.
+/// Handle events in the order in which they come. A [`Send`](Self::Send) may be dropped. Any other
+/// event comes only once, so a program that cannot handle it must drop the node and open it again.
 ///
 /// `C` is the program's means to answer a client, such as the sender of a channel. Each `client`
 /// passed to `propose` or `read` comes back in exactly one event, unless the node fails or is
@@ -17,7 +17,7 @@ use crate::{Message, RequestError, Status};
 #[derive(Debug)]
 pub enum Event<C> {
     /// Send this message to node [`Message::to`]. Do not wait for that node, and do not report a
-    /// failure: lost messages are repeated.
+    /// failure: the node notices a missing reply and sends again.
     Send(Message),
     /// Apply this command to the state. Every node gets the same commands in the same order.
     Committed {
@@ -51,6 +51,9 @@ pub enum Event<C> {
     /// The log has grown by [`compact_after`](crate::Config::compact_after) bytes. Save the state
     /// durably, then call [`compact`](crate::Node::compact). Until then the log keeps growing, in
     /// the storage and in memory.
+    ///
+    /// The log that `open` loads counts as growth. The event can come right after a restart or an
+    /// installed snapshot, when the state is already saved. Saving it again is harmless.
     CompactionDue,
     /// A peer needs commands that this node has compacted. Call
     /// [`send_snapshot`](crate::Node::send_snapshot). The peer waits for up to ten minutes, then

@@ -30,9 +30,12 @@ const MIN_FREED_BYTES: u64 = 64 << 10;
 
 /// A [`Storage`] that appends records to one file, with one sync for each write.
 ///
-/// After a crash, it drops an unfinished write. It refuses to load if a finished write is corrupt
-/// or missing. The exception is the last write before a power loss, whose corruption looks like an
-/// unfinished write. The disk must write each sector completely or not at all.
+/// A crash or power loss alone never loses an acknowledged vote: `load` drops only an unfinished
+/// write, whose votes were not sent. The disk must write each sector completely or not at all.
+///
+/// If the disk damages a finished write, `load` fails. One double fault goes unnoticed: the power
+/// fails, and the disk also damages the last finished write. That write then looks unfinished, and
+/// its votes are lost.
 ///
 /// Once half of the file is no longer needed, a write copies the rest to a new file while the node
 /// waits. `WalStorage` (feature `net`) has no such pause.
@@ -51,6 +54,7 @@ pub struct FileStorage {
 impl FileStorage {
     /// Opens or creates the file `path` in an existing directory. The storage also creates
     /// `<path>.lock` and `<path>.new`. Do not create `path` yourself: `load` refuses an empty file.
+    /// If the directory is new, sync its parent first, so that it survives a power loss.
     ///
     /// # Errors
     ///

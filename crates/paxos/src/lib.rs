@@ -75,7 +75,11 @@
 //!
 //! Run an example with `cargo run -p paxos --example counter`. This crate is the only dependency
 //! that you need, by path or by git. Both features are on by default; without `net`, neither tokio
-//! nor tarpc is built.
+//! nor tarpc is built. For the simulator without tokio:
+//!
+//! ```toml
+//! paxos = { path = "../synod/crates/paxos", default-features = false, features = ["testing"] }
+//! ```
 //!
 //! # Commands and reads
 //!
@@ -90,7 +94,8 @@
 //!
 //! **Which node takes requests?** Only the leader, also for reads. A follower fails them with
 //! [`RequestError::NotLeader`], which names the leader. While no leader is known, requests wait for
-//! up to [`Config::request_timeout`].
+//! up to [`Config::request_timeout`], then fail with `NotLeader(None)`. If a new group finds no
+//! leader, [`status().waiting_for`](NodeStatus::waiting_for) lists the members that it still needs.
 //!
 //! **How do I read?** Call [`Node::read`], and answer from your state at [`Event::ReadReady`]. That
 //! event follows every command that the read must see. Reading your state at any other time may
@@ -118,7 +123,10 @@
 //! **What is `applied`?** This argument of [`Node::open`] is the `index` of the last command in the
 //! state that you start with, or 0 for an empty state. Save it atomically with that state.
 //! `compact(index)` lets the node discard the commands up to `index`, so from then on `applied`
-//! must be at least `index`.
+//! must be at least `index`. If that state is lost, see [`Error::StateTooOld`].
+//!
+//! **Why did `compact` discard nothing?** It keeps [`Config::trailing_slots`] batches, 1,024 by
+//! default, for peers that lag a little. Set that option to 0 to see a snapshot in a small test.
 //!
 //! The log grows in memory and on disk until you compact it. A peer that has missed discarded
 //! commands then needs your state as a *snapshot*. [`SnapshotFile`] does the file work:

@@ -114,12 +114,15 @@ impl<S: Storage, C> Node<S, C> {
     }
 
     /// Asks this leader to hand over to the member `to`, for example before it shuts down.
-    /// [`Event::LeaderChanged`] reports the new leader.
     ///
     /// The leader finishes the commands that it has sent. Later ones fail with `NotLeader`. If `to`
     /// is down or does not catch up within two election timeouts, the leader carries on. The call
     /// has no effect on a follower, or if `to` is no member. A new leader of lower
     /// [`Config::priority`] hands the leadership back.
+    ///
+    /// [`Event::LeaderChanged`] normally reports `None` first, then `to`. No event reports a failure:
+    /// if [`leader`](Self::leader) is not `to` after five election timeouts, repeat the call on the
+    /// current leader or choose another member.
     pub fn transfer_leadership(&mut self, to: NodeId) {
         self.raw.transfer_leadership(to);
     }
@@ -162,6 +165,9 @@ impl<S: Storage, C> Node<S, C> {
 
     /// Promises that the program's state up to `index` survives a crash, so the log may drop those
     /// commands. Until this call the state need not be durable, because the log repeats it.
+    ///
+    /// The log keeps the batch of `index` and up to [`Config::trailing_slots`] earlier ones (1,024 by
+    /// default), so a short log does not shrink. Set that option to 0 to test snapshots.
     ///
     /// A program that compacts must handle [`Event::SnapshotRequested`] and
     /// [`Event::SnapshotChunk`], and must not open the node with a lower `applied` again.

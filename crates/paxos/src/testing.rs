@@ -34,6 +34,13 @@
 //! A failure names its seed. Passing only that seed repeats the same events; a state machine that
 //! is not deterministic may then fail at another command.
 //!
+//! # Testing client sequence numbers
+//!
+//! `command` has no state and sees no replies, so it cannot count. Let it draw the client id and the
+//! sequence number from small ranges, such as 50 and 10: `apply` then gets repeated and outdated
+//! requests, and also gaps. Let the state list the pairs that it has executed, and assert in `check`
+//! that none occurs twice.
+//!
 //! # Limits
 //!
 //! States are saved and transferred with `clone`, so your encoding of snapshots is not tested.

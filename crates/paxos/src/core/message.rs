@@ -129,8 +129,11 @@ impl Immediate for LocalReply {
 /// The reason a local request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RequestError {
-    /// Not applied: this node is not the leader. Contains a leader hint, if there is one.
-    #[error("not applied: this node is not the leader; retry at the leader")]
+    /// Not applied: this node is not the leader. Contains the leader, if it knows one.
+    ///
+    /// If `None` persists, the node reaches no majority, or the first start of its group still waits
+    /// for the members in [`status().waiting_for`](crate::NodeStatus::waiting_for).
+    #[error("not applied: {}", describe_leader(*.0))]
     NotLeader(Option<NodeId>),
     /// Not applied: the request queue is full.
     #[error("not applied: too many requests are pending; retry later")]
@@ -145,12 +148,22 @@ pub enum RequestError {
     /// Not applied: the request cannot be decoded, or does not fit the mode of this group.
     #[error("not applied: the request is not valid for this group")]
     Malformed,
-    /// Not applied: the given node has no space to store the command. Paxos never reports this.
+    /// Not applied: the given node has no space to store the command.
+    ///
+    /// Only services that share this type, such as `paxosrsm`, report this. A [`Node`](crate::Node)
+    /// whose disk is full stops with [`Error::Storage`](crate::Error::Storage).
     #[error("not applied: {0} is out of space")]
     NoSpace(NodeId),
 }
 impl Immediate for RequestError {
     const SAFE_BECAUSE: &'static str = "an error makes no claim about durable state";
+}
+
+fn describe_leader(leader: Option<NodeId>) -> String {
+    match leader {
+        Some(leader) => format!("this node is not the leader; retry at {leader}"),
+        None => "no leader is known; retry, and check that the other nodes are up".to_owned(),
+    }
 }
 
 /// The state of an instance on one node, in `Explicit` mode.
