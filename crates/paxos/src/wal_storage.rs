@@ -36,7 +36,7 @@ impl WalStorage {
     ///
     /// If the directory is in use, corrupt, or owned by another node.
     pub fn open(dir: impl AsRef<Path>, id: NodeId) -> io::Result<Self> {
-        let (dir, config) = (&std::path::absolute(dir)?, wal::Config::default());
+        let (dir, config) = (dir.as_ref(), wal::Config::default());
         let opened = match wal::Storage::open(dir, id, config) {
             // If the node has lost its disk, its peers refuse the new one.
             Err(OpenError::Empty { .. }) => wal::Storage::init(dir, id, &config)

@@ -129,7 +129,10 @@ pub fn write_atomically(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result
 /// A directory in the file system, locked against other processes until this value is dropped.
 #[derive(Debug)]
 pub struct RealDisk {
+    /// Absolute, because the program may change its working directory.
     dir: PathBuf,
+    /// The path as the caller gave it, for messages.
+    location: String,
     // `None` if read-only. The operating system releases the lock if the process dies.
     lock: Option<File>,
 }
@@ -145,6 +148,7 @@ impl RealDisk {
         if !dir.is_dir() {
             return Err(OpenError::Empty { dir: format!("directory {location}") });
         }
+        let dir = std::path::absolute(dir).map_err(OpenError::io(&location, "resolve the path"))?;
         let lock = OpenOptions::new()
             .create(true)
             .truncate(false)
@@ -152,7 +156,7 @@ impl RealDisk {
             .open(dir.join(LOCK_FILE))
             .map_err(OpenError::io(&location, "open the lock file"))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self { dir: dir.to_owned(), lock: Some(lock) }),
+            Ok(()) => Ok(Self { dir, location, lock: Some(lock) }),
             Err(TryLockError::WouldBlock) => {
                 Err(OpenError::Locked { dir: format!("directory {location}") })
             }
@@ -176,7 +180,10 @@ impl RealDisk {
     /// Opens `dir` without locking it. All writes fail.
     #[must_use]
     pub fn read_only(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), lock: None }
+        let location = dir.display().to_string();
+        // If the path is unusable, the first read reports it.
+        let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+        Self { dir, location, lock: None }
     }
 
     fn check_writable(&self) -> io::Result<()> {
@@ -231,7 +238,7 @@ impl Drop for RealDisk {
 
 impl Disk for RealDisk {
     fn location(&self) -> String {
-        format!("directory {}", self.dir.display())
+        format!("directory {}", self.location)
     }
 
     fn list(&self) -> io::Result<Vec<String>> {

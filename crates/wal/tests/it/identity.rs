@@ -165,3 +165,18 @@ fn roster_of_another_disk_or_with_any_damaged_byte_is_rejected() {
     }
     assert!(open_with(&intact).is_none());
 }
+
+#[test]
+fn files_stay_in_place_when_the_working_directory_changes() {
+    sim::runner::in_own_process(|| {
+        let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let relative = std::path::Path::new(".");
+        std::env::set_current_dir(&dir).unwrap();
+        let (disk, reader) = (RealDisk::open(relative).unwrap(), RealDisk::read_only(relative));
+        std::env::set_current_dir(&other).unwrap();
+        wal::disk::write_atomically(&disk, "file", b"vote").unwrap();
+        assert_eq!(fs::read(dir.path().join("file")).unwrap(), b"vote");
+        assert_eq!(reader.list().unwrap(), ["file"]);
+        assert_eq!(disk.location(), "directory .");
+    });
+}
