@@ -354,8 +354,16 @@ impl SnapshotStore {
     }
 
     /// Reads a snapshot file, and returns the result of `decode` if the file is intact.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if it is missing or is removed during the read, `InvalidData` if it is corrupt,
+    /// or a disk error.
     pub fn read<T>(&self, snapshot: &SnapshotId, decode: ReadPayload<T>) -> io::Result<T> {
-        self.read_file(&snapshot.file_name(), snapshot, decode)
+        let name = snapshot.file_name();
+        // `retain` renames a file and then shrinks it, which looks like corruption to a reader.
+        self.read_file(&name, snapshot, decode)
+            .map_err(|error| self.disk.open(&name, false).err().unwrap_or(error))
     }
 
     fn read_file<T>(&self, name: &str, id: &SnapshotId, decode: ReadPayload<T>) -> io::Result<T> {

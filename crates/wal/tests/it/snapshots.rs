@@ -175,3 +175,16 @@ fn old_snapshot_is_freed_in_steps_unless_it_has_another_link() {
     assert_eq!(disk.list().unwrap(), ["backup"]);
     assert_eq!(files.map(|file| file.metadata().unwrap().len() >> 20), [8, 20]);
 }
+
+#[test]
+fn snapshot_that_is_removed_during_a_read_is_missing_not_corrupt() {
+    // A decoder cannot capture variables.
+    static STORE: std::sync::OnceLock<SnapshotStore> = std::sync::OnceLock::new();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Arc::new(wal::RealDisk::open(dir.path()).unwrap());
+    let store = STORE.get_or_init(|| SnapshotStore::new(disk));
+    let id = SnapshotId { stream: STREAM, index: 1 };
+    store.save(&id, Box::new(|output| output.write_all(&vec![0; 9 << 20]))).unwrap();
+    let result = store.read(&id, |_, _| STORE.wait().retain(STREAM, &|_| false).unwrap());
+    assert_eq!(result.unwrap_err().kind(), io::ErrorKind::NotFound);
+}
