@@ -103,7 +103,8 @@ impl Report {
         self.counts.checked_reads == 0
     }
 
-    /// Returns whether the history is linearizable and the check was not vacuous.
+    /// Returns whether all checked keys are linearizable and the check was not vacuous. This says
+    /// nothing about transactions or [skipped keys](Counts::skipped_keys).
     #[must_use]
     pub fn passed(&self) -> bool {
         self.verdict == Verdict::Ok && !self.is_vacuous()

@@ -97,6 +97,7 @@ fn describe_verdict(history: &History, report: &Report) -> (&'static str, String
             }
             (Verdict::Unknown(_), _) => return ("unknown", report.verdict.to_string(), None),
             (_, TxnVerdict::Incomplete(_)) => ("unknown", "some transactions are unchecked", None),
+            _ if report.counts.skipped_keys > 0 => ("unknown", "some keys are unchecked", None),
             (_, TxnVerdict::Ok(0)) if report.is_vacuous() => ("unknown", "nothing to check", None),
             (_, TxnVerdict::Ok(0)) => ("ok", "linearizable", None),
             (_, TxnVerdict::Ok(_)) => ("ok", "strictly serializable", None),

@@ -78,3 +78,14 @@ fn marks_round_trip_through_history_file() {
     assert_eq!(short.marks[0].kind, MarkKind::Note);
     assert!(read(&br#"{"mark":"killed"}"#[..]).is_err(), "a mark needs its time");
 }
+
+#[test]
+fn page_shows_no_pass_if_keys_were_skipped() {
+    // The get misses the append, but neither checker sees both operations.
+    let lines = r#"
+        {"id":1,"client":1,"call":0,"return":1,"op":"txn","ops":[["append","k",1]],"outcome":"ok"}
+        {"id":2,"client":1,"call":2,"return":3,"op":"get","key":"k","result":null,"outcome":"ok"}"#;
+    let history = read(lines.as_bytes()).unwrap();
+    let page = timeline(&history, &check(&history.operations, CHECK_TIMEOUT));
+    assert_eq!(embedded_data(&page)["verdict"]["kind"], "unknown");
+}
