@@ -57,8 +57,8 @@
 //! # Limits
 //!
 //! The state must fit in memory, and snapshots are not incremental. Group membership is fixed. Only
-//! the leader evaluates queries. A session has one request in flight; a client that needs more
-//! opens more sessions.
+//! the leader evaluates linearizable queries. A session has one request in flight; a client that
+//! needs more opens more sessions.
 //!
 //! # Where to start reading
 //!
