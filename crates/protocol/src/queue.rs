@@ -61,7 +61,7 @@ impl<T> Queue<T> {
     #[cold]
     fn grow(&mut self) {
         self.cells.resize_with(MIN_CELLS.max(2 * self.len), || None);
-        // Move the items that had wrapped around to behind the others.
+        // The items before `head` are the newest. Move them into the new cells.
         (0..self.head).for_each(|index| self.cells.swap(index, self.len + index));
     }
 }

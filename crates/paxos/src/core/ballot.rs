@@ -62,7 +62,7 @@ pub enum Value {
     Noop,
     /// Application data: the value of a `Start` request, or a [batch](crate::core::batch) of commands.
     Data(Arc<Bytes>),
-    /// A single command. It needs no batch, which saves a copy.
+    /// A single command. It is not copied into a batch, so the log keeps the caller's whole buffer.
     Command(Arc<Bytes>),
 }
 
@@ -72,7 +72,7 @@ impl Value {
         Self::Data(Arc::new(bytes.into()))
     }
 
-    /// Returns the bytes, of which a no-op has none.
+    /// Returns the bytes. A no-op has none.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         match self {

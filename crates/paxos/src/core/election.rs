@@ -255,7 +255,7 @@ impl Paxos {
     #[cold]
     fn follow_new(&mut self, now: Time, ballot: Ballot, fx: &mut Fx) {
         if ballot.node == self.config.me {
-            return; // A delayed message from this node's own earlier leadership.
+            return; // This node has stepped down from that ballot.
         }
         if self.election.following.is_some_and(|followed| followed > ballot) {
             return;

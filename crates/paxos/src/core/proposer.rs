@@ -190,6 +190,7 @@ pub struct Leader {
 /// A proposal of this ballot and the votes for it, or a value that a promise reported as chosen.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Tally {
+    /// Replaced by a no-op when [`Leader::count_vote`] completes the quorum.
     pub(crate) value: Value,
     pub(crate) votes: Votes,
     pub(crate) is_chosen: bool,

@@ -27,8 +27,8 @@ use crate::{
 const MAX_UNSYNCED_BYTES: usize = 16 << 20;
 /// The estimated memory of an unsynced vote in bytes, besides its value.
 const UNSYNCED_VOTE_OVERHEAD: usize = 1024;
-/// The size from which a peer waits for a value in transit. A smaller value is cheap to fetch, and
-/// its `Accept` is more likely lost than slow.
+/// The size from which heartbeats do not announce a value that is still in transit. A smaller value
+/// is cheap to fetch, and its `Accept` is more likely lost than slow.
 const LARGE_VALUE_BYTES: usize = 16 << 10;
 
 /// A client that waits for its command to be committed.

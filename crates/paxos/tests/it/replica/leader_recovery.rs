@@ -56,3 +56,19 @@ fn p2c_vote_far_ahead_of_candidate_is_recovered() {
     let proposals = node.proposals();
     assert_eq!(proposals, [(Slot(far_slot - 1), Value::Noop), (Slot(far_slot), value("chosen"))]);
 }
+
+/// A newer leader had its value chosen in slot 0, and this node has learned of it.
+#[test]
+fn proposal_that_the_own_acceptor_refuses_fails_its_client() {
+    let mut node = Harness::new(Mode::Append);
+    node.call(Some(N2), heartbeat(ballot(1, N2), 1));
+    node.run_millis(10);
+    node.become_leader(Vec::new());
+    node.reply(N2, is_fetch, page(0..1));
+    assert_eq!(node.decided(), [0]);
+
+    let client = node.append(1);
+    assert_eq!(node.reply_to(client), Some(error(RequestError::OutcomeUnknown)));
+    assert_eq!(node.core().acceptor().chosen(Slot(0)), Some(&value("v")));
+    assert_eq!(node.core().status().undecided, 0);
+}

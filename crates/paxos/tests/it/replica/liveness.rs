@@ -79,7 +79,6 @@ fn forward_is_answered_when_slot_is_forgotten() {
     assert_eq!(node.core().status().undecided, 0, "truncated slots are no longer undecided");
 }
 
-/// The leader's `Accept` to itself can arrive after it has stepped down.
 #[test]
 fn deposed_leader_does_not_follow_itself() {
     let mut node = Harness::new(Mode::Append);
