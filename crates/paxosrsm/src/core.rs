@@ -39,6 +39,9 @@ const MAX_FORWARDED_BYTES: usize = 64 << 20;
 /// indexes to compare, although replicas under load are rarely at the same index.
 const HASH_INTERVAL_SLOTS: u64 = 256;
 const MAX_RECENT_HASHES: usize = 32;
+/// A shorter command counts as this many bytes toward the next snapshot, because even an empty
+/// command makes the log grow.
+const MIN_COMMAND_BYTES: usize = 8;
 
 /// The options of a replica.
 #[derive(Clone, Debug)]
@@ -251,6 +254,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let (batch, commands) = (value.as_bytes(), value.commands().unwrap_or_default());
         self.applied_hash = fingerprint(self.applied_hash, batch);
         self.applied_commands += commands.len() as u64;
+        let bytes = batch.len().max(commands.len() * MIN_COMMAND_BYTES);
         let mut responders = responders.into_iter();
         for command in commands {
             let (responder, hash) = (responders.next().flatten(), &mut self.applied_hash);
@@ -264,7 +268,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             self.recent_hashes.truncate(MAX_RECENT_HASHES);
         }
         self.cancel_obsolete_download(fx);
-        self.maybe_snapshot(batch.len() as u64, fx);
+        self.maybe_snapshot(bytes as u64, fx);
     }
 
     /// Handles a command or query. A follower forwards it to the leader, unless it comes from a

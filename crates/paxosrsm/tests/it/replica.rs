@@ -92,6 +92,13 @@ fn corrupted_or_truncated_snapshot_is_rejected() {
 }
 
 #[test]
+fn empty_commands_lead_to_a_snapshot() {
+    let mut node = start(CommandRecorder::default(), 80);
+    (0..10).for_each(|_| submit(&mut node, ""));
+    assert!(take_pending_snapshot(&mut node).is_some());
+}
+
+#[test]
 fn failed_snapshot_is_retried_soon() {
     let mut node = start(CommandRecorder::default(), 8000);
     let commands_until_snapshot = |node: &mut Node| {
