@@ -245,7 +245,8 @@ impl Disk for RealDisk {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
-            if !entry.file_type()?.is_file() {
+            // Symbolic links are listed: a log without its newest segment would appear intact.
+            if entry.file_type()?.is_dir() {
                 continue;
             }
             // This crate creates only UTF-8 names, so other files are ignored.

@@ -180,3 +180,21 @@ fn files_stay_in_place_when_the_working_directory_changes() {
         assert_eq!(disk.location(), "directory .");
     });
 }
+
+#[test]
+fn segment_behind_a_symbolic_link_is_not_ignored() {
+    use protocol::Log;
+
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (wal, mut log) = super::log_with_record(dir.path(), b"old");
+    wal.rotate();
+    log.append(b"new");
+    log.submit();
+    drop((log, wal));
+    let mut newest = String::new();
+    wal::inspect_dir(dir.path(), &mut |entry| entry.file.clone_into(&mut newest)).unwrap();
+    let (link, target) = (dir.path().join(&newest), other.path().join(&newest));
+    fs::rename(&link, &target).unwrap();
+    std::os::unix::fs::symlink(&target, &link).unwrap();
+    assert_eq!(open_dir(dir.path(), Config::small()).1[0].records, [b"old", b"new"]);
+}
