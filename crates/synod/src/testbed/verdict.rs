@@ -9,7 +9,7 @@ use super::{
     Recorder, RecordingClient, Testbed, Workload, check_failed,
     cluster::{self, TIMEOUT},
     measure::Latencies,
-    workload::{SHARED_KEYS, private_key, shared_key},
+    workload::{PRIVATE_PREFIX, SHARED_KEYS, private_key, shared_key},
 };
 use crate::{
     error::{CliError, Exit},
@@ -64,10 +64,18 @@ async fn check_durable(
     for key in (0..SHARED_KEYS).map(shared_key) {
         read(&key).await?;
     }
-    for key in (0..clients).map(private_key) {
+    let mut appends_by_key: BTreeMap<_, _> =
+        (0..clients).map(|client| (private_key(client, 0), Vec::new())).collect();
+    for (index, operation) in recorder.operations().iter().enumerate() {
+        if let Some(key) = operation.key().filter(|key| key.starts_with(PRIVATE_PREFIX.as_bytes()))
+        {
+            appends_by_key.entry(key.to_vec()).or_default().push(index);
+        }
+    }
+    for (key, indexes) in appends_by_key {
         let value = read(&key).await?.unwrap_or_default();
         let operations = recorder.operations();
-        let appends: Vec<_> = operations.iter().filter(|op| op.key() == Some(&key)).collect();
+        let appends: Vec<_> = indexes.into_iter().map(|index| &operations[index]).collect();
         histcheck::exactly_once::check_appends(&value, b';', &appends).map_err(check_failed)?;
     }
     Ok(())

@@ -15,6 +15,11 @@ use crate::store::Connections;
 /// The number of keys that all clients share.
 pub(super) const SHARED_KEYS: u64 = 64;
 
+/// The number of acknowledged appends after which a client takes a new private key. Otherwise the
+/// value would reach the store's size limit, and the refused appends would count as an outage.
+const APPENDS_PER_KEY: u64 = 10_000;
+/// The prefix of all private keys.
+pub(super) const PRIVATE_PREFIX: &str = "client/";
 /// The maximum delay between two operations of a client.
 const MAX_THINK_TIME: Duration = Duration::from_millis(4);
 
@@ -46,6 +51,7 @@ impl Workload {
                 rng: rng.fork(index + 1),
                 client: RecordingClient::new(recorder, connections, client_seed),
                 values_generated: 0,
+                private_appends: 0,
                 last_seen: vec![None; SHARED_KEYS as usize],
                 has_cas: !matches!(connections, Connections::Pb(_)),
             };
@@ -70,9 +76,9 @@ impl Workload {
     }
 }
 
-/// Returns the key to which only this client appends.
-pub(super) fn private_key(client: u64) -> Vec<u8> {
-    format!("client/{client:03}").into_bytes()
+/// Returns the key to which only this client appends, after `appends` acknowledged appends.
+pub(super) fn private_key(client: u64, appends: u64) -> Vec<u8> {
+    format!("{PRIVATE_PREFIX}{client:03}/{}", appends / APPENDS_PER_KEY).into_bytes()
 }
 
 /// Returns one of the keys that all clients use.
@@ -86,6 +92,8 @@ struct Worker {
     client: RecordingClient,
     /// A counter that makes each written value unique.
     values_generated: u64,
+    /// The number of acknowledged appends to private keys.
+    private_appends: u64,
     /// The last value seen for each shared key, used as the expected value of a compare-and-set.
     last_seen: Vec<Option<Vec<u8>>>,
     /// Whether the store supports compare-and-set. If not, the worker sends a put instead.
@@ -113,7 +121,7 @@ impl Worker {
             70..80 => {
                 Action::Cas { key, expect: self.last_seen[key_index as usize].clone(), value }
             }
-            _ => Action::Append { key: private_key(self.index), value },
+            _ => Action::Append { key: private_key(self.index, self.private_appends), value },
         };
         let (outcome, _) = self.client.execute(action.clone()).await;
         let last_seen = &mut self.last_seen[key_index as usize];
@@ -121,6 +129,9 @@ impl Worker {
             (Action::Get { .. }, Outcome::Ok(OpResult::Value(value))) => *last_seen = value,
             (Action::Put { value, .. }, Outcome::Ok(_)) => *last_seen = Some(value),
             (Action::Delete { .. }, Outcome::Ok(_)) => *last_seen = None,
+            (Action::Append { key, .. }, Outcome::Ok(_)) => {
+                self.private_appends += u64::from(key.starts_with(PRIVATE_PREFIX.as_bytes()));
+            }
             _ => {}
         }
     }

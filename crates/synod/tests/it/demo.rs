@@ -263,7 +263,7 @@ async fn unrecorded_write_fails_checks() {
     tokio::task::LocalSet::new().run_until(load).await;
     let mut unrecorded = Client::new(&connections, SEED + 1, cluster::TIMEOUT);
     for (key, expected_failures) in
-        [("unused", ""), ("shared/07", "linearizable"), ("client/002", "linearizable durable")]
+        [("unused", ""), ("shared/07", "linearizable"), ("client/002/0", "linearizable durable")]
     {
         unrecorded.put(key.into(), "other".into()).await.expect("written");
         let checks = verdict::run_checks(&recorder, &connections, clients).await;
