@@ -54,6 +54,7 @@ use slot_ranges::SlotRanges;
 
 /// The role of a node. In every role, the node is also an acceptor and a learner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[repr(u8)] // A plain tag is the fastest to test.
 pub enum Role {
     /// The node has no ballot of its own.
     Follower,
@@ -107,8 +108,6 @@ pub struct Paxos {
     /// node's votes have been checked against it. The next check resumes there, so that a lagging
     /// node does not examine all its uncommitted slots for each message.
     applied_watermark: (Ballot, Slot),
-    /// A scratch buffer that `on_watermark` reuses to save an allocation. Empty between steps.
-    newly_chosen: Vec<Slot>,
     /// The end (exclusive) of the application's latest snapshot.
     snapshot: Option<Slot>,
     /// Whether the first `Wake` has been handled.
@@ -177,7 +176,6 @@ impl Paxos {
             record_index,
             delivered,
             applied_watermark: Default::default(),
-            newly_chosen: Vec::new(),
             snapshot,
             is_started: false,
             config,
@@ -265,10 +263,12 @@ impl Paxos {
     }
 
     /// Reports an ignored message to the application, for diagnostics.
+    #[cold]
     pub(crate) fn ignore(&mut self, reason: Ignored, fx: &mut Fx) {
         fx.output_immediately(Output::Ignored(reason));
     }
 
+    #[inline(always)]
     fn on_request(&mut self, now: Time, responder: Responder, request: Request, fx: &mut Fx) {
         if self.known_votes.is_stopped {
             return self.on_request_while_stopped(responder, &request, fx);
@@ -282,7 +282,7 @@ impl Paxos {
         match request {
             Request::Prepare(prepare) => self.on_prepare(now, responder, &prepare, fx),
             Request::Accept(accept) => self.on_accept(now, responder, accept, fx),
-            Request::Heartbeat(heartbeat) => self.on_heartbeat(now, responder, &heartbeat, fx),
+            Request::Heartbeat(ref heartbeat) => self.on_heartbeat(now, responder, heartbeat, fx),
             Request::Probe(probe) => self.on_probe(now, responder, &probe, fx),
             Request::TimeoutNow(request) => self.on_timeout_now(now, responder, request, fx),
             Request::Fetch(fetch) => self.on_fetch(responder, &fetch, fx),
@@ -306,6 +306,7 @@ impl Paxos {
         }
     }
 
+    #[inline(always)]
     fn on_reply(&mut self, now: Time, origin: &PeerReply<()>, reply: Reply, fx: &mut Fx) {
         if self.known_votes.is_stopped {
             return;
@@ -315,8 +316,8 @@ impl Paxos {
         }
         match reply {
             Reply::Promise(promise) => self.on_promise(now, origin, promise, fx),
-            Reply::Accepted(accepted) => self.on_accepted(now, origin, &accepted, fx),
-            Reply::HeartbeatReply(reply) => self.on_heartbeat_reply(now, origin, &reply, fx),
+            Reply::Accepted(ref accepted) => self.on_accepted(now, origin, accepted, fx),
+            Reply::HeartbeatReply(ref reply) => self.on_heartbeat_reply(now, origin, reply, fx),
             Reply::Nack(nack) => self.on_nack(now, origin, &nack, fx),
             Reply::ProbeReply(reply) => self.on_probe_reply(now, origin, &reply, fx),
             Reply::FetchReply(reply) => self.on_fetch_reply(origin, reply, fx),
@@ -348,7 +349,7 @@ impl Paxos {
             }
             self.start_leases(now, fx);
             self.start_election_timer(now, fx);
-            self.deliver(&[], fx);
+            self.deliver(fx);
         }
         self.tick_leases(now, fx);
         self.tick_election(now, fx);

@@ -256,9 +256,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.applied_commands += commands.len() as u64;
         let bytes = batch.len().max(commands.len() * MIN_COMMAND_BYTES);
         let mut responders = responders.into_iter();
-        for command in commands {
+        for command in commands.iter() {
             let (responder, hash) = (responders.next().flatten(), &mut self.applied_hash);
-            if let Some(completion) = self.application.apply(responder, &command, hash) {
+            if let Some(completion) = self.application.apply(responder, command, hash) {
                 Self::send_result(completion, fx);
             }
         }

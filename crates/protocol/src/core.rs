@@ -62,9 +62,10 @@ pub enum Input<C: Core> {
 pub struct Responder(pub(crate) Origin);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[repr(u32)]
 pub(crate) enum Origin {
     Loopback { me: NodeId, call: CallId },
-    External { request_id: u64, peer: Option<NodeId> },
+    External { peer: Option<NodeId>, request_id: u64 },
 }
 
 impl Responder {
@@ -157,7 +158,7 @@ pub struct Effects<C: Core> {
     /// Released messages from this node to itself.
     pub(crate) loopback: Queue<Loopback<C>>,
     pub(crate) saved: Lsn,
-    pub(crate) last_call_id: u64,
+    pub(crate) next_call: CallId,
 }
 
 /// Conversions from the messages of an inner core `I` to those of the enclosing core `C`.
@@ -182,7 +183,7 @@ impl<C: Core> Effects<C> {
             ready: Queue::new(),
             loopback: Queue::new(),
             saved,
-            last_call_id: 0,
+            next_call: CallId(1),
         }
     }
 
@@ -197,9 +198,8 @@ impl<C: Core> Effects<C> {
 
     /// Calls `to` once every record saved in this step and in all earlier ones is durable.
     pub fn send(&mut self, to: NodeId, request: C::Request) -> CallId {
-        let call = self.next_call_id();
-        self.hold(HeldAction::Send { to, call, request });
-        call
+        self.hold(HeldAction::Send { to, call: self.next_call, request });
+        self.take_call_id()
     }
 
     /// Replies once every record saved in this step and in all earlier ones is durable.
@@ -212,9 +212,8 @@ impl<C: Core> Effects<C> {
     /// waits for the log like any other.
     #[inline(always)]
     pub fn reply_to_self(&mut self, reply: C::Reply) -> CallId {
-        let call = self.next_call_id();
-        self.reply(Responder(Origin::Loopback { me: self.me, call }), reply);
-        call
+        self.reply(Responder(Origin::Loopback { me: self.me, call: self.next_call }), reply);
+        self.take_call_id()
     }
 
     /// Emits `output` once every record saved in this step and in all earlier ones is durable.
@@ -234,9 +233,8 @@ impl<C: Core> Effects<C> {
         to: NodeId,
         request: M,
     ) -> CallId {
-        let call = self.next_call_id();
-        self.release_send(to, call, request);
-        call
+        self.release_send(to, self.next_call, request);
+        self.take_call_id()
     }
 
     /// Replies without waiting for the log.
@@ -266,10 +264,10 @@ impl<C: Core> Effects<C> {
         step: impl FnOnce(&mut Effects<I>),
     ) -> Vec<I::Output> {
         let mut inner = Effects::<I>::new(self.me, self.saved);
-        inner.last_call_id = self.last_call_id;
+        inner.next_call = self.next_call;
         step(&mut inner);
         self.saved = inner.saved;
-        self.last_call_id = inner.last_call_id;
+        self.next_call = inner.next_call;
         while let Some(record) = inner.records.pop() {
             self.records.push((map.record)(record));
         }
@@ -329,9 +327,11 @@ impl<C: Core> Effects<C> {
         }
     }
 
-    fn next_call_id(&mut self) -> CallId {
-        self.last_call_id += 1;
-        CallId(self.last_call_id)
+    /// Uses up `next_call`. Callers queue their message first, so that it is built in place.
+    fn take_call_id(&mut self) -> CallId {
+        let call = self.next_call;
+        self.next_call.0 += 1;
+        call
     }
 }
 
@@ -341,24 +341,25 @@ pub(crate) type HeldAction<C> = Action<C, Responder>;
 /// Work that the driver must carry out. `T` identifies the recipient of a reply.
 #[derive(Debug)]
 // A shorter tag makes the compiler copy the fields from odd offsets, which stalls the processor.
+// For the same reason, each variant starts with its message.
 #[repr(u64)]
 pub enum Action<C: Core, T = u64> {
     /// Call a peer, and pass the result to [`RawNode::on_reply`](crate::RawNode::on_reply)
     /// or [`RawNode::on_call_failed`](crate::RawNode::on_call_failed).
     Send {
+        /// The request to send.
+        request: C::Request,
         /// The peer to call.
         to: NodeId,
         /// The id to pass back with the result.
         call: CallId,
-        /// The request to send.
-        request: C::Request,
     },
     /// Reply to a pending request.
     Reply {
-        /// The id that was passed to [`RawNode::on_request`](crate::RawNode::on_request).
-        request_id: T,
         /// The reply to send.
         reply: C::Reply,
+        /// The id that was passed to [`RawNode::on_request`](crate::RawNode::on_request).
+        request_id: T,
     },
     /// Deliver this output to the layer above.
     Output(C::Output),
@@ -384,8 +385,8 @@ impl<I: Core, T> Action<I, T> {
 /// A message from a node to itself. Bypasses the network, but waits for the log like any other.
 #[repr(u64)]
 pub(crate) enum Loopback<C: Core> {
-    Request { call: CallId, request: C::Request },
-    Reply { call: CallId, reply: C::Reply },
+    Request { request: C::Request, call: CallId },
+    Reply { reply: C::Reply, call: CallId },
 }
 
 impl<I: Core> Loopback<I> {

@@ -5,41 +5,41 @@ use std::mem::{self, ManuallyDrop};
 /// The initial number of cells.
 const MIN_CELLS: usize = 2;
 
-/// A ring buffer in which the compiler can build an item in place.
+/// A queue in which the compiler can build an item in place.
 ///
 /// With a `VecDeque` it builds each message on the stack and then copies it, so that the message
 /// can be dropped if growing the queue panics. These copies took a fifth of the Paxos core's time.
 pub(crate) struct Queue<T> {
-    /// The length is zero or a power of two.
+    /// The items are in `head..tail`, oldest first. All other cells are empty.
     cells: Vec<Option<T>>,
-    /// The index of the oldest item.
+    /// Both indexes return to zero when the queue becomes empty.
     head: usize,
-    len: usize,
+    tail: usize,
 }
 
 impl<T> Queue<T> {
     pub(crate) fn new() -> Self {
-        Self { cells: Vec::new(), head: 0, len: 0 }
+        Self { cells: Vec::new(), head: 0, tail: 0 }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.len
+        self.tail - self.head
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.len == 0
+        self.tail == 0
     }
 
     #[inline(always)]
     pub(crate) fn push(&mut self, item: T) {
         let item = ManuallyDrop::new(item);
-        if self.len == self.cells.len() {
-            self.grow();
+        if self.tail >= self.cells.len() {
+            self.make_room();
         }
-        let index = self.index(self.len);
-        self.len += 1;
+        let cell = &mut self.cells[self.tail];
+        self.tail += 1;
         // The cell is empty, so there is nothing to drop.
-        mem::forget(self.cells[index].replace(ManuallyDrop::into_inner(item)));
+        mem::forget(cell.replace(ManuallyDrop::into_inner(item)));
     }
 
     pub(crate) fn front(&self) -> Option<&T> {
@@ -48,20 +48,22 @@ impl<T> Queue<T> {
 
     #[inline]
     pub(crate) fn pop(&mut self) -> Option<T> {
-        self.len = self.len.checked_sub(1)?;
-        let head = self.head;
-        self.head = self.index(1);
-        self.cells[head].take()
+        if self.is_empty() {
+            return None;
+        }
+        let cell = &mut self.cells[self.head];
+        self.head += 1;
+        if self.head == self.tail {
+            (self.head, self.tail) = (0, 0);
+        }
+        cell.take()
     }
 
-    fn index(&self, offset: usize) -> usize {
-        self.head.wrapping_add(offset) & self.cells.len().wrapping_sub(1)
-    }
-
+    /// Moves the items to the front, and leaves as many empty cells behind them.
     #[cold]
-    fn grow(&mut self) {
-        self.cells.resize_with(MIN_CELLS.max(2 * self.len), || None);
-        // The items before `head` are the newest. Move them into the new cells.
-        (0..self.head).for_each(|index| self.cells.swap(index, self.len + index));
+    fn make_room(&mut self) {
+        self.cells.drain(..self.head);
+        (self.head, self.tail) = (0, self.len());
+        self.cells.resize_with(MIN_CELLS.max(2 * self.tail), || None);
     }
 }

@@ -240,7 +240,7 @@ impl<C: Fork> RawNode<C> {
     pub fn fork(&self) -> Self {
         assert!(self.is_drained(), "cannot fork a node with pending records or actions");
         let mut fx = Effects::new(self.me, self.fx.saved);
-        fx.last_call_id = self.fx.last_call_id;
+        fx.next_call = self.fx.next_call;
         let barriers = Queue::new();
         Self {
             me: self.me,

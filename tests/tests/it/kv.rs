@@ -132,7 +132,8 @@ pub fn replay(kv: &KvStore) -> (CodeProbes, Sessions<Store>) {
     for (next, (slot, value)) in (0..).map(Slot).zip(kv.group.paxos_checker.decisions()) {
         assert!(slot == next, "apply order: slot {next} is undecided, but {slot} is chosen");
         if *value != Value::Noop {
-            for bytes in value.commands().expect("validity: a chosen value is a batch") {
+            for bytes in value.commands().expect("validity: a chosen value is a batch").into_owned()
+            {
                 probes.add("command byte", bytes.len() as u64);
                 let command =
                     sessions::Command::<Command>::decode(&bytes).expect("a valid command");

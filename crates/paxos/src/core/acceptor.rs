@@ -5,6 +5,8 @@
 //!
 //! Branches behind `mutants::is_enabled` are deliberate bugs that only mutation tests turn on.
 
+use std::num::NonZeroU64;
+
 use protocol::{CallId, Lsn, Responder, Time, mutants};
 
 use super::{Fx, Paxos, SlotRanges};
@@ -215,11 +217,12 @@ impl AcceptorState {
         } else if slot == self.committed {
             self.committed = slot.next();
         }
-        self.advance_committed();
+        if !self.chosen_ranges.is_empty() {
+            self.advance_committed();
+        }
     }
 
     /// Advances `committed` over consecutive chosen slots.
-    #[inline]
     pub(crate) fn advance_committed(&mut self) {
         while self.slots.get(self.committed).is_some_and(|entry| entry.is_chosen) {
             self.committed = self.committed.next();
@@ -351,12 +354,12 @@ impl Paxos {
 
 /// The LSN of each retained slot's latest record. It determines how far the log can be truncated.
 #[derive(Debug, Default)]
-pub(super) struct RecordIndex(Slots<Lsn>);
+pub(super) struct RecordIndex(Slots<NonZeroU64>);
 
 impl RecordIndex {
     pub(super) fn insert(&mut self, slot: Slot, lsn: Lsn) {
         if slot >= self.0.base() {
-            self.0.insert(slot, lsn);
+            *self.0.cell(slot) = NonZeroU64::new(lsn.0); // LSNs start at 1.
         }
     }
 
@@ -377,7 +380,7 @@ impl RecordIndex {
     pub(super) fn first_needed(&self, checkpoint: Lsn) -> Lsn {
         self.0
             .iter_from(Slot(0))
-            .map(|(_, record_lsn)| *record_lsn)
+            .map(|(_, record_lsn)| Lsn(record_lsn.get()))
             .min()
             .map_or(checkpoint, |first| first.min(checkpoint))
     }

@@ -1,6 +1,6 @@
 //! Slots, ballots and values.
 
-use std::{fmt, sync::Arc};
+use std::{borrow::Cow, cmp::Ordering, fmt, slice, sync::Arc};
 
 use bytes::Bytes;
 use protocol::NodeId;
@@ -28,7 +28,7 @@ protocol::display_newtype!(Slot, "{}");
 ///
 /// Two nodes never share a ballot. A node never reuses one, even after a restart, because its own
 /// promise is durable before it sends `Prepare`.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ballot {
     /// The round. A candidate picks one above every round it has seen.
     pub round: u64,
@@ -39,6 +39,22 @@ pub struct Ballot {
 impl Ballot {
     /// A ballot lower than any that a candidate uses.
     pub const NONE: Self = Self { round: 0, node: NodeId(0) };
+}
+
+/// Compares both fields as one number, which is faster than the derived order.
+impl Ord for Ballot {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        let key = |ballot: &Self| u128::from(ballot.round) << 64 | u128::from(ballot.node.0);
+        key(self).cmp(&key(other))
+    }
+}
+
+impl PartialOrd for Ballot {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 impl fmt::Debug for Ballot {
@@ -83,11 +99,11 @@ impl Value {
 
     /// Returns the commands in a slot of a log without copying them, or `None` for a malformed batch.
     #[must_use]
-    pub fn commands(&self) -> Option<Vec<Bytes>> {
+    pub fn commands(&self) -> Option<Cow<'_, [Bytes]>> {
         match self {
-            Self::Noop => Some(Vec::new()),
-            Self::Data(batch) => super::batch::unpack(batch),
-            Self::Command(command) => Some(vec![Bytes::clone(command)]),
+            Self::Noop => Some(Cow::Borrowed(&[])),
+            Self::Data(batch) => super::batch::unpack(batch).map(Cow::Owned),
+            Self::Command(command) => Some(Cow::Borrowed(slice::from_ref(command))),
         }
     }
 
@@ -113,7 +129,7 @@ impl fmt::Debug for Value {
                 write!(f, "{:?}", String::from_utf8_lossy(bytes))
             }
             _ => match (self.len() <= 64).then(|| self.commands()).flatten() {
-                Some(commands) => f.debug_list().entries(commands).finish(),
+                Some(commands) => f.debug_list().entries(commands.iter()).finish(),
                 None => write!(f, "<{} bytes>", self.len()),
             },
         }

@@ -290,6 +290,7 @@ impl Paxos {
     }
 
     /// Becomes a follower and fails all pending requests, with `successor` as the leader hint.
+    #[cold]
     pub(super) fn step_down(
         &mut self,
         reason: RoleChangeReason,
@@ -363,6 +364,7 @@ impl Paxos {
         }
     }
 
+    #[cold]
     fn tick_follower(&mut self, now: Time, fx: &mut Fx) {
         if let Some(pre_vote) = &self.election.pre_vote
             && now >= pre_vote.deadline
@@ -451,6 +453,7 @@ impl Paxos {
     }
 
     /// Replies with this node's view of the leader.
+    #[cold]
     pub(super) fn on_probe(&mut self, now: Time, responder: Responder, probe: &Probe, fx: &mut Fx) {
         if !self.check_votes(&probe.votes, fx) {
             return;
@@ -471,6 +474,7 @@ impl Paxos {
     }
 
     /// Handles the reply to a leader probe or a pre-vote.
+    #[cold]
     pub(super) fn on_probe_reply(
         &mut self,
         now: Time,
@@ -614,6 +618,7 @@ impl Paxos {
     ///
     /// A `Nack` waits for the disk. Behind a stalled disk, the `Nack`s for all further heartbeats
     /// would pile up in memory, so the node then sends a reply that the leader ignores.
+    #[cold]
     fn reject_heartbeat(&self, responder: Responder, fx: &mut Fx) {
         if self.election.is_disk_healthy || mutants::is_enabled("nacks-pile-up") {
             fx.reply(responder, self.nack(None).into());
@@ -648,7 +653,9 @@ impl Paxos {
             peer.is_disk_healthy = reply.is_disk_healthy;
         }
         self.confirm_reads(fx);
-        self.send_missing_accepts(origin.from(), fx);
+        if !self.replication.undecided.is_empty() {
+            self.send_missing_accepts(origin.from(), fx);
+        }
         self.advance_transfer(now, origin.from(), reply, fx);
     }
 

@@ -132,9 +132,14 @@ impl Paxos {
     /// Entries only increase, so reordering and duplication are harmless.
     #[inline]
     pub(super) fn merge_done(&mut self, done: &[(NodeId, Slot)], fx: &mut Fx) {
-        if self.config.mode != Mode::Explicit {
-            return;
+        if self.config.mode == Mode::Explicit {
+            self.advance_floor(done, fx);
         }
+    }
+
+    /// Records `done`, and truncates the slots that no member needs.
+    #[inline(never)]
+    fn advance_floor(&mut self, done: &[(NodeId, Slot)], fx: &mut Fx) {
         for (node, slot) in done {
             if self.members.position(*node).is_some() {
                 let known = self.instances.done.entry(*node).or_default();

@@ -28,40 +28,45 @@ pub(crate) enum LearnResult {
 }
 
 impl AcceptorState {
-    /// Marks the slots in `start..end` as chosen if their vote is at `ballot` or higher, and
-    /// appends them to `newly_chosen`.
+    /// Marks the slots in `start..end` as chosen if their vote is at `ballot` or higher, and passes
+    /// them to `on_chosen`.
     #[inline(always)]
     pub(crate) fn mark_chosen(
         &mut self,
         ballot: Ballot,
         start: Slot,
         end: Slot,
-        newly_chosen: &mut Vec<Slot>,
+        mut on_chosen: impl FnMut(Slot),
     ) {
         let is_covered =
             |entry: &Entry| entry.ballot >= ballot || mutants::is_enabled("unscoped-watermark");
-        let mut from = start.max(self.committed);
-        // Visit only stored slots, because the range comes from a peer and may be huge.
-        while let Some(slot) = self.slots.first_in(from, end) {
-            let entry = self.slots.get_mut(slot).expect("the slot has an entry");
-            from = slot.next();
-            if entry.is_chosen {
-                from = self.first_unknown(from, end).unwrap_or(end);
-            } else if is_covered(entry) {
-                entry.is_chosen = true;
-                newly_chosen.push(slot);
-                self.on_entry_chosen(slot);
-            }
+        let mut slot = start.max(self.committed);
+        while slot < end {
+            slot = match self.slots.get_mut(slot) {
+                // Visit only stored slots, because the range comes from a peer and may be huge.
+                None => self.slots.first_from(slot).unwrap_or(end),
+                Some(entry) if entry.is_chosen => {
+                    self.first_unknown(slot.next(), end).unwrap_or(end)
+                }
+                Some(entry) if is_covered(entry) => {
+                    entry.is_chosen = true;
+                    self.on_entry_chosen(slot);
+                    on_chosen(slot);
+                    slot.next()
+                }
+                Some(_) => slot.next(),
+            };
         }
     }
 
     /// Records that `value` is chosen in `slot`.
+    #[inline(always)]
     pub(crate) fn learn(&mut self, slot: Slot, value: &Value) -> LearnResult {
         if slot < self.floor {
             return LearnResult::AlreadyKnown;
         }
         let result = match self.slots.get_mut(slot) {
-            Some(entry) if entry.value == *value && entry.is_chosen => {
+            Some(entry) if entry.is_chosen && entry.value == *value => {
                 return LearnResult::AlreadyKnown;
             }
             Some(entry) if entry.value == *value => {
@@ -93,23 +98,33 @@ impl Paxos {
     /// Applies a leader's watermark, and records which values must be fetched.
     #[inline(always)]
     pub(super) fn on_watermark(&mut self, ballot: Ballot, watermark: &Watermark, fx: &mut Fx) {
-        let mut newly_chosen = std::mem::take(&mut self.newly_chosen);
         let start = match self.applied_watermark {
             (applied_ballot, end) if applied_ballot == ballot => watermark.start.max(end),
             _ => watermark.start,
         };
         self.applied_watermark = (ballot, watermark.end);
-        self.acceptor.mark_chosen(ballot, start, watermark.end, &mut newly_chosen);
-        for (first, end) in &watermark.ranges {
-            self.acceptor.mark_chosen(ballot, *first, *end, &mut newly_chosen);
-        }
         self.catch_up.target = self.catch_up.target.max(watermark.end).max(watermark.start);
+        match self.config.mode {
+            Mode::Append => {
+                self.acceptor.mark_chosen(ballot, start, watermark.end, |_| {});
+                self.deliver(fx);
+            }
+            Mode::Explicit => self.learn_instances(ballot, start, watermark, fx),
+        }
+    }
+
+    /// Applies a watermark from `start` on, and its further ranges (`Explicit` mode).
+    fn learn_instances(&mut self, ballot: Ballot, start: Slot, watermark: &Watermark, fx: &mut Fx) {
+        let mut newly_chosen = Vec::new();
+        for &(first, end) in [(start, watermark.end)].iter().chain(&watermark.ranges) {
+            self.acceptor.mark_chosen(ballot, first, end, |slot| newly_chosen.push(slot));
+        }
         let missing_part =
             |(first, end): &(Slot, Slot)| Some((self.acceptor.first_unknown(*first, *end)?, *end));
         self.catch_up.missing_range = watermark.ranges.iter().find_map(missing_part);
-        self.deliver(&newly_chosen, fx);
-        newly_chosen.clear();
-        self.newly_chosen = newly_chosen;
+        for slot in newly_chosen {
+            self.deliver_instance(slot, fx);
+        }
     }
 
     /// Returns the first slot whose value the application lacks.
@@ -121,6 +136,7 @@ impl Paxos {
     }
 
     /// Records a chosen value, saves it if it is new, and delivers it.
+    #[inline(always)]
     pub(super) fn learn(&mut self, slot: Slot, value: &Value, fx: &mut Fx) {
         self.instances.observe_slot(slot);
         if slot < self.acceptor.floor && slot == self.next_needed() && !self.is_delivery_paused {
@@ -131,7 +147,7 @@ impl Paxos {
                 value: value.clone(),
                 responders: Vec::new(),
             });
-            return self.deliver(&[], fx);
+            return self.deliver(fx);
         }
         match self.acceptor.learn(slot, value) {
             LearnResult::AlreadyKnown => return,
@@ -142,45 +158,47 @@ impl Paxos {
                 self.record_index.insert(slot, lsn);
             }
         }
-        self.deliver(&[slot], fx);
-    }
-
-    /// Outputs newly chosen values to the application. In `Append` mode, delivery is in slot order
-    /// and stops at a gap.
-    pub(super) fn deliver(&mut self, newly_chosen: &[Slot], fx: &mut Fx) {
         match self.config.mode {
-            Mode::Append if self.is_delivery_paused => {}
-            Mode::Append => {
-                while (self.acceptor.floor..self.acceptor.committed).contains(&self.delivered) {
-                    let slot = self.delivered;
-                    self.delivered = slot.next();
-                    let Some(value) = self.acceptor.chosen(slot).cloned() else {
-                        assert!(
-                            mutants::is_enabled("commits-across-a-gap"),
-                            "slot {slot} is committed but its value is unknown"
-                        );
-                        continue;
-                    };
-                    let responders = self.complete_waiters(slot, fx);
-                    fx.output_immediately(Output::Decided { slot, value, responders });
-                }
-                self.deliver_reads(fx);
-            }
-            Mode::Explicit => {
-                for slot in newly_chosen {
-                    let Some(value) = self.acceptor.chosen(*slot).cloned() else { continue };
-                    self.on_instance_decided(*slot, &value, fx);
-                    fx.output_immediately(Output::Decided {
-                        slot: *slot,
-                        value,
-                        responders: Vec::new(),
-                    });
-                }
-            }
+            Mode::Append => self.deliver(fx),
+            Mode::Explicit => self.deliver_instance(slot, fx),
         }
     }
 
+    /// Outputs the committed values that the application lacks, in slot order (`Append` mode).
+    #[inline(always)]
+    pub(super) fn deliver(&mut self, fx: &mut Fx) {
+        if self.config.mode != Mode::Append || self.is_delivery_paused {
+            return;
+        }
+        while (self.acceptor.floor..self.acceptor.committed).contains(&self.delivered) {
+            self.deliver_next(fx);
+        }
+        self.deliver_reads(fx);
+    }
+
+    fn deliver_next(&mut self, fx: &mut Fx) {
+        let slot = self.delivered;
+        self.delivered = slot.next();
+        let Some(value) = self.acceptor.chosen(slot).cloned() else {
+            assert!(
+                mutants::is_enabled("commits-across-a-gap"),
+                "slot {slot} is committed but its value is unknown"
+            );
+            return;
+        };
+        let responders = self.complete_waiters(slot, fx);
+        fx.output_immediately(Output::Decided { slot, value, responders });
+    }
+
+    /// Outputs the newly chosen value of `slot` (`Explicit` mode).
+    fn deliver_instance(&mut self, slot: Slot, fx: &mut Fx) {
+        let Some(value) = self.acceptor.chosen(slot).cloned() else { return };
+        self.on_instance_decided(slot, &value, fx);
+        fx.output_immediately(Output::Decided { slot, value, responders: Vec::new() });
+    }
+
     /// Replies with one page of chosen values.
+    #[cold]
     pub(super) fn on_fetch(&mut self, responder: Responder, fetch: &Fetch, fx: &mut Fx) {
         let mut chosen = Vec::new();
         let mut bytes = 0;
@@ -204,6 +222,7 @@ impl Paxos {
     }
 
     /// Learns a page of chosen values and schedules the next fetch.
+    #[cold]
     pub(super) fn on_fetch_reply(
         &mut self,
         origin: &PeerReply<()>,
@@ -281,12 +300,13 @@ impl Paxos {
             self.truncate_log(upto, fx);
             self.catch_up.skip_delay();
         }
-        self.deliver(&[], fx);
+        self.deliver(fx);
         fx.reply_immediately(responder, LocalReply::Ack);
     }
 
     /// Discards all slots below `floor`. Their records are deleted only after a `Checkpoint`
     /// record, which preserves the promise, is durable.
+    #[cold]
     pub(super) fn truncate_log(&mut self, floor: Slot, fx: &mut Fx) {
         self.acceptor.truncate_below(floor);
         self.record_index.truncate_below(floor);

@@ -51,7 +51,8 @@ impl KnownVotes {
     pub(super) fn on_accepted(&mut self, voter: NodeId, accepted: &Accepted) {
         let Accepted { ballot, slot, .. } = *accepted;
         match self.received.iter_mut().find(|latest| latest.voter == voter) {
-            Some(latest) if (latest.ballot, latest.slot) >= (ballot, slot) => return,
+            Some(latest) if latest.ballot == ballot && latest.slot < slot => latest.slot = slot,
+            Some(latest) if latest.ballot >= ballot => return,
             Some(latest) => (latest.ballot, latest.slot) = (ballot, slot),
             None => self.received.push(KnownVote { voter, ballot, slot }),
         }

@@ -680,6 +680,7 @@ fn is_valid_done(done: &[(NodeId, Slot)]) -> bool {
 ///
 /// Nodes are assumed not to be Byzantine, but a huge slot or round would overflow when incremented,
 /// and a node that used another node's ballot could propose a second value with it.
+#[inline(always)]
 pub(crate) fn validate_request(sender: Option<NodeId>, request: &Request) -> Result<(), Ignored> {
     let is_senders_ballot = |ballot: Ballot| sender == Some(ballot.node) && is_valid_ballot(ballot);
     let is_valid = match request {
@@ -705,6 +706,7 @@ pub(crate) fn validate_request(sender: Option<NodeId>, request: &Request) -> Res
 }
 
 /// Checks that all numbers and sizes in `reply` are in range.
+#[inline(always)]
 pub(crate) fn validate_reply(reply: &Reply) -> Result<(), Ignored> {
     let is_valid = match reply {
         Reply::Promise(Promise { ballot, committed, accepted, next_page }) => {

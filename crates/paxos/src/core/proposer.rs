@@ -201,8 +201,8 @@ impl Leader {
     /// ballot, and has no adopted value (P2c).
     #[inline(always)]
     pub(crate) fn can_propose(&self, slot: Slot) -> bool {
-        let needs_recovery =
-            self.recovery_proposals.binary_search_by_key(&slot, |(slot, _)| *slot).is_ok();
+        let needs_recovery = self.has_recovery_proposals()
+            && self.recovery_proposals.binary_search_by_key(&slot, |(slot, _)| *slot).is_ok();
         slot >= self.chosen_end && self.tallies.get(slot).is_none() && !needs_recovery
     }
 
@@ -221,13 +221,17 @@ impl Leader {
     }
 
     /// Records `value` as this ballot's only proposal for `slot`.
-    pub(crate) fn propose(&mut self, members: &Members, slot: Slot, value: Value) {
+    pub(crate) fn propose(&mut self, members: &Members, slot: Slot, value: &Value) {
         assert!(self.can_propose(slot), "slot {slot} is not free for a new proposal");
-        let mut tally = Tally { value, votes: Votes::default(), is_chosen: false };
+        let mut votes = Votes::default();
         if mutants::is_enabled("counts-own-vote-unsaved") {
-            tally.votes.insert_unchecked(members, self.ballot.node);
+            votes.insert_unchecked(members, self.ballot.node);
         }
-        self.tallies.insert(slot, tally);
+        self.tallies.cell(slot).get_or_insert_with(|| Tally {
+            value: value.clone(),
+            votes,
+            is_chosen: false,
+        });
         self.next_slot = self.next_slot.max(slot.next());
     }
 
@@ -256,7 +260,7 @@ impl Leader {
     }
 
     /// Advances `chosen_end` over consecutive chosen slots and drops their tallies.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn advance_watermark(&mut self) {
         while self.tallies.get(self.chosen_end).is_some_and(|tally| tally.is_chosen) {
             self.chosen_end = self.chosen_end.next();

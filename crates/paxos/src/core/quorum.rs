@@ -11,7 +11,10 @@ pub struct Members(Vec<NodeId>);
 /// Adding a voter requires a [`PeerReply`], even for this node's own vote. An acceptor replies only
 /// after its sync, so a vote cannot be counted before it is durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Votes(u16);
+pub struct Votes {
+    bits: u16,
+    count: u16,
+}
 
 impl Members {
     /// Sorts and deduplicates `members`.
@@ -24,6 +27,7 @@ impl Members {
 
     /// Returns the index of `node`, or `None` if it is not a member.
     #[must_use]
+    #[inline]
     pub fn position(&self, node: NodeId) -> Option<usize> {
         self.0.iter().position(|member| *member == node)
     }
@@ -61,29 +65,32 @@ impl Members {
 impl Votes {
     /// Adds the sender of a reply. Returns `false` if it was already counted or is not a member.
     pub fn insert<R>(&mut self, members: &Members, origin: &PeerReply<R>) -> bool {
-        let Some(position) = members.position(origin.from()) else { return false };
-        let bit = 1 << position;
-        let is_new = self.0 & bit == 0;
-        self.0 |= bit;
-        is_new
+        members.position(origin.from()).is_some_and(|position| self.insert_at(position))
     }
 
     /// Adds `node` without a reply. Only a deliberate bug calls this; see `protocol::mutants`.
     pub(crate) fn insert_unchecked(&mut self, members: &Members, node: NodeId) {
         if let Some(position) = members.position(node) {
-            self.0 |= 1 << position;
+            self.insert_at(position);
         }
+    }
+
+    fn insert_at(&mut self, position: usize) -> bool {
+        let is_new = !self.contains(position);
+        self.bits |= 1 << position;
+        self.count += u16::from(is_new);
+        is_new
     }
 
     /// Returns whether the member at `position` has voted.
     #[must_use]
     pub fn contains(&self, position: usize) -> bool {
-        self.0 & (1 << position) != 0
+        self.bits & (1 << position) != 0
     }
 
     /// Returns the number of votes.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.0.count_ones() as usize
+        usize::from(self.count)
     }
 }

@@ -93,6 +93,7 @@ impl Paxos {
 
     /// Confirms the reads whose round a quorum has acknowledged. The leader counts itself, because
     /// promising a higher ballot would have made it step down.
+    #[inline]
     pub(super) fn confirm_reads(&mut self, fx: &mut Fx) {
         while let Some((read_seq, _)) = self.reads.confirming.front() {
             let acks =
@@ -116,16 +117,19 @@ impl Paxos {
     #[inline(always)]
     pub(super) fn deliver_reads(&mut self, fx: &mut Fx) {
         while self.reads.confirmed.front().is_some_and(|read| read.read_index <= self.delivered) {
-            let Some(PendingRead { responder, query, .. }) = self.reads.confirmed.pop_front()
-            else {
-                return;
-            };
-            self.reads.pending_count -= 1;
-            self.reads.pending_bytes -= query.as_ref().map_or(0, Bytes::len);
-            match query {
-                Some(query) => fx.output_immediately(Output::ReadReady { responder, query }),
-                None => fx.reply_immediately(responder, LocalReply::ReadReady(self.delivered)),
-            }
+            self.deliver_next_read(fx);
+        }
+    }
+
+    fn deliver_next_read(&mut self, fx: &mut Fx) {
+        let Some(PendingRead { responder, query, .. }) = self.reads.confirmed.pop_front() else {
+            return;
+        };
+        self.reads.pending_count -= 1;
+        self.reads.pending_bytes -= query.as_ref().map_or(0, Bytes::len);
+        match query {
+            Some(query) => fx.output_immediately(Output::ReadReady { responder, query }),
+            None => fx.reply_immediately(responder, LocalReply::ReadReady(self.delivered)),
         }
     }
 

@@ -289,7 +289,7 @@ impl Paxos {
     /// Phase 2a: sends `Accept` to every reachable peer whose window is not full, and votes.
     pub(super) fn propose(&mut self, now: Time, slot: Slot, value: Value, fx: &mut Fx) {
         let Role::Leader(leader) = &mut self.role else { return };
-        leader.propose(&self.members, slot, value.clone());
+        leader.propose(&self.members, slot, &value);
         let ballot = leader.ballot;
         let watermark =
             next_watermark(&self.role, &mut self.replication.ranges_from, self.config.mode);
@@ -317,9 +317,6 @@ impl Paxos {
     /// Sends `node` the undecided proposals that it has not voted for and that are not in flight,
     /// up to its window.
     pub(super) fn send_missing_accepts(&mut self, node: NodeId, fx: &mut Fx) {
-        if self.replication.undecided.is_empty() {
-            return;
-        }
         let watermark =
             next_watermark(&self.role, &mut self.replication.ranges_from, self.config.mode);
         let Role::Leader(leader) = &self.role else { return };
@@ -420,6 +417,7 @@ impl Paxos {
 
     /// Handles a rejection: steps down for a higher ballot, or skips the slots that the acceptor
     /// has committed.
+    #[cold]
     pub(super) fn on_nack(&mut self, now: Time, origin: &PeerReply<()>, nack: &Nack, fx: &mut Fx) {
         self.election.observe_ballot(nack.promised);
         self.replication.on_reply(now, origin);
@@ -497,6 +495,7 @@ pub(super) fn next_watermark(role: &Role, ranges_from: &mut Slot, mode: Mode) ->
     watermark
 }
 
+#[cold]
 fn reply_error(waiter: Waiter, error: RequestError, fx: &mut Fx) {
     let (Waiter::Append(responder) | Waiter::Propose(responder)) = waiter;
     fx.reply_immediately(responder, LocalReply::Error(error));
@@ -567,9 +566,13 @@ impl Paxos {
 
     /// Fetches missing values, first from the leader and then from each peer in turn.
     pub(super) fn tick_catch_up(&mut self, now: Time, fx: &mut Fx) {
-        if self.fetch_deadline().is_none_or(|deadline| deadline > now) {
-            return;
+        if self.fetch_deadline().is_some_and(|deadline| deadline <= now) {
+            self.fetch_missing(now, fx);
         }
+    }
+
+    #[cold]
+    fn fetch_missing(&mut self, now: Time, fx: &mut Fx) {
         let peers: Vec<_> = self.members.iter().filter(|n| *n != self.config.me).collect();
         let Some(from) = self.first_missing().filter(|_| !peers.is_empty()) else {
             self.catch_up.is_gap_noticed = false;

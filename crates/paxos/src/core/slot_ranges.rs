@@ -9,6 +9,10 @@ use crate::Slot;
 pub(crate) struct SlotRanges(BTreeMap<Slot, Slot>);
 
 impl SlotRanges {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn insert(&mut self, slot: Slot) {
         let end = match self.iter_from(slot).next() {
             Some((first, _)) if first == slot => return,

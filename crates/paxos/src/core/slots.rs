@@ -110,10 +110,21 @@ impl<T> Slots<T> {
     }
 
     /// Discards all entries below `slot`. The base never decreases.
+    #[inline(always)]
     pub fn truncate_below(&mut self, slot: Slot) {
-        if slot.0 <= self.base {
-            return;
+        match self.position(slot.0) {
+            _ if slot.0 <= self.base => {}
+            // A leader usually discards one tally at a time.
+            Some((0, column)) if slot.0 == self.base + 1 => {
+                self.rows[0][column - 1] = None;
+                self.base = slot.0;
+            }
+            _ => self.truncate_rows_below(slot),
         }
+    }
+
+    #[inline(never)]
+    fn truncate_rows_below(&mut self, slot: Slot) {
         let rows = self.position(slot.0).map_or(self.rows.len(), |(row, _)| row);
         let mut first_column = self.base as usize % ROW_LEN;
         if rows > 0 {
@@ -143,16 +154,10 @@ impl<T> Slots<T> {
         )
     }
 
-    /// Returns the first slot in `from..end` that has an entry.
-    #[inline]
-    pub(super) fn first_in(&self, from: Slot, end: Slot) -> Option<Slot> {
-        if from >= end {
-            None
-        } else if self.get(from).is_some() {
-            Some(from)
-        } else {
-            cold(|| self.iter_from(from).next().map(|(slot, _)| slot).filter(|slot| *slot < end))
-        }
+    /// Returns the first slot from `from` on that has an entry.
+    #[cold]
+    pub(super) fn first_from(&self, from: Slot) -> Option<Slot> {
+        self.iter_from(from).next().map(|(slot, _)| slot)
     }
 
     /// Returns the number of entries. Takes linear time.

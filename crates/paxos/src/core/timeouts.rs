@@ -26,7 +26,7 @@ const MAX_DOUBLINGS: u32 = 3;
 
 /// Returns the time allowed for sending `kib` KiB.
 pub(crate) fn transfer_time(kib: usize) -> Duration {
-    if mutants::is_enabled("timeouts-ignore-size") {
+    if kib == 0 || mutants::is_enabled("timeouts-ignore-size") {
         return Duration::ZERO;
     }
     Duration::from_millis(kib as u64 * MILLIS_PER_KIB)

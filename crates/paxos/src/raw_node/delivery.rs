@@ -75,7 +75,7 @@ impl<C> RawNode<C> {
             match self.delivery.outputs.pop_front() {
                 Some(Output::Decided { slot, value, responders }) => {
                     // Only a faulty leader proposes a malformed batch. All nodes skip it alike.
-                    let commands = value.commands().unwrap_or_default();
+                    let commands = value.commands().unwrap_or_default().into_owned();
                     let indexes = ((slot.0 << PLACE_BITS) + 1..).take(MAX_BATCH_COMMANDS);
                     let responders = responders.into_iter().chain(iter::repeat_with(|| None));
                     self.delivery.commands.extend(indexes.zip(commands).zip(responders));

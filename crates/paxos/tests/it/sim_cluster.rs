@@ -310,7 +310,7 @@ pub fn check_logs(world: &World<SimCluster>) {
     let cluster = &world.system;
     let mut commands = BTreeMap::<Bytes, u64>::new();
     for (_, value) in cluster.checker.decisions() {
-        for command in value.commands().expect("a batch") {
+        for command in value.commands().expect("a batch").into_owned() {
             *commands.entry(command).or_default() += 1;
         }
     }

@@ -265,7 +265,7 @@ fn apply_chosen(state: &mut State, log: wal::RecoveredStream, id: NodeId) -> Res
         return Ok(());
     };
     while let Some(value) = paxos.acceptor().chosen(state.applied) {
-        for command in value.commands().iter().flatten().filter_map(Codec::decode) {
+        for command in value.commands().unwrap_or_default().iter().filter_map(Codec::decode) {
             state.machine.apply(command);
         }
         state.applied_hash = fingerprint(state.applied_hash, value.as_bytes());
