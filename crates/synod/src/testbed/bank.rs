@@ -37,8 +37,11 @@ const ACCOUNTS_PER_SETUP_TXN: usize = 200;
 const HASH_TAGS: u64 = 30;
 /// The share of transfers that are interactive transactions.
 const INTERACTIVE_PER_MILLE: u64 = 250;
-/// The number of append-only lists.
+/// The number of append-only lists in use at a time.
 const LISTS: u64 = 8;
+/// The number of list transactions after which a new list replaces the oldest one. The history
+/// keeps every list that was read, so it would grow quadratically if the lists grew without bound.
+const TXNS_PER_NEW_LIST: u64 = 32;
 const MAX_LIST_TXN_STEPS: u64 = 4;
 const LIST_READS_PER_MILLE: u64 = 500;
 /// The maximum delay between two transactions of a worker.
@@ -313,8 +316,9 @@ impl TxnWorker {
     /// Reads and appends to random lists in one transaction, and records the result.
     async fn run_list_txn(&mut self) {
         self.list_txns += 1;
+        let oldest_list = self.shared.history.borrow().len() as u64 / TXNS_PER_NEW_LIST;
         let steps = (0..1 + self.rng.below(MAX_LIST_TXN_STEPS)).map(|index| {
-            let key = format!("ledger/{}", self.rng.below(LISTS)).into_bytes();
+            let key = format!("ledger/{}", oldest_list + self.rng.below(LISTS)).into_bytes();
             match self.rng.chance(LIST_READS_PER_MILLE) {
                 true => TxnStep { kind: StepKind::Read, key, value: json!([]) },
                 false => {

@@ -206,7 +206,7 @@ pub(crate) async fn wait_until_installed(
 }
 
 /// Waits until the replicas have applied the same commands, and checks that their states are equal.
-pub(super) async fn check_replicas_equal(connections: &Connections) -> Result<(), CliError> {
+pub async fn check_replicas_equal(connections: &Connections) -> Result<(), CliError> {
     let poll = async || match connections {
         Connections::Kv(group) => has_equal_states(group).await,
         Connections::Pb(store) => {
@@ -222,7 +222,7 @@ pub(super) async fn check_replicas_equal(connections: &Connections) -> Result<()
         }
         Connections::Shard(store) => {
             let map = shard_map(store).await.ok()?;
-            let mut is_equal = true;
+            let mut is_equal = has_equal_states(store.master()).await?;
             for gid in map.groups.keys() {
                 is_equal &= has_equal_states(&store.group(*gid, &map)).await?;
             }

@@ -151,7 +151,7 @@ fn bank_workload_survives_kills_and_shard_moves() {
     let dir = tempdir();
     let (seconds, clients) = if sim::is_soak() { (60, 16) } else { (10, 4) };
     let chaos = format!("chaos --store shard --seconds {seconds} --clients {clients} --seed 3");
-    let report = assert_passed(&run(dir.path(), &format!("{chaos} -o json")));
+    let report = assert_passed(&run(dir.path(), &format!("{chaos} --history history -o json")));
     assert_eq!(report["repeat"], format!("synod {chaos}"));
     for check in ["one_owner", "conserved", "serializable", "settled"] {
         assert_eq!(report["checks"][check], "pass", "{report}");
@@ -168,6 +168,26 @@ fn bank_workload_survives_kills_and_shard_moves() {
         let minimum = if sim::is_soak() { soak_minimum } else { short_minimum };
         assert!(report[name].as_u64() >= Some(minimum), "{name}: {report}");
     }
+    // After 32 list transactions, list 8 replaces list 0, so that no list grows long.
+    let history = fs::read_to_string(dir.path().join("history")).expect("a history");
+    let list_txns: Vec<_> = history.lines().filter(|line| line.contains("ledger/")).collect();
+    let late_uses = list_txns.iter().skip(32).filter(|line| line.contains("ledger/0")).count();
+    // Half as many clients run transactions, and all but one of them may have had one in flight.
+    assert!(!list_txns.is_empty() && late_uses < clients / 2, "{late_uses} of {}", list_txns.len());
+}
+
+#[tokio::test]
+async fn replica_check_includes_shardmaster() {
+    let mut store = crate::sharded::start_two_groups();
+    let connections = cluster::connect(&store, SEED);
+    let synod::store::Connections::Shard(sharded) = &connections else { unreachable!() };
+    let leader = cluster::wait_for_leader(sharded.master(), None).await.expect("a leader");
+    let follower = NodeId(leader.0 % REPLICAS + 1);
+    store.kill(follower).expect("killed");
+    let mut check = std::pin::pin!(cluster::check_replicas_equal(&connections));
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut check).await.is_err());
+    store.start(follower).expect("restarted");
+    check.await.expect("equal states");
 }
 
 #[test]
