@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The settings file. It has the format of a `--config` file, with the additional key `service`.
-const FILE_NAME: &str = "settings.toml";
+pub(crate) const FILE_NAME: &str = "settings.toml";
 const SERVICE_KEY: &str = "service";
 
 // The service names, which are the commands that run them. Part of the disk format.
@@ -31,12 +31,15 @@ pub(crate) const VIEW_SERVICE: &str = "view";
 pub(crate) const PB_SERVICE: &str = "pb";
 pub(crate) const SERVICES: [&str; 6] =
     [KV_SERVICE, SHARDMASTER_SERVICE, SHARD_SERVICE, LOCKS_SERVICE, VIEW_SERVICE, PB_SERVICE];
+/// The services whose logs hold Paxos records.
+pub(crate) const PAXOS_SERVICES: [&str; 4] =
+    [KV_SERVICE, SHARDMASTER_SERVICE, SHARD_SERVICE, LOCKS_SERVICE];
 
 /// The names of flags, and the values of those that are set.
 pub(crate) type Settings = Vec<(&'static str, Option<String>)>;
 
 /// Reads the file. The result is empty before the node's first start.
-fn read(dir: &Path) -> Result<Table, CliError> {
+pub(crate) fn read(dir: &Path) -> Result<Table, CliError> {
     let path = dir.join(FILE_NAME);
     if !path.exists() {
         return Ok(Table::new());

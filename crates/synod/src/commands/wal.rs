@@ -3,6 +3,7 @@
 //! A *stream* holds one replica's records, and *positions* number the records of all streams.
 
 use std::{
+    collections::BTreeMap,
     fmt::Debug,
     io::ErrorKind,
     path::{Path, PathBuf},
@@ -13,11 +14,15 @@ use clap::{Args, Subcommand};
 use histcheck::bytes_to_json;
 use paxos::core::{Record, Value};
 use paxosrsm::{Codec, sessions::Command};
-use protocol::record::{decode, replay};
+use protocol::{
+    RosterStore,
+    record::{decode, replay},
+};
 use serde_json::json;
 use wal::{
-    OpenError, RealDisk, Report, SnapshotStore, Verdict,
+    OpenError, RealDisk, Report, RosterFile, SnapshotId, SnapshotStore, StreamId, Verdict,
     inspect::{Entry, RecordBody, StreamReport},
+    roster_file::ROSTER_FILE,
 };
 
 use crate::{
@@ -61,7 +66,10 @@ pub(crate) enum WalCommand {
         #[arg(long, env = "SYNOD_STREAM")]
         stream: Option<u32>,
     },
-    /// Check the log and the snapshots. Exits with 1 on corruption; a torn tail is not an error.
+    /// Check the files of a data directory. Exits with 1 on corruption, but not for a torn tail.
+    ///
+    /// Checks the log, the snapshots, the identity, the roster and the syntax of the settings. Does
+    /// not check whether this version can decode the data, or whether the directory is an old copy.
     #[command(after_help = "Example:\n  synod wal verify data/1")]
     Verify {
         /// Read this data directory. The node may be running.
@@ -142,8 +150,69 @@ fn describe_verdict(dir: &Path, report: &Report) -> Result<String, CliError> {
     }
 }
 
+/// Scans the log. Also returns, for each Paxos stream, the slot below which it needs a snapshot.
+fn scan_log(dir: &Path) -> Result<(Report, BTreeMap<StreamId, u64>), CliError> {
+    let is_paxos = membership::PAXOS_SERVICES.contains(&membership::read_service(dir).as_str());
+    let mut floors = BTreeMap::new();
+    let report = wal::inspect_dir(dir, &mut |entry| {
+        if is_paxos
+            && let RecordBody::Data { stream, payload, .. } = entry.body
+            && let Ok(Record::Checkpoint { floor, .. }) = decode(payload)
+        {
+            let highest = floors.entry(stream).or_default();
+            *highest = floor.0.max(*highest);
+        }
+    });
+    Ok((report.map_err(|error| inspect_error(dir, error))?, floors))
+}
+
+/// Reads the roster, or says why the node cannot start with it.
+fn read_roster(dir: &Path, report: &Report) -> Result<RosterFile, String> {
+    let disk = report.identity.disk;
+    // A service saves its roster before its first record.
+    let has_run = !report.streams.is_empty() && !membership::read_service(dir).is_empty();
+    let path = dir.join(ROSTER_FILE);
+    let problem = match RosterFile::open(Arc::new(RealDisk::read_only(dir)), disk) {
+        Err(error) => return Err(error.to_string()),
+        Ok(_) if has_run && !path.exists() => "is missing",
+        Ok(roster) if roster.load().disk != disk => "belongs to another disk",
+        Ok(roster) => return Ok(roster),
+    };
+    Err(format!("{} {problem}: restore this node's file from a backup", path.display()))
+}
+
+/// The name of a damaged file outside the log, and the error message.
+type Damage = (String, String);
+
+/// Returns the snapshot store as the node would open it, and any damage to the two files.
+fn check_roster_and_settings(dir: &Path, report: &Report) -> (SnapshotStore, Option<Damage>) {
+    let store = SnapshotStore::new(Arc::new(RealDisk::read_only(dir)));
+    match read_roster(dir, report) {
+        Ok(roster) => {
+            let error = membership::read(dir).err();
+            let damage = error.map(|error| (membership::FILE_NAME.to_owned(), error.message));
+            (store.owned_by(Arc::new(roster)), damage)
+        }
+        Err(message) => (store, Some((ROSTER_FILE.to_owned(), message))),
+    }
+}
+
+/// Returns the verdict as text, or an error if the log or another file is damaged.
+fn summarize(dir: &Path, report: &Report, damage: Option<&Damage>) -> Result<String, CliError> {
+    let summary = describe_verdict(dir, report)?;
+    damage.map_or(Ok(summary), |(_, message)| Err(CliError::new(Exit::CheckFailed, message)))
+}
+
+/// Describes a snapshot that the node cannot use.
+fn snapshot_damage(dir: &Path, snapshot: &SnapshotId, problem: &str) -> Damage {
+    let file = snapshot.file_name();
+    let hint = "to restart, the node may need a snapshot from a peer";
+    let message = format!("{} {problem}: {hint}", dir.join(&file).display());
+    (file, message)
+}
+
 fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
-    let report = wal::verify_dir(dir).map_err(|error| inspect_error(dir, error))?;
+    let (report, floors) = scan_log(dir)?;
     let Report { identity, segments, unused_segments, position, durable_mark, .. } = report;
     let node = identity.node.0;
     let disk = identity.disk;
@@ -153,16 +222,20 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
         format!("segments: {segments} in use, {unused_segments} spare"),
         format!("positions: written up to {position}, proven durable up to {durable_mark}"),
     ];
-    let store = SnapshotStore::new(Arc::new(RealDisk::read_only(dir)));
+    let (store, mut damage) = check_roster_and_settings(dir, &report);
     let mut streams = Vec::new();
-    let mut damage = None;
     for &StreamReport { stream, first_lsn, records, live_bytes } in &report.streams {
         lines.push(format!(
             "{stream}: {records} records from {}, {live_bytes} live bytes",
             first_lsn.0
         ));
         let mut snapshots = Vec::new();
-        for snapshot in store.list(stream)? {
+        let newest_first = store.list(stream)?;
+        let needed = SnapshotId { stream, index: floors.get(&stream).copied().unwrap_or(0) };
+        if newest_first.first().map_or(0, |newest| newest.index) < needed.index {
+            damage.get_or_insert(snapshot_damage(dir, &needed, "or a later snapshot is missing"));
+        }
+        for snapshot in newest_first {
             let state = match store.read(&snapshot, |_, _| ()) {
                 Ok(()) => "intact".to_owned(),
                 // The running node has deleted the file since it was listed.
@@ -170,7 +243,8 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
                 Err(error) => {
                     // The log continues from the newest snapshot, which is listed first.
                     if snapshots.is_empty() {
-                        damage = Some((snapshot.file_name(), error.to_string()));
+                        let problem = format!("is corrupt ({error})");
+                        damage.get_or_insert(snapshot_damage(dir, &snapshot, &problem));
                     }
                     error.to_string()
                 }
@@ -181,12 +255,7 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
         streams.push(json!({"stream": stream.0, "first": first_lsn.0, "records": records,
             "live_bytes": live_bytes, "snapshots": snapshots}));
     }
-    let summary = describe_verdict(dir, &report).and_then(|summary| {
-        let Some((file, reason)) = &damage else { return Ok(summary) };
-        let hint = "to restart, the node may need a snapshot from a peer";
-        let message = format!("{} is corrupt ({reason}): {hint}", dir.join(file).display());
-        Err(CliError::new(Exit::CheckFailed, message))
-    });
+    let summary = summarize(dir, &report, damage.as_ref());
     if format != Format::Json {
         return output::print_line(format!("{}\n{}", summary?, lines.join("\n")));
     }

@@ -17,6 +17,11 @@ fn dump_decodes_log_of_every_service() {
         let dump = |node| cluster.run_ok(&format!("wal dump {:?} -o json", cluster.data_dir(node)));
         let dumps: String = cluster.running().into_iter().map(dump).collect();
         assert!(dumps.matches("colour").count() >= 2 && !dumps.contains("undecodable"), "{dumps}");
+        // The first and the last node cover both roles of a store that has two.
+        let nodes = cluster.running();
+        for node in [nodes[0], nodes[nodes.len() - 1]] {
+            cluster.run_ok(&format!("wal verify node-{}", node.0));
+        }
     };
     check(TestCluster::kv(), "put colour green");
     check(
@@ -142,4 +147,44 @@ fn verify_fails_if_newest_snapshot_is_corrupt() {
     let name = wal::SnapshotId { stream: wal::StreamId(0), index }.file_name();
     fs::write(store.data_dir(NODES[0]).join(&name), "damage").unwrap();
     assert_fails(&store.run("wal verify node-1"), EXIT_CHECK_FAILED, &name);
+}
+
+#[test]
+fn verify_finds_corrupt_foreign_and_missing_files() {
+    let old = TestCluster::kv();
+    old.run_ok("put k v");
+    let index = old.run_json("snapshot save saved --node 1")["slot"].as_u64().unwrap();
+    let snapshot = wal::SnapshotId { stream: wal::StreamId(0), index }.file_name();
+    // The log of a restored node continues from its snapshot.
+    let mut new = TestCluster::unstarted(Topology::Kv);
+    let data = new.data_dir(NODES[0]);
+    old.run_ok(&format!("snapshot restore saved --id 1 --data {data:?}"));
+    new.run_ok("wal verify node-1");
+    new.start(NODES[0]).unwrap();
+    wait_until("the node listens", || new.log(NODES[0]).contains("is listening on"));
+    new.kill(NODES[0]).unwrap();
+
+    let foreign = |file: &str| Some(fs::read(old.data_dir(NODES[0]).join(file)).unwrap());
+    let mut missed = Vec::new();
+    for (file, contents, message) in [
+        ("roster", Some(b"damage".to_vec()), "checksum mismatch"),
+        ("roster", foreign("roster"), "another disk"),
+        ("roster", None, "roster is missing"),
+        ("settings.toml", Some(b"damage".to_vec()), "settings.toml is corrupt"),
+        (&snapshot, foreign(&snapshot), "another cluster"),
+        (&snapshot, None, "snapshot is missing"),
+    ] {
+        let path = data.join(file);
+        let intact = fs::read(&path).unwrap();
+        contents.map_or_else(|| fs::remove_file(&path), |bytes| fs::write(&path, bytes)).unwrap();
+        let output = new.run("wal verify node-1 -o json");
+        if json_lines(&stdout(&output))[0]["location"]["file"] == file {
+            assert_fails(&output, EXIT_CHECK_FAILED, message);
+        } else {
+            missed.push(message);
+        }
+        fs::write(&path, intact).unwrap();
+    }
+    assert!(missed.is_empty(), "{missed:?}");
+    new.run_ok("wal verify node-1");
 }
