@@ -245,7 +245,8 @@ fn check_migrations_done(group: &Group, newest: &ShardMap) -> CheckResult {
     if let Some((shard, config, _)) = group.retired().next() {
         return Err(format!("{gid} has not dropped {shard}, which it lost in {config}"));
     }
-    let (serving, assigned) = (group.owned().count(), map.shards_of(gid).count());
+    // The last map of a group that has left may list shards that skipped it.
+    let (serving, assigned) = (group.owned().count(), newest.shards_of(gid).count());
     if serving != assigned {
         return Err(format!("{gid} serves {serving} shards, and the map gives it {assigned}"));
     }
