@@ -34,7 +34,7 @@ impl<T> Queue<T> {
     pub(crate) fn push(&mut self, item: T) {
         let item = ManuallyDrop::new(item);
         if self.tail >= self.cells.len() {
-            self.make_room();
+            self.compact_and_resize();
         }
         let cell = &mut self.cells[self.tail];
         self.tail += 1;
@@ -61,7 +61,7 @@ impl<T> Queue<T> {
 
     /// Moves the items to the front, and leaves as many empty cells behind them.
     #[cold]
-    fn make_room(&mut self) {
+    fn compact_and_resize(&mut self) {
         self.cells.drain(..self.head);
         (self.head, self.tail) = (0, self.len());
         self.cells.resize_with(MIN_CELLS.max(2 * self.tail), || None);
