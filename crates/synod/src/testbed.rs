@@ -211,7 +211,9 @@ impl Testbed {
             }
         };
         let key = key.ok_or_else(|| check_failed(format!("{gid} has no shard")))?;
-        let mut probe = Client::new(&self.connections, self.seed, cluster::TIMEOUT);
+        // With one seed for all kills, the probe would retry at the same moments each time.
+        let seed = self.seed ^ self.kills as u64;
+        let mut probe = Client::new(&self.connections, seed, cluster::TIMEOUT);
         probe.get(key.clone()).await?;
         let leader = self.wait_for_leader(gid, None).await?;
         let killed_at = Instant::now();
