@@ -67,7 +67,8 @@ impl SnapshotFile {
     ///
     /// # Errors
     ///
-    /// If `serialize` or the disk fails. The log must then not be compacted.
+    /// If `serialize` or the disk fails, or with `InvalidInput` if the file has a higher index. The
+    /// log must then not be compacted.
     pub fn write(
         &mut self,
         index: u64,
@@ -98,7 +99,7 @@ impl SnapshotFile {
     ///
     /// # Errors
     ///
-    /// If the disk fails, or the program has left out a chunk.
+    /// If the disk fails, the program has left out a chunk, or the file has a higher index.
     pub fn receive(&mut self, chunk: SnapshotChunk) -> io::Result<bool> {
         files::at(&self.path, || {
             let mut writer = match self.incoming.take().filter(|_| chunk.offset > 0) {
@@ -141,9 +142,16 @@ impl Writer {
 
     fn finish(self, path: &Path) -> io::Result<()> {
         // The log may already be compacted up to the current snapshot.
-        let is_outdated = Reader::open(path)?.is_some_and(|current| current.index > self.index);
-        if is_outdated && !mutants::is_enabled("snapshot-file-goes-back") {
-            return Ok(());
+        if let Some(Reader { index, .. }) = Reader::open(path)?
+            && index > self.index
+            && !mutants::is_enabled("snapshot-file-goes-back")
+        {
+            let reason = format!(
+                "index {} was not saved, because the file holds the later index {index}: a new \
+                 group needs a new file",
+                self.index
+            );
+            return Err(io::Error::new(ErrorKind::InvalidInput, reason));
         }
         files::write_header(&self.file, MAGIC, &[self.index, self.len, self.checksum.into()])?;
         files::replace(&self.file, &self.temporary, path)

@@ -175,7 +175,8 @@ fn snapshot_is_replaced_only_by_a_whole_newer_one() {
     let mut snapshots = SnapshotFile::open(&path).unwrap();
     assert_eq!(restored(&path), None);
     write(&mut snapshots, 5, "five");
-    write(&mut snapshots, 4, "four");
+    let older = snapshots.write(4, |file| file.write_all(b"four"));
+    assert_eq!(older.unwrap_err().kind(), ErrorKind::InvalidInput);
     let failing =
         snapshots.write(6, |file| file.write_all(b"si").and(Err(ErrorKind::Other.into())));
     assert!(failing.is_err());
@@ -207,6 +208,7 @@ fn snapshot_is_assembled_from_consecutive_chunks() {
     write(&mut snapshots, 2, "local");
     assert_eq!(restored(&path), Some((2, "local".into())));
     assert!(snapshots.receive(chunk(9, 2, "ne", true)).unwrap());
+    assert!(snapshots.receive(chunk(8, 0, "older", true)).is_err());
     assert_eq!(restored(&path), Some((9, "nine".into())));
 }
 
