@@ -77,7 +77,8 @@ pub struct Config {
     ///
     /// A node also waits this long for a missing value before it fetches it. Default: 5 ms.
     pub commit_linger: Duration,
-    /// The maximum number of undecided batches in `Append` mode.
+    /// The maximum number of undecided batches in `Append` mode. A new leader proposes as many
+    /// recovered values at once as fit into this many full batches.
     ///
     /// Default: 2. A limit of 4 halved the batch size and cost a sixth more CPU time per command at
     /// 256 clients.

@@ -134,7 +134,8 @@ impl Paxos {
     ) -> Result<Self, ConfigError> {
         config.validate()?;
         let mut acceptor = AcceptorState::default();
-        let mut known_votes = KnownVotes::default();
+        let peers = config.members.iter().copied().filter(|member| *member != config.me);
+        let mut known_votes = KnownVotes::new(peers);
         let mut record_index = RecordIndex::default();
         let mut instances = Instances::default();
         let mut grants = Grants::default();
@@ -279,7 +280,17 @@ impl Paxos {
         if let Err(reason) = message::validate_request(responder.peer(), &request) {
             return self.ignore(reason, fx);
         }
+        if let Some(peer) = responder.peer() {
+            self.probe_unanswered(now, peer, fx);
+        }
+        let can_vote = responder.peer().is_none_or(|peer| self.known_votes.can_vote_for(now, peer));
         match request {
+            Request::Prepare(_) | Request::Accept(_) if !can_vote => {
+                fx.reply(responder, self.nack(None).into())
+            }
+            Request::Heartbeat(_) if !can_vote => {
+                fx.reply_immediately(responder, HeartbeatReply::default())
+            }
             Request::Prepare(prepare) => self.on_prepare(now, responder, &prepare, fx),
             Request::Accept(accept) => self.on_accept(now, responder, accept, fx),
             Request::Heartbeat(ref heartbeat) => self.on_heartbeat(now, responder, heartbeat, fx),
@@ -348,10 +359,12 @@ impl Paxos {
                 self.truncate_log(self.delivered, fx);
             }
             self.start_leases(now, fx);
+            self.start_vote_check(now, fx);
             self.start_election_timer(now, fx);
             self.deliver(fx);
         }
         self.tick_leases(now, fx);
+        self.known_votes.tick(now, fx);
         self.tick_election(now, fx);
         self.tick_instances(now, fx);
         if self.is_leader() {

@@ -36,7 +36,7 @@ pub enum Error {
     ///
     /// If this happens before the first start of the group is complete, empty all its storages.
     ///
-    /// An older copy of the storage gets this error too, if a running peer remembers a later vote.
+    /// An older copy of the storage gets this error too, if a peer knows of a later vote.
     #[error(
         "this node has lost its log and must not vote again: start it with its original storage, \
          or run the group without it"

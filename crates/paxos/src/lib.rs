@@ -175,6 +175,21 @@
 //! # Ok::<(), paxos::Error>(())
 //! ```
 //!
+//! **How do I found a new group from a saved state?** Indexes start again in a new group, so the
+//! old index means nothing there. Give every member an empty storage and the same state, saved in a
+//! new file with index 0. Never open a new group with the old file or its index.
+//!
+//! ```
+//! # use paxos::SnapshotFile;
+//! # let dir = tempfile::tempdir()?;
+//! # let (old_path, new_path) = (dir.path().join("old"), dir.path().join("new"));
+//! # SnapshotFile::open(&old_path)?.write(700, |file| file.write_all(b"state"))?;
+//! let (_old_index, mut state) = SnapshotFile::open(old_path)?.read()?.expect("a saved state");
+//! SnapshotFile::open(&new_path)?.write(0, |file| std::io::copy(&mut state, file).map(drop))?;
+//! # assert_eq!(SnapshotFile::open(new_path)?.read()?.map(|(index, _)| index), Some(0));
+//! # Ok::<(), std::io::Error>(())
+//! ```
+//!
 //! **Why is a node with emptied storage refused?** It has forgotten its promises and votes, so its
 //! next vote could undo a committed command. The members note each other's storage at their first
 //! start, which therefore **needs all of them**. A node that returns with other storage, such as a
@@ -191,7 +206,8 @@
 //! # Assumptions
 //!
 //! - Nodes may crash but are not Byzantine. The transport neither alters nor forges messages.
-//! - A [`Storage`] keeps what it reported as durable. Never restore it from an older copy.
+//! - A [`Storage`] keeps what it reported as durable. Never restore it from an older copy. The
+//!   peers usually notice that. If they do not, the nodes can diverge, which [`tracing`] may report.
 //! - Clocks never affect what is committed. They affect reads only with [`Config::leader_lease`].
 //!
 //! # Limits

@@ -401,6 +401,9 @@ impl<C> RawNode<C> {
             Output::Decided { .. } | Output::ReadReady { .. } => self.delivery.push(output),
             Output::NeedSnapshot { from, .. } => self.on_snapshot_needed(now, from),
             Output::VotesLost => self.fail(Error::StorageLost),
+            Output::Contradiction { slot } => {
+                tracing::error!(%slot, "a peer has another value: the nodes may have diverged");
+            }
             Output::RoleChanged { .. } | Output::Ignored(_) => {}
         }
     }

@@ -221,6 +221,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                     fx.output_immediately(Output::RoleChanged { ballot, reason })
                 }
                 consensus::Output::VotesLost => fx.output_immediately(Output::VotesLost),
+                consensus::Output::Contradiction { slot } => {
+                    fx.output_immediately(Output::Contradiction(slot))
+                }
                 consensus::Output::Ignored(_) => {}
             }
         }

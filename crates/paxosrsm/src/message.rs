@@ -239,6 +239,8 @@ pub enum Output {
     SnapshotInstalled(Index),
     /// The replica's log is an older copy, so it has stopped voting. The process should exit.
     VotesLost,
+    /// A peer has another entry at this index, so the replicas may have diverged.
+    Contradiction(Index),
     /// An encoded message from the leader's scheduler to another task in this process. It may be
     /// dropped, so the scheduler must repeat it.
     Notification(Bytes),

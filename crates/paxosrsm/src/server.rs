@@ -208,6 +208,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
             Output::Notification(notification) => drop(notification_tx.try_send(notification)),
             Output::RoleChanged { ballot, reason } => log_role(group, ballot, reason),
             Output::VotesLost => drop(stop_tx.try_send(net::IdentityError::OlderCopy)),
+            Output::Contradiction(slot) => log_contradiction(group, slot),
             Output::Job(job) => jobs.submit(job),
             Output::Applied { .. } | Output::SnapshotInstalled(_) => {}
         };
@@ -275,6 +276,15 @@ fn log_role(Gid(group): Gid, ballot: paxos::Ballot, reason: paxos::core::RoleCha
         _ if ballot == paxos::Ballot::NONE => tracing::warn!(group, ?reason, "knows no leader"),
         _ => tracing::info!(group, %ballot, "follows {}", ballot.node),
     }
+}
+
+fn log_contradiction(Gid(group): Gid, slot: paxos::Slot) {
+    tracing::error!(
+        group,
+        %slot,
+        "a peer has another value in this slot, so a node was probably started from an older copy: \
+         stop the writers and compare the replicas with `synod status`"
+    );
 }
 
 fn peer_service<E: ConsensusEngine>(handles: ReplicaHandles<E>) -> RpcService {

@@ -181,6 +181,7 @@ impl ReplicaGroup {
                 return self.checker.on_installed(node, upto);
             }
             Output::VotesLost => panic!("{node} reports lost votes"),
+            Output::Contradiction(index) => panic!("{node} reports two values at {index}"),
             Output::Notification(_) | Output::RoleChanged { .. } => return,
         };
         self.timers.schedule(io, delay, queue);

@@ -13,7 +13,7 @@ use super::{Fx, Paxos, SlotRanges};
 use crate::{
     Ballot, Slot,
     core::{
-        Accept, Accepted, AcceptedValue, Ignored, Nack, Prepare, Promise, Record, Reply, Slots,
+        Accept, Accepted, AcceptedValue, Nack, Output, Prepare, Promise, Record, Reply, Slots,
         Value,
     },
 };
@@ -182,7 +182,6 @@ impl AcceptorState {
                 }
                 self.commit_up_to(*committed);
             }
-            Record::VotesLost => {}
             Record::Learned { slot, value } => {
                 if *slot >= self.floor {
                     let ballot = self.entry(*slot).map_or(Ballot::NONE, |entry| entry.ballot);
@@ -191,7 +190,7 @@ impl AcceptorState {
                     self.on_entry_chosen(*slot);
                 }
             }
-            Record::Lease { .. } => {}
+            Record::Lease { .. } | Record::KnownVotes(_) | Record::VotesLost => {}
             Record::Checkpoint { promised, floor, committed } => {
                 self.promised = self.promised.max(*promised);
                 self.truncate_below(*floor);
@@ -300,7 +299,9 @@ impl Paxos {
             VoteResult::HigherBallot | VoteResult::OtherValueChosen | VoteResult::Truncated => {
                 return fx.reply(responder, self.nack(Some(slot)).into());
             }
-            VoteResult::Contradiction => return self.ignore(Ignored::Contradiction, fx),
+            VoteResult::Contradiction => {
+                return fx.output_immediately(Output::Contradiction { slot });
+            }
         }
         self.follow(now, ballot, fx);
         let committed = self.acceptor.committed;
@@ -368,7 +369,7 @@ impl RecordIndex {
         match record {
             Record::Accepted { slot, .. } | Record::Learned { slot, .. } => self.insert(*slot, lsn),
             Record::Checkpoint { .. } => self.truncate_below(floor),
-            Record::Promised { .. } | Record::Lease { .. } | Record::VotesLost => {}
+            _ => {}
         }
     }
 

@@ -388,7 +388,7 @@ impl Paxos {
         if let Some(leader) = self.election.leader()
             && now >= self.election.probe_at
         {
-            let votes = self.known_votes.report(self.config.me, leader);
+            let votes = self.known_votes.report();
             let call = fx.send_immediately(leader, Probe { is_pre_vote: false, votes });
             self.election.pending_probe = Some((call, now));
             self.election.probe_at = now.plus(self.config.heartbeat_interval);
@@ -405,7 +405,7 @@ impl Paxos {
         }
         let peers = self.members.iter().filter(|node| *node != self.config.me);
         let calls = peers.map(|node| {
-            let votes = self.known_votes.report(self.config.me, node);
+            let votes = self.known_votes.report();
             fx.send_immediately(node, Probe { is_pre_vote: true, votes })
         });
         let pre_vote = self.election.pre_vote.get_or_insert_default();
@@ -426,7 +426,10 @@ impl Paxos {
                 self.election.fast_retries_left -= 1;
                 self.election.shorten_timeout(now);
             }
-        } else if pre_vote.has_candidate || !self.is_quorum_with(pre_vote.replies.count()) {
+        } else if pre_vote.has_candidate
+            || !self.is_quorum_with(pre_vote.replies.count())
+            || !self.known_votes.can_vote_for(now, self.config.me)
+        {
             self.election.timeout_at = now.plus(self.election.jitter_millis(50, 150));
         } else if now < grants_end && !mutants::is_enabled("campaigns-during-lease") {
             self.election.timeout_at = grants_end.plus(self.election.jitter_millis(5, 100));
@@ -466,7 +469,7 @@ impl Paxos {
             healthy_leader,
             committed: self.acceptor.committed,
             floor: self.acceptor.floor,
-            votes: self.known_votes.report(self.config.me, sender.unwrap_or(self.config.me)),
+            votes: self.known_votes.report(),
             is_campaigning: matches!(self.role, Role::Candidate(_))
                 && self.election.is_disk_healthy,
         };
@@ -485,6 +488,7 @@ impl Paxos {
         if !self.check_votes(&reply.votes, fx) {
             return;
         }
+        self.known_votes.on_answer(origin.from());
         self.election.observe_ballot(reply.ballot);
         let call = origin.call();
         if self.grants.pending_save.take_if(|save| *save == call).is_some() {
@@ -668,7 +672,7 @@ impl Paxos {
             .replication
             .undecided
             .first()
-            .is_some_and(|(_, since)| now.since(*since) > self.config.stall_timeout);
+            .is_some_and(|oldest| now.since(oldest.arrives_by) > self.config.stall_timeout);
         let is_cause_of_stall =
             is_stalled && self.has_active_quorum(now, |peer| peer.is_disk_healthy);
         self.has_active_quorum(now, |_| true) && self.election.is_disk_healthy && !is_cause_of_stall

@@ -170,7 +170,9 @@ impl Paxos {
             let value = pending.value.clone();
             match (&self.role, leader) {
                 (Role::Leader(leader), _) => {
-                    if leader.can_propose(slot) && self.replication.has_capacity(&self.config) {
+                    if leader.can_propose(slot)
+                        && self.replication.has_capacity(&self.config, false)
+                    {
                         self.propose(now, slot, value, fx);
                     }
                 }
@@ -214,7 +216,9 @@ impl Paxos {
         let waiting = &self.instances.forward_responders;
         let is_full =
             waiting.len() >= self.config.max_undecided_slots && !waiting.contains_key(&slot);
-        if (is_bounded && is_full) || (is_free && !self.replication.has_capacity(&self.config)) {
+        if (is_bounded && is_full)
+            || (is_free && !self.replication.has_capacity(&self.config, false))
+        {
             // `ForwardReply` has no `Busy`; `NotLeader` also makes the follower retry.
             return fx.reply_immediately(responder, ForwardReply::NotLeader(None));
         }

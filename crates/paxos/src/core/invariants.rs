@@ -283,7 +283,7 @@ fn durable_promise(durable: &[(Lsn, Record)]) -> Ballot {
     let ballot = durable.iter().rev().find_map(|(_, record)| match record {
         Record::Promised { ballot } | Record::Accepted { ballot, .. } => Some(*ballot),
         Record::Checkpoint { promised, .. } => Some(*promised),
-        Record::Learned { .. } | Record::Lease { .. } | Record::VotesLost => None,
+        _ => None,
     });
     ballot.unwrap_or_default()
 }

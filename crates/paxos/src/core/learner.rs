@@ -23,7 +23,7 @@ pub(crate) enum LearnResult {
     Confirmed,
     /// The value is new to this node. The caller must save it.
     New,
-    /// A different value is already chosen. Only a faulty node causes this.
+    /// A different value is already chosen. See [`Output::Contradiction`].
     Contradiction,
 }
 
@@ -151,7 +151,9 @@ impl Paxos {
         }
         match self.acceptor.learn(slot, value) {
             LearnResult::AlreadyKnown => return,
-            LearnResult::Contradiction => return self.ignore(Ignored::Contradiction, fx),
+            LearnResult::Contradiction => {
+                return fx.output_immediately(Output::Contradiction { slot });
+            }
             LearnResult::Confirmed => {}
             LearnResult::New => {
                 let lsn = fx.save(Record::Learned { slot, value: value.clone() });
@@ -322,6 +324,7 @@ impl Paxos {
             committed: self.acceptor.committed,
         });
         self.grants.checkpoint(fx);
+        self.known_votes.save(fx);
         fx.truncate_log(self.record_index.first_needed(lsn));
     }
 }

@@ -254,6 +254,12 @@ pub enum Output {
     /// A peer knows of a vote that this node's log lacks, so the log is an older copy. The node takes
     /// no further part in its group, and outputs this again after each restart.
     VotesLost,
+    /// A peer sent a value that conflicts with a chosen value, or with a vote at the same ballot. A
+    /// node has lost votes unnoticed, and the replicas may have diverged. This node keeps its value.
+    Contradiction {
+        /// The slot with two values.
+        slot: Slot,
+    },
     /// A message was ignored. For diagnostics only.
     Ignored(Ignored),
 }
@@ -273,7 +279,7 @@ pub enum RoleChangeReason {
     HigherBallot,
     /// A follower learned of a new leader or candidate.
     LeaderDiscovered,
-    /// The campaign timed out, or there were too many slots to recover.
+    /// The campaign timed out, or there were too many gaps to fill.
     CampaignFailed,
     /// The node has stopped; see [`Output::VotesLost`].
     VotesLost,
@@ -294,8 +300,6 @@ pub enum Ignored {
     Duplicate,
     /// The reply matches no pending call, or the `Forward` is not valid for this group.
     Unsolicited,
-    /// The value conflicts with a chosen value or a vote at the same ballot. The sender is faulty.
-    Contradiction,
     /// The sender is not a member of the group.
     NotAMember,
     /// A number or size is out of range, or the ballot does not belong to the sender.
@@ -304,14 +308,8 @@ pub enum Ignored {
 
 impl Ignored {
     /// All variants, so that a test can check that each has an example.
-    pub const ALL: [Self; 6] = [
-        Self::StaleBallot,
-        Self::Duplicate,
-        Self::Unsolicited,
-        Self::Contradiction,
-        Self::NotAMember,
-        Self::Invalid,
-    ];
+    pub const ALL: [Self; 5] =
+        [Self::StaleBallot, Self::Duplicate, Self::Unsolicited, Self::NotAMember, Self::Invalid];
 }
 
 macro_rules! impl_from_message {
@@ -442,7 +440,7 @@ pub struct Accepted {
 }
 
 /// A rejection. The acceptor has promised a higher ballot, the slot is already decided, a lease
-/// forbids a promise, or the acceptor must catch up before it votes again.
+/// forbids a promise, or the acceptor must first catch up or hear from its peers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nack {
     /// The highest ballot promised.
@@ -475,8 +473,8 @@ impl Immediate for Heartbeat {
 /// Confirms that the sender had promised no higher ballot when the [`Heartbeat`] arrived.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatReply {
-    /// The ballot of the heartbeat. [`Ballot::NONE`] confirms nothing: the sender has promised a
-    /// higher ballot, but its stalled disk keeps it from sending a [`Nack`].
+    /// The ballot of the heartbeat. [`Ballot::NONE`] confirms nothing: the sender may not vote
+    /// yet, or its stalled disk keeps it from sending a [`Nack`].
     pub ballot: Ballot,
     /// The read sequence number of the heartbeat.
     pub read_seq: u64,
@@ -634,6 +632,9 @@ pub enum Record {
     },
     /// This log is an older copy and must not be used to vote; see [`Output::VotesLost`].
     VotesLost,
+    /// The latest known vote of each member. Written once a second if it has changed, and after each
+    /// `Checkpoint`.
+    KnownVotes(Vec<KnownVote>),
 }
 
 /// The maximum size of an encoded record, in bytes.
@@ -671,6 +672,10 @@ fn is_valid_watermark(watermark: &Watermark) -> bool {
         && ranges.iter().all(|(first, end)| is_valid_bound(*first) && is_valid_bound(*end))
 }
 
+fn is_valid_known(votes: &[KnownVote]) -> bool {
+    votes.iter().all(|vote| is_valid_ballot(vote.ballot) && is_valid_slot(vote.slot))
+}
+
 fn is_valid_done(done: &[(NodeId, Slot)]) -> bool {
     done.iter().all(|(_, upto)| is_valid_bound(*upto))
 }
@@ -699,6 +704,7 @@ pub(crate) fn validate_request(sender: Option<NodeId>, request: &Request) -> Res
                 && is_valid_done(&heartbeat.done)
         }
         Request::TimeoutNow(request) => is_senders_ballot(request.ballot),
+        Request::Probe(probe) => is_valid_known(&probe.votes),
         Request::Forward(forward) => is_valid_slot(forward.slot) && is_valid_value(&forward.value),
         _ => true,
     };
@@ -738,6 +744,7 @@ pub(crate) fn validate_reply(reply: &Reply) -> Result<(), Ignored> {
                 && reply.healthy_leader.is_none_or(is_valid_ballot)
                 && is_valid_bound(reply.committed)
                 && is_valid_bound(reply.floor)
+                && is_valid_known(&reply.votes)
         }
         Reply::FetchReply(FetchReply { chosen, committed, floor, snapshot }) => {
             is_valid_bound(*committed)

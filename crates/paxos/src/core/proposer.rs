@@ -21,12 +21,12 @@ use crate::{
     },
 };
 
-/// The maximum number of slots that a new leader recovers in `Append` mode.
+/// The maximum number of gaps that a new leader fills with no-ops in `Append` mode.
 ///
-/// Only a faulty peer reports a vote further ahead, and filling that gap with no-ops could exhaust
-/// memory. Ignoring the vote would be unsafe, because it might be the only trace of a chosen value.
-/// The candidate gives up instead.
-const MAX_RECOVERY_SLOTS: u64 = 1 << 20;
+/// A leader has few slots in flight, so only a faulty peer's vote leaves more gaps, and filling them
+/// could exhaust memory. Ignoring the vote would be unsafe, because it might be the only trace of a
+/// chosen value. The candidate gives up instead.
+const MAX_NOOPS: u64 = 1 << 20;
 
 /// The state of a node that is collecting promises.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -61,7 +61,7 @@ pub(crate) enum PromiseResult {
     Pending,
     /// A quorum has promised and reported all its votes.
     Won,
-    /// A quorum has promised, but recovery would exceed [`MAX_RECOVERY_SLOTS`].
+    /// A quorum has promised, but recovery would exceed [`MAX_NOOPS`].
     GapTooLarge,
 }
 
@@ -107,15 +107,18 @@ impl Candidate {
         if !self.promises.insert(members, origin) {
             return PromiseResult::Ignore(Ignored::Duplicate);
         }
-        let highest_slot =
-            self.highest_accepted.last_key_value().map_or(Slot(0), |(slot, _)| *slot);
         match mode {
             _ if !members.is_quorum(self.promises) => PromiseResult::Pending,
-            Mode::Append if highest_slot.0.saturating_sub(self.start.0) > MAX_RECOVERY_SLOTS => {
-                PromiseResult::GapTooLarge
-            }
+            Mode::Append if self.gap_count() > MAX_NOOPS => PromiseResult::GapTooLarge,
             _ => PromiseResult::Won,
         }
+    }
+
+    /// Returns the number of slots without a reported vote, between `start` and the highest vote.
+    fn gap_count(&self) -> u64 {
+        let votes = self.highest_accepted.range(self.start..);
+        let end = votes.clone().next_back().map_or(self.start, |(slot, _)| slot.next());
+        end.0 - self.start.0 - votes.count() as u64
     }
 
     /// Returns a leader that will propose every adopted value and, in `Append` mode, a no-op for

@@ -17,8 +17,8 @@ use super::{Fx, Members, Paxos, Role, transfer::Transfer};
 use crate::{
     Config, Mode, RequestError, Slot,
     core::{
-        Accept, Accepted, Fetch, Heartbeat, Ignored, LocalReply, Nack, RoleChangeReason, Value,
-        Watermark, batch, message::MAX_RANGES, timeouts::transfer_time,
+        Accept, Accepted, Fetch, Heartbeat, Ignored, KnownVote, LocalReply, Nack, RoleChangeReason,
+        Value, Watermark, batch, message::MAX_RANGES, timeouts::transfer_time,
     },
 };
 
@@ -48,6 +48,8 @@ pub(super) struct Progress {
     position: usize,
     /// The unanswered `Accept` calls.
     in_flight: Vec<PendingAccept>,
+    /// Every undecided proposal below this slot is in flight or has the peer's vote.
+    sent_below: Slot,
     /// The time of the peer's latest reply.
     pub(super) last_reply_at: Time,
     /// The highest read sequence number that the peer acknowledged.
@@ -72,7 +74,26 @@ struct PendingAccept {
     arrives_by: Time,
 }
 
+/// A slot that is proposed and not yet chosen.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Undecided {
+    slot: Slot,
+    /// The size of the value.
+    bytes: usize,
+    /// The time by which the value should have reached the peers.
+    pub(super) arrives_by: Time,
+}
+
 impl Progress {
+    /// Returns whether the peer's window has room for another `Accept`.
+    ///
+    /// Recovered values cannot be batched, so their window is as large as that of full batches.
+    fn has_room(&self, config: &Config, is_recovered: bool) -> bool {
+        let (count, batches) = (self.in_flight.len(), config.max_in_flight_per_peer);
+        let sizes = self.in_flight.iter().map(|accept| accept.bytes);
+        !self.is_paused && (count < batches || (is_recovered && fits(sizes, batches, config)))
+    }
+
     /// Shortens `watermark` to end before the first large value that is on its way to this peer. A
     /// heartbeat can overtake that value, and would make the peer fetch a second copy.
     pub(super) fn limit_watermark(
@@ -106,9 +127,8 @@ pub(super) struct Replication {
     queue_bytes: usize,
     /// The client of each proposed command with the command's slot, in log order.
     waiters: VecDeque<(Slot, Waiter)>,
-    /// The undecided slots in order, each with the time by which its value should have reached the
-    /// peers.
-    pub(super) undecided: Vec<(Slot, Time)>,
+    /// The undecided slots in order.
+    pub(super) undecided: Vec<Undecided>,
     /// The leader's own votes that wait for its disk, oldest first, each with its size.
     unsynced: VecDeque<(CallId, usize)>,
     unsynced_bytes: usize,
@@ -140,6 +160,7 @@ impl Replication {
                 node,
                 position,
                 in_flight: Vec::new(),
+                sent_below: Slot(0),
                 last_reply_at: now,
                 read_seq: 0,
                 lease_until: Time::ZERO,
@@ -181,7 +202,7 @@ impl Replication {
     ///
     /// In `Append` mode, one stuck slot eventually blocks new proposals: later slots cannot be
     /// delivered, and the next leader would have to recover all of them.
-    pub(super) fn has_capacity(&self, config: &Config) -> bool {
+    pub(super) fn has_capacity(&self, config: &Config, is_recovered: bool) -> bool {
         if self.unsynced_bytes >= MAX_UNSYNCED_BYTES
             && !mutants::is_enabled("leader-outruns-its-disk")
         {
@@ -192,8 +213,10 @@ impl Replication {
         }
         match config.mode {
             Mode::Append => {
-                let oldest = self.undecided.first().map_or(self.next_slot, |(slot, _)| *slot);
-                self.undecided.len() < config.max_in_flight_batches
+                let oldest = self.undecided.first().map_or(self.next_slot, |oldest| oldest.slot);
+                let batches = config.max_in_flight_batches;
+                let sizes = self.undecided.iter().map(|proposal| proposal.bytes);
+                (self.undecided.len() < batches || (is_recovered && fits(sizes, batches, config)))
                     && self.next_slot.0 - oldest.0 < config.max_undecided_slots as u64
             }
             Mode::Explicit => self.undecided.len() < config.max_undecided_slots,
@@ -209,6 +232,12 @@ impl Replication {
         let queued = self.queue.len();
         queued > 0 && (self.undecided.is_empty() || queued * 2 >= self.last_batch_len)
     }
+}
+
+/// Returns whether values of `sizes` leave room in a window that holds `batches` full batches.
+fn fits(sizes: impl ExactSizeIterator<Item = usize>, batches: usize, config: &Config) -> bool {
+    sizes.len() < config.max_undecided_slots
+        && sizes.sum::<usize>() < batches.saturating_mul(config.max_batch_bytes)
 }
 
 impl Paxos {
@@ -238,8 +267,9 @@ impl Paxos {
     #[inline]
     pub(super) fn has_ready_proposal(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        let is_ready = self.replication.is_batch_ready() || leader.has_recovery_proposals();
-        is_ready && self.replication.has_capacity(&self.config)
+        let is_recovering = leader.has_recovery_proposals();
+        (is_recovering || self.replication.is_batch_ready())
+            && self.replication.has_capacity(&self.config, is_recovering)
     }
 
     /// Proposes while there is capacity: first the values recovered in phase 1, then queued
@@ -249,8 +279,9 @@ impl Paxos {
             let Role::Leader(leader) = &mut self.role else { return };
             if let Some((slot, value)) = leader.next_recovery_proposal() {
                 self.propose(now, slot, value, fx);
-            } else if self.replication.is_batch_ready() {
-                let slot = leader.next_slot;
+            } else if let slot = leader.next_slot
+                && self.has_ready_proposal()
+            {
                 let value = self.next_batch(slot);
                 self.propose(now, slot, value, fx);
             }
@@ -290,22 +321,24 @@ impl Paxos {
     pub(super) fn propose(&mut self, now: Time, slot: Slot, value: Value, fx: &mut Fx) {
         let Role::Leader(leader) = &mut self.role else { return };
         leader.propose(&self.members, slot, &value);
-        let ballot = leader.ballot;
+        let (ballot, is_recovered) = (leader.ballot, slot < leader.recovery_end);
         let watermark =
             next_watermark(&self.role, &mut self.replication.ranges_from, self.config.mode);
         let bytes = value.len();
         let in_flight_kib =
             (self.replication.in_flight_bytes() + bytes * self.replication.peers.len()) / 1024;
         let arrives_by = now.plus(transfer_time(in_flight_kib));
-        let index = self.replication.undecided.partition_point(|(other, _)| *other < slot);
-        self.replication.undecided.insert(index, (slot, arrives_by));
+        let index = self.replication.undecided.partition_point(|other| other.slot < slot);
+        self.replication.undecided.insert(index, Undecided { slot, bytes, arrives_by });
         self.replication.next_slot = self.replication.next_slot.max(slot.next());
         for peer in &mut self.replication.peers {
-            if !peer.is_paused && peer.in_flight.len() < self.config.max_in_flight_per_peer {
+            if peer.has_room(&self.config, is_recovered) {
                 let (value, watermark) = (value.clone(), watermark.clone());
                 let accept = Accept { ballot, slot, value, watermark, in_flight_kib };
                 let call = fx.send_immediately(peer.node, accept);
                 peer.in_flight.push(PendingAccept { call, slot, bytes, arrives_by });
+            } else {
+                peer.sent_below = peer.sent_below.min(slot);
             }
         }
         let call = self.accept_own(ballot, slot, value, fx);
@@ -320,23 +353,25 @@ impl Paxos {
         let watermark =
             next_watermark(&self.role, &mut self.replication.ranges_from, self.config.mode);
         let Role::Leader(leader) = &self.role else { return };
-        let window = self.config.max_in_flight_per_peer;
         let replication = &mut self.replication;
         let Some(index) = replication.peers.iter().position(|peer| peer.node == node) else {
             return;
         };
-        for &(slot, arrives_by) in &replication.undecided {
-            let peer = &replication.peers[index];
-            if peer.is_paused || peer.in_flight.len() >= window {
+        let sent_below = replication.peers[index].sent_below;
+        let first = replication.undecided.partition_point(|proposal| proposal.slot < sent_below);
+        for &Undecided { slot, bytes, arrives_by } in &replication.undecided[first..] {
+            let peer = &mut replication.peers[index];
+            if !peer.has_room(&self.config, slot < leader.recovery_end) {
                 return;
             }
+            peer.sent_below = slot.next();
             let Some(tally) = leader.tally(slot) else { continue };
             if tally.votes.contains(peer.position)
                 || peer.in_flight.iter().any(|accept| accept.slot == slot)
             {
                 continue;
             }
-            let (ballot, value, bytes) = (leader.ballot, tally.value.clone(), tally.value.len());
+            let (ballot, value) = (leader.ballot, tally.value.clone());
             let in_flight_kib = (replication.in_flight_bytes() + bytes) / 1024;
             let accept =
                 Accept { ballot, slot, value, watermark: watermark.clone(), in_flight_kib };
@@ -358,7 +393,8 @@ impl Paxos {
         accepted: &Accepted,
         fx: &mut Fx,
     ) {
-        self.known_votes.on_accepted(origin.from(), accepted);
+        let Accepted { ballot, slot, .. } = *accepted;
+        self.known_votes.insert(KnownVote { voter: origin.from(), ballot, slot });
         let Role::Leader(leader) = &mut self.role else {
             return self.ignore(Ignored::StaleBallot, fx);
         };
@@ -381,7 +417,7 @@ impl Paxos {
 
     /// Delivers this leader's chosen proposal and schedules its announcement.
     fn on_chosen(&mut self, now: Time, slot: Slot, value: &Value, fx: &mut Fx) {
-        self.replication.undecided.retain(|(other, _)| *other != slot);
+        self.replication.undecided.retain(|other| other.slot != slot);
         self.learn(slot, value, fx);
         let deadline = now.plus(self.config.commit_linger);
         self.replication.announce_at = Some(self.replication.announce_at.unwrap_or(deadline));
@@ -420,7 +456,9 @@ impl Paxos {
     #[cold]
     pub(super) fn on_nack(&mut self, now: Time, origin: &PeerReply<()>, nack: &Nack, fx: &mut Fx) {
         self.election.observe_ballot(nack.promised);
-        self.replication.on_reply(now, origin);
+        if let Some(peer) = self.replication.on_reply(now, origin) {
+            peer.sent_below = Slot(0);
+        }
         if let Some((slot, value)) = &nack.chosen {
             self.learn(*slot, value, fx);
         }
@@ -433,7 +471,7 @@ impl Paxos {
             self.catch_up.target = self.catch_up.target.max(start);
             self.fail_proposals_below(start, fx);
         } else {
-            // If this node is a candidate, the acceptor waits for a lease to end. Ask it again.
+            // If this node is a candidate, the acceptor may not promise yet. Ask it again.
             self.on_election_call_failed(now, origin.from(), origin.call(), fx);
         }
     }
@@ -444,7 +482,11 @@ impl Paxos {
         let Some(peer) = self.replication.progress_mut(to) else { return };
         let before = peer.in_flight.len();
         peer.in_flight.retain(|accept| accept.call != call);
-        if peer.in_flight.len() == before || peer.is_paused {
+        if peer.in_flight.len() == before {
+            return;
+        }
+        peer.sent_below = Slot(0);
+        if peer.is_paused {
             return;
         }
         peer.is_paused = true;
@@ -473,7 +515,7 @@ impl Paxos {
     /// Fails the proposals below `start` with `OutcomeUnknown`: these slots are committed, possibly
     /// with another leader's values.
     pub(super) fn fail_proposals_below(&mut self, start: Slot, fx: &mut Fx) {
-        self.replication.undecided.retain(|(slot, _)| *slot >= start);
+        self.replication.undecided.retain(|proposal| proposal.slot >= start);
         while let Some((_, waiter)) =
             self.replication.waiters.pop_front_if(|(slot, _)| *slot < start)
         {

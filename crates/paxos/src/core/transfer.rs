@@ -92,6 +92,7 @@ impl Paxos {
     /// could not take over now.
     pub(super) fn successor_priority(&self, now: Time, ballot: Ballot) -> Option<u8> {
         let can_take_over = self.healthy_leader(now) == Some(ballot)
+            && self.known_votes.can_vote_for(now, self.config.me)
             && self.election.is_disk_healthy
             && !self.is_delivery_paused
             && self.next_needed() >= self.acceptor.floor

@@ -7,8 +7,8 @@ use paxos::{
     Ballot, Slot,
     core::{
         Accept, Accepted, AcceptedValue, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
-        HeartbeatReply, Nack, Prepare, Probe, ProbeReply, Promise, Record, Reply, Request,
-        TimeoutNow, Value, Watermark, batch::pack,
+        HeartbeatReply, KnownVote, Nack, Prepare, Probe, ProbeReply, Promise, Record, Reply,
+        Request, TimeoutNow, Value, Watermark, batch::pack,
     },
 };
 use protocol::{NodeId, Time, codec};
@@ -37,6 +37,7 @@ fn records_match_golden_bytes() {
         Record::Checkpoint { promised: Ballot::NONE, floor: Slot(4), committed },
         Record::Lease { length: Duration::from_millis(500) },
         Record::VotesLost,
+        Record::KnownVotes(vec![KnownVote { voter: NodeId(2), ballot, slot }]),
     ];
     let variants = sim::variants!(Record:
         "promised" => Record::Promised { .. },
@@ -45,6 +46,7 @@ fn records_match_golden_bytes() {
         "votes lost" => Record::VotesLost,
         "checkpoint" => Record::Checkpoint { .. },
         "lease" => Record::Lease { .. },
+        "known votes" => Record::KnownVotes(_),
     );
     let encode = |record: &Record| {
         let mut bytes = Vec::new();
@@ -62,7 +64,7 @@ fn peer_messages_match_golden_bytes() {
     let (ballot, slot, value) = (ballot(), Slot(70_000), data());
     let watermark = Watermark { start: Slot(1), end: Slot(3), ranges: [(Slot(5), Slot(7))].into() };
     let done = vec![(NodeId(1), Slot(2))];
-    let votes = vec![paxos::core::KnownVote { voter: NodeId(1), ballot, slot }];
+    let votes = vec![KnownVote { voter: NodeId(1), ballot, slot }];
     golden.section("requests");
     let accept =
         Accept { ballot, slot, value: data(), watermark: watermark.clone(), in_flight_kib: 0 };
@@ -105,7 +107,7 @@ fn add_replies(golden: &mut Golden) {
     let (ballot, slot, committed, value) = (ballot(), Slot(70_000), Slot(5), data());
     let done = vec![(NodeId(1), Slot(2))];
     golden.section("replies");
-    let votes = vec![paxos::core::KnownVote { voter: NodeId(1), ballot, slot }];
+    let votes = vec![KnownVote { voter: NodeId(1), ballot, slot }];
     let vote = AcceptedValue { slot, ballot, value: value.clone(), is_chosen: true };
     let (healthy_leader, floor, is_campaigning) = (Some(ballot), committed, true);
     let replies = [

@@ -54,8 +54,6 @@ sim::mutants! {
     "replica::lost_votes::node_that_lacks_its_vote_stops_for_good" => [restart_hides_lost_votes],
     "replica::lost_votes::vote_that_was_truncated_or_replaced_is_not_lost"
         => [replaced_vote_counts_as_lost],
-    "replica::lost_votes::leader_reports_a_vote_until_the_voter_has_checked_a_later_one"
-        => [new_vote_hides_lost_votes],
     "restored_copies::restored_node_stops_and_its_group_continues" => [ignores_lost_votes],
     "replica::flow_control::heartbeat_does_not_announce_a_large_value_in_transit"
         => [announces_values_in_transit],

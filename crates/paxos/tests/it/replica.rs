@@ -127,6 +127,21 @@ impl Harness {
     }
 
     fn recover_with_snapshot(config: Config, applied: Slot, records: Vec<Record>) -> Self {
+        let mut node = Self::start(config, applied, records);
+        node.answer_first_probes();
+        node
+    }
+
+    /// Answers the probes that a node sends at its start, and forgets them.
+    fn answer_first_probes(&mut self) {
+        for peer in self.recipients(is_probe) {
+            self.reply(peer, is_probe, ProbeReply::default());
+        }
+        self.driver.sent.retain(|(_, _, request)| !is_probe(request));
+    }
+
+    /// Returns a node that has just started, and that no peer has answered yet.
+    fn start(config: Config, applied: Slot, records: Vec<Record>) -> Self {
         let saved = Lsn(records.len() as u64);
         let seed = 7;
         let core = Paxos::recover(config, seed, applied, (1..).map(Lsn).zip(records));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use paxos::Mode;
+use paxos::{Mode, core::Record};
 use protocol::Rng;
 use sim::{Fault, FaultPlan, World};
 
@@ -39,6 +39,38 @@ fn restored_node_stops_and_its_group_continues() {
         let acknowledged = world.system.acknowledged.len();
         run_millis(&mut world, 3000);
         assert!(world.system.acknowledged.len() > acknowledged, "the group has stopped");
+        check_logs(&world);
+    });
+}
+
+/// No running node remembers the lost votes, and the restored node may be the first to start.
+#[test]
+fn restored_node_stops_after_a_restart_of_all_nodes() {
+    sim::seeds(20, |seed| {
+        let (mut rng, count) = (Rng::new(seed), [3, 5][seed as usize % 2]);
+        let mut cluster = SimCluster::new(count, Mode::Append);
+        (cluster.remaining_commands, cluster.mean_interval) = (1000, Duration::from_millis(20));
+        let mut nodes = cluster.nodes.clone();
+        let restored = nodes[rng.below(count.into()) as usize];
+        let mut world = cluster.into_world(FaultPlan::fault_free(seed, Duration::from_secs(60)));
+        world.start();
+        run_millis(&mut world, rng.below(1000));
+        let copy = world.view().durable(restored).to_vec();
+        run_millis(&mut world, 3000);
+        nodes.iter().for_each(|node| world.inject(&Fault::Crash(*node)));
+        world.replace_log(restored, copy.clone());
+        world.system.restored = Some(restored);
+        nodes.rotate_left(rng.below(count.into()) as usize);
+        for node in nodes {
+            world.inject(&Fault::Restart(node));
+            run_millis(&mut world, rng.below(200));
+        }
+        run_millis(&mut world, 500);
+        assert_eq!(world.system.restored, None, "the restored node still runs");
+        let view = world.view();
+        let is_vote =
+            |record: &Record| matches!(record, Record::Promised { .. } | Record::Accepted { .. });
+        assert!(!view.durable(restored)[copy.len()..].iter().any(|(_, record)| is_vote(record)));
         check_logs(&world);
     });
 }

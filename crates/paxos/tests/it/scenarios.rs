@@ -388,6 +388,7 @@ fn timing_start_returns_immediately() {
     let core = Paxos::recover(config, 1, Slot(0), []).expect("valid configuration");
     let mut raw_node = RawNode::new(NodeId(1), core, Lsn(0));
     raw_node.wake(Time(0));
+    while raw_node.next_action().is_some() {} // The first probes.
     let mut latencies: Vec<Duration> = (0..1000)
         .map(|slot| {
             let value = Bytes::from_static(b"a value that stays pending");

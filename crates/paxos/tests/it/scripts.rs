@@ -137,6 +137,7 @@ impl PaxosScript {
         for node in (1..=self.nodes).map(NodeId) {
             self.start_node(node);
         }
+        self.runner.deliver_all(); // The probes with which each node starts.
         if let Some(leader) = leader.map(NodeId) {
             self.campaign(leader, None);
             self.runner.deliver_all();
@@ -193,6 +194,7 @@ impl PaxosScript {
             "restart" => {
                 self.start_node(node);
                 self.runner.wake(node, Duration::ZERO);
+                while self.runner.deliver(|_, _, text| text.starts_with("Probe")) {}
             }
             "manual-sync" => self.runner.set_auto_sync(node, false),
             "auto-sync" => self.runner.set_auto_sync(node, true),

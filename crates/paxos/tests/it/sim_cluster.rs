@@ -150,7 +150,7 @@ impl SystemUnderTest for SimCluster {
             Output::VotesLost => {
                 self.violation.get_or_insert(format!("{node} reports lost votes"));
             }
-            Output::Ignored(paxos::core::Ignored::Contradiction) => {
+            Output::Contradiction { .. } => {
                 self.violation.get_or_insert(format!("{node} received a contradicting value"));
             }
             _ => {}

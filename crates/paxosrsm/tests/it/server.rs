@@ -110,29 +110,38 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let network = Arc::new(MemoryNetwork::new());
     let listener = network.listen(&Addr::any()).await.expect("an address");
     let (request_tx, mut request_rx) = mpsc::unbounded_channel();
-    let never_replies = RpcService::from_fn(
+    let answers_only_probes = RpcService::from_fn(
         ConnectionLimits::PEER,
         move |_, (_, request): GroupRequest<MultiPaxos>| {
+            let is_probe = matches!(request, Request::Consensus(paxos::core::Request::Probe(_)));
             let _ = request_tx.send(request);
-            pending::<Result<(), _>>()
+            let reply = paxos::core::Reply::from(paxos::core::ProbeReply::default());
+            async move { if is_probe { Ok(Reply::Consensus(reply)) } else { pending().await } }
         },
     );
     let leader = Server::new(net::Identity::fixed(protocol::ClusterId(CLUSTER), LEADER))
-        .mount_per_class(server::SERVICE, never_replies)
+        .mount_per_class(server::SERVICE, answers_only_probes)
         .start(listener);
     let node = open(network, leader.addr.clone(), Storage::in_memory(1)).await;
     let send_heartbeat = async |end| {
         let watermark = Watermark { end, ..Watermark::default() };
         let ballot = Ballot { round: 1, node: LEADER };
         let heartbeat = Heartbeat { ballot, watermark, ..Heartbeat::default() };
-        node.handle
-            .request(Some(LEADER), Request::Consensus(heartbeat.into()))
-            .await
-            .expect("a reply");
+        let reply = node.handle.request(Some(LEADER), Request::Consensus(heartbeat.into())).await;
+        matches!(
+            reply.expect("a reply"),
+            Reply::Consensus(paxos::core::Reply::HeartbeatReply(reply))
+                if reply.ballot == ballot
+        )
     };
+    // The leader answers a probe, and the replica stops waiting for the answer of node 3.
+    for _ in 0..2 {
+        send_heartbeat(Index(0)).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
     // Fill one connection with forwarded queries, then make the replica fetch a slot.
     let fetched = async {
-        send_heartbeat(Index(0)).await;
+        assert!(send_heartbeat(Index(0)).await, "the replica follows the leader");
         for _ in 0..ConnectionLimits::PEER.max_in_flight {
             node.handle.send(Request::query(Bytes::new())).await;
             while !matches!(request_rx.recv().await, Some(Request::Client(_))) {}

@@ -34,7 +34,14 @@ impl Follower {
         config.trailing_slots = 0;
         let paxos = Paxos::recover(config, 1, Index(0), []).unwrap();
         let state = Restored::initial(CommandRecorder::default());
-        Self(Driver::new(RawNode::new(ME, Replica::new(Config::new(ME), paxos, state), Lsn(0))))
+        let replica = Replica::new(Config::new(ME), paxos, state);
+        let mut follower = Self(Driver::new(RawNode::new(ME, replica, Lsn(0))));
+        follower.wait(0);
+        // A replica follows no leader until its peers have answered its first probes.
+        for (peer, call, _) in std::mem::take(&mut follower.0.sent) {
+            follower.reply(peer, call, Reply::Consensus(paxos::core::ProbeReply::default().into()));
+        }
+        follower
     }
 
     fn wait(&mut self, millis: u64) {

@@ -1,6 +1,9 @@
 //! Lost disks, nodes of another cluster, and the settings that a data directory notes.
 
-use std::fs;
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
 use protocol::{Gid, NodeId};
 use synod::testbed::processes::{Topology, free_addresses};
@@ -16,6 +19,22 @@ fn replace_disk(store: &mut TestCluster, node: NodeId) {
     store.kill(node).unwrap();
     fs::remove_dir_all(store.data_dir(node)).unwrap();
     store.start(node).unwrap();
+}
+
+/// Copies the directory of a stopped node.
+fn copy_disk(store: &TestCluster, node: NodeId) {
+    let dir = store.data_dir(node);
+    let copy = dir.with_extension("copy");
+    fs::create_dir(&copy).unwrap();
+    for file in fs::read_dir(&dir).unwrap().flatten() {
+        fs::copy(file.path(), copy.join(file.file_name())).unwrap();
+    }
+}
+
+/// Puts the result of [`copy_disk`] in place of the directory of a stopped node.
+fn restore_disk(store: &TestCluster, node: NodeId) {
+    let dir = store.data_dir(node);
+    fs::remove_dir_all(&dir).and_then(|()| fs::rename(dir.with_extension("copy"), &dir)).unwrap();
 }
 
 #[track_caller]
@@ -52,11 +71,7 @@ fn older_copy_of_a_directory_is_stopped() {
     store.run_ok("put x 0");
     store.wait_for_status("3 of 3 nodes up");
     store.kill(n2).unwrap();
-    let (dir, copy) = (store.data_dir(n2), store.dir.path().join("copy"));
-    fs::create_dir(&copy).unwrap();
-    for file in fs::read_dir(&dir).unwrap().flatten() {
-        fs::copy(file.path(), copy.join(file.file_name())).unwrap();
-    }
+    copy_disk(&store, n2);
     store.start(n2).unwrap();
     store.kill(n3).unwrap();
     store.run_ok("append x 1");
@@ -65,7 +80,7 @@ fn older_copy_of_a_directory_is_stopped() {
     store.start(n3).unwrap();
     store.wait_for_status("3 of 3 nodes up");
     store.kill(n2).unwrap();
-    fs::remove_dir_all(&dir).and_then(|()| fs::rename(&copy, &dir)).unwrap();
+    restore_disk(&store, n2);
     store.start(n2).unwrap();
     assert_refused(&mut store, n2, "is an older copy");
     assert_eq!(store.run_ok("get x"), "01");
@@ -75,6 +90,39 @@ fn older_copy_of_a_directory_is_stopped() {
     store.kill(n3).unwrap();
     store.start(n2).unwrap();
     assert_refused(&mut store, n2, "is an older copy");
+}
+
+#[test]
+fn older_copy_is_stopped_after_a_restart_of_all_nodes() {
+    let (mut store, [_, n2, _]) = (TestCluster::kv(), NODES);
+    store.run_ok("put x 0");
+    store.kill(n2).unwrap();
+    copy_disk(&store, n2);
+    store.start(n2).unwrap();
+    store.wait_for_status("3 of 3 nodes up");
+    // Nodes log the votes that they know of once a second.
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(3) {
+        store.run_ok("put x 1");
+    }
+    NODES.into_iter().for_each(|node| store.kill(node).unwrap());
+    restore_disk(&store, n2);
+    NODES.into_iter().for_each(|node| store.start(node).unwrap());
+    assert_refused(&mut store, n2, "is an older copy");
+    assert_eq!(store.run_ok("get x"), "1");
+}
+
+#[test]
+fn copies_of_all_stopped_nodes_take_the_store_back() {
+    let mut store = TestCluster::kv();
+    for (value, change) in [(1, copy_disk as fn(&TestCluster, NodeId)), (2, restore_disk)] {
+        store.run_ok(&format!("put x {value}"));
+        NODES.into_iter().for_each(|node| store.kill(node).unwrap());
+        NODES.into_iter().for_each(|node| change(&store, node));
+        NODES.into_iter().for_each(|node| store.start(node).unwrap());
+        store.wait_for_status("3 of 3 nodes up");
+        assert_eq!(store.run_ok("get x"), "1");
+    }
 }
 
 #[test]

@@ -173,15 +173,11 @@ fn older_copy_is_refused_for_good_but_the_original_is_not() {
 #[test]
 fn original_is_refused_too_if_the_copy_has_voted() {
     let (mut group, [leader, restored, other]) = Group::elect(|_| {});
-    let copy = group.members[restored].storage.clone();
-    group.commit(leader, &["a"]);
-    group.run(200);
     let original = group.members[restored].storage.clone();
+    group.restart(restored, 0);
+    group.run(200);
     group.isolate(other);
-    group.members[restored] = group.open(restored, copy, 0);
-    group.run(0);
-    group.commit(leader, &["b"]);
-    assert!(matches!(group.members[restored].error, Some(Error::StorageLost)));
+    group.commit(leader, &["a"]);
     group.members[restored] = group.open(restored, original, 0);
     group.run(500);
     assert!(matches!(group.members[restored].error, Some(Error::StorageLost)));

@@ -72,3 +72,28 @@ fn proposal_that_the_own_acceptor_refuses_fails_its_client() {
     assert_eq!(node.core().acceptor().chosen(Slot(0)), Some(&value("v")));
     assert_eq!(node.core().status().undecided, 0);
 }
+
+/// A node that waits for a snapshot keeps voting while its committed prefix stands still.
+#[test]
+fn candidate_wins_however_many_votes_it_must_recover() {
+    let vote = accepted_value(0, ballot(1, N3), "v");
+    let votes = (0..(1 << 20) + 10).map(|slot| AcceptedValue { slot: Slot(slot), ..vote.clone() });
+    Harness::new(Mode::Append).become_leader(votes.collect());
+}
+
+#[test]
+fn recovery_fills_the_window_of_slots_or_of_bytes() {
+    for (bytes, window) in [(1, 1024), (64 << 10, 32), (1 << 20, 2)] {
+        let mut node = Harness::new(Mode::Append);
+        let old = accepted_value(0, ballot(1, N3), &"v".repeat(bytes));
+        let votes = (0..2000).map(|slot| AcceptedValue { slot: Slot(slot), ..old.clone() });
+        let ballot = node.become_leader(votes.collect());
+        assert_eq!(node.proposals().len(), window, "{bytes} bytes");
+        let first = node.driver.sent.iter().position(|(to, _, sent)| *to == N2 && is_accept(sent));
+        node.driver.sent.truncate(first.expect("a proposal") + 1);
+        node.reply(N2, is_accept, vote(ballot, 0));
+        node.wake(Duration::ZERO);
+        let slots: Vec<_> = node.proposals().into_iter().map(|(slot, _)| slot.0).collect();
+        assert_eq!(slots, [0, window as u64], "one decision makes room for one proposal");
+    }
+}

@@ -135,6 +135,7 @@ fn first_grant_waits_for_the_disk() {
     let driver = Driver::new(RawNode::new(N1, core, Lsn(0)));
     let mut node = Harness { driver, last_request_id: 0, auto_sync: false };
     node.wake(Duration::ZERO);
+    node.answer_first_probes();
     assert_eq!(follow(&mut node, LEADER).lease_until, None);
     node.driver.sync();
     assert!(ask(&mut node, LEADER).lease_until.is_some());

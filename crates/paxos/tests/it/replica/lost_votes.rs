@@ -52,19 +52,70 @@ fn vote_that_was_truncated_or_replaced_is_not_lost() {
     assert!(has_stopped(&node), "a vote at a lower ballot is no replacement");
 }
 
+/// Returns whether the node takes part in a `Prepare`, an `Accept` and a `Heartbeat` of `peer`.
+fn takes_part(node: &mut Harness, peer: NodeId, round: u64) -> [bool; 3] {
+    let ballot = ballot(round, peer);
+    [prepare(ballot), accept(ballot, round, "v"), heartbeat(ballot, 0)].map(|request| {
+        match node.call(Some(peer), request) {
+            Some(Reply::Promise(_) | Reply::Accepted(_)) => true,
+            Some(Reply::HeartbeatReply(reply)) => reply.ballot == ballot,
+            _ => false,
+        }
+    })
+}
+
 #[test]
-fn leader_reports_a_vote_until_the_voter_has_checked_a_later_one() {
-    let mut node = Harness::new(Mode::Append);
-    let ballot = node.become_leader(Vec::new());
-    node.append(1);
-    node.reply(N2, is_accept, vote(ballot, 0));
-    node.call(Some(N2), probe(N2, ballot, 0));
-    // Node 2 is restored, and votes before its first probe.
-    node.append(1);
-    node.reply(N2, is_accept, vote(ballot, 1));
-    let Some(Reply::ProbeReply(reply)) = node.call(Some(N2), Probe::default().into()) else {
-        panic!("the probe is not answered")
-    };
-    let votes: Vec<_> = reply.votes.iter().map(|vote| (vote.voter, vote.slot.0)).collect();
-    assert_eq!(votes, [(N2, 0), (N1, 1), (N2, 1)]);
+fn started_node_votes_once_all_peers_have_answered() {
+    let mut node = Harness::start(config(Mode::Append), Slot(0), Vec::new());
+    for peer in [N2, N3] {
+        assert_eq!(takes_part(&mut node, N2, 1), [false; 3]);
+        node.reply(peer, is_probe, ProbeReply::default());
+    }
+    assert_eq!(takes_part(&mut node, N2, 1), [true; 3]);
+}
+
+#[test]
+fn after_a_second_started_node_votes_only_for_peers_that_have_answered() {
+    let mut node = Harness::start(config(Mode::Append), Slot(0), Vec::new());
+    node.driver.now = node.driver.now.plus(Duration::from_secs(1));
+    for (round, peer) in [(1, N2), (2, N3)] {
+        node.driver.sent.clear(); // The earlier probes are lost.
+        assert_eq!(takes_part(&mut node, peer, round), [false; 3]);
+        assert_eq!(node.recipients(is_probe), [peer], "the peer is asked again, once");
+        node.reply(peer, is_probe, ProbeReply::default());
+        assert_eq!(takes_part(&mut node, peer, round), [true; 3]);
+    }
+}
+
+#[test]
+fn started_node_waits_a_second_for_a_silent_peer_before_it_campaigns() {
+    let mut node = Harness::start(config(Mode::Append), Slot(0), Vec::new());
+    while node.core().role().ballot().is_none() {
+        assert!(node.driver.now.since(protocol::Time::ZERO) < Duration::from_millis(1400));
+        node.run_millis(5);
+        if node.recipients(is_probe).contains(&N2) {
+            node.reply(N2, is_probe, ProbeReply::default());
+            node.driver.sent.clear();
+        }
+    }
+    assert!(node.driver.now.since(protocol::Time::ZERO) >= Duration::from_secs(1));
+}
+
+#[test]
+fn known_votes_survive_restart_and_truncation() {
+    let (mut node, leader) = (Harness::new(Mode::Append), ballot(1, N2));
+    node.call(Some(N2), probe(N3, leader, 7));
+    node.run_millis(1200);
+    let records = node.driver.records.len();
+    node.run_millis(3000);
+    assert_eq!(node.driver.records.len(), records, "an idle node writes nothing");
+    let before_truncation = node.driver.records.clone();
+    node.call(None, Request::Install(Slot(5)));
+    let after_truncation = node.driver.records.split_off(node.driver.first_needed.0 as usize - 1);
+    for records in [before_truncation, after_truncation] {
+        let mut node = Harness::recover(config(Mode::Append), records);
+        let reply = node.call(Some(N3), Probe::default().into());
+        let Some(Reply::ProbeReply(reply)) = reply else { panic!("the probe is not answered") };
+        assert_eq!(reply.votes, [KnownVote { voter: N3, ballot: leader, slot: Slot(7) }]);
+    }
 }

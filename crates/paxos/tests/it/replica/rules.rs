@@ -55,14 +55,9 @@ fn gaps_are_filled_only_in_append_mode() {
     let accepted =
         || vec![accepted_value(0, ballot(1, N3), "a"), accepted_value(2, ballot(1, N3), "c")];
     let (a, c) = ((Slot(0), value("a")), (Slot(2), value("c")));
-    // At most two proposals are in flight, so the third waits until the first is chosen.
     let mut node = Harness::new(Mode::Append);
-    let ballot = node.become_leader(accepted());
-    assert_eq!(node.proposals(), [a.clone(), (Slot(1), Value::Noop)]);
-    let vote = Accepted { ballot, slot: Slot(0), committed: Slot(0) };
-    node.reply(N2, is_accept, vote);
-    node.wake(Duration::ZERO);
-    assert_eq!(node.proposals().last(), Some(&c));
+    node.become_leader(accepted());
+    assert_eq!(node.proposals(), [a.clone(), (Slot(1), Value::Noop), c.clone()]);
     let mut node = Harness::new(Mode::Explicit);
     node.become_leader(accepted());
     assert_eq!(node.proposals(), [a, c]);
