@@ -253,6 +253,12 @@ impl Session {
         self.shared.owner
     }
 
+    /// Returns the time before which the lease cannot expire. Each renewal moves it forward.
+    #[must_use]
+    pub fn valid_until(&self) -> Instant {
+        self.shared.status.borrow().valid_until
+    }
+
     /// Returns the token of a held lock, unless the lock is lost or the lease may have expired.
     #[must_use]
     pub fn token(&self, name: &Name) -> Option<Token> {
