@@ -19,7 +19,7 @@ use crate::{
     config,
     error::CliError,
     flags::{StoreFlags, StoreKind, typed_store},
-    logging, output,
+    logging, output, supervisor,
     testbed::processes,
 };
 
@@ -30,9 +30,10 @@ const OPEN_FILE_LIMIT: u64 = 65_536;
 #[must_use]
 pub fn main() -> ExitCode {
     processes::exit_with_parent();
-    let result = run().inspect_err(CliError::report);
+    let result = supervisor::run_if_supervisor().unwrap_or_else(|| run().map(|()| 0));
+    let result = result.inspect_err(CliError::report);
     logging::flush();
-    result.map_or_else(|error| ExitCode::from(error.exit as u8), |()| ExitCode::SUCCESS)
+    ExitCode::from(result.map_or_else(|error| error.exit as u8, |code| code as u8))
 }
 
 fn run() -> Result<(), CliError> {
@@ -48,7 +49,7 @@ fn run() -> Result<(), CliError> {
         net::admission::set_open_file_limit(usize::try_from(limit).unwrap_or(usize::MAX));
     }
 
-    let (matches, typed) = config::parse(cli::command(), std::env::args_os().collect())?;
+    let (matches, typed, noted) = config::parse(cli::command(), std::env::args_os().collect())?;
     // These commands serve requests or renew a lease, so they must never block on standard error.
     if let Some("kv" | "master" | "shard" | "view" | "pb" | "lock") = matches.subcommand_name() {
         logging::write_in_background()?;
@@ -57,7 +58,7 @@ fn run() -> Result<(), CliError> {
     let result = dispatch(&matches, &typed, &runtime);
     // A thread may still be blocked on standard input.
     runtime.shutdown_background();
-    result
+    result.map_err(|error| noted.explain(error))
 }
 
 fn dispatch(matches: &ArgMatches, typed: &[Id], runtime: &Runtime) -> Result<(), CliError> {

@@ -42,6 +42,7 @@ macro_rules! eprintln {
 pub mod cli;
 pub mod commands;
 pub mod config;
+mod data_dir;
 mod dispatch;
 pub mod endpoints;
 pub mod error;
@@ -50,7 +51,9 @@ mod line_editor;
 mod logging;
 mod membership;
 pub mod output;
+mod output_file;
 pub mod store;
+mod supervisor;
 pub mod testbed;
 
 pub use dispatch::main;

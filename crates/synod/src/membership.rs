@@ -1,19 +1,16 @@
 //! The settings that a node notes in its data directory, so that later starts need only `--data`.
 //!
-//! The service and the voters are fixed at the first start. A replica that restarted with different
-//! peers could form a second quorum. Addresses may change.
+//! The service is fixed at the first successful start, and the voters when the group is founded. A
+//! replica that restarted with different peers could form a second quorum. Addresses may change.
 
-use std::{
-    fs::{self, File},
-    io::{self, Write},
-    path::Path,
-};
+use std::{collections::BTreeSet, fs, path::Path};
 
 use anyhow::Context;
+use protocol::{NodeId, Roster};
 use toml::Table;
 
 use crate::{
-    config::Addresses,
+    data_dir::DataDir,
     error::{CliError, Exit},
     output,
 };
@@ -75,35 +72,35 @@ fn wrong_owner_error(dir: &Path, owner: &str) -> CliError {
     CliError::new(Exit::Environment, message)
 }
 
-/// Notes the service and its flags in `dir`. Fails if the service or the voters have changed.
-pub(crate) fn claim(dir: &Path, service: &str, settings: Settings) -> Result<(), CliError> {
-    let noted = noted_flags(dir, service)?;
-    let settings =
-        settings.into_iter().filter_map(|(flag, value)| Some((flag.to_owned(), value?.into())));
-    let mut settings: Table = settings.collect();
-    let voters = |flags: &Table| {
-        let peers: Addresses = flags.get("peers")?.as_str()?.parse().ok()?;
-        Some(output::comma_separated(peers.0.keys().map(|node| node.0)))
-    };
-    if let Some(old) = voters(&noted).filter(|old| Some(old) != voters(&settings).as_ref()) {
-        return Err(wrong_owner_error(dir, &format!("a group of the nodes {old}")));
+/// Fails if the node has noted the disks of other voters than these.
+pub(crate) fn check_voters(
+    dir: &Path,
+    roster: &Roster,
+    voters: &BTreeSet<NodeId>,
+) -> Result<(), CliError> {
+    if roster.disks.is_empty() || roster.members.iter().eq(voters) {
+        return Ok(());
     }
-    if settings != noted {
-        settings.insert(SERVICE_KEY.to_owned(), service.into());
-        write_atomically(dir, &settings)
-            .context(format!("cannot write {FILE_NAME} in {}", dir.display()))?;
-    }
-    Ok(())
+    let old = output::comma_separated(roster.members.iter().map(|node| node.0));
+    Err(wrong_owner_error(dir, &format!("a group of the nodes {old}")))
 }
 
-fn write_atomically(dir: &Path, settings: &Table) -> io::Result<()> {
-    let temporary = dir.join(format!("{FILE_NAME}.tmp"));
-    let mut file = File::create(&temporary)?;
-    for (flag, value) in settings {
-        // All values are strings, which TOML quotes as JSON does.
-        writeln!(file, "{flag} = {}", serde_json::json!(value.as_str()))?;
+/// Returns the contents of the file for this service and these flags.
+pub(crate) fn to_table(service: &str, settings: Settings) -> Table {
+    let settings = settings.into_iter().chain([(SERVICE_KEY, Some(service.to_owned()))]);
+    settings.filter_map(|(flag, value)| Some((flag.to_owned(), value?.into()))).collect()
+}
+
+/// Replaces the file, unless it already has these contents.
+pub(crate) fn write(dir: &DataDir, settings: &Table) -> Result<(), CliError> {
+    if read(&dir.path)? == *settings {
+        return Ok(());
     }
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join(FILE_NAME))?;
-    File::open(dir)?.sync_all()
+    // All values are strings, which TOML quotes as JSON does.
+    let line = |(flag, value): (&String, &toml::Value)| {
+        format!("{flag} = {}\n", serde_json::json!(value.as_str()))
+    };
+    let text: String = settings.iter().map(line).collect();
+    Ok(wal::disk::write_atomically(&*dir.disk, FILE_NAME, text.as_bytes())
+        .context(format!("cannot write {FILE_NAME} in {}", dir.path.display()))?)
 }

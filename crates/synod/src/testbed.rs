@@ -20,6 +20,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use anyhow::Context;
 use bytes::Bytes;
 use histcheck::MarkKind;
 use processes::{Processes, REPLICAS, Topology};
@@ -29,6 +30,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::{
     error::{CliError, Exit},
     flags::{StoreKind, TestbedFlags},
+    output_file::OutputFile,
     store::{Client, Connections},
 };
 
@@ -58,7 +60,9 @@ pub async fn supervise(
         Some(dir) => dir.to_owned(),
         None => temporary.insert(tempfile::TempDir::with_prefix("synod-")?).path().to_owned(),
     };
-    std::fs::create_dir_all(&dir)?;
+    if !crate::data_dir::exists(&dir)? {
+        std::fs::create_dir_all(&dir).context(format!("cannot create {}", dir.display()))?;
+    }
     let has_files = || dir.read_dir().is_ok_and(|mut files| files.next().is_some());
     if has_files() {
         let message = format!("{} is not empty: choose another directory", dir.display());
@@ -93,6 +97,7 @@ pub struct Testbed {
     /// The number of completed shard moves.
     pub(crate) moves: usize,
     flags: TestbedFlags,
+    history: Option<OutputFile>,
     kills: usize,
     /// The time from each kill of a leader until its group answered again.
     failovers: Vec<Duration>,
@@ -108,6 +113,7 @@ impl Testbed {
         dir: &Path,
         can_partition: bool,
     ) -> Result<Self, CliError> {
+        let history = flags.history.as_deref().map(OutputFile::open_beside_verdict).transpose()?;
         let (topology, roles) = match store {
             StoreKind::Kv => (Topology::Kv, "3 replicas"),
             StoreKind::Pb => {
@@ -137,6 +143,7 @@ impl Testbed {
             bank: None,
             moves: 0,
             flags,
+            history,
             kills: 0,
             failovers: Vec::new(),
             expected_outages: Vec::new(),

@@ -15,6 +15,7 @@ use crate::{
     error::{CliError, Exit},
     flags::Format,
     output,
+    output_file::OutputFile,
 };
 
 /// The time limit for the linearizability search.
@@ -53,11 +54,10 @@ pub(crate) fn check_history(
     let history = histcheck::read(BufReader::new(input)).map_err(|error| {
         CliError::new(Exit::Usage, format!("{} is not a valid history: {error}", file.display()))
     })?;
+    let html = html.map(OutputFile::open_beside_verdict).transpose()?;
     let report = histcheck::check(&history.operations, CHECK_TIMEOUT);
     if let Some(html) = html {
-        std::fs::write(html, histcheck::timeline(&history, &report)).map_err(|error| {
-            CliError::new(Exit::Environment, format!("cannot write {}: {error}", html.display()))
-        })?;
+        html.write(|output| output.write_all(histcheck::timeline(&history, &report).as_bytes()))?;
     }
     let counts = report.counts;
     let txn_verdict = histcheck::check_serializable(&history.operations);

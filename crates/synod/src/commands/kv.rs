@@ -4,7 +4,6 @@ use std::{
     collections::BTreeMap, io::Read, os::unix::ffi::OsStringExt, path::PathBuf, time::Duration,
 };
 
-use anyhow::Context;
 use bytes::Bytes;
 use clap::{
     Args, Subcommand,
@@ -17,6 +16,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{Format, StoreFlags, StoreKind},
     output,
+    output_file::OutputFile,
     store::{Client, StoreAddr},
 };
 
@@ -254,10 +254,11 @@ fn print_written(key: &[u8], version: Option<Version>, format: Format) -> Result
 async fn get(client: &mut Client, flags: GetFlags, format: Format) -> Result<(), CliError> {
     let key = decode_key(&flags.key, flags.base64)?;
     let (value, version) = client.get(key.clone()).await?.ok_or_else(|| not_found(&[flags.key]))?;
-    match flags.to {
-        Some(file) if file.as_os_str() == "-" => output::print_bytes(&value),
+    let can_replace = true;
+    match flags.to.map(|path| OutputFile::open(&path, can_replace)).transpose()? {
+        Some(file) if file.is_stdout() => output::print_bytes(&value),
         Some(file) => {
-            std::fs::write(&file, value).context(format!("cannot write {}", file.display()))?;
+            file.write(|output| output.write_all(&value))?;
             output::print_if_json(format, &entry_to_json(&key, None, version))
         }
         None if format == Format::Json => {

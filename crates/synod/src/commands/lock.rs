@@ -1,18 +1,20 @@
 //! `synod lock`: runs a lock service, holds one of its locks, lists them, or shows its health.
 
-use std::{os::unix::process::ExitStatusExt, process::Command, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use futures_util::FutureExt;
 use humantime::parse_duration;
 use lockmgr::{
-    Connections, Error, LockLoss, LockSpec, LockStateMachine, Mode, OwnerOptions, Policy, Session,
-    Token, View, message::Query, table::LockView,
+    Connections, Error, LockSpec, LockStateMachine, Mode, OwnerOptions, Policy, Session, Token,
+    View, message::Query, table::LockView,
 };
 use net::TcpNetwork;
 use paxosrsm::Codec;
+use rustix::process::Signal;
 use serde_json::{Value, json};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{Instant, sleep_until};
 
 use crate::{
     commands::{node::ReplicaFlags, status},
@@ -21,7 +23,13 @@ use crate::{
     flags::Format,
     membership,
     output::{self, row},
+    supervisor::{Signals, SupervisedCommand, exit_code_for},
 };
+
+/// The part of the lease that is left when the command gets SIGTERM. Renewals begin at two thirds.
+const TERMINATE_AT_LEASE_LEFT: f64 = 0.25;
+/// The part of the lease that is left when the command gets SIGKILL.
+const KILL_AT_LEASE_LEFT: f64 = 0.05;
 
 /// The arguments of `synod lock`.
 #[derive(Args)]
@@ -102,13 +110,21 @@ pub(crate) struct WithFlags {
 pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliError> {
     match &flags.command {
         LockCommand::Serve(ServeFlags { replica, policy }) => {
-            let (paxos_config, config, storage, network) = replica
-                .open(membership::LOCKS_SERVICE, vec![("policy", Some(policy.to_string()))])?;
+            let (node, paxos_config, config, storage, network) = replica
+                .open(membership::LOCKS_SERVICE, vec![("policy", Some(policy.to_string()))])
+                .await?;
             let server =
                 lockmgr::server::open(paxos_config, config, storage, network, *policy).await?;
-            replica.node.run_until_signal(replica.id, server.with_handle(()), format).await
+            node.run(server.with_handle(()), format).await
         }
-        LockCommand::With(with) => run_with(with, format).await,
+        LockCommand::With(with) => match run_with(with, format).await {
+            Ok(()) => Ok(()),
+            Err(Failure::Error(error)) => Err(error),
+            Err(Failure::Code(code)) => {
+                crate::logging::flush();
+                std::process::exit(code)
+            }
+        },
         LockCommand::Status { wait, endpoints } => {
             status::print_when_serving(async || inspect(endpoints).await, *wait, format).await
         }
@@ -192,124 +208,127 @@ fn lock_to_json(lock: &LockView) -> Value {
         "waiting": Value::from_iter(queue)})
 }
 
-/// Handlers for SIGTERM, SIGINT and SIGHUP. Without them, a signal would leave the lock held or
-/// requested until its lease expires.
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-    /// `None` while SIGHUP is ignored.
-    hangup: Option<Signal>,
+/// The reason why `lock with` does not exit with 0.
+enum Failure {
+    Error(CliError),
+    /// The exit code of the command, or that for a signal which came before the command started.
+    Code(i32),
 }
 
-/// Returns whether this process was started with SIGHUP ignored, as by `nohup`. Needs Linux.
-fn is_hangup_ignored() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap_or_default();
-    // SIGHUP is the lowest bit.
-    u128::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & 1 != 0)
+impl<E: Into<CliError>> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self::Error(error.into())
+    }
 }
 
-impl Signals {
-    fn new() -> std::io::Result<Self> {
-        Ok(Self {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-            hangup: if is_hangup_ignored() { None } else { Some(signal(SignalKind::hangup())?) },
-        })
-    }
-
-    async fn next(&mut self) -> Exit {
-        tokio::select! {
-            _ = self.terminate.recv() => Exit::Terminated,
-            _ = self.interrupt.recv() => Exit::Interrupted,
-            Some(()) = async { self.hangup.as_mut()?.recv().await } => Exit::HungUp,
+/// Awaits `call`, unless `signal` comes first.
+async fn interruptible<T>(
+    signal: impl Future<Output = Signal>,
+    call: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Failure> {
+    tokio::select! {
+        biased;
+        signal = signal => {
+            eprintln!("synod: stopped while waiting for the lock service");
+            Err(Failure::Code(exit_code_for(signal.as_raw())))
         }
-    }
-
-    /// Awaits `call`, unless a signal comes first.
-    async fn interruptible<T>(
-        &mut self,
-        call: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, CliError> {
-        tokio::select! {
-            result = call => Ok(result?),
-            exit = self.next() => {
-                Err(CliError::new(exit, "stopped while waiting for the lock service"))
-            }
-        }
+        result = call => Ok(result?),
     }
 }
 
 /// Runs `synod lock with`: opens a session, runs the command under the lock, and cleans up.
-async fn run_with(flags: &WithFlags, format: Format) -> Result<(), CliError> {
+async fn run_with(flags: &WithFlags, format: Format) -> Result<(), Failure> {
     let connections = connect(&flags.endpoints).await?;
+    // Without handlers, a signal would leave the lock requested until its lease expires.
     let mut signals = Signals::new()?;
     let options =
         OwnerOptions { lock_delay: flags.lock_delay, ..OwnerOptions::session(flags.lease) };
     let timeout = Duration::from_millis(flags.endpoints.timeout);
     let seed = std::process::id().into();
-    let session = signals.interruptible(Session::open(connections, options, timeout, seed)).await?;
+    let open = Session::open(connections, options, timeout, seed);
+    let session = interruptible(signals.next(), open).await?;
     let name = &flags.name;
     let outcome = run_locked(&session, flags, &mut signals).await;
-    // A closing terminal may send SIGHUP twice, and the second must not stop the cleanup.
-    signals.hangup = None;
-    if signals.interruptible(session.close()).await.is_err() {
+    // Only a new signal stops the cleanup, and not SIGHUP, which a closing terminal may send twice.
+    while signals.next().now_or_never().is_some() {}
+    let signal = signals.next_of(&[Signal::TERM, Signal::INT]);
+    if interruptible(signal, session.close()).await.is_err() {
         eprintln!(
             "synod: cannot close the session: `{name}` may be locked until its lease expires"
         );
     }
-    let (code, loss) = outcome?;
+    let Outcome { code, was_stopped, loss } = outcome?;
     let report = json!({"name": name, "exit": code, "held_throughout": loss.is_none()});
     let printed = output::print_if_json(format, &report);
-    if let Some(reason) = loss {
-        let message = format!("the command may have run without the lock on `{name}`: {reason}");
-        if code == 0 {
-            return Err(CliError::new(Exit::Unknown, message));
+    let doubt = match loss {
+        Some(reason) => Some(format!("may have run without the lock on `{name}`: {reason}")),
+        None => was_stopped.then(|| "was told to stop, and may not have finished".to_owned()),
+    };
+    match (doubt.map(|doubt| CliError::new(Exit::Unknown, format!("the command {doubt}"))), code) {
+        (None, 0) => Ok(printed?),
+        (Some(error), 0) => Err(error.into()),
+        (error, code) => {
+            error.inspect(CliError::report);
+            Err(Failure::Code(code))
         }
-        eprintln!("synod: {message}");
     }
-    crate::logging::flush();
-    if code == 0 { printed } else { std::process::exit(code) }
 }
 
-/// Returns the command's exit code, and the reason if the lock may not have been held throughout.
+/// How the command has ended.
+struct Outcome {
+    code: i32,
+    /// Whether it was signalled because the lock was lost, or about to be lost.
+    was_stopped: bool,
+    /// The reason if the lock may not have been held throughout.
+    loss: Option<String>,
+}
+
+/// Acquires the lock, runs the command, and releases the lock.
 async fn run_locked(
     session: &Session,
     flags: &WithFlags,
     signals: &mut Signals,
-) -> Result<(i32, Option<String>), CliError> {
+) -> Result<Outcome, Failure> {
     let name = flags.name.as_str();
-    let program = &flags.command[0];
     let locks = vec![LockSpec::new(name, flags.mode)];
-    let grants = match flags.wait {
-        Duration::ZERO => signals.interruptible(session.try_acquire(locks)).await?,
-        wait => signals.interruptible(session.acquire(locks, wait)).await?,
-    };
-    let token = grants.first().and_then(|grant| grant.token).unwrap_or(Token(0));
-    let mut child = Command::new(program)
-        .args(&flags.command[1..])
-        .env("SYNOD_LOCK_NAME", name)
-        .env("SYNOD_LOCK_SESSION", session.owner().to_string())
-        .env("SYNOD_LOCK_TOKEN", token.0.to_string())
-        .spawn()
-        .with_context(|| format!("cannot run {program:?}"))?;
-    let mut exited = tokio::task::spawn_blocking(move || child.wait());
-    let mut reported_loss = None;
-    // Warn when the lock may be lost, and again when the service confirms the loss.
-    let status = loop {
-        let is_unconfirmed = reported_loss == Some(LockLoss::Unconfirmed);
-        let loss = tokio::select! {
-            status = &mut exited => break status.map_err(std::io::Error::from)??,
-            loss = session.wait_for_loss(), if reported_loss.is_none() => loss,
-            loss = session.wait_for_confirmed_loss(), if is_unconfirmed => loss,
-            _ = signals.next() => {
-                eprintln!("synod: `{name}` stays locked until the command ends");
-                continue;
-            }
+    let acquire = async {
+        let grants = match flags.wait {
+            Duration::ZERO => session.try_acquire(locks).await?,
+            wait => session.acquire(locks, wait).await?,
         };
-        let state = if loss == LockLoss::Unconfirmed { "may be lost" } else { "is LOST" };
-        eprintln!("synod: the lock on `{name}` {state}, and the command keeps running: {loss}");
-        reported_loss = Some(loss);
+        // After an outage, the grant can arrive before the next renewal.
+        if session.valid_until() < Instant::now() + flags.lease / 2 {
+            session.renew().await?;
+        }
+        Ok(grants)
+    };
+    let grants = interruptible(signals.next(), acquire).await?;
+    let token = grants.first().and_then(|grant| grant.token).unwrap_or(Token(0));
+    let variables = [
+        ("SYNOD_LOCK_NAME", name.to_owned()),
+        ("SYNOD_LOCK_SESSION", session.owner().to_string()),
+        ("SYNOD_LOCK_TOKEN", token.0.to_string()),
+    ];
+    let mut command = SupervisedCommand::start(&flags.command, &variables)
+        .with_context(|| format!("cannot run {:?}", flags.command[0]))?;
+    let (mut is_terminated, mut is_killed) = (false, false);
+    let lease_ends = |part_left| wait_until_lease_ends(session, flags.lease.mul_f64(part_left));
+    let code = loop {
+        tokio::select! {
+            biased;
+            code = command.wait() => break code?,
+            loss = lease_ends(KILL_AT_LEASE_LEFT), if !is_killed => {
+                command.kill();
+                eprintln!("synod: killing the command, because of the lock on `{name}`: {loss}");
+                (is_terminated, is_killed) = (true, true);
+            }
+            loss = lease_ends(TERMINATE_AT_LEASE_LEFT), if !is_terminated => {
+                command.terminate();
+                eprintln!("synod: stopping the command, because of the lock on `{name}`: {loss}");
+                is_terminated = true;
+            }
+            signal = signals.next() => command.forward(signal),
+        }
     };
     // A successful release by token proves that the lock was held throughout.
     let suspected_loss = session.loss().map(|loss| loss.to_string());
@@ -318,11 +337,18 @@ async fn run_locked(
         Err(Error::Refused(refusal)) => Some(refusal.to_string()),
         Err(_) => suspected_loss,
     };
-    if reported_loss.is_some() && loss.is_none() {
-        eprintln!("synod: the lock on `{name}` was held throughout after all");
+    Ok(Outcome { code, was_stopped: is_terminated, loss })
+}
+
+/// Waits until the lock is lost or only `margin` of the lease is left, and returns the reason.
+async fn wait_until_lease_ends(session: &Session, margin: Duration) -> String {
+    while Instant::now() + margin < session.valid_until() {
+        tokio::select! {
+            loss = session.wait_for_confirmed_loss() => return loss.to_string(),
+            () = sleep_until(session.valid_until() - margin) => {}
+        }
     }
-    // As in a shell, death by a signal becomes 128 plus the signal number.
-    Ok((status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()), loss))
+    "its lease was not renewed in time".to_owned()
 }
 
 pub(crate) const HELP: &str = "\
@@ -343,6 +369,8 @@ Example:
   synod lock with printer --mode S --wait 5m --locks 1=127.0.0.1:7200 -- lp letter.ps
 
 The command gets SYNOD_LOCK_NAME, SYNOD_LOCK_SESSION and the fencing token SYNOD_LOCK_TOKEN. Its
-exit code is passed on. If the lock is lost, a warning is printed and the command keeps running;
-exit code 0 then becomes 5. While the command runs, SIGTERM, SIGHUP and Ctrl-C do not release
-the lock. Before that, they cancel the request (exit codes 143, 129 and 130).";
+exit code is passed on, as 128 plus the number if a signal ends it. Signals are passed on too, and
+the lock is held until the command has ended. Before it starts, they cancel the request.
+
+If the lease cannot be renewed, the command and its children get SIGTERM, and SIGKILL before the
+lease ends; exit code 0 then becomes 5. If `lock with` is killed, so are they.";

@@ -1,9 +1,14 @@
 //! The commands that create and run a node: `init`, `kv`, `master`, `shard`, `view` and `pb`.
 //!
 //! `view` runs the view service of a primary/backup store, and `pb` one of its servers.
+//!
+//! A start that fails changes nothing. It checks the flags, the directory and the address before it
+//! opens the log, and notes its settings only once the server listens.
 
 use std::{
+    collections::BTreeSet,
     convert::Infallible,
+    io,
     net::{SocketAddr, ToSocketAddrs},
     path::PathBuf,
     sync::Arc,
@@ -14,7 +19,7 @@ use clap::{
     Args,
     builder::{BoolishValueParser, FalseyValueParser},
 };
-use net::{Addr, IdentityError, RunningNode, TcpNetwork};
+use net::{Addr, IdentityError, Network, RunningNode, TcpNetwork};
 use paxosrsm::{consensus::NetworkConfig, core::Config, storage::Storage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
 use protocol::{Gid, NodeId, Roster};
@@ -29,6 +34,7 @@ use viewservice::{MAX_SERVERS, Outage, RequestError, SERVICE_NODE};
 
 use crate::{
     config::{Addresses, HostPort},
+    data_dir::DataDir,
     error::{CliError, Exit},
     flags::Format,
     membership::{self, Settings},
@@ -79,7 +85,7 @@ pub(crate) struct ReplicaFlags {
     #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR")]
     listen: Option<HostPort>,
     #[command(flatten)]
-    pub(crate) node: NodeFlags,
+    node: NodeFlags,
     /// Take a snapshot after this many bytes of commands.
     #[arg(long, env = "SYNOD_SNAPSHOT_BYTES", value_name = "BYTES")]
     pub(crate) snapshot_bytes: Option<u64>,
@@ -189,39 +195,95 @@ fn identity_error(error: &IdentityError, service: &str) -> CliError {
 pub(crate) fn init(flags: &InitFlags, format: Format) -> Result<(), CliError> {
     let id = flags.id;
     let data = flags.data.display().to_string();
-    Storage::init(&flags.data, NodeId(id), &wal::Config::default())?;
+    let mut dir = DataDir::create(&flags.data)?;
+    dir.init(NodeId(id))?;
+    dir.keep();
     eprintln!("created node {id}; start it with --data {data}");
     let object = json!({"node": id, "data": data});
     output::print_result(format, &object, &data, "")
 }
 
+/// What a node is started as.
+struct Role<'a> {
+    id: NodeId,
+    service: &'a str,
+    listen: &'a Addr,
+    voters: BTreeSet<NodeId>,
+    groups: BTreeSet<Gid>,
+    settings: Settings,
+}
+
+impl<'a> Role<'a> {
+    /// Returns the role of a node that has no peers and one log stream.
+    fn single(id: NodeId, service: &'a str, listen: &'a Addr, settings: Settings) -> Self {
+        Self { id, service, listen, voters: [id].into(), groups: [Gid::NONE].into(), settings }
+    }
+}
+
+/// A node whose storage is open. Dropping it before [`run`](Self::run) undoes `--bootstrap`.
+pub(crate) struct StartingNode<'a> {
+    flags: &'a NodeFlags,
+    id: NodeId,
+    dir: DataDir,
+    settings: toml::Table,
+}
+
+impl StartingNode<'_> {
+    /// Notes the settings, and runs the server like [`NodeFlags::run_until_signal`].
+    pub(crate) async fn run(mut self, server: RunningNode, format: Format) -> Result<(), CliError> {
+        // The server's tasks have not run yet, because the runtime has only this thread.
+        let previous = membership::read(&self.dir.path).unwrap_or_default();
+        if let Err(error) = membership::write(&self.dir, &self.settings) {
+            let _ = server.shutdown().await;
+            return Err(error);
+        }
+        self.dir.keep();
+        let Err(error) = self.flags.serve(self.id.0, server, format).await? else { return Ok(()) };
+        // Only the peers can reveal that the new addresses are those of another cluster.
+        let cause = error.get_ref().and_then(|error| error.downcast_ref());
+        if matches!(cause, Some(IdentityError::Foreign(_))) && !previous.is_empty() {
+            let _ = membership::write(&self.dir, &previous).inspect_err(CliError::report);
+        }
+        Err(self.flags.explain_failure(self.id.0, &error))
+    }
+}
+
 impl NodeFlags {
-    /// Opens the storage of each group and notes the settings. Creates the directory first if
-    /// `--bootstrap` is set.
-    fn open(
-        &self,
-        id: NodeId,
-        service: &str,
-        groups: &[Gid],
-        settings: Settings,
-    ) -> Result<Vec<Storage>, CliError> {
+    /// Opens the storage of each group. Creates the directory first if `--bootstrap` is set.
+    async fn open(&self, role: Role<'_>) -> Result<(StartingNode<'_>, Vec<Storage>), CliError> {
+        let Role { id, service, listen, voters, groups, settings } = role;
         let missing = || CliError::usage("--data is missing: pass the node's data directory");
         let data = self.data.as_deref().ok_or_else(missing)?;
-        if self.bootstrap {
-            Storage::init(data, id, &wal::Config::default())?;
+        let mut dir = if self.bootstrap { DataDir::create(data) } else { DataDir::open(data) }?;
+        membership::noted_flags(data, service)?;
+        // A wrong directory is reported below, in preference to a busy port.
+        let is_right_dir = match self.bootstrap {
+            true => dir.is_empty(),
+            false => wal::Identity::peek(&*dir.disk)?.node == id,
+        };
+        if is_right_dir {
+            // The port is closed again: during a long recovery, clients should try another node.
+            drop(TcpNetwork.listen(listen).await.map_err(wal::OpenError::listen(listen))?);
         }
-        let groups = groups.iter().copied().collect();
-        let storages = Storage::open_shared(data, id, wal::Config::default(), &groups)?;
-        membership::claim(data, service, settings)?;
-        // Only nodes with the same origin form a group, so this keeps different services apart.
+        if self.bootstrap {
+            dir.init(id)?;
+        }
+        let config = wal::Config::default();
+        let storages = Storage::open_shared_on(dir.disk.clone(), id, config, &groups)?;
         let roster = storages[0].roster.load();
-        if roster.origin.is_empty() && roster.disks.is_empty() {
+        membership::check_voters(data, &roster, &voters)?;
+        // Only nodes with the same origin form a group, so this keeps different services apart. The
+        // name of another service can only remain from a start that failed.
+        let is_unclaimed =
+            roster.origin.is_empty() || membership::SERVICES.contains(&roster.origin.as_str());
+        if is_unclaimed && roster.disks.is_empty() && roster.origin != service {
             storages[0]
                 .roster
                 .save(&Roster { origin: service.to_owned(), ..roster })
                 .map_err(wal::OpenError::Roster)?;
         }
-        Ok(storages)
+        let settings = membership::to_table(service, settings);
+        Ok((StartingNode { flags: self, id, dir, settings }, storages))
     }
 
     /// Runs a server until it fails or receives SIGTERM or SIGINT. A second signal exits
@@ -229,9 +291,19 @@ impl NodeFlags {
     pub async fn run_until_signal(
         &self,
         id: u16,
-        mut server: RunningNode,
+        server: RunningNode,
         format: Format,
     ) -> Result<(), CliError> {
+        self.serve(id, server, format).await?.map_err(|error| self.explain_failure(id, &error))
+    }
+
+    /// Runs a server, and returns the result with which it has ended.
+    async fn serve(
+        &self,
+        id: u16,
+        mut server: RunningNode,
+        format: Format,
+    ) -> Result<io::Result<()>, CliError> {
         // Ignore SIGXFSZ, so that a write beyond the file size limit returns an error instead of
         // killing the process.
         let _handler = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()))?;
@@ -263,19 +335,22 @@ impl NodeFlags {
                 server.shutdown().await
             }
         };
-        let Err(error) = result else { return Ok(()) };
+        Ok(result)
+    }
+
+    fn explain_failure(&self, id: u16, error: &io::Error) -> CliError {
         if error.get_ref().is_some_and(|error| error.is::<pbservice::Superseded>()) {
             let message =
                 format!("a newer server with --id {id} has replaced this one: use unique ids");
-            return Err(CliError::new(Exit::Environment, message));
+            return CliError::new(Exit::Environment, message);
         }
         let data = self.data.clone().unwrap_or_default();
         if let Some(error) = error.get_ref().and_then(|error| error.downcast_ref()) {
-            return Err(identity_error(error, &membership::read_service(&data)));
+            return identity_error(error, &membership::read_service(&data));
         }
         let hint = "nothing acknowledged is lost; repair the disk and start the node again";
         let message = format!("the log in {} failed ({error}): {hint}", data.display());
-        Err(CliError::new(Exit::Storage, message))
+        CliError::new(Exit::Storage, message)
     }
 }
 
@@ -304,32 +379,37 @@ impl ReplicaFlags {
         NetworkConfig { network: Arc::new(TcpNetwork), parent: None, me, addrs, seed }
     }
 
-    fn settings(&self) -> Settings {
-        vec![
+    /// Returns the role of a replica with one log stream. `settings` are the service's own flags.
+    fn role<'a>(&'a self, service: &'a str, mut settings: Settings) -> Role<'a> {
+        let id = NodeId(self.id);
+        settings.extend([
             ("id", Some(self.id.to_string())),
             ("peers", Some(self.peers.to_string())),
             ("listen", self.listen.as_ref().map(|listen| listen.0.to_string())),
             ("snapshot-bytes", self.snapshot_bytes.map(|bytes| bytes.to_string())),
             ("quota-bytes", self.quota_bytes.map(|bytes| bytes.to_string())),
             ("leader-lease", self.leader_lease.map(|is_enabled| is_enabled.to_string())),
-        ]
+        ]);
+        let listen = self.listen.as_ref().map_or(&self.peers.0[&id], |listen| &listen.0);
+        let voters = self.peers.0.keys().copied().collect();
+        Role { voters, ..Role::single(id, service, listen, settings) }
     }
 
     /// Opens the data directory of a single-group node and returns the arguments for starting its
     /// server. `settings` are the service's own flags, which the directory notes too.
-    pub(crate) fn open(
+    pub(crate) async fn open(
         &self,
         service: &str,
-        mut settings: Settings,
-    ) -> Result<(paxos::Config, Config, Storage, NetworkConfig), CliError> {
+        settings: Settings,
+    ) -> Result<(StartingNode<'_>, paxos::Config, Config, Storage, NetworkConfig), CliError> {
         let id = NodeId(self.id);
         let paxos_config = self.paxos_config()?;
-        settings.extend(self.settings());
-        let storage = self.node.open(id, service, &[Gid::NONE], settings)?.remove(0);
+        let (node, mut storages) = self.node.open(self.role(service, settings)).await?;
+        let storage = storages.remove(0);
         let mut config = Config::new(id);
         let network = self.network_config(storage.seed);
         config.snapshot_bytes = self.snapshot_bytes.unwrap_or(config.snapshot_bytes);
-        Ok((paxos_config, config, self.with_quota(storage), network))
+        Ok((node, paxos_config, config, self.with_quota(storage), network))
     }
 
     fn with_quota(&self, storage: Storage) -> Storage {
@@ -338,20 +418,20 @@ impl ReplicaFlags {
 }
 
 pub(crate) async fn run_kv(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (paxos_config, config, storage, network) =
-        flags.open(membership::KV_SERVICE, Vec::new())?;
+    let (node, paxos_config, config, storage, network) =
+        flags.open(membership::KV_SERVICE, Vec::new()).await?;
     let server = kvpaxos::server::open(paxos_config, config, storage, network).await?;
-    flags.node.run_until_signal(flags.id, server.with_handle(()), format).await
+    node.run(server.with_handle(()), format).await
 }
 
 pub(crate) async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (paxos_config, config, storage, network) =
-        flags.open(membership::SHARDMASTER_SERVICE, Vec::new())?;
+    let (node, paxos_config, config, storage, network) =
+        flags.open(membership::SHARDMASTER_SERVICE, Vec::new()).await?;
     let initial_state =
         shardmaster::ShardMaster::new(shardmaster::Scheme::default(), shardmaster::DEFAULT_SHARDS);
     let server =
         shardmaster::server::open(paxos_config, config, storage, network, initial_state).await?;
-    flags.node.run_until_signal(flags.id, server, format).await
+    node.run(server, format).await
 }
 
 pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
@@ -365,11 +445,13 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
             "add --listen 0.0.0.0:PORT",
         )?;
     }
-    let mut settings = replica.settings();
-    settings.push(("groups", Some(Vec::from_iter(groups.iter().map(u32::to_string)).join(","))));
-    settings.push(("master", Some(master.to_string())));
-    let groups: Vec<_> = groups.iter().copied().map(Gid).collect();
-    let storages = replica.node.open(id, membership::SHARD_SERVICE, &groups, settings)?;
+    let settings = vec![
+        ("groups", Some(Vec::from_iter(groups.iter().map(u32::to_string)).join(","))),
+        ("master", Some(master.to_string())),
+    ];
+    let groups = groups.iter().copied().map(Gid).collect();
+    let role = Role { groups, ..replica.role(membership::SHARD_SERVICE, settings) };
+    let (node, storages) = replica.node.open(role).await?;
     let seed = storages.first().map_or(0, |storage| storage.seed);
     let options = shardkv::server::NodeOptions {
         network_config: replica.network_config(seed),
@@ -381,17 +463,19 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
         .into_iter()
         .map(|storage| (paxos_config.clone(), replica.with_quota(storage)))
         .collect();
-    replica.node.run_until_signal(id.0, shardkv::server::open(options, groups).await?, format).await
+    node.run(shardkv::server::open(options, groups).await?, format).await
 }
 
 pub(crate) async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {
     let me = SERVICE_NODE;
     let addr = flags.listen.0.clone();
     let settings = vec![("listen", Some(addr.to_string()))];
-    let storage = flags.node.open(me, membership::VIEW_SERVICE, &[Gid::NONE], settings)?.remove(0);
+    let role = Role::single(me, membership::VIEW_SERVICE, &addr, settings);
+    let (node, mut storages) = flags.node.open(role).await?;
+    let storage = storages.remove(0);
     let options = viewservice::NodeOptions { network: Arc::new(TcpNetwork), me, addr, storage };
     let server = viewservice::server::open(options).await?;
-    flags.node.run_until_signal(me.0, server.with_handle(()), format).await
+    node.run(server.with_handle(()), format).await
 }
 
 pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
@@ -404,7 +488,7 @@ pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliErr
     if flags.advertise.is_none() {
         check_reachable(&flags.listen.0, &[&flags.view.0], "set --listen and --advertise")?;
     }
-    let storage = if flags.durable {
+    let (durable, storage) = if flags.durable {
         let settings = vec![
             ("id", Some(flags.id.to_string())),
             ("view", Some(flags.view.0.to_string())),
@@ -412,13 +496,15 @@ pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliErr
             ("advertise", flags.advertise.as_ref().map(|addr| addr.0.to_string())),
             ("durable", Some(true.to_string())),
         ];
-        node.open(id, membership::PB_SERVICE, &[Gid::NONE], settings)?.remove(0)
+        let role = Role::single(id, membership::PB_SERVICE, &flags.listen.0, settings);
+        let (durable, mut storages) = node.open(role).await?;
+        (Some(durable), storages.remove(0))
     } else if node.data.is_some() || node.bootstrap {
         return Err(CliError::usage("--data and --bootstrap need --durable"));
     } else {
         eprintln!("server {} keeps its data in memory only", id.0);
         let seed = u64::from(std::process::id()) << 16 | u64::from(id.0);
-        Storage::in_memory(seed)
+        (None, Storage::in_memory(seed))
     };
     let advertise = flags.advertise.as_ref().map_or(String::new(), |addr| addr.0.to_string());
     let addr = flags.listen.0.clone();
@@ -427,8 +513,14 @@ pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliErr
         pbservice::NodeOptions { network: Arc::new(TcpNetwork), addr, view_addr, storage };
     let server = pbservice::server::open(pbservice::Config::new(id, advertise), options).await?;
     let report = report_role_changes(flags, server.handle.clone());
+    let run = async {
+        match durable {
+            Some(durable) => durable.run(server.with_handle(()), format).await,
+            None => node.run_until_signal(id.0, server.with_handle(()), format).await,
+        }
+    };
     tokio::select! {
-        result = node.run_until_signal(id.0, server.with_handle(()), format) => result,
+        result = run => result,
         never = report => match never {},
     }
 }

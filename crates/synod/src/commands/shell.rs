@@ -82,6 +82,9 @@ pub(crate) async fn run(
     store: StoreKind,
     format: Format,
 ) -> Result<(), CliError> {
+    if flags.history_file.as_ref().is_some_and(|path| path.as_os_str() == "-") {
+        return Err(CliError::usage("--history-file is read too: name a file, or /dev/null"));
+    }
     let store_addr = StoreAddr::from_flags(store, &flags.store_flags).await?;
     let timeout = flags.store_flags.timeout();
     let client = store_addr.client(timeout);

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read, Seek, Write},
+    io::{self, IsTerminal, Read, Seek, Write},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -32,10 +32,13 @@ use wal::{
 
 use crate::{
     commands::wal::inspect_error,
+    data_dir::DataDir,
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{Format, StoreKind},
-    membership, output, store,
+    membership, output,
+    output_file::OutputFile,
+    store,
 };
 
 /// The delay before polling a node again for a snapshot or a chunk.
@@ -71,7 +74,7 @@ pub(crate) enum SnapshotCommand {
 /// The flags of `synod snapshot save`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SaveFlags {
-    /// Write the snapshot to this file.
+    /// Write the snapshot to this file or pipe; `-` is standard output.
     file: PathBuf,
     /// Connect to these replicas: HOST:PORT,... or 1=HOST:PORT,2=...
     #[arg(long, env = "SYNOD_PEERS")]
@@ -142,10 +145,6 @@ fn io_error(action: &str, path: &Path) -> impl Fn(io::Error) -> CliError {
     }
 }
 
-fn parent_dir(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
 const NOT_A_KV_STORE: &str = "it does not hold the state of a key/value store";
 
 /// Verifies and decodes a snapshot file.
@@ -159,6 +158,10 @@ fn read_state(mut file: File) -> io::Result<(Origin, State)> {
 impl SnapshotExport {
     fn load(path: &Path) -> Result<Self, CliError> {
         let file = File::open(path).map_err(io_error("read", path))?;
+        if file.metadata().is_ok_and(|found| !found.is_file()) {
+            let message = "is not a regular file: copy the snapshot into one first";
+            return Err(CliError::new(Exit::Environment, format!("{} {message}", path.display())));
+        }
         let mut magic = Vec::new();
         (&file).take(MAGIC.len() as u64).read_to_end(&mut magic).map_err(io_error("read", path))?;
         let path = path.display();
@@ -197,15 +200,13 @@ impl SnapshotExport {
 }
 
 async fn save(flags: &SaveFlags, format: Format) -> Result<(), CliError> {
-    let file = &flags.file;
-    if !flags.force && file.exists() {
-        let message =
-            format!("{} already exists: choose another name, or use --force", file.display());
-        return Err(CliError::new(Exit::Refused, message));
+    let file = OutputFile::open(&flags.file, flags.force)?;
+    if file.is_stdout() && io::stdout().is_terminal() {
+        return Err(CliError::usage("a snapshot is binary: redirect the output, or name a file"));
     }
     let (cluster, state) = match (&flags.from, &flags.peers) {
         (Some(dir), _) => read_directory(dir)?,
-        (None, Some(peers)) => download(flags, peers).await?,
+        (None, Some(peers)) => download(flags, peers, &file.scratch_dir()).await?,
         (None, None) => {
             let message = "no source given: pass --peers for a running store, or --from for a data \
                  directory";
@@ -213,15 +214,12 @@ async fn save(flags: &SaveFlags, format: Format) -> Result<(), CliError> {
         }
     };
     let header = Header { index: state.applied.0, origin: Origin::Export(cluster) };
-    let write = || {
-        let mut temporary = tempfile::NamedTempFile::new_in(parent_dir(file))?;
-        header.write(&mut temporary, state.to_payload().into_payload())?;
-        temporary.as_file().sync_all()?;
-        if flags.force { temporary.persist(file) } else { temporary.persist_noclobber(file) }?;
-        File::open(parent_dir(file))?.sync_all()
-    };
-    write().map_err(io_error("write", file))?;
-    SnapshotExport { cluster, state }.print_summary(file, format)
+    file.write(|output| header.write(output, state.to_payload().into_payload()))?;
+    if file.is_stdout() {
+        eprintln!("saved {} keys", state.machine.machine().len());
+        return Ok(());
+    }
+    SnapshotExport { cluster, state }.print_summary(&flags.file, format)
 }
 
 /// Builds a snapshot from a node's newest intact one and the chosen commands that follow it.
@@ -279,7 +277,11 @@ fn apply_chosen(state: &mut State, log: wal::RecoveredStream, id: NodeId) -> Res
 }
 
 /// Asks a running node for a snapshot that covers all acknowledged writes, and downloads it.
-async fn download(flags: &SaveFlags, peers: &Endpoints) -> Result<(ClusterId, State), CliError> {
+async fn download(
+    flags: &SaveFlags,
+    peers: &Endpoints,
+    scratch_dir: &Path,
+) -> Result<(ClusterId, State), CliError> {
     let timeout = Duration::from_millis(flags.timeout);
     let peers = peers.resolve(timeout).await?;
     let connections =
@@ -310,7 +312,7 @@ async fn download(flags: &SaveFlags, peers: &Endpoints) -> Result<(ClusterId, St
             let message = "the store is empty: there is nothing to save";
             return Err(CliError::new(Exit::NotFound, message));
         }
-        let file = download_chunks(&connections, node, upto, timeout, &flags.file).await?;
+        let file = download_chunks(&connections, node, upto, timeout, scratch_dir).await?;
         match file.map(read_state) {
             Some(Ok((_, state))) => {
                 return Ok((connections.cluster().expect("a node has replied"), state));
@@ -371,16 +373,16 @@ async fn choose_source(
     Err(CliError::new(Exit::Environment, message))
 }
 
-/// Downloads the snapshot of all slots below `upto` to a temporary file next to `target`. Returns
+/// Downloads the snapshot of all slots below `upto` to a temporary file in `dir`. Returns
 /// `None` if the node no longer has it.
 async fn download_chunks(
     connections: &Connections,
     node: NodeId,
     upto: Index,
     timeout: Duration,
-    target: &Path,
+    dir: &Path,
 ) -> Result<Option<File>, CliError> {
-    let mut file = tempfile::tempfile_in(parent_dir(target)).map_err(io_error("write", target))?;
+    let mut file = tempfile::tempfile_in(dir).map_err(io_error("write in", dir))?;
     let mut offset = 0;
     let mut deadline = Instant::now() + timeout;
     loop {
@@ -389,7 +391,7 @@ async fn download_chunks(
                 return Ok(None);
             }
             Ok(chunk) => {
-                file.write_all(&chunk.bytes).map_err(io_error("write", target))?;
+                file.write_all(&chunk.bytes).map_err(io_error("write in", dir))?;
                 offset += chunk.bytes.len() as u64;
                 if offset >= chunk.total {
                     return Ok(Some(file));
@@ -418,7 +420,8 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
             format!("{data} is not empty: choose another --data"),
         ));
     }
-    let _lock = RealDisk::create(dir)?;
+    let mut new_dir = DataDir::create(dir)?;
+    new_dir.expect_new_node();
     let temporary = tempfile::tempdir_in(dir).map_err(io_error("create", dir))?;
     Storage::init(temporary.path(), NodeId(id), &wal::Config::default())?;
     let storage = Storage::open(temporary.path(), NodeId(id), wal::Config::default())?;
@@ -430,6 +433,7 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
         .and_then(|()| write_initial_state(storage, &export.state))
         .and_then(|()| move_files(temporary.path(), dir))
         .map_err(io_error("create", dir))?;
+    new_dir.keep();
     export.print_summary(dir, format)?;
     let start = format!("synod kv --id {id} --data {data} --peers ...");
     eprintln!("restore the other nodes from the same file, then start this one with: {start}");

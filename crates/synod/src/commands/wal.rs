@@ -122,6 +122,9 @@ fn export(dir: &Path) -> Result<(), CliError> {
 /// Converts an error from read-only access, where the usual advice to run `synod init` would
 /// mislead.
 pub(crate) fn inspect_error(dir: &Path, error: OpenError) -> CliError {
+    if let Err(cause) = crate::data_dir::exists(dir) {
+        return cause;
+    }
     match error {
         OpenError::Empty { .. } => {
             let dir = dir.display();

@@ -2,10 +2,7 @@
 
 use std::{
     cell::{Cell, Ref, RefCell},
-    error::Error,
-    fs::File,
-    io::BufWriter,
-    path::Path,
+    io::{BufWriter, Write},
     rc::Rc,
     time::{Duration, Instant},
 };
@@ -94,16 +91,20 @@ impl Recorder {
         self.operations.borrow_mut().push(operation);
     }
 
-    /// Writes the history to `path`.
-    pub fn save(&self, path: &Path, seed: u64, command: &str) -> Result<(), Box<dyn Error>> {
-        let file = File::create(path)?;
+    /// Writes the history to `output`.
+    pub fn save(
+        &self,
+        output: &mut dyn Write,
+        seed: u64,
+        command: &str,
+    ) -> Result<(), histcheck::Error> {
         let header = Header {
             version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             seed: Some(seed),
             command: Some(command.to_owned()),
             ..Header::default()
         };
-        let mut writer = Writer::new(BufWriter::new(file), &header)?;
+        let mut writer = Writer::new(BufWriter::new(output), &header)?;
         for mark in self.marks.borrow().iter() {
             writer.mark(mark)?;
         }

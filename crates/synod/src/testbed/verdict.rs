@@ -155,12 +155,9 @@ impl Testbed {
                 eprintln!("{name}: {error}");
             }
         }
-        if let Some(path) = &self.flags.history {
-            recorder.save(path, seed, &command).map_err(|error| {
-                CliError::new(
-                    Exit::Environment,
-                    format!("cannot write {}: {error}", path.display()),
-                )
+        if let Some(file) = &self.history {
+            file.write(|output| {
+                recorder.save(output, seed, &command).map_err(std::io::Error::other)
             })?;
         }
         self.print_verdict(&checks, &period, &command, format)

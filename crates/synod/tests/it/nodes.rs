@@ -43,6 +43,8 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
         assert_fails(&start("foreign"), EXIT_ENVIRONMENT, "foreign");
         assert_fails(&start("other"), EXIT_ENVIRONMENT, "belongs");
         assert_fails(&start(&format!("{role} --bootstrap")), EXIT_ENVIRONMENT, &addr);
+        let line = format!("{role} {flags}{} --data {role} --bootstrap", host.addr(NODES[0]));
+        BackgroundProcess::start(&mut host.command(&line)).wait_for_output("is listening on");
         assert_fails(
             &start(&format!("{role} --bootstrap")),
             EXIT_ENVIRONMENT,

@@ -1,0 +1,146 @@
+//! A node's data directory while a command sets it up. A command that fails leaves no new node.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use protocol::NodeId;
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use wal::{Disk, Identity, OpenError, RealDisk, identity::IDENTITY_FILE, roster_file::ROSTER_FILE};
+
+use crate::error::{CliError, Exit};
+
+/// A locked data directory. Dropping it before [`keep`](Self::keep) removes what it has created.
+pub(crate) struct DataDir {
+    pub(crate) path: PathBuf,
+    pub(crate) disk: Arc<dyn Disk>,
+    /// The directories that did not exist before, innermost first.
+    new_dirs: Vec<PathBuf>,
+    /// The files that were there before a new node was created. `None` if none was.
+    earlier_files: Option<Vec<String>>,
+}
+
+impl DataDir {
+    /// Locks an existing directory.
+    pub(crate) fn open(path: &Path) -> Result<Self, CliError> {
+        check_usable(path)?;
+        let disk = Arc::new(RealDisk::open(path)?);
+        Ok(Self { path: path.to_owned(), disk, new_dirs: Vec::new(), earlier_files: None })
+    }
+
+    /// Locks a directory, and first creates it and its parents if they are missing.
+    pub(crate) fn create(path: &Path) -> Result<Self, CliError> {
+        let mut new_dirs = Vec::new();
+        for dir in path.ancestors() {
+            let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+            if exists(dir)? {
+                check_writable(dir)?;
+                break;
+            }
+            new_dirs.push(dir.to_owned());
+        }
+        let disk = RealDisk::create(path).inspect_err(|error| {
+            // A directory that another process has locked is that process's to remove.
+            if !matches!(error, OpenError::Locked { .. }) {
+                remove_empty(&new_dirs);
+            }
+        })?;
+        Ok(Self { path: path.to_owned(), disk: Arc::new(disk), new_dirs, earlier_files: None })
+    }
+
+    /// Returns whether the directory has no file of a node.
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!(Identity::peek(&*self.disk), Err(OpenError::Empty { .. }))
+    }
+
+    /// Makes the files of a node that appear from now on part of what a drop removes. Does nothing
+    /// if the directory already has such files.
+    pub(crate) fn expect_new_node(&mut self) {
+        self.earlier_files = self.disk.list().ok().filter(|_| self.is_empty());
+    }
+
+    /// Creates the files of a new node.
+    pub(crate) fn init(&mut self, id: NodeId) -> Result<(), OpenError> {
+        self.expect_new_node();
+        wal::init(&*self.disk, wal::random_disk_id(), id, &wal::Config::default()).map(drop)
+    }
+
+    /// Keeps what has been created. Call it before any other node can learn of this one.
+    pub(crate) fn keep(&mut self) {
+        self.earlier_files = None;
+        self.new_dirs.clear();
+    }
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        if let Some(earlier) = &self.earlier_files {
+            let mut names = self.disk.list().unwrap_or_default();
+            names.retain(|name| is_node_file(name) && !earlier.contains(name));
+            // The identity goes first, so that a node cannot start from the rest.
+            names.sort_by_key(|name| name != IDENTITY_FILE);
+            names.iter().for_each(|name| _ = self.disk.remove(name));
+        }
+        if !self.new_dirs.is_empty() {
+            let _ = fs::remove_file(self.path.join(wal::disk::LOCK_FILE));
+        }
+        remove_empty(&self.new_dirs);
+    }
+}
+
+fn is_node_file(name: &str) -> bool {
+    let prefixes = [IDENTITY_FILE, ROSTER_FILE, crate::membership::FILE_NAME, "snap-", "wal-"];
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
+}
+
+fn remove_empty(dirs: &[PathBuf]) {
+    dirs.iter().for_each(|dir| _ = fs::remove_dir(dir));
+}
+
+/// Returns whether the directory `path` exists. Fails if something else is in its place, or if it
+/// cannot be reached.
+pub(crate) fn exists(path: &Path) -> Result<bool, CliError> {
+    let unusable = |path: &Path, reason: &str| {
+        Err(CliError::new(Exit::Environment, format!("{} {reason}", path.display())))
+    };
+    let error = match fs::metadata(path) {
+        Ok(found) if found.is_dir() => return Ok(true),
+        Ok(_) => return unusable(path, "is a file, not a directory: choose another path"),
+        Err(error) => error,
+    };
+    // The cause may lie with a parent.
+    path.parent().map(exists).transpose()?;
+    match error.kind() {
+        io::ErrorKind::NotFound if path.is_symlink() => {
+            unusable(path, "is a symbolic link whose target is missing: mount or create the target")
+        }
+        io::ErrorKind::NotFound => Ok(false),
+        _ => unusable(path, &format!("cannot be reached ({error}): check the path and the user")),
+    }
+}
+
+/// Fails unless a node could run in the directory `path`.
+pub(crate) fn check_usable(path: &Path) -> Result<(), CliError> {
+    if !exists(path)? {
+        let message = format!(
+            "{} holds no node, because it does not exist: correct --data, or run `synod init` \
+                 once if this is a new node; if it had data, its disk is lost and it must not vote",
+            path.display()
+        );
+        return Err(CliError::new(Exit::Environment, message));
+    }
+    check_writable(path)
+}
+
+fn check_writable(dir: &Path) -> Result<(), CliError> {
+    accessat(CWD, dir, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS).map_err(|error| {
+        let hint = match error {
+            rustix::io::Errno::ROFS => "mount it for writing, or choose another directory",
+            _ => "run as its owner, or choose another directory",
+        };
+        let message = format!("cannot write in {} ({error}): {hint}", dir.display());
+        CliError::new(Exit::Environment, message)
+    })
+}

@@ -1,0 +1,175 @@
+//! A start that fails changes nothing, and its error names the cause.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    net::TcpListener,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+};
+
+use synod::testbed::processes::Topology;
+
+use crate::harness::{
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, EXIT_USAGE, NODES, SYNOD, TestCluster,
+    assert_fails, program, stderr,
+};
+
+/// Each service, up to the address on which it listens.
+const SERVICES: [&str; 6] = [
+    "kv --id 1 --peers 1=",
+    "master --id 1 --peers 1=",
+    "lock serve --id 1 --peers 1=",
+    "shard --groups 1 --master 9=127.0.0.1:1 --id 1 --peers 1=",
+    "view --listen ",
+    "pb --id 1 --view 127.0.0.1:1 --durable --listen ",
+];
+
+/// Returns the checksum of each file in `dir`.
+fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    paths.map(|path| (path.clone(), crc32c::crc32c(&fs::read(path).unwrap()))).collect()
+}
+
+fn start_and_kill(host: &TestCluster, line: &str) {
+    BackgroundProcess::start(&mut host.command(line)).wait_for_output("is listening on");
+}
+
+#[test]
+fn busy_port_leaves_no_directory_and_changes_no_file() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (busy, free) = (taken.local_addr().unwrap(), host.addr(NODES[0]));
+    let parent = host.dir.path().join("new");
+    for service in SERVICES {
+        let fail = |flags| host.run(&format!("{service}{busy} --data new/node {flags}"));
+        assert_fails(&fail("--bootstrap"), EXIT_ENVIRONMENT, "cannot listen");
+        assert!(!parent.exists(), "{service}");
+        start_and_kill(&host, &format!("{service}{free} --data new/node --bootstrap"));
+        let before = checksums(&parent.join("node"));
+        let output = fail("");
+        assert_fails(&output, EXIT_ENVIRONMENT, "cannot listen");
+        assert!(!stderr(&output).contains("comes from"), "{}", stderr(&output));
+        assert_eq!(checksums(&parent.join("node")), before, "{service}");
+        fs::remove_dir_all(&parent).unwrap();
+    }
+}
+
+#[test]
+fn late_failure_removes_the_new_node_and_claims_no_existing_one() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    // The server checks this address after its log has been opened.
+    let line = format!("pb --id 1 --view 127.0.0.1:1 --durable --advertise {}:1", "a".repeat(300));
+    let fail = |flags| assert_fails(&host.run(&format!("{line} {flags}")), EXIT_USAGE, "limit");
+    fail("--bootstrap --data new/node");
+    assert!(!host.dir.path().join("new").exists());
+
+    let unrelated = host.dir.path().join("node-1/wal-notes");
+    fs::create_dir(host.data_dir(NODES[0])).and_then(|()| fs::write(&unrelated, "text")).unwrap();
+    fail("--bootstrap --data node-1");
+    assert!(unrelated.exists());
+    host.run_ok("init --id 1 --data node-1");
+    fail("--data node-1");
+    let mut store = host;
+    store.start_all().unwrap();
+    store.run_ok("put k v");
+}
+
+#[test]
+fn failed_write_of_the_first_log_leaves_no_directory() {
+    let store = TestCluster::kv();
+    store.run_ok("put k v");
+    store.run_ok("snapshot save saved");
+    let kv = "kv --id 1 --peers 1=127.0.0.1:0 --bootstrap";
+    for line in ["init --id 1", kv, "snapshot restore saved --id 1"] {
+        let script = format!("trap '' XFSZ; ulimit -f 8; exec \"$0\" {line} --data new/node");
+        let output = program("sh").args(["-c", &script, SYNOD]).current_dir(&store.dir).output();
+        assert_fails(&output.unwrap(), EXIT_STORAGE, "File too large");
+        assert!(!store.dir.path().join("new").exists(), "{line}");
+    }
+}
+
+#[test]
+fn members_can_be_corrected_until_the_group_is_founded() {
+    let mut store = TestCluster::unstarted(Topology::Kv);
+    let mistaken = format!("{},4=127.0.0.1:1", store.peers);
+    start_and_kill(&store, &format!("kv --id 1 --data node-1 --bootstrap --peers {mistaken}"));
+    store.start_all().unwrap();
+    store.run_ok("put k v");
+}
+
+#[test]
+fn addresses_of_another_cluster_are_not_noted() {
+    let (mut store, other) = (TestCluster::kv(), TestCluster::kv());
+    store.kill(NODES[0]).unwrap();
+    let settings = || fs::read_to_string(store.data_dir(NODES[0]).join("settings.toml")).unwrap();
+    let before = settings();
+    let mut peers = other.peers.clone();
+    peers.0.insert(NODES[0], store.addr(NODES[0]).clone());
+    let line = format!("kv --data node-1 --peers {peers}");
+    let (code, output) = BackgroundProcess::start(&mut store.command(&line)).wait_for_exit();
+    assert!(code == EXIT_ENVIRONMENT && output.contains("another cluster"), "{output}");
+    assert_eq!(settings(), before);
+}
+
+#[test]
+fn error_says_that_a_setting_came_from_the_directory() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    let addr = host.addr(NODES[0]);
+    start_and_kill(&host, &format!("kv --id 1 --data node-1 --bootstrap --listen {addr}"));
+    let _taken = TcpListener::bind(addr.as_str()).unwrap();
+    let origin = format!("`--listen {addr}` comes from node-1/settings.toml");
+    assert_fails(&host.run("kv --data node-1"), EXIT_ENVIRONMENT, &origin);
+    let settings = "service = 'kv'\nid = '1'\nquota-bytes = 'much'";
+    fs::write(host.data_dir(NODES[0]).join("settings.toml"), settings).unwrap();
+    assert_fails(&host.run("kv --data node-1"), EXIT_USAGE, "`--quota-bytes much` comes from");
+}
+
+#[test]
+fn error_names_what_is_wrong_with_the_directory() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    let path = |name| host.dir.path().join(name);
+    fs::write(path("file"), "text").unwrap();
+    symlink("unmounted", path("link")).and_then(|()| symlink("loop", path("loop"))).unwrap();
+    for line in [
+        "kv --data",
+        "kv --id 1 --data",
+        "kv --id 1 --bootstrap --data",
+        "init --id 1 --data",
+        "wal verify",
+        "snapshot save saved --from",
+        "chaos --dir",
+    ] {
+        for (dir, cause) in [
+            ("file", "file is a file, not a directory"),
+            ("file/node", "file is a file, not a directory"),
+            ("link/node", "link is a symbolic link whose target is missing"),
+            ("loop", "Too many levels of symbolic links"),
+        ] {
+            assert_fails(&host.run(&format!("{line} {dir}")), EXIT_ENVIRONMENT, cause);
+        }
+    }
+    for line in ["kv --data absent/node", "kv --id 1 --data absent/node"] {
+        assert_fails(&host.run(line), EXIT_ENVIRONMENT, "does not exist");
+    }
+    assert_fails(&host.run("kv --data absent/node --bootstrap"), EXIT_USAGE, "--id");
+}
+
+#[test]
+fn error_names_a_read_only_file_system() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    host.run_ok("init --id 1 --data node-1");
+    for flags in ["--data node-1", "--data node-1/new --bootstrap"] {
+        let script = format!(
+            "mount --bind -o ro node-1 node-1 && echo mounted && \
+             exec \"$0\" kv --id 1 --peers 1=127.0.0.1:0 {flags}"
+        );
+        let mut command = program("unshare");
+        let output =
+            command.args(["-m", "sh", "-c", &script, SYNOD]).current_dir(&host.dir).output();
+        let Some(output) = output.ok().filter(|output| !output.stdout.is_empty()) else {
+            return eprintln!("skipped: mounting a file system is refused");
+        };
+        assert_fails(&output, EXIT_ENVIRONMENT, "cannot write in node-1 (Read-only file system");
+    }
+}

@@ -1,0 +1,102 @@
+//! Commands that write to a file that the user names: pipes, links, descriptors and `-`.
+
+use std::{
+    fs,
+    os::unix::fs::{FileTypeExt, PermissionsExt, symlink},
+};
+
+use synod::testbed::processes::Topology;
+
+use crate::harness::{
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, TestCluster, assert_fails,
+    assert_ok, program,
+};
+
+/// The commands up to the name of their output, and a text that the output contains.
+const WRITERS: [(&str, &str); 3] = [
+    ("snapshot save --force", "secret"),
+    ("get k --to", "secret"),
+    ("check history history --html", "<html"),
+];
+
+fn store_with_history() -> TestCluster {
+    let store = TestCluster::kv();
+    store.run_ok("put k secret");
+    let history = r#"{"id":1,"client":1,"call":1,"return":2,"op":"put","key":"a","value":"x","outcome":"ok"}
+{"id":2,"client":1,"call":3,"return":4,"op":"get","key":"a","outcome":"ok","result":"x"}"#;
+    fs::write(store.dir.path().join("history"), history).unwrap();
+    store
+}
+
+fn read(store: &TestCluster, name: &str) -> String {
+    String::from_utf8_lossy(&fs::read(store.dir.path().join(name)).unwrap()).into_owned()
+}
+
+#[test]
+fn output_goes_into_a_named_pipe() {
+    let store = store_with_history();
+    let pipe = store.dir.path().join("pipe");
+    assert_ok(&program("mkfifo").arg(&pipe).output().unwrap());
+    for (line, text) in WRITERS.into_iter().chain([("snapshot save", "secret")]) {
+        let reader = BackgroundProcess::start(program("cat").arg(&pipe));
+        store.run_ok(&format!("{line} pipe"));
+        assert!(fs::metadata(&pipe).unwrap().file_type().is_fifo(), "{line}");
+        assert!(reader.wait_for_exit().1.contains(text), "{line}");
+    }
+}
+
+#[test]
+fn output_goes_through_a_link_and_is_private() {
+    let store = store_with_history();
+    let (link, target) = (store.dir.path().join("sub/link"), store.dir.path().join("sub/target"));
+    fs::create_dir(store.dir.path().join("sub")).and_then(|()| symlink("target", &link)).unwrap();
+    for (line, text) in WRITERS {
+        // The target is missing at first, and then has other contents.
+        for _ in 0..2 {
+            store.run_ok(&format!("{line} sub/link"));
+            assert!(link.is_symlink() && read(&store, "sub/target").contains(text), "{line}");
+            assert_eq!(fs::metadata(&target).unwrap().permissions().mode() & 0o077, 0, "{line}");
+            fs::write(&target, "old").unwrap();
+        }
+        assert_fails(&store.run("snapshot save sub/link"), EXIT_REFUSED, "--force");
+        fs::remove_file(&target).unwrap();
+        assert_fails(&store.run(&format!("{line} sub")), EXIT_ENVIRONMENT, "Is a directory");
+    }
+}
+
+#[test]
+fn snapshot_on_standard_output_is_complete_and_alone() {
+    let store = store_with_history();
+    for name in ["-", "/dev/fd/1"] {
+        let output = store.run(&format!("snapshot save {name} -o json"));
+        assert_ok(&output);
+        fs::write(store.dir.path().join("saved"), output.stdout).unwrap();
+        assert_eq!(store.run_json("snapshot info saved")["keys"], 1);
+    }
+    let output = store.run_with_closed_stdout("snapshot save -", "");
+    assert_fails(&output, EXIT_ENVIRONMENT, "cannot write");
+}
+
+#[test]
+fn file_behind_a_descriptor_is_appended_to() {
+    let store = store_with_history();
+    let path = store.dir.path().join("log");
+    for (line, text) in WRITERS {
+        fs::write(&path, "earlier").unwrap();
+        let log = fs::File::options().append(true).open(&path).unwrap();
+        assert_ok(&store.command(&format!("{line} /dev/fd/2")).stderr(log).output().unwrap());
+        let written = read(&store, "log");
+        assert!(written.starts_with("earlier") && written.contains(text), "{line}");
+    }
+}
+
+#[test]
+fn unusable_output_is_refused_before_the_work() {
+    let host = TestCluster::unstarted(Topology::Kv);
+    fs::write(host.dir.path().join("history"), "").unwrap();
+    for line in ["check history history --html", "chaos --seconds 1 --history", "demo --history"] {
+        assert_fails(&host.run(&format!("{line} -")), EXIT_USAGE, "is standard output");
+        assert_fails(&host.run(&format!("{line} absent/file")), EXIT_ENVIRONMENT, "absent/file");
+    }
+    assert_fails(&host.run("shell --history-file -"), EXIT_USAGE, "--history-file");
+}
