@@ -42,7 +42,7 @@ impl RequestValidator for Store {
 
     fn validate_command(_: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
         match sessions::Command::<Command>::decode(bytes) {
-            Some(sessions::Command::Register) => Ok(()),
+            Some(sessions::Command::Register { .. }) => Ok(()),
             Some(sessions::Command::Execute { command, .. }) if command.is_within_limits() => {
                 Ok(())
             }

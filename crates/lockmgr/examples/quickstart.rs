@@ -31,7 +31,11 @@ fn advance(table: &mut Table, time: Duration) {
 pub(crate) fn main() {
     let mut table = Table::with_tokens(Policy::Detect);
     for lease in [2 * LEASE, LEASE] {
-        table.apply(Time::ZERO, Command::Open(OwnerOptions::session(lease)), &mut Vec::new());
+        table.apply(
+            Time::ZERO,
+            Command::Open { options: OwnerOptions::session(lease), nonce: 0 },
+            &mut Vec::new(),
+        );
     }
 
     println!("-- each of two sessions takes a lock, then requests the other's --");

@@ -42,15 +42,18 @@ protocol::debug_as_display!(Name);
 pub struct Owner {
     /// The session id, or the id of the transaction's client.
     pub client: u64,
+    /// A random number from the client. It keeps owners distinct if a service that was restored
+    /// from a copy issues `client` again. Not displayed.
+    pub nonce: u64,
     /// The transaction's number within its client, or 0 for a session.
     pub number: u64,
 }
 
 impl Owner {
-    /// Returns the owner for a session id.
+    /// Returns the owner for a session id, with nonce 0.
     #[must_use]
     pub const fn session(client: u64) -> Self {
-        Self { client, number: 0 }
+        Self { client, nonce: 0, number: 0 }
     }
 }
 
@@ -94,7 +97,7 @@ impl fmt::Display for RequestId {
 protocol::debug_as_display!(RequestId);
 
 /// The fencing token of a grant. Tokens increase across all names, and in the service also across
-/// restarts.
+/// restarts, but not across a restore from a copy.
 ///
 /// A resource that rejects tokens below the largest it has seen is safe from owners whose lease has
 /// expired (Burrows, *The Chubby lock service*, section 2.4).
@@ -260,7 +263,12 @@ pub enum CancelReason {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Opens a session. The table assigns its id and start timestamp.
-    Open(OwnerOptions),
+    Open {
+        /// The session's options.
+        options: OwnerOptions,
+        /// A random number, which becomes part of the id.
+        nonce: u64,
+    },
     /// Adds an owner whose id and start timestamp the caller chooses. Does nothing if the owner
     /// exists.
     ///
@@ -307,7 +315,7 @@ impl Command {
     pub fn validate(&self) -> Result<(), InvalidCommand> {
         let require = |is_valid: bool, error| is_valid.then_some(()).ok_or(error);
         match self {
-            Self::Open(options) | Self::Register { options, .. } => {
+            Self::Open { options, .. } | Self::Register { options, .. } => {
                 let lease = options.lease.unwrap_or(MAX_DURATION);
                 require(
                     !lease.is_zero() && lease.max(options.lock_delay) <= MAX_DURATION,

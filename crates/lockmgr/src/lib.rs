@@ -14,7 +14,7 @@
 //! let mut apply = |command| table.apply(Time::ZERO, command, &mut Vec::new());
 //!
 //! let options = OwnerOptions::session(Duration::from_secs(10));
-//! let Reply::Opened(owner) = apply(Command::Open(options)) else { panic!() };
+//! let Reply::Opened(owner) = apply(Command::Open { options, nonce: 0 }) else { panic!() };
 //! let reply = apply(Command::Acquire(Acquire {
 //!     request_id: RequestId { owner, seq: SeqNum(1) },
 //!     specs: vec![LockSpec::new("backups", Mode::X)],

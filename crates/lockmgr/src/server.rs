@@ -33,7 +33,7 @@ impl RequestValidator for LockStateMachine {
             return Err(RequestError::Malformed);
         };
         match command {
-            Command::Open(OwnerOptions { lease: Some(_), .. })
+            Command::Open { options: OwnerOptions { lease: Some(_), .. }, .. }
             | Command::Acquire(_)
             | Command::Release(_)
             | Command::Cancel { reason: CancelReason::Requested, .. }

@@ -220,9 +220,8 @@ impl Session {
         let lease = options.lease.ok_or(Refusal::Invalid(InvalidCommand::Duration))?;
         let mut calls = Client::new(&connections.calls, seed);
         let sent_at = Instant::now();
-        let ServiceReply::Outcome(Reply::Opened(owner)) =
-            calls.submit(Command::Open(options), timeout).await?
-        else {
+        let open = Command::Open { options, nonce: net::random_nonce() };
+        let ServiceReply::Outcome(Reply::Opened(owner)) = calls.submit(open, timeout).await? else {
             return Err(Error::OutcomeUnknown);
         };
         let (valid_until, held) = (sent_at + lease, BTreeMap::new());

@@ -14,7 +14,7 @@ use crate::{
 /// The maximum number of deadlock victims in one reply.
 const MAX_VICTIMS: usize = 16;
 /// The format of a snapshot of the service.
-const FORMAT_VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 2;
 
 /// The state of one replica of the lock service.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,7 +110,7 @@ impl StateMachine for LockStateMachine {
     }
 
     fn needs_space(&self, command: &Entry) -> bool {
-        matches!(command, Entry::Client(Command::Open(_) | Command::Acquire(_)))
+        matches!(command, Entry::Client(Command::Open { .. } | Command::Acquire(_)))
     }
 
     fn query(&self, query: Query) -> ServiceReply {

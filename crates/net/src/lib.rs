@@ -98,6 +98,8 @@ pub use network::{Addr, ByteStream, Connection, Listener, MemoryNetwork, Network
 pub use peers::{
     ConnectionClass, ConnectionPool, PeerStatus, Peers, PeersConfig, PerClassTransport,
 };
-pub use rpc::{CallError, ClientError, ConnectError, Retries, context_until, deadline_after};
+pub use rpc::{
+    CallError, ClientError, ConnectError, Retries, context_until, deadline_after, random_nonce,
+};
 pub use server::{RpcService, Server};
 pub use shutdown::{RunningNode, Tasks};

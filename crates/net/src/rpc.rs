@@ -224,3 +224,13 @@ impl Retries {
         ClientError::Unreachable(if causes.is_empty() { causes } else { format!(": {causes}") })
     }
 }
+
+/// Returns a number that a client contributes to a new id, to make it unique across restores.
+///
+/// A service that is restored from a copy counts its ids again from an earlier value. The nonce
+/// comes from the operating system and not from a seed, because seeds such as process ids repeat.
+#[must_use]
+pub fn random_nonce() -> u64 {
+    use std::hash::{BuildHasher, RandomState};
+    RandomState::new().hash_one(())
+}

@@ -18,7 +18,9 @@ use protocol::{Action, Lsn, NodeId, RawNode, Time};
 pub(crate) fn main() {
     // `Sessions` wraps a state machine so that a retried request is applied once.
     let mut sessions = Sessions::new(CommandRecorder::default());
-    let Response::Registered(client) = sessions.apply(Command::Register) else { return };
+    let Response::Registered(client) = sessions.apply(Command::Register { nonce: 0 }) else {
+        return;
+    };
     for _ in 0..2 {
         let command = Bytes::from_static(b"deposit 10");
         let seq = SeqNum(1);
@@ -27,7 +29,7 @@ pub(crate) fn main() {
     }
     println!("applied commands: {:?}", sessions.machine().0);
     let unregistered =
-        Command::Execute { client: ClientId(99), seq: SeqNum(1), command: Bytes::new() };
+        Command::Execute { client: ClientId::lowest(99), seq: SeqNum(1), command: Bytes::new() };
     println!("request of an unregistered client: {:?}\n", sessions.apply(unregistered));
 
     // A single replica. It replies to a command only after the command is durable.

@@ -122,6 +122,7 @@ pub struct Clerk {
     server_index: usize,
     /// The id of the session, or `None` until one is registered.
     client: Option<ClientId>,
+    nonce: u64,
     seq: SeqNum,
     kind: RequestKind,
     /// The current request, encoded once for all attempts.
@@ -135,12 +136,13 @@ pub struct Clerk {
 
 impl Clerk {
     /// Creates a clerk. `seed` determines the first server to try and the backoff jitter.
+    /// `nonce` becomes part of its [`ClientId`], and must be random outside a simulation.
     ///
     /// # Panics
     ///
     /// If `servers` is empty.
     #[must_use]
-    pub fn new(servers: Vec<NodeId>, seed: u64) -> Self {
+    pub fn new(servers: Vec<NodeId>, seed: u64, nonce: u64) -> Self {
         assert!(!servers.is_empty(), "a clerk needs at least one server");
         let mut rng = Rng::new(seed);
         let server_index = rng.below(servers.len() as u64) as usize;
@@ -148,6 +150,7 @@ impl Clerk {
             servers,
             server_index,
             client: None,
+            nonce,
             seq: SeqNum(0),
             kind: RequestKind::Query,
             bytes: Bytes::new(),
@@ -215,7 +218,7 @@ impl Clerk {
 
     fn attempt(&self, delay: Duration) -> Attempt {
         let bytes = match self.is_registering() {
-            true => Command::<Bytes>::Register.to_bytes(),
+            true => Command::<Bytes>::Register { nonce: self.nonce }.to_bytes(),
             false => self.bytes.clone(),
         };
         Attempt {

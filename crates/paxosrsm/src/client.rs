@@ -39,7 +39,10 @@ impl RetryingClient {
     #[must_use]
     pub fn new<V>(connections: Connections<V>, seed: u64) -> Self {
         let connections = connections.untyped();
-        Self { clerk: Clerk::new(connections.servers().to_vec(), seed), connections }
+        Self {
+            clerk: Clerk::new(connections.servers().to_vec(), seed, net::random_nonce()),
+            connections,
+        }
     }
 
     /// Submits a command, which is applied at most once despite retries.

@@ -7,6 +7,8 @@
 //! then receives [`Response::Expired`], so its retries are never applied. The table is part of the
 //! snapshot, because all replicas must make the same decisions.
 
+use std::fmt;
+
 use bytes::Bytes;
 use hashlink::LruCache;
 use protocol::mutants;
@@ -20,16 +22,50 @@ use crate::state_machine::{
 pub const MAX_SESSIONS: usize = 131_072;
 
 /// The format of the session table in a snapshot.
-const FORMAT_VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 2;
 
 /// The highest id that a valid snapshot can contain. It keeps the id counter from overflowing.
 const MAX_CLIENT_ID: u64 = 1 << 62;
 
-/// A client's id, which is assigned through the log and never reused.
+/// A client's id, which is assigned through the log and never reused. Displayed as `NUMBER-NONCE`.
+///
+/// A group that is restored from a copy issues its later numbers again. Without the nonce, two
+/// clients would then share an id, and a write of one would be taken for a retry of the other.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct ClientId(pub u64);
+pub struct ClientId {
+    /// The position in the order of registration, starting at 1.
+    pub number: u64,
+    /// The random number that the client sent when it registered.
+    pub nonce: u64,
+}
+
+impl ClientId {
+    /// Returns the lowest id with this number: the one whose nonce is 0.
+    #[must_use]
+    pub const fn lowest(number: u64) -> Self {
+        Self { number, nonce: 0 }
+    }
+
+    fn encode(self, buf: &mut Vec<u8>) {
+        buf.extend_from_slice(&self.number.to_le_bytes());
+        buf.extend_from_slice(&self.nonce.to_le_bytes());
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        Some(Self { number: reader.u64()?, nonce: reader.u64()? })
+    }
+}
+
+impl fmt::Display for ClientId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.nonce {
+            0 => write!(f, "{}", self.number),
+            nonce => write!(f, "{}-{nonce:016x}", self.number),
+        }
+    }
+}
 
 /// The sequence number of a client's command, starting at 1.
 #[derive(
@@ -41,7 +77,10 @@ pub struct SeqNum(pub u64);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command<C> {
     /// Opens a session and returns its client id.
-    Register,
+    Register {
+        /// A random number, which becomes part of the id.
+        nonce: u64,
+    },
     /// Applies a command unless it is a duplicate.
     Execute {
         /// The client's id.
@@ -75,10 +114,13 @@ const IDEMPOTENT: u8 = 2;
 impl<C: Codec> Codec for Command<C> {
     fn encode(&self, buf: &mut Vec<u8>) {
         match self {
-            Self::Register => buf.push(REGISTER),
+            Self::Register { nonce } => {
+                buf.push(REGISTER);
+                buf.extend_from_slice(&nonce.to_le_bytes());
+            }
             Self::Execute { client, seq, command } => {
                 buf.push(EXECUTE);
-                buf.extend_from_slice(&client.0.to_le_bytes());
+                client.encode(buf);
                 buf.extend_from_slice(&seq.0.to_le_bytes());
                 command.encode(buf);
             }
@@ -92,9 +134,12 @@ impl<C: Codec> Codec for Command<C> {
     fn decode(bytes: &Bytes) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         match reader.u8()? {
-            REGISTER => reader.finish(Self::Register),
+            REGISTER => {
+                let nonce = reader.u64()?;
+                reader.finish(Self::Register { nonce })
+            }
             EXECUTE => {
-                let client = ClientId(reader.u64()?);
+                let client = ClientId::read(&mut reader)?;
                 let seq = SeqNum(reader.u64()?);
                 Some(Self::Execute { client, seq, command: C::decode(&reader.remaining())? })
             }
@@ -109,7 +154,7 @@ impl<R: Codec> Codec for Response<R> {
         match self {
             Self::Registered(client) => {
                 buf.push(0);
-                buf.extend_from_slice(&client.0.to_le_bytes());
+                client.encode(buf);
             }
             Self::Done(response) => {
                 buf.push(1);
@@ -124,7 +169,7 @@ impl<R: Codec> Codec for Response<R> {
         let mut reader = Reader::new(bytes);
         match reader.u8()? {
             0 => {
-                let client = ClientId(reader.u64()?);
+                let client = ClientId::read(&mut reader)?;
                 reader.finish(Self::Registered(client))
             }
             1 => Some(Self::Done(R::decode(&reader.remaining())?)),
@@ -193,8 +238,8 @@ impl<M: StateMachine> Sessions<M> {
         self.len() == 0
     }
 
-    fn register(&mut self) -> ClientId {
-        let client = ClientId(self.next_client_id);
+    fn register(&mut self, nonce: u64) -> ClientId {
+        let client = ClientId { number: self.next_client_id, nonce };
         self.next_client_id += 1;
         self.sessions.insert(client, Session { seq: SeqNum(0), response: None });
         client
@@ -229,7 +274,7 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
 
     fn apply(&mut self, command: Self::Command) -> Self::Response {
         match command {
-            Command::Register => Response::Registered(self.register()),
+            Command::Register { nonce } => Response::Registered(self.register(nonce)),
             Command::Execute { client, seq, command } => self.execute(client, seq, command),
             Command::Idempotent(command) => Response::Done(self.machine.apply(command)),
         }
@@ -251,7 +296,7 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
     fn needs_space(&self, command: &Self::Command) -> bool {
         match command {
             // A client needs a session in order to delete.
-            Command::Register => false,
+            Command::Register { .. } => false,
             Command::Execute { command, .. } | Command::Idempotent(command) => {
                 self.machine.needs_space(command)
             }
@@ -278,9 +323,8 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
         table.extend_from_slice(&(count as u64).to_le_bytes());
         let mut response = Vec::new();
         for (client, session) in self.sessions.iter().take(count) {
-            for number in [client.0, session.seq.0] {
-                table.extend_from_slice(&number.to_le_bytes());
-            }
+            client.encode(&mut table);
+            table.extend_from_slice(&session.seq.0.to_le_bytes());
             response.clear();
             if let Some(cached) = &session.response {
                 cached.encode(&mut response);
@@ -301,7 +345,7 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
         }
         let mut sessions = LruCache::new(limit);
         for _ in 0..count {
-            let client = ClientId(reader.u64()?);
+            let client = ClientId::read(&mut reader)?;
             let seq = SeqNum(reader.u64()?);
             let cached = reader.bytes()?;
             // A response may encode to zero bytes, so `seq` tells whether there is one.
@@ -309,7 +353,7 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
                 SeqNum(0) => None,
                 _ => Some(M::Response::decode(&cached)?),
             };
-            let is_issued = (1..next_client_id).contains(&client.0);
+            let is_issued = (1..next_client_id).contains(&client.number);
             if !is_issued || sessions.insert(client, Session { seq, response }).is_some() {
                 return None; // The id was never issued, or occurs twice.
             }

@@ -80,6 +80,7 @@ enum Operation {
 pub struct Clerk {
     view: View,
     session: Option<SessionId>,
+    nonce: u64,
     seq: SeqNum,
     operation: Option<Operation>,
     /// Whether an earlier attempt may have applied the current command.
@@ -93,12 +94,14 @@ pub struct Clerk {
 }
 
 impl Clerk {
-    /// Creates a clerk without a view or session. `seed` determines the backoff jitter.
+    /// Creates a clerk without a view or session. `seed` determines the backoff jitter. `nonce`
+    /// becomes part of its [`SessionId`], and must be random outside a simulation.
     #[must_use]
-    pub fn new(seed: u64) -> Self {
+    pub fn new(seed: u64, nonce: u64) -> Self {
         Self {
             view: View::default(),
             session: None,
+            nonce,
             seq: SeqNum(0),
             operation: None,
             may_have_applied: false,
@@ -168,7 +171,9 @@ impl Clerk {
                 let (seq, command) = (self.seq, command.clone());
                 Request::Submit(Submit { session, seq, command })
             }
-            (Some(Operation::Command(_)) | None, _) => Request::OpenSession(OpenSession),
+            (Some(Operation::Command(_)) | None, _) => {
+                Request::OpenSession(OpenSession { nonce: self.nonce })
+            }
         };
         Attempt { delay, target: Target::Server(primary.clone(), request) }
     }

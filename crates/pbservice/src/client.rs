@@ -165,7 +165,11 @@ impl Client {
     /// Creates a client. `seed` determines the backoff jitter and should differ between clients.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
-        Self { clerk: Clerk::new(seed), connections, timeout: Duration::from_secs(5) }
+        Self {
+            clerk: Clerk::new(seed, net::random_nonce()),
+            connections,
+            timeout: Duration::from_secs(5),
+        }
     }
 
     /// Returns the cached view.

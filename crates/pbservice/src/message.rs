@@ -17,7 +17,21 @@ pub const MAX_VALUE: usize = 1 << 20;
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct SessionId(pub u64);
+pub struct SessionId {
+    /// The position in the order of opening, starting at 1.
+    pub number: u64,
+    /// The client's random number. It keeps ids distinct if a store that was restored from a copy
+    /// issues `number` again.
+    pub nonce: u64,
+}
+
+impl SessionId {
+    /// Returns the lowest id with this number: the one whose nonce is 0.
+    #[must_use]
+    pub const fn lowest(number: u64) -> Self {
+        Self { number, nonce: 0 }
+    }
+}
 
 /// A request's sequence number within its session, starting at 1. A retry keeps the number.
 #[derive(
@@ -106,6 +120,8 @@ pub enum Item {
     Probe,
     /// Opens the next session.
     OpenSession {
+        /// The client's part of the id.
+        nonce: u64,
         /// The least recently used session, if the table is full.
         evict: Option<SessionId>,
     },
@@ -206,7 +222,10 @@ impl Item {
 
 /// A client's request for a new session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct OpenSession;
+pub struct OpenSession {
+    /// A random number, which becomes part of the id.
+    pub nonce: u64,
+}
 
 /// A client's request to apply a command.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

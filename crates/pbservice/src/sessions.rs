@@ -98,6 +98,7 @@ impl Sessions {
     /// session is not stored, because a later chunk will contain it.
     pub(crate) fn open(
         &mut self,
+        nonce: u64,
         evict: Option<SessionId>,
         is_covered: impl Fn(SessionId) -> bool,
     ) -> SessionId {
@@ -107,7 +108,7 @@ impl Sessions {
             self.lru.remove(&entry.last_used);
         }
         self.sessions_opened += 1;
-        let session = SessionId(self.sessions_opened);
+        let session = SessionId { number: self.sessions_opened, nonce };
         let last_used = self.tick();
         if is_covered(session) {
             self.insert(SessionRow {

@@ -48,7 +48,7 @@ impl TransferProgress {
                 let Self::Keys(from) = self else { return None };
                 let is_valid =
                     is_ascending_within(&from, pairs.iter().map(|(key, _)| key), up_to.as_ref());
-                let next = up_to.clone().map_or(Self::Sessions(SessionId(0)), Self::Keys);
+                let next = up_to.clone().map_or(Self::Sessions(SessionId::lowest(0)), Self::Keys);
                 is_valid.then_some(next)
             }
             Item::Sessions { rows, up_to } => {
@@ -210,10 +210,10 @@ impl State {
     pub fn apply(&mut self, item: &Item) -> Outcome {
         match item {
             Item::Probe => Outcome::NoResponse,
-            Item::OpenSession { evict } => {
+            Item::OpenSession { nonce, evict } => {
                 let progress = &self.progress;
                 let session =
-                    self.sessions.open(*evict, |session| progress.covers_session(session));
+                    self.sessions.open(*nonce, *evict, |session| progress.covers_session(session));
                 Outcome::SessionOpened(session)
             }
             Item::Apply { session, seq, command } => {
@@ -246,7 +246,7 @@ impl State {
                 }
                 self.progress = match up_to {
                     Some(key) => TransferProgress::Keys(key.clone()),
-                    None => TransferProgress::Sessions(SessionId(0)),
+                    None => TransferProgress::Sessions(SessionId::lowest(0)),
                 };
                 Outcome::NoResponse
             }
@@ -289,7 +289,7 @@ impl State {
                 let (pairs, up_to) = self.pairs_from(from, max_bytes);
                 let next = match &up_to {
                     Some(key) => TransferProgress::Keys(key.clone()),
-                    None => TransferProgress::Sessions(SessionId(0)),
+                    None => TransferProgress::Sessions(SessionId::lowest(0)),
                 };
                 (Item::Keys { pairs, up_to }, next)
             }

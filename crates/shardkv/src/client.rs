@@ -4,7 +4,6 @@ mod master;
 
 use std::{
     collections::BTreeMap,
-    hash::{BuildHasher, RandomState},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -111,7 +110,7 @@ impl Connections {
         timeout: Duration,
     ) -> Result<JoiningGroup, Error> {
         // Not derived from a seed: a group and its replacement could then get the same identity.
-        let random = RandomState::new().hash_one(gid);
+        let random = net::random_nonce();
         let members = addrs.iter().map(|(node, addr)| (*node, addr.to_string())).collect();
         let mut client = RetryingClient::new(self.group_at(gid, addrs), random);
         let command = Command::Identify(GroupIdentity(random)).to_bytes();

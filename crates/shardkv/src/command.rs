@@ -150,7 +150,7 @@ impl Command {
             (1..=MAX_PARTICIPANTS).contains(&shards.len()) && shards.is_sorted_by(|a, b| a < b)
         };
         // Client ids and sequence numbers start at 1.
-        let is_valid_id = |id: &TxnId| id.client.0 > 0 && id.seq.0 > 0;
+        let is_valid_id = |id: &TxnId| id.client.number > 0 && id.seq.0 > 0;
         match self {
             Self::Exec { id, first_incomplete, body, .. } => {
                 is_valid_id(id) && *first_incomplete <= id.seq && body.is_within_limits()

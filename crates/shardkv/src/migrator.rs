@@ -354,7 +354,8 @@ impl Migrator {
             self.reported = Some(installed);
             self.next_report = now.plus(REPORT_INTERVAL);
             let load = self.update_rates(now, migrations.op_counts);
-            let report = Report { gid: self.gid, identity: migrations.identity, installed, load };
+            let (identity, expired) = (migrations.identity, migrations.expired);
+            let report = Report { gid: self.gid, identity, installed, expired, load };
             self.send(Purpose::Report, MigratorRequest::Report(report), requests);
         }
     }

@@ -254,12 +254,9 @@ impl Sessions {
         }
     }
 
-    /// Returns the sessions of the clients with ids above `after`, in order.
-    pub fn iter_after(&self, after: ClientId) -> impl Iterator<Item = (ClientId, &Session)> {
-        use std::ops::Bound::{Excluded, Unbounded};
-        self.clients
-            .range((Excluded(after), Unbounded))
-            .map(|(client, session)| (*client, &**session))
+    /// Returns the sessions of the clients with ids from `first` on, in order.
+    pub fn iter_from(&self, first: ClientId) -> impl Iterator<Item = (ClientId, &Session)> {
+        self.clients.range(first..).map(|(client, session)| (*client, &**session))
     }
 
     /// Adds session state copied from the shard's old owner.

@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The format version, stored in the first byte of a snapshot.
-const SNAPSHOT_VERSION: u8 = 3;
+const SNAPSHOT_VERSION: u8 = 4;
 /// The maximum total size of the values in one read result. A single value always fits.
 const MAX_RESULT_BYTES: usize = 2 << 20;
 /// The maximum number of keys examined for one page of a scan.
@@ -451,7 +451,7 @@ impl Group {
         let orphaned = shards.flat_map(|(shard_id, shard)| {
             let clients = shard
                 .sessions
-                .iter_after(ClientId(0))
+                .iter_from(ClientId::lowest(0))
                 .take_while(move |(client, _)| is_expired(client));
             clients.flat_map(move |(client, session)| {
                 session.records.iter().filter_map(move |(seq, record)| match record {

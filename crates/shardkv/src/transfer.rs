@@ -160,7 +160,7 @@ impl Shard {
             last_copied = *version;
         }
         if is_frozen {
-            return Cursor::Sessions(ClientId(0), SeqNum(0));
+            return Cursor::Sessions(ClientId::lowest(0), SeqNum(0));
         }
         writer.is_caught_up = true;
         Cursor::Changes(last_copied)
@@ -172,7 +172,7 @@ impl Shard {
         }
         let mut last_copied = (after, seq);
         // The last client of the previous chunk may have more records.
-        for (client, session) in self.sessions.iter_after(ClientId(after.0.saturating_sub(1))) {
+        for (client, session) in self.sessions.iter_from(after) {
             if client > after {
                 if !writer.try_push(0, || Item::Session(client, session.first_incomplete, None)) {
                     return Cursor::Sessions(last_copied.0, last_copied.1);

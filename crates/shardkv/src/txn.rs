@@ -35,12 +35,12 @@ pub struct TxnId {
 
 impl TxnId {
     /// A placeholder that matches no request, because client ids start at 1.
-    pub const NONE: Self = Self { client: ClientId(0), seq: SeqNum(0) };
+    pub const NONE: Self = Self { client: ClientId::lowest(0), seq: SeqNum(0) };
 }
 
 impl fmt::Display for TxnId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.client.0, self.seq.0)
+        write!(f, "{}.{}", self.client, self.seq.0)
     }
 }
 

@@ -54,10 +54,10 @@ impl Client {
         self.change(Change::Join(BTreeMap::from([(gid, group)]))).await
     }
 
-    /// Removes a group. It must keep running until
+    /// Removes a group, unless it is the last one. It must keep running until
     /// [`wait_until_installed`](Self::wait_until_installed) returns true for the new configuration.
     pub async fn leave(&mut self, gid: Gid) -> Result<ConfigNum, Error> {
-        self.change(Change::Leave([gid].into())).await
+        self.change(Change::Leave { gids: [gid].into(), allow_empty: false }).await
     }
 
     /// Assigns one shard to another group.
@@ -131,8 +131,8 @@ impl Client {
 
     /// Returns a new, unique id for a client of the sharded store.
     pub async fn register(&mut self) -> Result<ClientId, Error> {
-        let response =
-            self.inner.submit_idempotent(Command::Register.to_bytes(), self.timeout).await;
+        let command = Command::Register { nonce: net::random_nonce() };
+        let response = self.inner.submit_idempotent(command.to_bytes(), self.timeout).await;
         match Response::decode(&response.map_err(ClientError::widen)?) {
             Some(Response::Registered(client)) => Ok(client),
             _ => Err(Error::Malformed),

@@ -6,6 +6,9 @@
 //! group that has logged this number refuses all lower ids and drops their responses.
 //!
 //! Time is counted in ticks of the shardmaster's log: no id expires while the shardmaster is down.
+//!
+//! A shardmaster that is restored from a copy issues numbers again. The client's nonce keeps the
+//! ids distinct, and the groups' reports move the counter past the numbers that they refuse.
 
 use std::collections::VecDeque;
 
@@ -16,6 +19,9 @@ use serde::{Deserialize, Serialize};
 pub const MAX_CLIENTS: u64 = 131_072;
 /// The lifetime of an id: 30 minutes, in ticks of 10 seconds.
 pub const LIFETIME_TICKS: u32 = 180;
+
+/// The most ids that a report can skip. It keeps the counter from overflowing.
+const MAX_SKIPPED: u64 = 1 << 62;
 
 /// The set of expired client ids, represented by its upper bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -35,7 +41,7 @@ impl ExpiredClients {
 /// Issues and expires client ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClientRegistry {
-    /// The number of issued ids, which is also the highest id.
+    /// The number of issued ids, which is also the highest number in an id.
     issued: u64,
     /// The value of `issued` at each of the last [`LIFETIME_TICKS`] ticks.
     history: VecDeque<u64>,
@@ -47,16 +53,24 @@ impl ClientRegistry {
     pub(crate) fn expired(&self) -> ExpiredClients {
         // Ids start at 1, so the bounds 0 and 1 both mean that none has expired. Use 0, which a new
         // group starts with, so that the group need not log an update.
-        ExpiredClients { below: ClientId(if self.expired == 0 { 0 } else { self.expired + 1 }) }
+        let below = if self.expired == 0 { 0 } else { self.expired + 1 };
+        ExpiredClients { below: ClientId::lowest(below) }
     }
 
     pub(crate) fn valid_count(&self) -> u64 {
         self.issued - self.expired
     }
 
-    pub(crate) fn register(&mut self) -> ClientId {
+    pub(crate) fn register(&mut self, nonce: u64) -> ClientId {
         self.issued += 1;
-        ClientId(self.issued)
+        ClientId { number: self.issued, nonce }
+    }
+
+    /// Skips the ids that a group already refuses. This has an effect only after a restore.
+    pub(crate) fn skip(&mut self, refused: ExpiredClients) {
+        let count = refused.below.number.saturating_sub(1).min(MAX_SKIPPED);
+        self.expired = self.expired.max(count);
+        self.issued = self.issued.max(count);
     }
 
     pub(crate) fn tick(&mut self) {

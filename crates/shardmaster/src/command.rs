@@ -23,7 +23,12 @@ pub enum Change {
     /// instead. A join that adds no group moves no shard.
     Join(BTreeMap<Gid, JoiningGroup>),
     /// Removes these groups and assigns their shards to the others.
-    Leave(BTreeSet<Gid>),
+    Leave {
+        /// The groups to remove.
+        gids: BTreeSet<Gid>,
+        /// Whether the last group may leave. No key is then served until another group joins.
+        allow_empty: bool,
+    },
     /// Assigns a shard to a group. A later change may move it again.
     Move(ShardId, Gid),
     /// Sets the partitioning scheme and the number of shards. Valid only before the first join.
@@ -51,7 +56,10 @@ pub enum Command {
     /// Records a group's progress and load.
     Report(Report),
     /// Issues a new client id.
-    Register,
+    Register {
+        /// A random number, which becomes part of the id.
+        nonce: u64,
+    },
     /// Advances the replicated clock by [`TICK_INTERVAL`](crate::TICK_INTERVAL).
     Tick,
 }
@@ -65,6 +73,8 @@ pub struct Report {
     pub identity: Option<GroupIdentity>,
     /// The latest configuration for which the group has received all its shards.
     pub installed: ConfigNum,
+    /// The client ids that the group refuses.
+    pub expired: ExpiredClients,
     /// The recent operations per second on each of the group's shards.
     pub load: Vec<(ShardId, u32)>,
 }
@@ -133,6 +143,16 @@ pub enum Refusal {
     /// The requested configuration was discarded. Contains the oldest retained one.
     #[error("the requested configuration was discarded: the oldest available is {0}")]
     ConfigDiscarded(ConfigNum),
+    /// A [`Change::Leave`] without `allow_empty` names all remaining groups.
+    #[error("no group would be left: join another first, or add --allow-empty")]
+    LastGroup,
+    /// This group has reported a configuration that the shardmaster lacks. A change would issue
+    /// that number again, with other contents.
+    #[error(
+        "{0} has installed {1}, which the shardmaster lacks because it runs on an old copy of its \
+         data: restart it on its current directories"
+    )]
+    OldCopy(Gid, ConfigNum),
 }
 
 /// The reason why load-based rebalancing moves no shard.
@@ -216,7 +236,7 @@ impl Overview {
     /// Returns whether all migrations up to configuration `num` are complete.
     ///
     /// If so, groups that left in or before `num` can be shut down permanently. The result is false
-    /// while a shard has lost its owner and has no new one.
+    /// while a shard has lost its owner and has no new one, and if `num` does not exist yet.
     #[must_use]
     pub fn is_installed(&self, num: ConfigNum) -> bool {
         let has_installed =
@@ -229,7 +249,12 @@ impl Overview {
         // A draining group blocks completion if it left by `num`, because its data is still needed,
         // or if it left later and has not installed `num` itself.
         let is_blocking = |gid: &Gid| has_left(gid) || !has_installed(gid);
-        self.map.groups.iter().all(|(gid, group)| group.joined_at > num || has_installed(gid))
+        num <= self.map.num
+            && self
+                .map
+                .groups
+                .iter()
+                .all(|(gid, group)| group.joined_at > num || has_installed(gid))
             && !self.map.assignments.iter().any(is_orphaned)
             && !self.draining_groups().iter().any(is_blocking)
     }

@@ -73,12 +73,12 @@ impl RequestValidator for ShardMaster {
             return Err(RequestError::TooLarge);
         }
         let command = match sessions::Command::<Command>::decode(bytes) {
-            Some(sessions::Command::Register) => return Ok(()),
+            Some(sessions::Command::Register { .. }) => return Ok(()),
             Some(sessions::Command::Execute { command, .. }) => command,
             // These need no deduplication: a repeated `Register` merely wastes an id, and a late
             // report cannot undo a newer one's progress.
             Some(sessions::Command::Idempotent(
-                command @ (Command::Register | Command::Report(_)),
+                command @ (Command::Register { .. } | Command::Report(_)),
             )) => command,
             _ => return Err(RequestError::Malformed),
         };

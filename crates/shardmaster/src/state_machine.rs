@@ -29,7 +29,7 @@ pub const MIN_RETAINED_CONFIGS: usize = 100;
 const MAX_CONFIG_BYTES: u64 = 512 << 10;
 
 /// The first byte of a snapshot.
-const FORMAT_VERSION: u8 = 4;
+const FORMAT_VERSION: u8 = 5;
 
 /// The history of configurations, the progress of the groups, and the issued client ids.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +43,9 @@ pub struct ShardMaster {
     is_auto_rebalance_on: bool,
     /// The replicated clock: the number of [`Command::Tick`]s applied.
     ticks: u64,
+    /// A group's report of a configuration that did not exist here. It proves that this state was
+    /// restored from an old copy.
+    lost_config: Option<(Gid, ConfigNum)>,
 }
 
 impl ShardMaster {
@@ -57,6 +60,7 @@ impl ShardMaster {
             balancer: LoadBalancer::default(),
             is_auto_rebalance_on: false,
             ticks: 0,
+            lost_config: None,
         }
     }
 
@@ -80,10 +84,13 @@ impl ShardMaster {
     }
 
     fn apply_change(&mut self, change: Change) -> Result<ConfigNum, Refusal> {
+        if let Some((gid, num)) = self.lost_config {
+            return Err(Refusal::OldCopy(gid, num));
+        }
         let latest = self.latest();
         // A full history must not keep the lagging group itself from leaving.
         if self.maps.len() >= MAX_CONFIGS
-            && !matches!(change, Change::Leave(_))
+            && !matches!(change, Change::Leave { .. })
             && let Some((_, gid)) = self.slowest_group()
         {
             return Err(Refusal::HistoryFull(gid));
@@ -99,12 +106,15 @@ impl ShardMaster {
                     balance(&mut owners, &groups.keys().copied().collect());
                 }
             }
-            Change::Leave(leaving) => {
-                if !(1..=MAX_GROUPS_PER_CHANGE).contains(&leaving.len()) {
+            Change::Leave { gids, allow_empty } => {
+                if !(1..=MAX_GROUPS_PER_CHANGE).contains(&gids.len()) {
                     return Err(Refusal::InvalidGroupCount);
                 }
-                for gid in leaving {
+                for gid in gids {
                     groups.remove(&gid).ok_or(Refusal::NoSuchGroup(gid))?;
+                }
+                if groups.is_empty() && !allow_empty {
+                    return Err(Refusal::LastGroup);
                 }
                 balance(&mut owners, &groups.keys().copied().collect());
             }
@@ -244,10 +254,15 @@ impl ShardMaster {
     }
 
     fn on_report(&mut self, report: &Report) {
-        let Report { gid, identity, installed, load } = report;
-        let latest = self.latest();
-        if !self.is_listed(*gid, *identity) || *installed > latest.num {
-            return; // The group or the configuration is unknown.
+        let Report { gid, identity, installed, expired, load } = report;
+        self.clients.skip(*expired);
+        // An old copy may not list the group either, so this check comes first.
+        if *installed > self.latest().num {
+            self.lost_config = Some((*gid, *installed));
+            return;
+        }
+        if !self.is_listed(*gid, *identity) {
+            return;
         }
         let map = self.maps.back().expect("the history is never empty");
         self.balancer.on_report(map, *gid, self.ticks, load);
@@ -313,7 +328,7 @@ impl StateMachine for ShardMaster {
             Command::Change(change) => {
                 self.apply_change(change).map_or_else(Response::Refused, Response::Changed)
             }
-            Command::Register => Response::Registered(self.clients.register()),
+            Command::Register { nonce } => Response::Registered(self.clients.register(nonce)),
             Command::SetAutoRebalance(is_enabled) => {
                 self.is_auto_rebalance_on = is_enabled;
                 Response::Ok

@@ -37,8 +37,8 @@ pub enum AckAt {
 
 /// Identifies a transaction, so that its outcome can be queried later.
 ///
-/// The text form `17.4@3,77` means request 4 of client 17, on shards 3 and 77. The shard list is
-/// optional.
+/// The text form `17-5c0e93d1a47b2f68.4@3,77` means request 4 of that [`ClientId`], on shards 3 and
+/// 77. The shard list is optional.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnHandle {
     /// The transaction.
@@ -64,8 +64,10 @@ impl FromStr for TxnHandle {
         let (id, shards) = text.split_once('@').map_or((text, None), |(id, list)| (id, Some(list)));
         let number = |text: &str| text.parse::<u64>().ok().filter(|number| *number > 0);
         let id = id.split_once('.').and_then(|(client, seq)| {
-            let (client, seq) = (ClientId(number(client)?), SeqNum(number(seq)?));
-            Some(TxnId { client, seq })
+            let (client, nonce) = client.split_once('-').unwrap_or((client, "0"));
+            let nonce = u64::from_str_radix(nonce, 16).ok()?;
+            let client = ClientId { number: number(client)?, nonce };
+            Some(TxnId { client, seq: SeqNum(number(seq)?) })
         });
         let shards = shards.into_iter().flat_map(|list| list.split(','));
         let participants: Result<Vec<_>, _> =
@@ -76,9 +78,10 @@ impl FromStr for TxnHandle {
                 participants.dedup();
                 Ok(Self { id, participants })
             }
-            _ => {
-                Err(format!("`{text}` is not a transaction handle; expected a form like 17.4@3,77"))
-            }
+            _ => Err(format!(
+                "`{text}` is not a transaction handle; expected a form like \
+                 17-5c0e93d1a47b2f68.4@3,77"
+            )),
         }
     }
 }

@@ -71,7 +71,7 @@ pub struct KvStore {
 
 impl KvStore {
     fn add_client(&mut self, servers: Vec<NodeId>) -> usize {
-        let clerk = Clerk::new(servers, self.clients.rng.next_u64());
+        let clerk = Clerk::new(servers, self.clients.rng.next_u64(), 0);
         self.clients.add(Box::new(clerk))
     }
 }

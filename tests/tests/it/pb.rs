@@ -48,7 +48,7 @@ pub struct PbStore {
 
 impl PbStore {
     fn add_client(&mut self) -> usize {
-        let clerk = pbservice::Clerk::new(self.clients.rng.next_u64());
+        let clerk = pbservice::Clerk::new(self.clients.rng.next_u64(), 0);
         self.clients.add(Box::new(clerk))
     }
 

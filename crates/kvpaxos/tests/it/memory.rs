@@ -23,17 +23,17 @@ fn idle_session_costs_little_memory() {
         let put = Command::Put(b("k"), Bytes::from(vec![7; 1000]));
         let mut sessions = Sessions::new(Store::default());
         let before = resident_bytes();
-        for client in (1..=CLIENTS).map(ClientId) {
-            sessions.apply(sessions::Command::Register);
+        for client in (1..=CLIENTS).map(ClientId::lowest) {
+            sessions.apply(sessions::Command::Register { nonce: 0 });
             let command = put.clone();
             sessions.apply(sessions::Command::Execute { client, seq: SeqNum(1), command });
         }
         let in_memory = resident_bytes().saturating_sub(before) / CLIENTS;
         let in_snapshot = sessions.snapshot().into_bytes().len() as u64 / CLIENTS;
         assert_eq!((sessions.len() as u64, sessions.machine().len()), (CLIENTS, 1));
-        // A snapshot has 29 bytes per session: id (8), seq (8), length (4) and response (9).
+        // A snapshot has 37 bytes per session: id (16), seq (8), length (4) and response (9).
         assert!(
-            in_memory <= 200 && in_snapshot <= 29,
+            in_memory <= 200 && in_snapshot <= 37,
             "a session takes {in_memory} bytes in memory and {in_snapshot} in a snapshot"
         );
     });

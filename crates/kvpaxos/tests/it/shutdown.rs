@@ -21,7 +21,7 @@ fn alive_tasks() -> usize {
 }
 
 fn register() -> Bytes {
-    sessions::Command::<Command>::Register.to_bytes()
+    sessions::Command::<Command>::Register { nonce: 0 }.to_bytes()
 }
 
 #[tokio::test(start_paused = true)]
@@ -94,8 +94,11 @@ async fn shutdown_releases_resources_and_keeps_data() {
 async fn request_retried_after_restart_is_applied_once() {
     let mut cluster = on_disk(u64::MAX).await;
     cluster.client(1).put(b("k"), b("a")).await.expect("put");
-    // Build the next request of that client by hand: the first client of a group has id 1.
-    let (client, seq) = (ClientId(1), SeqNum(2));
+    // Register by hand, so that the id is known: the second one of the group, with nonce 0.
+    let mut client = RetryingClient::new(cluster.connections(), 1);
+    client.submit_without_session(register(), Duration::from_secs(20)).await.expect("an id");
+    drop(client);
+    let (client, seq) = (ClientId::lowest(2), SeqNum(1));
     let append =
         sessions::Command::Execute { client, seq, command: Command::Append(b("k"), b("b")) };
     for _ in 0..2 {

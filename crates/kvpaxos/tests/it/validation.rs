@@ -27,7 +27,7 @@ fn query_request(bytes: Bytes) -> ClientRequest {
 }
 
 fn in_session(command: Command) -> Bytes {
-    let (client, seq) = (ClientId(1), SeqNum(1));
+    let (client, seq) = (ClientId::lowest(1), SeqNum(1));
     sessions::Command::Execute { client, seq, command }.to_bytes()
 }
 

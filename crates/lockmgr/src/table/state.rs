@@ -156,7 +156,7 @@ impl State {
     ) -> Result<Reply, Refusal> {
         command.validate().map_err(Refusal::Invalid)?;
         match command {
-            Command::Open(options) => return self.open(*options),
+            Command::Open { options, nonce } => return self.open(*options, *nonce),
             Command::Register { owner, start_ts, options } => {
                 self.register(*owner, *start_ts, *options)?
             }
@@ -207,10 +207,10 @@ impl State {
         Arc::make_mut(self.owners.get_mut(&owner).expect("the caller has looked the owner up"))
     }
 
-    fn open(&mut self, options: OwnerOptions) -> Result<Reply, Refusal> {
+    fn open(&mut self, options: OwnerOptions, nonce: u64) -> Result<Reply, Refusal> {
         loop {
             self.last_session = self.last_session.wrapping_add(1);
-            let owner = Owner::session(self.last_session);
+            let owner = Owner { nonce, ..Owner::session(self.last_session) };
             // `Register` may have taken this id.
             if !self.owners.contains_key(&owner) {
                 self.register(owner, StartTimestamp(self.last_session), options)?;

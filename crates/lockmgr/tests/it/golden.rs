@@ -12,7 +12,7 @@ use crate::commands::{acquire, exclusive, release, request_id};
 #[test]
 fn golden_bytes_are_unchanged() {
     let [older, younger] = [1, 2].map(Owner::session);
-    let open = Command::Open(OwnerOptions::session(MAX_DURATION));
+    let open = Command::Open { options: OwnerOptions::session(MAX_DURATION), nonce: 0 };
     let timeouts = vec![
         Command::BreakDeadlocks(younger),
         Command::Cancel { request_id: request_id(2, 2), reason: CancelReason::TimedOut },

@@ -21,7 +21,8 @@ use crate::commands::{acquire, exclusive, release, request_id};
 const LEASE: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(1);
 const SESSION: Owner = Owner::session(1);
-const OPEN: Entry = Entry::Client(Command::Open(OwnerOptions::session(LEASE)));
+const OPEN: Entry =
+    Entry::Client(Command::Open { options: OwnerOptions::session(LEASE), nonce: 0 });
 const RENEWED: Option<ServiceReply> = Some(ServiceReply::Renewed { revoked_up_to: Token(0) });
 
 type LockReplica = Replica<SingleNode, LockStateMachine>;
@@ -54,7 +55,10 @@ impl Harness {
     /// Session 1 holds `k`, and session 2 waits for it.
     fn with_waiter() -> Self {
         let mut node = Self::with_session();
-        node.submit(&Entry::Client(Command::Open(OwnerOptions::session(MAX_DURATION))));
+        node.submit(&Entry::Client(Command::Open {
+            options: OwnerOptions::session(MAX_DURATION),
+            nonce: 0,
+        }));
         for session in [1, 2] {
             node.submit(&Entry::Client(acquire(session, 1, exclusive("k"))));
         }

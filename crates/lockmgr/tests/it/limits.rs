@@ -13,7 +13,7 @@ use protocol::Time;
 
 use crate::commands::{acquire, exclusive, release, request_id};
 
-const OPEN: Command = Command::Open(OwnerOptions::session(MAX_DURATION));
+const OPEN: Command = Command::Open { options: OwnerOptions::session(MAX_DURATION), nonce: 0 };
 
 fn apply(table: &mut Table, command: Command) -> Reply {
     table.apply(Time::ZERO, command, &mut Vec::new())
@@ -51,10 +51,19 @@ fn invalid_commands_are_refused() {
             InvalidCommand::LockList,
         ),
         (release(1, 1, ""), InvalidCommand::Name),
-        (Command::Open(OwnerOptions::session(Duration::ZERO)), InvalidCommand::Duration),
-        (Command::Open(OwnerOptions::session(too_long)), InvalidCommand::Duration),
         (
-            Command::Open(OwnerOptions { lock_delay: too_long, ..OwnerOptions::TRANSACTION }),
+            Command::Open { options: OwnerOptions::session(Duration::ZERO), nonce: 0 },
+            InvalidCommand::Duration,
+        ),
+        (
+            Command::Open { options: OwnerOptions::session(too_long), nonce: 0 },
+            InvalidCommand::Duration,
+        ),
+        (
+            Command::Open {
+                options: OwnerOptions { lock_delay: too_long, ..OwnerOptions::TRANSACTION },
+                nonce: 0,
+            },
             InvalidCommand::Duration,
         ),
     ] {

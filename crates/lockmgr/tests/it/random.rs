@@ -102,7 +102,7 @@ impl Run {
     }
 
     fn apply(&mut self, command: Command) {
-        if !matches!(command, Command::Open(_) | Command::Register { .. }) {
+        if !matches!(command, Command::Open { .. } | Command::Register { .. }) {
             self.in_flight.push(command.clone());
         }
         self.log.push(Entry::Client(command.clone()));
@@ -285,9 +285,14 @@ impl Run {
             lease: self.pick(&[None, Some(50), Some(300), Some(5_000)]).map(Duration::from_millis),
             lock_delay: Duration::from_millis(self.pick(&[0, 0, 30])),
         };
-        let (owner, start_ts) =
-            (Owner { client: 0, number: self.counter }, StartTimestamp(self.rng.below(30)));
-        self.pick(&[Command::Open(options), Command::Register { owner, start_ts, options }])
+        let (owner, start_ts) = (
+            Owner { client: 0, nonce: 0, number: self.counter },
+            StartTimestamp(self.rng.below(30)),
+        );
+        self.pick(&[
+            Command::Open { options, nonce: 0 },
+            Command::Register { owner, start_ts, options },
+        ])
     }
 
     fn random_acquire(&mut self, request_id: RequestId) -> Command {

@@ -73,7 +73,7 @@ impl Model {
 
     fn execute(&mut self, actual: &Applied) -> Result<Reply, Refusal> {
         match &actual.command {
-            Command::Open(options) => {
+            Command::Open { options, .. } => {
                 self.sessions += 1;
                 self.register(
                     Owner::session(self.sessions),

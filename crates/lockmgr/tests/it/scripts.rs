@@ -33,13 +33,16 @@ impl Script {
         if line.name == "open" {
             let lease = number("lease")?.map_or(MAX_DURATION, Duration::from_secs);
             let lock_delay = Duration::from_secs(number("delay")?.unwrap_or(0));
-            return Ok(Command::Open(OwnerOptions { lock_delay, ..OwnerOptions::session(lease) }));
+            return Ok(Command::Open {
+                options: OwnerOptions { lock_delay, ..OwnerOptions::session(lease) },
+                nonce: 0,
+            });
         }
         let (seq, wait, token) = (number("seq")?, number("wait")?, number("token")?);
         self.last_seq += u64::from(matches!(&*line.name, "acquire" | "release") && seq.is_none());
         let owner = args.next_pos().ok_or("missing owner")?;
         let (client, transaction) = owner.split_once('.').unwrap_or((owner, "0"));
-        let owner = Owner { client: client.parse()?, number: transaction.parse()? };
+        let owner = Owner { client: client.parse()?, nonce: 0, number: transaction.parse()? };
         let request_id = RequestId { owner, seq: SeqNum(seq.unwrap_or(self.last_seq)) };
         let command = match &*line.name {
             "register" => {

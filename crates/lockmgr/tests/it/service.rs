@@ -370,7 +370,7 @@ async fn hundreds_of_waiters_share_one_connection() {
 fn clients_cannot_submit_leader_entries_or_invalid_commands() {
     let (owner, options) = (Owner::session(1), OwnerOptions::TRANSACTION);
     let commands = [
-        Command::Open(options),
+        Command::Open { options, nonce: 0 },
         Command::Register { owner, start_ts: StartTimestamp(0), options },
         Command::Prepare(owner),
         Command::Expire(vec![owner]),

@@ -11,7 +11,7 @@ use paxosrsm::{
 };
 
 fn clerk() -> Clerk {
-    Clerk::new((1..=3).map(NodeId).collect(), 1)
+    Clerk::new((1..=3).map(NodeId).collect(), 1, 0)
 }
 
 fn reply(response: &Response<u64>) -> AttemptResult {
@@ -28,8 +28,8 @@ fn expect_retry(next: NextStep) -> Attempt {
 /// Returns the client id and sequence number of a command, or `None` if it has no session.
 fn client_and_seq(attempt: &Attempt) -> Option<(u64, u64)> {
     match Command::<Bytes>::decode(&attempt.request.bytes).expect("a command") {
-        Command::Register | Command::Idempotent(_) => None,
-        Command::Execute { client, seq, .. } => Some((client.0, seq.0)),
+        Command::Register { .. } | Command::Idempotent(_) => None,
+        Command::Execute { client, seq, .. } => Some((client.number, seq.0)),
     }
 }
 
@@ -38,7 +38,7 @@ fn registered_clerk() -> (Clerk, Attempt) {
     let mut clerk = clerk();
     let first = clerk.submit(Bytes::from_static(b"a"));
     assert_eq!(client_and_seq(&first), None, "a new client registers first");
-    let attempt = expect_retry(clerk.on_result(reply(&Response::Registered(ClientId(7)))));
+    let attempt = expect_retry(clerk.on_result(reply(&Response::Registered(ClientId::lowest(7)))));
     assert_eq!(client_and_seq(&attempt), Some((7, 1)));
     (clerk, attempt)
 }
@@ -104,7 +104,7 @@ fn expired_session_is_replaced_if_nothing_applied() {
     let (mut clerk, _) = registered_clerk();
     let next = expect_retry(clerk.on_result(reply(&Response::Expired)));
     assert_eq!(client_and_seq(&next), None);
-    let next = expect_retry(clerk.on_result(reply(&Response::Registered(ClientId(8)))));
+    let next = expect_retry(clerk.on_result(reply(&Response::Registered(ClientId::lowest(8)))));
     assert_eq!(client_and_seq(&next), Some((8, 1)));
 }
 
@@ -173,7 +173,7 @@ fn malformed_response_is_not_returned() {
     }
     // An unsolicited `Registered` is malformed as well.
     let (mut clerk, _) = registered_clerk();
-    let next = clerk.on_result(reply(&Response::Registered(ClientId(9))));
+    let next = clerk.on_result(reply(&Response::Registered(ClientId::lowest(9))));
     assert_eq!(next, NextStep::Error(RequestError::Malformed));
 }
 

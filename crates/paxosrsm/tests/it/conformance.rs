@@ -61,18 +61,18 @@ fn command_recorder_passes_state_machine_suite() {
 #[test]
 fn sessions_pass_state_machine_suite() {
     let execute = |client, seq, command: &'static str| Command::Execute {
-        client: ClientId(client),
+        client: ClientId::lowest(client),
         seq: SeqNum(seq),
         command: Bytes::from_static(command.as_bytes()),
     };
     let commands = [
         execute(1, 1, "too early"),
-        Command::Register,
+        Command::Register { nonce: 0 },
         execute(1, 1, "a"),
-        Command::Register,
+        Command::Register { nonce: 0 },
         execute(2, 1, "b"),
         execute(2, 1, "b"),
-        Command::Register,
+        Command::Register { nonce: 0 },
         execute(1, 2, "evicted by client 3"),
         execute(3, 9, "c"),
         execute(3, 8, "stale"),

@@ -31,15 +31,16 @@ fn decode<T: Codec>(bytes: &[u8]) -> T {
 #[test]
 fn stored_formats_match_golden_bytes() {
     let mut golden = golden_file("formats");
-    let (client, seq) = (ClientId(0x0102), SeqNum(3));
+    let (client, seq) = (ClientId::lowest(0x0102), SeqNum(3));
     golden.section("session commands, which wrap a command of the state machine");
     let variants = sim::variants!(Command<Bytes>:
-        "register" => Command::Register,
+        "register" => Command::Register { .. },
         "execute" => Command::Execute { .. },
         "idempotent" => Command::Idempotent(_),
     );
     let execute = Command::Execute { client, seq, command: Bytes::from("hi") };
-    let commands = [Command::Register, execute, Command::Idempotent(Bytes::from("hi"))];
+    let commands =
+        [Command::Register { nonce: 0 }, execute, Command::Idempotent(Bytes::from("hi"))];
     golden.add_all(&commands, variants, encode, decode);
     golden.section("session responses");
     let variants = sim::variants!(Response<u64>:
@@ -70,9 +71,9 @@ fn stored_formats_match_golden_bytes() {
     });
     golden.section("snapshot of the session table and the state machine");
     let mut sessions = Sessions::with_limit(CommandRecorder::default(), 4);
-    sessions.apply(Command::Register);
-    sessions.apply(Command::Register);
-    let (client, seq) = (ClientId(1), SeqNum(1));
+    sessions.apply(Command::Register { nonce: 0 });
+    sessions.apply(Command::Register { nonce: 0 });
+    let (client, seq) = (ClientId::lowest(1), SeqNum(1));
     sessions.apply(Command::Execute { client, seq, command: Bytes::from("hi") });
     let snapshot = sessions.snapshot().into_bytes();
     let restored = Sessions::<CommandRecorder>::restore(&Bytes::from(snapshot.clone()))
@@ -222,7 +223,7 @@ fn count_beyond_end_of_input_is_rejected() {
         // The capacity admits any count, so only the end of the input can reject it.
         let (next_client_id, capacity) = (1, usize::MAX as u64);
         let table = [next_client_id, capacity, session_count].map(u64::to_le_bytes).concat();
-        let mut snapshot = paxosrsm::LazySnapshot::from_serde(1, Bytes::from(table)).into_bytes();
+        let mut snapshot = paxosrsm::LazySnapshot::from_serde(2, Bytes::from(table)).into_bytes();
         snapshot.extend(CommandRecorder::default().snapshot().into_bytes());
         Sessions::<CommandRecorder>::restore(&Bytes::from(snapshot))
     };

@@ -52,9 +52,9 @@ fn take_pending_snapshot(node: &mut Node) -> Option<(Index, Bytes)> {
 #[test]
 fn duplicate_request_is_answered_without_log_record() {
     let mut node = start(Sessions::new(CommandRecorder::default()), NO_SNAPSHOTS);
-    node.call(None, Request::command(Command::<u64>::Register.to_bytes()));
+    node.call(None, Request::command(Command::<u64>::Register { nonce: 0 }.to_bytes()));
     let command =
-        Command::Execute { client: ClientId(1), seq: SeqNum(1), command: 7u64 }.to_bytes();
+        Command::Execute { client: ClientId::lowest(1), seq: SeqNum(1), command: 7u64 }.to_bytes();
     let first = node.call(None, Request::command(command.clone()));
     assert!(matches!(first, Some(Reply::Done(_))));
     assert_eq!(node.call(None, Request::command(command)), first);

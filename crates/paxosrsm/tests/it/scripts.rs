@@ -76,9 +76,9 @@ impl Runner for Harness {
         let mut next_arg = || args.next_pos().map(str::to_owned).ok_or("an argument is missing");
         let restored = Restored::from_snapshot(&self.snapshot).ok_or("no snapshot");
         match line.name.as_str() {
-            "register" => self.submit(&Command::Register),
+            "register" => self.submit(&Command::Register { nonce: 0 }),
             "execute" => self.submit(&Command::Execute {
-                client: ClientId(next_arg()?.parse()?),
+                client: ClientId::lowest(next_arg()?.parse()?),
                 seq: SeqNum(next_arg()?.parse()?),
                 command: next_arg()?.into(),
             }),

@@ -9,7 +9,7 @@ use paxosrsm::{
 };
 
 fn register(sessions: &mut Sessions<CommandRecorder>) -> ClientId {
-    match sessions.apply(Command::Register) {
+    match sessions.apply(Command::Register { nonce: 0 }) {
         Response::Registered(client) => client,
         other => panic!("{other:?}"),
     }
@@ -64,7 +64,7 @@ fn older_seq_is_stale_and_not_applied() {
 fn command_of_unknown_client_is_not_applied() {
     let mut sessions = Sessions::new(CommandRecorder::default());
     for id in [0, 1, u64::MAX] {
-        assert_eq!(execute(&mut sessions, ClientId(id), 1, "a"), Response::Expired);
+        assert_eq!(execute(&mut sessions, ClientId::lowest(id), 1, "a"), Response::Expired);
     }
     assert!(sessions.machine().0.is_empty());
     assert!(sessions.is_empty());
@@ -109,12 +109,13 @@ fn eviction_is_identical_on_all_replicas() {
         for step in 0..2000u64 {
             let command = if rng.chance(200) {
                 registered += 1;
-                Command::Register
+                Command::Register { nonce: 0 }
             } else {
                 // Pick among the latest ids. The range is larger than the table, so some of these
                 // clients are evicted. Slowly rising sequence numbers give a mix of new, duplicate
                 // and stale commands.
-                let client = ClientId(rng.range(registered - registered.min(7), registered + 1));
+                let client =
+                    ClientId::lowest(rng.range(registered - registered.min(7), registered + 1));
                 Command::Execute {
                     client,
                     seq: SeqNum(step / 50 + rng.below(3)),

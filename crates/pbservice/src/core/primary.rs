@@ -16,7 +16,7 @@ use crate::{
     config::{FORWARD_BACKOFF, MAX_PENDING_BYTES, MAX_PENDING_REPLIES},
     message::{
         ClientReply, Command, EarlyRejection, ForwardError, ForwardReply, ITEM_OVERHEAD, Ignored,
-        Item, Position, Reply, Request, RequestError, ServerRole,
+        Item, OpenSession, Position, Reply, Request, RequestError, ServerRole,
     },
     sessions::RequestStatus,
     state::{Outcome, TransferProgress},
@@ -207,9 +207,10 @@ impl Replica {
             return fx.reply_immediately(responder, EarlyRejection::Busy);
         }
         let reply = match request {
-            Request::OpenSession(_) => {
+            Request::OpenSession(OpenSession { nonce }) => {
                 let evict = self.state.sessions().eviction_candidate();
-                return self.apply_and_forward(now, responder, Item::OpenSession { evict }, fx);
+                let item = Item::OpenSession { nonce, evict };
+                return self.apply_and_forward(now, responder, item, fx);
             }
             Request::Submit(submit) if !submit.command.is_within_limits() => {
                 Err(RequestError::TooLarge)

@@ -43,15 +43,16 @@ fn seq_of(next: NextStep) -> SeqNum {
 
 /// Returns a clerk with session 7 that knows n1 as the primary of view 1.
 fn clerk_with_session() -> Clerk {
-    let mut clerk = Clerk::new(1);
+    let mut clerk = Clerk::new(1, 0);
     assert_eq!(clerk.submit(put()).target, Target::ViewService);
     assert!(matches!(
         target(clerk.on_result(AttemptResult::View(view(1, 1)))),
         (Some(1), Some(Request::OpenSession(_)))
     ));
-    let opened = clerk.on_result(AttemptResult::Reply(ClientReply::SessionOpened(SessionId(7))));
+    let opened =
+        clerk.on_result(AttemptResult::Reply(ClientReply::SessionOpened(SessionId::lowest(7))));
     let (server, request) = target(opened);
-    let expected = Submit { session: SessionId(7), seq: SeqNum(1), command: put() };
+    let expected = Submit { session: SessionId::lowest(7), seq: SeqNum(1), command: put() };
     assert_eq!((server, request), (Some(1), Some(Request::Submit(expected))));
     let done = clerk.on_result(AttemptResult::Reply(ClientReply::Applied(Response::Written)));
     assert_eq!(done, NextStep::Applied(Response::Written));
@@ -104,7 +105,7 @@ fn only_sent_and_unrejected_commands_may_have_applied() {
     clerk.get(b("k"));
     clerk.on_result(AttemptResult::NoReply);
     assert!(!clerk.may_have_applied());
-    let mut clerk = Clerk::new(1);
+    let mut clerk = Clerk::new(1, 0);
     clerk.submit(put());
     clerk.on_result(AttemptResult::View(view(1, 1)));
     clerk.on_result(AttemptResult::NoReply);
@@ -117,7 +118,8 @@ fn expired_session_is_reopened_unless_outcome_unknown() {
     clerk.submit(put());
     let next = clerk.on_result(AttemptResult::Error(RequestError::SessionExpired));
     assert!(matches!(target(next), (Some(1), Some(Request::OpenSession(_)))));
-    let opened = clerk.on_result(AttemptResult::Reply(ClientReply::SessionOpened(SessionId(8))));
+    let opened =
+        clerk.on_result(AttemptResult::Reply(ClientReply::SessionOpened(SessionId::lowest(8))));
     assert_eq!(seq_of(opened), SeqNum(2));
 
     let mut clerk = clerk_with_session();
@@ -152,13 +154,16 @@ fn permanent_error_after_lost_reply_reports_unknown() {
 
 #[test]
 fn reply_of_wrong_type_causes_retry() {
-    for wrong in [ClientReply::SessionOpened(SessionId(3)), ClientReply::Value(Some(b("v")))] {
+    for wrong in
+        [ClientReply::SessionOpened(SessionId::lowest(3)), ClientReply::Value(Some(b("v")))]
+    {
         let mut clerk = clerk_with_session();
         clerk.submit(put());
         assert_eq!(target(clerk.on_result(AttemptResult::Reply(wrong))), VIEW_SERVICE);
         assert_eq!(seq_of(clerk.on_result(AttemptResult::View(view(2, 2)))), SeqNum(2));
     }
-    for wrong in [ClientReply::SessionOpened(SessionId(3)), ClientReply::Applied(Response::Written)]
+    for wrong in
+        [ClientReply::SessionOpened(SessionId::lowest(3)), ClientReply::Applied(Response::Written)]
     {
         let mut clerk = clerk_with_session();
         clerk.get(b("k"));
@@ -222,7 +227,7 @@ fn known_primary_is_retried_without_view_service() {
     let done = AttemptResult::Reply(ClientReply::Applied(Response::Written));
     assert_eq!(clerk.on_result(done), NextStep::Applied(Response::Written));
     // Without a cached view, the clerk can only retry the view service.
-    let mut clerk = Clerk::new(1);
+    let mut clerk = Clerk::new(1, 0);
     clerk.submit(put());
     assert_eq!(target(clerk.on_result(AttemptResult::Unreachable)), VIEW_SERVICE);
 }
@@ -230,7 +235,7 @@ fn known_primary_is_retried_without_view_service() {
 #[test]
 fn backoff_grows_and_is_capped() {
     for seed in 0..100 {
-        let mut clerk = Clerk::new(seed);
+        let mut clerk = Clerk::new(seed, 0);
         clerk.submit(put());
         clerk.on_result(AttemptResult::View(view(1, 1)));
         let mut waited = Duration::ZERO;
@@ -273,13 +278,13 @@ fn expect_request(next: NextStep, node: u16) -> Request {
 
 /// Returns a clerk and the append that it has sent to n1, the primary of view 2.
 fn clerk_with_append_in_flight() -> (Clerk, Request) {
-    let mut clerk = Clerk::new(1);
+    let mut clerk = Clerk::new(1, 0);
     let first = clerk.submit(Command::Append(b("k"), b("v")));
     assert_eq!(first.target, Target::ViewService);
     let open =
         expect_request(clerk.on_result(AttemptResult::View(view_with_backup(2, 1, Some(2)))), 1);
     assert!(matches!(open, Request::OpenSession(_)), "{open:?}");
-    let opened = AttemptResult::Reply(ClientReply::SessionOpened(SessionId(7)));
+    let opened = AttemptResult::Reply(ClientReply::SessionOpened(SessionId::lowest(7)));
     let submit = expect_request(clerk.on_result(opened), 1);
     (clerk, submit)
 }

@@ -16,7 +16,7 @@ fn file(name: &str) -> Golden {
 }
 
 /// Large enough to need a multi-byte encoding.
-const SESSION: SessionId = SessionId(300);
+const SESSION: SessionId = SessionId::lowest(300);
 
 fn member() -> Member {
     Member { node: NodeId(2), incarnation: Incarnation(70_000) }
@@ -31,18 +31,18 @@ fn items() -> Vec<Item> {
         |session, response| SessionRow { session, seq: SeqNum(7), response, last_used: 70_000 };
     let apply_item = |command| Item::Apply { session: SESSION, seq: SeqNum(7), command };
     let rows = vec![
-        row(SessionId(1), Response::Written),
-        row(SessionId(2), Response::Deleted(true)),
+        row(SessionId::lowest(1), Response::Written),
+        row(SessionId::lowest(2), Response::Deleted(true)),
         row(SESSION, Response::TooLarge),
     ];
     let mut items = vec![
         Item::Probe,
-        Item::OpenSession { evict: None },
-        Item::OpenSession { evict: Some(SESSION) },
+        Item::OpenSession { nonce: 0, evict: None },
+        Item::OpenSession { nonce: 0, evict: Some(SESSION) },
         Item::Begin { sessions_opened: 300, clock: 70_000 },
         Item::Keys { pairs: vec![(b("k"), b("v")), (b("l"), b(""))], up_to: Some(b("m")) },
         Item::Keys { pairs: vec![], up_to: None },
-        Item::Sessions { rows, up_to: Some(SessionId(301)) },
+        Item::Sessions { rows, up_to: Some(SessionId::lowest(301)) },
         Item::Sessions { rows: vec![], up_to: None },
     ];
     items.extend(commands().into_iter().map(apply_item));
@@ -81,7 +81,7 @@ fn golden_bytes_of_every_item_and_record() {
         Record::Wiped(incarnation),
         Record::Checkpoint(vec![incarnation, Incarnation(70_000)]),
         Record::Joined(incarnation),
-        Record::Items(vec![Item::OpenSession { evict: None }, Item::Probe]),
+        Record::Items(vec![Item::OpenSession { nonce: 0, evict: None }, Item::Probe]),
         Record::ViewAdopted(ViewNum(300)),
     ];
     let encode = |record: &Record| {
@@ -142,7 +142,8 @@ fn golden_bytes_of_every_message() {
     let submit = |command| Request::Submit(Submit { session: SESSION, seq: SeqNum(7), command });
     let items = vec![Item::Probe, Item::Begin { sessions_opened: 1, clock: 2 }];
     let forward = Forward { view: ViewNum(300), from: member(), first: Position(70_000), items };
-    let mut requests = vec![Request::OpenSession(OpenSession), Request::Get(Get { key: b("k") })];
+    let mut requests =
+        vec![Request::OpenSession(OpenSession { nonce: 0 }), Request::Get(Get { key: b("k") })];
     requests.extend(commands().into_iter().map(submit));
     requests.extend([Request::Status, Request::Digest, Request::Forward(forward)]);
     let (name_of, names) = sim::variants!(Request:

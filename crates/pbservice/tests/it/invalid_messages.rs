@@ -134,7 +134,7 @@ async fn garbage_closes_only_offending_connection() {
     }
     // No proper prefix of a valid request decodes.
     let command = Command::Put(b("key"), b("value"));
-    let submit = Submit { session: SessionId(1), seq: SeqNum(1), command };
+    let submit = Submit { session: SessionId::lowest(1), seq: SeqNum(1), command };
     let valid = protocol::codec::encode(&Request::Submit(submit), 100).expect("encode");
     for cut in 0..valid.len() {
         assert!(protocol::codec::decode::<Request>(&valid[..cut], 100).is_err(), "cut at {cut}");
@@ -174,18 +174,18 @@ async fn oversized_request_is_rejected_without_effect() {
         Command::Delete(bytes_of_len(MAX_KEY + 1)),
     ] {
         // Bypass the client's own size check. Session 1 belongs to the fixture's client.
-        let submit = Submit { session: SessionId(1), seq: SeqNum(1_000), command };
+        let submit = Submit { session: SessionId::lowest(1), seq: SeqNum(1_000), command };
         let result = peers.call(NodeId(1), Request::Submit(submit)).await;
         assert!(matches!(result, Ok(Reply::Client(Err(RequestError::TooLarge)))), "{result:?}");
     }
     // A request larger than a frame is not sent.
     let command = Command::Put(b("k"), bytes_of_len(MAX_CLIENT_FRAME));
-    let submit = Submit { session: SessionId(1), seq: SeqNum(1_000), command };
+    let submit = Submit { session: SessionId::lowest(1), seq: SeqNum(1_000), command };
     let result = peers.call(NodeId(1), Request::Submit(submit)).await;
     assert!(matches!(result, Err(CallError::TooLarge)), "{result:?}");
     // A request for an unknown session has no effect either.
     let command = Command::Put(b("k"), b("v"));
-    let submit = Submit { session: SessionId(77), seq: SeqNum(1), command };
+    let submit = Submit { session: SessionId::lowest(77), seq: SeqNum(1), command };
     let result = peers.call(NodeId(1), Request::Submit(submit)).await;
     assert!(matches!(result, Ok(Reply::Client(Err(RequestError::SessionExpired)))), "{result:?}");
     let after = fixture.cluster.status(1).await;
@@ -202,7 +202,7 @@ async fn forged_forward_is_rejected() {
     let primary = view.primary.as_ref().expect("a primary").member;
     let position = fixture.cluster.status(2).await.last;
     let put = Item::Apply {
-        session: SessionId(1),
+        session: SessionId::lowest(1),
         seq: SeqNum(1_000),
         command: Command::Put(b("k"), b("forged")),
     };
@@ -251,7 +251,8 @@ async fn forged_forward_is_rejected() {
     assert_eq!(result.expect("call"), Err(ForwardError::NotBackup));
 
     // The right sender and position, but over a limit.
-    let large = |command| Item::Apply { session: SessionId(1), seq: SeqNum(1_000), command };
+    let large =
+        |command| Item::Apply { session: SessionId::lowest(1), seq: SeqNum(1_000), command };
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
     for items in [
         vec![put.clone(); MAX_BATCH_ITEMS + 1],

@@ -49,7 +49,7 @@ fn append(key: &str, value: &str) -> Command {
 
 /// Builds a request in session 1.
 fn submit(seq: u64, command: Command) -> Request {
-    let (session, seq) = (SessionId(1), SeqNum(seq));
+    let (session, seq) = (SessionId::lowest(1), SeqNum(seq));
     Request::Submit(Submit { session, seq, command })
 }
 
@@ -244,8 +244,8 @@ fn lone_primary() -> Harness {
     let mut harness = Harness::new(member(1));
     harness.deliver_view(view(1, &[member(1)]));
     assert_eq!(
-        harness.call(Request::OpenSession(OpenSession)),
-        Ok(ClientReply::SessionOpened(SessionId(1)))
+        harness.call(Request::OpenSession(OpenSession { nonce: 0 })),
+        Ok(ClientReply::SessionOpened(SessionId::lowest(1)))
     );
     harness
 }
@@ -272,7 +272,7 @@ fn synced_backup() -> Harness {
     let begin = Item::Begin { sessions_opened: 0, clock: 0 };
     let keys = Item::Keys { pairs: Vec::new(), up_to: None };
     let sessions = Item::Sessions { rows: Vec::new(), up_to: None };
-    let items = vec![begin, keys, sessions, Item::OpenSession { evict: None }];
+    let items = vec![begin, keys, sessions, Item::OpenSession { nonce: 0, evict: None }];
     assert_eq!(harness.deliver_items(1, items), Ok(Position(4)));
     assert!(harness.core().state().is_complete());
     harness

@@ -11,14 +11,14 @@ use crate::{
 
 fn open(state: &mut State) -> SessionId {
     let evict = state.sessions().eviction_candidate();
-    match state.apply(&Item::OpenSession { evict }) {
+    match state.apply(&Item::OpenSession { nonce: 0, evict }) {
         Outcome::SessionOpened(session) => session,
         other => panic!("{other:?}"),
     }
 }
 
 fn classify(state: &State, session: u64, seq: u64) -> RequestStatus {
-    state.classify(SessionId(session), SeqNum(seq))
+    state.classify(SessionId::lowest(session), SeqNum(seq))
 }
 
 #[test]
@@ -73,17 +73,17 @@ fn stream_item_determines_evicted_session() {
     }
     state.apply(&apply_item(2, 1, Command::Put(b("k"), b("v"))));
     assert_eq!(
-        state.apply(&Item::OpenSession { evict: Some(SessionId(2)) }),
-        Outcome::SessionOpened(SessionId(4))
+        state.apply(&Item::OpenSession { nonce: 0, evict: Some(SessionId::lowest(2)) }),
+        Outcome::SessionOpened(SessionId::lowest(4))
     );
     assert_eq!(classify(&state, 2, 1), RequestStatus::SessionExpired);
     assert_eq!(
-        state.apply(&Item::OpenSession { evict: None }),
-        Outcome::SessionOpened(SessionId(5))
+        state.apply(&Item::OpenSession { nonce: 0, evict: None }),
+        Outcome::SessionOpened(SessionId::lowest(5))
     );
     assert_eq!(
-        state.apply(&Item::OpenSession { evict: Some(SessionId(2)) }),
-        Outcome::SessionOpened(SessionId(6))
+        state.apply(&Item::OpenSession { nonce: 0, evict: Some(SessionId::lowest(2)) }),
+        Outcome::SessionOpened(SessionId::lowest(6))
     );
     for known in [1, 3, 4, 5, 6] {
         assert_eq!(classify(&state, known, 1), RequestStatus::New, "{known}");

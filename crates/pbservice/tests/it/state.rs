@@ -11,7 +11,7 @@ use crate::{
 
 /// Builds the stream item for a command.
 pub(super) fn apply_item(session: u64, seq: u64, command: Command) -> Item {
-    Item::Apply { session: SessionId(session), seq: SeqNum(seq), command }
+    Item::Apply { session: SessionId::lowest(session), seq: SeqNum(seq), command }
 }
 
 /// Returns a random operation. Uses few keys and sessions, so that operations collide.
@@ -20,8 +20,8 @@ fn random_item(rng: &mut Rng, state: &State) -> Item {
     if opened == 0 || rng.chance(100) {
         // Evict a random session to keep the table small.
         let should_evict = state.sessions().len() > 3;
-        let evict = should_evict.then(|| SessionId(1 + rng.below(opened)));
-        return Item::OpenSession { evict };
+        let evict = should_evict.then(|| SessionId::lowest(1 + rng.below(opened)));
+        return Item::OpenSession { nonce: 0, evict };
     }
     let key = Bytes::from(vec![b'a' + rng.below(6) as u8; rng.below(3) as usize]);
     let value = Bytes::from(vec![b'A' + rng.below(26) as u8; rng.below(9) as usize]);
@@ -92,7 +92,7 @@ fn operations_between_chunks_take_effect_once() {
 #[test]
 fn write_to_uncovered_key_arrives_in_later_chunk() {
     let mut source = State::empty();
-    source.apply(&Item::OpenSession { evict: None });
+    source.apply(&Item::OpenSession { nonce: 0, evict: None });
     for (seq, key) in ["b", "m", "y"].into_iter().enumerate() {
         source.apply(&apply_item(1, seq as u64 + 1, Command::Put(b(key), b("1"))));
     }
@@ -123,7 +123,7 @@ fn write_to_uncovered_key_arrives_in_later_chunk() {
 #[test]
 fn chunk_exceeds_limit_by_at_most_one_pair() {
     let mut state = State::empty();
-    state.apply(&Item::OpenSession { evict: None });
+    state.apply(&Item::OpenSession { nonce: 0, evict: None });
     for key in 0..400_u32 {
         let key = Bytes::from(format!("{key:04}"));
         state.apply(&apply_item(1, 1, Command::Put(key, Bytes::from(vec![0; 1_000]))));
@@ -157,7 +157,7 @@ fn byte_count_matches_contents() {
 #[test]
 fn append_beyond_value_limit_has_no_effect() {
     let mut state = State::empty();
-    state.apply(&Item::OpenSession { evict: None });
+    state.apply(&Item::OpenSession { nonce: 0, evict: None });
     let almost_full = Bytes::from(vec![b'v'; MAX_VALUE - 1]);
     state.apply(&apply_item(1, 1, Command::Put(b("k"), almost_full)));
     for (seq, suffix, expected, length) in [
@@ -175,7 +175,7 @@ fn append_beyond_value_limit_has_no_effect() {
 #[test]
 fn complete_state_ignores_chunks() {
     let mut state = State::empty();
-    state.apply(&Item::OpenSession { evict: None });
+    state.apply(&Item::OpenSession { nonce: 0, evict: None });
     state.apply(&apply_item(1, 1, Command::Put(b("k"), b("v"))));
     let before = state.clone();
     for item in [

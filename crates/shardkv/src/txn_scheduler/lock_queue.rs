@@ -20,7 +20,7 @@ use super::{
 use crate::{Group, MiniTransaction, TxnId, TxnStart};
 
 pub(super) fn lock_owner(id: TxnId) -> Owner {
-    Owner { client: id.client.0, number: id.seq.0 }
+    Owner { client: id.client.number, nonce: id.client.nonce, number: id.seq.0 }
 }
 
 /// Returns the lock name of a key. The lock table does not allow empty names.
@@ -298,8 +298,9 @@ impl TxnScheduler {
         let mut edges = Vec::new();
         for (request_id, request) in self.queued.iter().take(MAX_LISTED_WAITERS) {
             for edge in state.edges_of(*request_id).iter().filter(|edge| edge.is_holder) {
-                let (client, seq) = (ClientId(edge.blocker.client), SeqNum(edge.blocker.number));
-                edges.push((TxnId { client, seq }, request.id));
+                let Owner { client, nonce, number } = edge.blocker;
+                let client = ClientId { number: client, nonce };
+                edges.push((TxnId { client, seq: SeqNum(number) }, request.id));
             }
         }
         edges.extend(
@@ -371,7 +372,7 @@ impl TxnScheduler {
         if delay > MAX_CHECK_INTERVAL {
             // The recovery manager runs a limited number of resolvers and ignores further reports,
             // so spread the reports over time.
-            delay = Rng::new(id.client.0 ^ due.0).fork(id.seq.0).between(delay / 2, delay);
+            delay = Rng::new(id.client.number ^ due.0).fork(id.seq.0).between(delay / 2, delay);
         }
         txn.next_check = self.now.plus(delay);
         self.checks.insert((txn.next_check, id));

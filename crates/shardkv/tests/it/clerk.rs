@@ -37,7 +37,7 @@ fn second_map() -> ShardMap {
 fn clerk(map: ShardMap) -> Clerk {
     let mut clerk = Clerk::new(1);
     clerk.update_map(map);
-    clerk.set_client_id(ClientId(7));
+    clerk.set_client_id(ClientId::lowest(7));
     clerk
 }
 
@@ -77,7 +77,7 @@ fn first_write_fetches_map_then_registers() {
     assert_eq!(step, Step::FetchMap(ConfigNum(0), Duration::ZERO));
     clerk.update_map(first_map());
     assert_eq!(clerk.step(&mut pending), Step::Register(None));
-    clerk.set_client_id(ClientId(7));
+    clerk.set_client_id(ClientId::lowest(7));
     let attempt = expect_send(clerk.step(&mut pending));
     assert_eq!((attempt.gid, attempt.delay, attempt.is_command), (Gid(1), Duration::ZERO, true));
     assert!(members(1).contains_key(&attempt.to));
@@ -314,13 +314,13 @@ fn expired_client_retries_only_if_nothing_was_applied() {
     let mut clerk = clerk(first_map());
     let (mut pending, _) = clerk.exec(put("0a"), StartTimestamp(1));
     let step = clerk.on_result(&mut pending, replied(&Response::ClientExpired));
-    assert_eq!(step, Step::Register(Some(ClientId(7))));
-    clerk.set_client_id(ClientId(8));
+    assert_eq!(step, Step::Register(Some(ClientId::lowest(7))));
+    clerk.set_client_id(ClientId::lowest(8));
     assert_eq!(id_and_first_incomplete(&expect_send(clerk.step(&mut pending))).0, id(8, 2));
     // After a timeout the request may have been applied, so it must keep its id.
     let retry = expect_send(clerk.on_result(&mut pending, AttemptResult::NoReply));
     assert!(pending.may_have_applied());
-    clerk.set_client_id(ClientId(9));
+    clerk.set_client_id(ClientId::lowest(9));
     assert_eq!(
         id_and_first_incomplete(&retry),
         id_and_first_incomplete(&expect_send(clerk.step(&mut pending)))
@@ -423,7 +423,7 @@ fn transaction_left_open_is_never_declared_finished() {
     clerk.leave_txn_open(ids[1]);
     clerk.leave_txn_open(ids[0]);
     let (mut pending, _) = clerk.exec(put("0a"), StartTimestamp(1));
-    clerk.set_client_id(ClientId(8));
+    clerk.set_client_id(ClientId::lowest(8));
     clerk.leave_txn_open(ids[2]);
     assert_eq!(id_and_first_incomplete(&expect_send(clerk.step(&mut pending))), (id(7, 4), 1));
 }
@@ -450,7 +450,7 @@ fn blocked_command_is_retried_after_backoff() {
     // A full session makes the clerk register a new client id.
     assert_eq!(
         clerk.on_result(&mut pending, replied(&Response::SessionFull)),
-        Step::Register(Some(ClientId(7)))
+        Step::Register(Some(ClientId::lowest(7)))
     );
 }
 
@@ -458,7 +458,7 @@ fn blocked_command_is_retried_after_backoff() {
 fn open_request_keeps_id_across_client_id_renewal() {
     let mut clerk = clerk(first_map());
     let (mut pending, step) = clerk.exec(put("0a"), StartTimestamp(1));
-    clerk.set_client_id(ClientId(8));
+    clerk.set_client_id(ClientId::lowest(8));
     assert_eq!(
         expect_send(clerk.on_result(&mut pending, AttemptResult::Error(RequestError::Busy))).bytes,
         expect_send(step).bytes

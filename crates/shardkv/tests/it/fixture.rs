@@ -18,7 +18,7 @@ use crate::harness::{Harness, drive};
 pub use crate::test_cluster::b;
 
 pub fn id(client: u64, seq: u64) -> TxnId {
-    TxnId { client: ClientId(client), seq: SeqNum(seq) }
+    TxnId { client: ClientId::lowest(client), seq: SeqNum(seq) }
 }
 
 /// Builds a transaction without compares.
@@ -58,7 +58,7 @@ pub fn append(key: &str, tail: &str) -> MiniTransaction {
 }
 
 pub fn expired(below: u64) -> ExpiredClients {
-    ExpiredClients { below: ClientId(below) }
+    ExpiredClients { below: ClientId::lowest(below) }
 }
 
 /// Returns the response to a single write that produced `version`.

@@ -93,7 +93,7 @@ fn cursors() -> Vec<Cursor> {
         Cursor::Start,
         Cursor::Keys(5, Version(300)),
         Cursor::Changes(Version(300)),
-        Cursor::Sessions(ClientId(300), SeqNum(5)),
+        Cursor::Sessions(ClientId::lowest(300), SeqNum(5)),
         Cursor::Intents(None),
         Cursor::Intents(Some(id(300, 5))),
         Cursor::End,
@@ -103,7 +103,7 @@ fn cursors() -> Vec<Cursor> {
 fn items() -> Vec<Item> {
     let participants = vec![ShardId(1), ShardId(300)];
     let finished = |outcome| RequestRecord::finished(outcome, participants.clone());
-    let client = |record| Item::Session(ClientId(300), SeqNum(2), record);
+    let client = |record| Item::Session(ClientId::lowest(300), SeqNum(2), record);
     let intent = Intent {
         participants: participants.clone(),
         start_ts: StartTimestamp(300),

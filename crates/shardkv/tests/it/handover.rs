@@ -22,7 +22,7 @@ fn half_migrated() -> Harness {
 }
 
 fn leaving(gids: &[u32]) -> Change {
-    Change::Leave(gids.iter().copied().map(Gid).collect())
+    Change::Leave { gids: gids.iter().copied().map(Gid).collect(), allow_empty: true }
 }
 
 #[test]

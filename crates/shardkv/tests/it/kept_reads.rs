@@ -57,13 +57,13 @@ fn closed_and_expired_requests_free_their_share() {
 #[test]
 fn snapshot_shares_unchanged_sessions() {
     let mut sessions = shardkv::session::Sessions::default();
-    let [none, idle, active] = [0, 1, 2].map(paxosrsm::ClientId);
+    let [none, idle, active] = [0, 1, 2].map(paxosrsm::ClientId::lowest);
     for client in [idle, active] {
         sessions.close_below(client, paxosrsm::SeqNum(1));
     }
     let snapshot = sessions.clone();
     sessions.close_below(active, paxosrsm::SeqNum(2));
-    let pairs = snapshot.iter_after(none).zip(sessions.iter_after(none));
+    let pairs = snapshot.iter_from(none).zip(sessions.iter_from(none));
     let shared: Vec<_> = pairs.map(|((_, old), (_, new))| std::ptr::eq(old, new)).collect();
     assert_eq!(shared, [true, false]);
 }

@@ -120,7 +120,13 @@ fn migrator_polls_group_then_requests_next_configuration() {
         ..PendingMigrations::default()
     };
     let (ids, requests): (Vec<_>, Vec<_>) = poll(&mut migrator, &migrations).into_iter().unzip();
-    let report = Report { gid: Gid(2), identity: None, installed: ConfigNum(3), load: Vec::new() };
+    let report = Report {
+        gid: Gid(2),
+        identity: None,
+        installed: ConfigNum(3),
+        expired: expired(4),
+        load: Vec::new(),
+    };
     assert_eq!(
         requests,
         [MigratorRequest::NextConfig(Gid(2), ConfigNum(3), None), MigratorRequest::Report(report)]

@@ -89,7 +89,8 @@ impl<'a> State<'a> {
     fn send_append(&mut self, client: u8, seq: u8) {
         let token = self.scenario.token(client, seq);
         let key = Bytes::from(vec![b'0' + self.scenario.shard(client, seq)]);
-        let id = TxnId { client: ClientId(u64::from(client) + 1), seq: SeqNum(u64::from(seq)) };
+        let id =
+            TxnId { client: ClientId::lowest(u64::from(client) + 1), seq: SeqNum(u64::from(seq)) };
         let body = MiniTransaction::single(key, Op::Append(Bytes::from(vec![token])));
         for gid in self.harness.groups.keys().copied().collect::<Vec<_>>() {
             let exec = crate::fixture::exec_command(id, id.seq.0, body.clone());
@@ -129,7 +130,7 @@ impl<'a> State<'a> {
             self.harness.run(*gid, request.clone())
             && let MigratorRequest::LocalCommand(Command::Exec { id, .. }) = request
         {
-            let (client, seq) = (id.client.0 as u8 - 1, id.seq.0 as u8);
+            let (client, seq) = (id.client.number as u8 - 1, id.seq.0 as u8);
             let is_new = self.acknowledged.insert(self.scenario.token(client, seq));
             if is_new && seq < self.scenario.requests {
                 self.send_append(client, seq + 1);
@@ -280,7 +281,7 @@ fn search_from(start: State<'_>, depth: usize) {
 #[test]
 #[ignore = "runs in soak"]
 fn invariants_hold_while_groups_join_and_leave() {
-    let changes = [joining(&[2]), Change::Leave([Gid(1)].into())];
+    let changes = [joining(&[2]), Change::Leave { gids: [Gid(1)].into(), allow_empty: true }];
     search(Scenario { groups: 2, shards: 1, clients: 1, requests: 2, changes: &changes }, 20);
 }
 
@@ -294,7 +295,10 @@ fn invariants_hold_with_two_clients_during_migration() {
 #[test]
 #[ignore = "runs in soak"]
 fn invariants_hold_on_long_random_walks() {
-    let (leave, reassign) = (Change::Leave([Gid(1)].into()), Change::Move(ShardId(0), Gid(2)));
+    let (leave, reassign) = (
+        Change::Leave { gids: [Gid(1)].into(), allow_empty: true },
+        Change::Move(ShardId(0), Gid(2)),
+    );
     let changes = [joining(&[2]), joining(&[3]), leave, reassign, joining(&[1])];
     let scenario = Scenario { groups: 3, shards: 2, clients: 4, requests: 3, changes: &changes };
     let walks = sim::seeds(2, |seed| {
@@ -314,7 +318,10 @@ fn invariants_hold_on_long_random_walks() {
 #[test]
 #[ignore = "runs in soak"]
 fn invariants_hold_when_new_owner_leaves_early() {
-    let (reassign, leave) = (Change::Move(ShardId(0), Gid(2)), Change::Leave([Gid(2)].into()));
+    let (reassign, leave) = (
+        Change::Move(ShardId(0), Gid(2)),
+        Change::Leave { gids: [Gid(2)].into(), allow_empty: true },
+    );
     let changes = [reassign, leave];
     search_joined(Scenario { groups: 2, shards: 1, clients: 1, requests: 1, changes: &changes });
 }
@@ -322,7 +329,7 @@ fn invariants_hold_when_new_owner_leaves_early() {
 #[test]
 #[ignore = "runs in soak"]
 fn invariants_hold_when_shard_skips_a_group() {
-    let leave = |gid| Change::Leave([Gid(gid)].into());
+    let leave = |gid| Change::Leave { gids: [Gid(gid)].into(), allow_empty: true };
     let changes = [leave(1), leave(2)];
     search_joined(Scenario { groups: 3, shards: 1, clients: 0, requests: 0, changes: &changes });
 }
@@ -338,7 +345,9 @@ fn invariants_hold_while_changes_overtake_migrations() {
             let gid = Gid(1 + rng.below(4) as u32);
             if rng.chance(25) {
                 let change = match state.harness.master.latest().groups.contains_key(&gid) {
-                    true if rng.chance(500) => Change::Leave([gid].into()),
+                    true if rng.chance(500) => {
+                        Change::Leave { gids: [gid].into(), allow_empty: true }
+                    }
                     true => Change::Move(ShardId(rng.below(2) as u16), gid),
                     false => joining(&[gid.0]),
                 };

@@ -117,7 +117,7 @@ fn expired_client_is_refused_and_forgotten() {
     }
     assert_eq!(exec(&mut group, id(5, 1), append("1k", "b")), written(2));
     assert_eq!(
-        group.shard_for_key(b"1k").expect("served").sessions.iter_after(ClientId(0)).count(),
+        group.shard_for_key(b"1k").expect("served").sessions.iter_from(ClientId::lowest(0)).count(),
         1
     );
 }

@@ -241,7 +241,7 @@ fn unassigned_shards_are_kept_for_next_group() {
     ));
     // First the same group rejoins, then a different group joins.
     for next in [1, 2] {
-        harness.change(Change::Leave([Gid(1)].into()));
+        harness.change(Change::Leave { gids: [Gid(1)].into(), allow_empty: true });
         harness.finish_migrations();
         assert_eq!((harness.group(1).owned().count(), harness.group(1).retired().count()), (0, 4));
         harness.change(joining(&[next]));
@@ -440,7 +440,7 @@ fn migrators_install_configuration_and_free_old_copies() {
 #[test]
 fn prepared_transaction_survives_client_expiry_and_migration() {
     let mut harness = Harness::new(2, &[1, 2]);
-    harness.master.apply(shardmaster::Command::Register);
+    harness.master.apply(shardmaster::Command::Register { nonce: 0 });
     harness.group(1).apply(prepare_command(id(1, 1), append("0k", "x"), &[0, 1]));
     for _ in 0..=shardmaster::client_registry::LIFETIME_TICKS {
         harness.master.apply(shardmaster::Command::Tick);

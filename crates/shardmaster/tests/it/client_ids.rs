@@ -2,7 +2,8 @@
 
 use paxosrsm::{ClientId, StateMachine};
 use shardmaster::{
-    Command, ConfigNum, ExpiredClients, Gid, Query, QueryResult, Response, Scheme, ShardMaster,
+    Command, ConfigNum, ExpiredClients, Gid, Query, QueryResult, Report, Response, Scheme,
+    ShardMaster,
     client_registry::{LIFETIME_TICKS, MAX_CLIENTS},
 };
 
@@ -20,10 +21,10 @@ fn advance_clock(master: &mut ShardMaster, ticks: u32) -> ExpiredClients {
 #[test]
 fn id_expires_after_lifetime_and_is_not_reissued() {
     let mut master = ShardMaster::new(Scheme::HashTag, 1);
-    for id in (1..=3).map(ClientId) {
-        assert_eq!(master.apply(Command::Register), Response::Registered(id));
+    for id in (1..=3).map(ClientId::lowest) {
+        assert_eq!(master.apply(Command::Register { nonce: 0 }), Response::Registered(id));
         assert!(!advance_clock(&mut master, LIFETIME_TICKS).contains(id));
-        assert_eq!(advance_clock(&mut master, 1).below, ClientId(id.0 + 1));
+        assert_eq!(advance_clock(&mut master, 1).below, ClientId::lowest(id.number + 1));
     }
 }
 
@@ -32,9 +33,20 @@ fn oldest_ids_expire_early_when_too_many_are_valid() {
     let mut master = ShardMaster::new(Scheme::HashTag, 1);
     advance_clock(&mut master, LIFETIME_TICKS);
     for _ in 0..MAX_CLIENTS + 2 {
-        master.apply(Command::Register);
+        master.apply(Command::Register { nonce: 0 });
     }
     for _ in 0..LIFETIME_TICKS {
-        assert_eq!(advance_clock(&mut master, 1).below, ClientId(3));
+        assert_eq!(advance_clock(&mut master, 1).below, ClientId::lowest(3));
     }
+}
+
+#[test]
+fn copy_skips_the_ids_that_a_group_refuses() {
+    let mut copy = ShardMaster::new(Scheme::HashTag, 1);
+    let expired = ExpiredClients { below: ClientId::lowest(1000) };
+    let (gid, installed, load) = (Gid(1), ConfigNum(0), Vec::new());
+    copy.apply(Command::Report(Report { gid, identity: None, installed, expired, load }));
+    let id = ClientId { number: 1000, nonce: 7 };
+    assert_eq!(copy.apply(Command::Register { nonce: 7 }), Response::Registered(id));
+    assert_eq!(advance_clock(&mut copy, 1), expired);
 }

@@ -256,8 +256,7 @@ fn invalid_and_stale_reports_are_ignored() {
     assert_applied(&mut master, join(&[1]));
     let before = master.clone();
     report(&mut master, 9, 1, &[(0, 7)]);
-    report(&mut master, 1, 2, &[(0, 7)]);
-    assert_eq!(master, before, "reports with an unknown group or configuration are ignored");
+    assert_eq!(master, before, "reports of an unknown group are ignored");
     report(&mut master, 1, 1, &[]);
     report(&mut master, 1, 0, &[]);
     let QueryResult::Overview(overview) = master.query(Query::Overview) else {
@@ -346,13 +345,51 @@ fn is_accepted(sender: Option<NodeId>, command: Command) -> bool {
 /// Without a session, a delayed `on` could undo a later `off`.
 #[test]
 fn switching_automatic_rebalancing_needs_a_session() {
-    assert!(is_accepted(None, Command::Register));
+    assert!(is_accepted(None, Command::Register { nonce: 0 }));
     assert!(!is_accepted(None, Command::SetAutoRebalance(true)));
 }
 
 #[test]
 fn only_nodes_may_report() {
-    let report = Report { gid: Gid(1), identity: None, installed: ConfigNum(1), load: Vec::new() };
+    let report = Report {
+        gid: Gid(1),
+        identity: None,
+        installed: ConfigNum(1),
+        expired: Default::default(),
+        load: Vec::new(),
+    };
     assert!(is_accepted(Some(NodeId(11)), Command::Report(report.clone())));
     assert!(!is_accepted(None, Command::Report(report)));
+}
+
+#[test]
+fn last_group_leaves_only_if_that_is_allowed() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 4);
+    let leave = |gid, allow_empty| Change::Leave { gids: [Gid(gid)].into(), allow_empty };
+    assert_applied(&mut master, join(&[1, 2]));
+    assert_applied(&mut master, leave(1, false));
+    assert_refused(&mut master, leave(2, false), Refusal::LastGroup);
+    assert!(assert_applied(&mut master, leave(2, true)).groups.is_empty());
+}
+
+#[test]
+fn report_of_missing_configuration_stops_all_changes() {
+    // The copy does not know group 9.
+    for gid in [1, 9] {
+        let mut master = ShardMaster::new(Scheme::HashTag, 4);
+        assert_applied(&mut master, join(&[1]));
+        report(&mut master, gid, 2, &[]);
+        for change in [join(&[2]), leave(&[1]), Change::Rebalance] {
+            assert_refused(&mut master, change, Refusal::OldCopy(Gid(gid), ConfigNum(2)));
+        }
+    }
+}
+
+#[test]
+fn configuration_that_does_not_exist_is_not_installed() {
+    let master = ShardMaster::new(Scheme::HashTag, 4);
+    let QueryResult::Overview(overview) = master.query(Query::Overview) else {
+        panic!("expected Overview")
+    };
+    assert!(overview.is_installed(ConfigNum(0)) && !overview.is_installed(ConfigNum(1)));
 }

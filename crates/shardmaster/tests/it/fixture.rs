@@ -26,7 +26,7 @@ pub fn join(gids: &[u32]) -> Change {
 }
 
 pub fn leave(gids: &[u32]) -> Change {
-    Change::Leave(gids.iter().map(|gid| Gid(*gid)).collect())
+    Change::Leave { gids: gids.iter().map(|gid| Gid(*gid)).collect(), allow_empty: true }
 }
 
 pub fn apply(master: &mut ShardMaster, change: Change) -> Response {
@@ -50,7 +50,12 @@ pub fn assert_refused(master: &mut ShardMaster, change: Change, reason: Refusal)
 /// shard id and operations per second.
 pub fn report(master: &mut ShardMaster, gid: u32, installed: u64, load: &[(u16, u32)]) {
     let load = load.iter().map(|(shard, load)| (ShardId(*shard), *load)).collect();
-    let report =
-        Report { gid: Gid(gid), identity: Some(IDENTITY), installed: ConfigNum(installed), load };
+    let report = Report {
+        gid: Gid(gid),
+        identity: Some(IDENTITY),
+        installed: ConfigNum(installed),
+        expired: Default::default(),
+        load,
+    };
     assert_eq!(master.apply(Command::Report(report)), Response::Ok);
 }

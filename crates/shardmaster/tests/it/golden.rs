@@ -26,9 +26,10 @@ fn commands() -> Vec<Command> {
             gid,
             identity: Some(GroupIdentity(300)),
             installed,
+            expired: Default::default(),
             load: vec![(ShardId(3), 300)],
         }),
-        Command::Register,
+        Command::Register { nonce: 0 },
         Command::Tick,
     ]
 }
@@ -53,9 +54,11 @@ fn responses() -> Vec<Response> {
         Refusal::NoRebalance(NoRebalance::ImbalanceTooRecent),
         Refusal::NoRebalance(NoRebalance::Cooldown),
         Refusal::NoRebalance(NoRebalance::NoUsefulMove),
+        Refusal::LastGroup,
+        Refusal::OldCopy(gid, num),
     ];
     let mut responses =
-        vec![Response::Changed(num), Response::Ok, Response::Registered(ClientId(300))];
+        vec![Response::Changed(num), Response::Ok, Response::Registered(ClientId::lowest(300))];
     responses.extend(refusals.map(Response::Refused));
     responses
 }
@@ -75,9 +78,12 @@ fn queries() -> Vec<Query> {
 fn master() -> ShardMaster {
     let mut master = ShardMaster::new(Scheme::HashTag, 4);
     assert_applied(&mut master, join(&[1, 2]));
-    for command in
-        [Command::Register, Command::Register, Command::SetAutoRebalance(true), Command::Tick]
-    {
+    for command in [
+        Command::Register { nonce: 0 },
+        Command::Register { nonce: 0 },
+        Command::SetAutoRebalance(true),
+        Command::Tick,
+    ] {
         master.apply(command);
     }
     report(&mut master, 1, 1, &[(0, 300), (2, 200)]);
@@ -97,7 +103,7 @@ fn query_results() -> Vec<QueryResult> {
         panic!("expected Overview")
     };
     let rebalance_plan = Ok(vec![(ShardId(1), Gid(2))]);
-    let expired = ExpiredClients { below: ClientId(300) };
+    let expired = ExpiredClients { below: ClientId::lowest(300) };
     vec![
         QueryResult::Map(map.clone()),
         QueryResult::ConfigDiscarded(ConfigNum(300)),
@@ -115,13 +121,13 @@ fn encodings_match_golden_bytes() {
     golden.section("commands, as logged inside a session command");
     let variants = sim::variants!(Command:
         "join" => Command::Change(Change::Join(_)),
-        "leave" => Command::Change(Change::Leave(_)),
+        "leave" => Command::Change(Change::Leave { .. }),
         "move" => Command::Change(Change::Move(..)),
         "set sharding" => Command::Change(Change::SetSharding(..)),
         "rebalance" => Command::Change(Change::Rebalance),
         "set auto rebalance" => Command::SetAutoRebalance(_),
         "report" => Command::Report(_),
-        "register" => Command::Register,
+        "register" => Command::Register { .. },
         "tick" => Command::Tick,
     );
     golden.add_messages(&commands(), variants);
@@ -148,6 +154,8 @@ fn encodings_match_golden_bytes() {
         "no recent report" =>
             Response::Refused(Refusal::NoRebalance(NoRebalance::NoRecentReport(_))),
         "duplicate node id" => Response::Refused(Refusal::DuplicateNodeId(_)),
+        "last group" => Response::Refused(Refusal::LastGroup),
+        "old copy" => Response::Refused(Refusal::OldCopy(..)),
         // `ConfigDiscarded` is created by the client and never encoded, so it has no sample.
         "members changed" =>
             Response::Refused(Refusal::MembersChanged(_) | Refusal::ConfigDiscarded(_)),

@@ -95,7 +95,7 @@ async fn kill_new_group(
     testbed.kill(&replicas, &format!("all of {gid}, as it joins"))?;
     master.change(join.clone()).await?;
     sleep(random_duration(&mut rng, DOWNTIME_MS)).await;
-    cluster::reconfigure(store, Change::Leave([gid].into())).await?;
+    cluster::reconfigure(store, Change::Leave { gids: [gid].into(), allow_empty: false }).await?;
     testbed.recorder.mark(MarkKind::Note, format!("{gid} left while it was down"));
     testbed.restart(&replicas).await?;
 

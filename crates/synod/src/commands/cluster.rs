@@ -158,19 +158,20 @@ pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliEr
             admin.reconfigure(Change::Join(joining), wait).await
         }
         ClusterCommand::Leave { group, allow_empty, drain } => {
-            let leaving: BTreeSet<Gid> = group.into_iter().map(Gid).collect();
-            let groups = admin.master.map(None).await?.groups;
-            if !allow_empty && !groups.is_empty() && groups.keys().all(|gid| leaving.contains(gid))
-            {
-                let message = "not applied: no group would be left; join another first, or add \
-                     --allow-empty";
-                return Err(CliError::new(Exit::Refused, message));
-            }
-            admin.reconfigure(Change::Leave(leaving), drain).await
+            let gids = group.into_iter().map(Gid).collect();
+            admin.reconfigure(Change::Leave { gids, allow_empty }, drain).await
         }
         ClusterCommand::Move { shard, key, group, wait } => {
             let shard = match key {
-                Some(key) => admin.master.map(None).await?.shard_of(key.as_bytes()),
+                Some(key) => {
+                    let map = admin.master.map(None).await?;
+                    // Until the first join, the key's shard can change before the move is applied.
+                    if !map.is_sharding_fixed() {
+                        let refusal = Refusal::NoSuchGroup(Gid(group));
+                        return Err(shardmaster::Error::from(refusal).into());
+                    }
+                    map.shard_of(key.as_bytes())
+                }
                 None => ShardId(shard.unwrap_or_default()),
             };
             admin.reconfigure(Change::Move(shard, Gid(group)), wait).await
@@ -179,16 +180,13 @@ pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliEr
             admin.master.set_auto_rebalance(is_enabled).await?;
             output::print_result(format, &json!({"automatic": is_enabled}), "", "ok")
         }
-        ClusterCommand::Rebalance { dry_run, .. } => {
+        ClusterCommand::Rebalance { dry_run: true, .. } => {
             let plan = admin.master.overview().await?.rebalance_plan;
             let moves =
                 plan.map_err(|reason| shardmaster::Error::from(Refusal::NoRebalance(reason)))?;
-            let printed = moves.into_iter().try_for_each(|(shard, to)| {
-                let text = format!("{shard} to {to}");
-                output::print_result(format, &json!({"shard": shard.0, "to": to.0}), &text, &text)
-            });
-            if dry_run { printed } else { admin.reconfigure(Change::Rebalance, false).await }
+            admin.print_moves(moves)
         }
+        ClusterCommand::Rebalance { .. } => admin.rebalance().await,
         ClusterCommand::Init { shards, scheme } => {
             let scheme = match scheme {
                 Scheme::HashTag => shardmaster::Scheme::HashTag,
@@ -210,7 +208,7 @@ impl Admin {
     /// Changes the configuration and, with `wait`, waits until every group has installed it.
     async fn reconfigure(&mut self, change: Change, wait: bool) -> Result<(), CliError> {
         let draining = match &change {
-            Change::Leave(gids) if wait => gids.clone(),
+            Change::Leave { gids, .. } if wait => gids.clone(),
             _ => BTreeSet::new(),
         };
         let num = match self.master.change(change.clone()).await {
@@ -233,8 +231,32 @@ impl Admin {
                 return Err(CliError::new(Exit::Refused, message));
             }
         }
-        let text = format!("ok, {num} is {}", if wait { "installed" } else { "being installed" });
-        let object = json!({"config": num.0, "installed": wait});
+        self.print_changed(num, wait)
+    }
+
+    /// Rebalances, and prints the moves that were made. A plan read earlier could differ from them.
+    async fn rebalance(&mut self) -> Result<(), CliError> {
+        let num = self.master.change(Change::Rebalance).await?;
+        match self.master.map(Some(num)).await {
+            Ok(map) => {
+                let moved = map.shards().filter(|(_, assignment)| assignment.since == num);
+                self.print_moves(moved.map(|(shard, assignment)| (shard, assignment.gid)))?;
+            }
+            Err(_) => eprintln!("cannot list the moves: see cluster config --number {}", num.0),
+        }
+        self.print_changed(num, false)
+    }
+
+    fn print_moves(&self, moves: impl IntoIterator<Item = (ShardId, Gid)>) -> Result<(), CliError> {
+        moves.into_iter().try_for_each(|(shard, to)| {
+            let text = format!("{shard} to {to}");
+            output::print_result(self.format, &json!({"shard": shard.0, "to": to.0}), &text, &text)
+        })
+    }
+
+    fn print_changed(&self, num: ConfigNum, is_installed: bool) -> Result<(), CliError> {
+        let text = format!("ok, {num} is {}installed", if is_installed { "" } else { "being " });
+        let object = json!({"config": num.0, "installed": is_installed});
         output::print_result(self.format, &object, &num.0.to_string(), &text)
     }
 

@@ -169,7 +169,12 @@ impl Demo<'_> {
         self.pause().await;
         let join = cluster::join_change(store, &self.testbed.nodes, GROUPS..=GROUPS).await?;
         self.reconfigure(store, join, &format!("group {GROUPS} joined")).await?;
-        self.reconfigure(store, Change::Leave([Gid(3)].into()), "group 3 left").await?;
+        self.reconfigure(
+            store,
+            Change::Leave { gids: [Gid(3)].into(), allow_empty: false },
+            "group 3 left",
+        )
+        .await?;
         let retired: Vec<_> = self.testbed.nodes.members(Gid(3)).0.into_keys().collect();
         self.testbed.kill(&retired, "all of group 3, permanently")?;
         self.testbed.restart(&[killed]).await?;

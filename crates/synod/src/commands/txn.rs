@@ -386,7 +386,7 @@ command exits with 4 (not applied).";
 
 const STATUS_HELP: &str = "\
 Example:
-  synod txn status 17.4@3,77
+  synod txn status 17-5c0e93d1a47b2f68.4@3,77
 
 Exits with 0 if the transaction committed, 4 if it aborted, and 5 if it is pending or unknown.
 Unknown means that there is no record of it: it was never prepared, or its record was discarded
@@ -395,10 +395,11 @@ and also exits with 5.";
 
 const RESOLVE_HELP: &str = "\
 Example:
-  synod txn resolve 17.4@3,77
+  synod txn resolve 17-5c0e93d1a47b2f68.4@3,77
 
 The exit codes are those of synod txn status. The store resolves a transaction automatically
-when it blocks another request.";
+when it blocks another request. A handle that no shard knows is aborted too, because its requests
+may still arrive: copy the handle exactly.";
 
 const PENDING_HELP: &str = "\
 Example:

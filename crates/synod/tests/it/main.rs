@@ -17,6 +17,7 @@ mod locks;
 mod nodes;
 mod primary_backup;
 mod reconfiguration;
+mod restores;
 mod sharded;
 mod shell;
 mod snapshots;

@@ -12,7 +12,7 @@ use txn2pc::{MiniTransaction, Op, RequestResult, ShardId, TxnId};
 use crate::{harness::Harness, test_cluster::b};
 
 pub const fn id(client: u64, seq: u64) -> TxnId {
-    TxnId { client: ClientId(client), seq: SeqNum(seq) }
+    TxnId { client: ClientId::lowest(client), seq: SeqNum(seq) }
 }
 
 /// Builds a transaction that applies `op` to each of `keys`.
@@ -41,7 +41,7 @@ pub fn deliver(group: &mut Group, request: ShardRequest) -> RequestResult {
 
 /// Expires `client` and all older clients in `group`.
 pub fn expire(group: &mut Group, client: ClientId) {
-    let below = ClientId(client.0 + 1);
+    let below = ClientId::lowest(client.number + 1);
     group.apply(Command::ExpireClients(ExpiredClients { below }));
 }
 

@@ -78,7 +78,7 @@ fn unreachable_group_does_not_hide_other_orphans() {
     for client in 1..=100 {
         run_txn(&mut harness, client, ["0", if client <= 50 { "2" } else { "1" }], 4);
     }
-    harness.groups.values_mut().for_each(|group| expire(group, ClientId(100)));
+    harness.groups.values_mut().for_each(|group| expire(group, ClientId::lowest(100)));
     recover(&mut harness, 1, Some(AWAY));
     for client in 1..=100 {
         assert_eq!(is_forgotten_by_group_1(&mut harness, client), client > 50, "client {client}");
@@ -94,10 +94,10 @@ fn transaction_stays_atomic_when_group_returns_after_client_expired() {
         for order in [[1, 3], [3, 1]] {
             let mut harness = Harness::new(3, &[1, 2, 3]);
             run_txn(&mut harness, 1, ["0", "2"], delivered);
-            expire(harness.group(1), ClientId(1));
+            expire(harness.group(1), ClientId::lowest(1));
             recover(&mut harness, 1, Some(AWAY));
             assert!(!is_forgotten_by_group_1(&mut harness, 1));
-            expire(harness.group(3), ClientId(1));
+            expire(harness.group(3), ClientId::lowest(1));
             order.into_iter().for_each(|gid| recover(&mut harness, gid, None));
             assert_eq!([&harness.value("0"), &harness.value("2")], [&expected; 2]);
             assert!(harness.groups.values().all(|group| group.prepared().is_empty()));
@@ -138,7 +138,7 @@ async fn transaction_is_found_at_group_that_has_left() {
     let client = Client::new(cluster.connections(1), 1);
     let previous = client.store().open_txn().await.expect("an id");
     client.txn(on_each_key(&["x", "k"], Op::Put(b("v")))).await.expect("a commit");
-    let id = id(previous.client.0, previous.seq.0 + 1);
+    let id = shardkv::TxnId { seq: shardkv::SeqNum(previous.seq.0 + 1), ..previous };
     let status = client.status(&TxnHandle { id, participants: Vec::new() }).await;
     assert_eq!(status, Ok(Some(GlobalTxnStatus::Committed)));
     cluster.shutdown().await;
@@ -149,7 +149,7 @@ async fn status_is_unavailable_while_participants_are_away() {
     let cluster = start_cluster().await;
     let client = Client::new(cluster.connections(1), 1);
     let handles = ["9.1@0,1", "9.1"].map(|text| text.parse::<TxnHandle>().expect("a handle"));
-    assert_eq!(client.status(&handles[0]).await, Ok(Some(GlobalTxnStatus::Undecided)));
+    assert_eq!(client.status(&handles[0]).await, Ok(None));
     cluster.shutdown().await;
     tokio::time::pause();
     for handle in &handles {

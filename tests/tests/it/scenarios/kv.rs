@@ -179,7 +179,7 @@ fn concurrent_appends_apply_once_on_every_replica() {
 fn raw_append(client: u64, seq: u64, token: &str) -> Bytes {
     let command =
         Command::Append(Bytes::from_static(b"counter"), Bytes::copy_from_slice(token.as_bytes()));
-    let (client, seq) = (ClientId(client), SeqNum(seq));
+    let (client, seq) = (ClientId::lowest(client), SeqNum(seq));
     sessions::Command::Execute { client, seq, command }.to_bytes()
 }
 
@@ -188,7 +188,7 @@ fn duplicates_are_detected_by_sequence_number() {
     scenario(10, |seed| {
         let mut cluster = KvCluster::reliable(3, seed);
         let leader = cluster.wait_for_leader(&[1, 2, 3]);
-        let register = sessions::Command::<Command>::Register.to_bytes();
+        let register = sessions::Command::<Command>::Register { nonce: 0 }.to_bytes();
         cluster.call_raw(leader, Request::command(register));
         // Requests 1 and 2 have equal contents, and both are applied. Retries of request 2 are not,
         // whichever replica receives them.

@@ -268,7 +268,7 @@ fn only_current_primary_serves_requests() {
         for node in [2, 3] {
             for request in [
                 get_request(),
-                Request::OpenSession(OpenSession),
+                Request::OpenSession(OpenSession { nonce: 0 }),
                 command_request(1, 1, Command::Delete("a".into())),
             ] {
                 let reply = cluster.call_raw(node, request);
@@ -295,7 +295,7 @@ fn only_current_primary_serves_requests() {
 }
 
 fn command_request(session: u64, seq: u64, command: Command) -> Request {
-    let (session, seq) = (SessionId(session), SeqNum(seq));
+    let (session, seq) = (SessionId::lowest(session), SeqNum(seq));
     Request::Submit(Submit { session, seq, command })
 }
 
@@ -308,8 +308,8 @@ fn submit_raw(cluster: &mut PbCluster, node: u16, request: Request) -> Response 
 }
 
 fn open_session(cluster: &mut PbCluster) -> u64 {
-    match cluster.call_raw(1, Request::OpenSession(OpenSession)) {
-        Reply::Client(Ok(ClientReply::SessionOpened(SessionId(session)))) => session,
+    match cluster.call_raw(1, Request::OpenSession(OpenSession { nonce: 0 })) {
+        Reply::Client(Ok(ClientReply::SessionOpened(session))) => session.number,
         other => panic!("{other:?}"),
     }
 }

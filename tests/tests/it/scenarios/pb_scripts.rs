@@ -116,10 +116,10 @@ impl PbRunner {
         };
         args.reject_next()?;
         let request = match write {
-            None => Request::OpenSession(message::OpenSession),
+            None => Request::OpenSession(message::OpenSession { nonce: 0 }),
             Some(command) => {
                 let seq = SeqNum(seq.unwrap_or(1));
-                let session = SessionId(session);
+                let session = SessionId::lowest(session);
                 Request::Submit(message::Submit { session, seq, command })
             }
         };
@@ -371,7 +371,7 @@ fn parse_item(name: &str) -> Result<Item, ScriptError> {
         "begin" => Item::Begin { sessions_opened: 0, clock: 0 },
         "probe" => Item::Probe,
         "huge" => Item::Apply {
-            session: SessionId(1),
+            session: SessionId::lowest(1),
             seq: SeqNum(9),
             command: pbservice::Command::Put(
                 Bytes::from("k".repeat(pbservice::MAX_KEY + 1)),
@@ -398,7 +398,10 @@ fn abbreviate(text: &str) -> String {
         ("saves Server(", "saves "),
         ("answers Client(Ok(", "answers "),
         ("answers Client(Err(", "returns error: "),
-        ("SessionId(", "("),
+        ("SessionId { number: ", "("),
+        ("OpenSession(OpenSession { nonce: 0 })", "OpenSession"),
+        (", nonce: 0 }", ")"),
+        ("nonce: 0, ", ""),
         ("SeqNum(", "("),
         ("Position(", "("),
         ("(b\"", "(\""),

@@ -98,7 +98,10 @@ fn concurrent_changes_succeed_with_one_replica_unreachable() {
             let admin = cluster.world.system.add_admin();
             cluster.submit_admin(admin, change(join_change(&params, &[Gid(gid + 100)])));
             cluster.submit_admin(admin, change(join_change(&params, &[Gid(gid)])));
-            cluster.submit_admin(admin, change(Change::Leave([Gid(gid + 100)].into())));
+            cluster.submit_admin(
+                admin,
+                change(Change::Leave { gids: [Gid(gid + 100)].into(), allow_empty: true }),
+            );
         }
         cluster.wait_for_admins();
         let (expected, joined) = ((1..=count).collect(), joined_groups(&cluster));

@@ -257,6 +257,7 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
                 gid,
                 identity: Some(IDENTITY),
                 installed: before.num,
+                expired: Default::default(),
                 load,
             }));
         }

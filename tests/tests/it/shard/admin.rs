@@ -36,7 +36,7 @@ impl Admin {
 impl ShardedStore {
     /// Adds an administrator. The first one also makes the random changes.
     pub fn add_admin(&mut self) -> usize {
-        let clerk = Some(Clerk::new(self.params.members(Gid::NONE), self.rng.next_u64()));
+        let clerk = Some(Clerk::new(self.params.members(Gid::NONE), self.rng.next_u64(), 0));
         self.admins.push(Admin { clerk, queue: VecDeque::new(), last_reply: None });
         self.admins.len() - 1
     }
@@ -94,7 +94,7 @@ impl ShardedStore {
         } else if absent.contains(&gid) {
             join_change(params, &[gid])
         } else {
-            Change::Leave([gid].into())
+            Change::Leave { gids: [gid].into(), allow_empty: true }
         })
     }
 }

@@ -170,7 +170,7 @@ impl ShardedStore {
         if std::mem::replace(&mut self.clients[client].is_registering, true) {
             return;
         }
-        let client_request = command(idempotent(Command::Register));
+        let client_request = command(idempotent(Command::Register { nonce: 0 }));
         self.call(
             io,
             (None, Gid::NONE),

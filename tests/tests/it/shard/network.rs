@@ -171,7 +171,7 @@ impl ShardedStore {
         timeout: Duration,
         callback: impl FnOnce(&mut Self, &mut Io, Option<Bytes>) + 'static,
     ) {
-        let mut clerk = Clerk::new(self.params.members(to), io.rng.next_u64());
+        let mut clerk = Clerk::new(self.params.members(to), io.rng.next_u64(), 0);
         let first = if request.is_command {
             clerk.submit_without_session(request.bytes)
         } else {

@@ -87,7 +87,7 @@ impl ObservedGroup {
                     self.installed.push((shard, config, digest(&owned.shard)));
                     self.installed_with_prepared +=
                         u64::from(owned.shard.intents().next().is_some());
-                    let clients = owned.shard.sessions.iter_after(ClientId(0));
+                    let clients = owned.shard.sessions.iter_from(ClientId::lowest(0));
                     self.migrated_requests.extend(clients.flat_map(|(client, session)| {
                         session.records.iter().map(move |(seq, _)| TxnId { client, seq: *seq })
                     }));

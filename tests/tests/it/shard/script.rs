@@ -165,7 +165,10 @@ impl ShardedCluster {
 
     /// Removes groups. They must keep running until their shards have migrated.
     pub fn leave(&mut self, gids: &[u32]) -> ConfigNum {
-        self.change(Change::Leave(gids.iter().copied().map(Gid).collect()))
+        self.change(Change::Leave {
+            gids: gids.iter().copied().map(Gid).collect(),
+            allow_empty: true,
+        })
     }
 
     /// Assigns a shard to a group without waiting for the migration.

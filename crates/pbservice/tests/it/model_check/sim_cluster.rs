@@ -195,10 +195,10 @@ impl SimCluster {
         }
         let key = Bytes::from_static(KEY);
         let request = match op {
-            Op::Open => Request::OpenSession(OpenSession),
+            Op::Open => Request::OpenSession(OpenSession { nonce: 0 }),
             Op::Get => Request::Get(Get { key }),
             Op::Append(suffix) => Request::Submit(Submit {
-                session: SessionId(self.clients[client].session),
+                session: SessionId::lowest(self.clients[client].session),
                 seq: SeqNum(op_index as u64 + 1),
                 command: Command::Append(key, Bytes::from(suffix.to_string())),
             }),
@@ -212,7 +212,7 @@ impl SimCluster {
     /// Opens a session for each client at `process`, which must be the primary.
     pub(crate) fn open_sessions(&mut self, process: usize) {
         for _ in 0..self.clients.len() {
-            let open = Request::OpenSession(OpenSession);
+            let open = Request::OpenSession(OpenSession { nonce: 0 });
             self.step(process, None, |raw_node, now| {
                 raw_node.on_request(now, SETUP_REQUEST_ID, None, open)
             });
@@ -351,7 +351,7 @@ impl SimCluster {
                         OpResult::Value(String::from_utf8_lossy(&value).into_owned())
                     }
                     Reply::Client(Ok(ClientReply::SessionOpened(session))) => {
-                        OpResult::Opened(session.0)
+                        OpResult::Opened(session.number)
                     }
                     Reply::Client(Err(
                         RequestError::SessionExpired | RequestError::StaleRequest,

@@ -10,7 +10,7 @@ use crate::ServerRole;
 
 /// Builds the stream item for a command in session 1.
 fn apply_item(seq: u64, command: Command) -> Item {
-    Item::Apply { session: SessionId(1), seq: SeqNum(seq), command }
+    Item::Apply { session: SessionId::lowest(1), seq: SeqNum(seq), command }
 }
 
 #[test]

@@ -18,12 +18,12 @@ fn bytes_of_len(bytes: usize) -> Bytes {
 }
 
 fn apply_item(command: Command) -> Item {
-    Item::Apply { session: SessionId(1), seq: SeqNum(1), command }
+    Item::Apply { session: SessionId::lowest(1), seq: SeqNum(1), command }
 }
 
 fn row(session: u64) -> SessionRow {
-    let (session, seq) = (SessionId(session), SeqNum(1));
-    SessionRow { session, seq, response: Response::Written, last_used: session.0 }
+    let (session, seq) = (SessionId::lowest(session), SeqNum(1));
+    SessionRow { session, seq, response: Response::Written, last_used: session.number }
 }
 
 /// Returns the backup of view 2 after the first `count` items of a minimal stream.
@@ -33,7 +33,7 @@ fn backup_at(count: usize) -> Harness {
     let begin = Item::Begin { sessions_opened: 0, clock: 0 };
     let keys = Item::Keys { pairs: Vec::new(), up_to: None };
     let sessions = Item::Sessions { rows: Vec::new(), up_to: None };
-    let items = [begin, keys, sessions, Item::OpenSession { evict: None }];
+    let items = [begin, keys, sessions, Item::OpenSession { nonce: 0, evict: None }];
     for (position, item) in (1..).zip(items).take(count) {
         assert_eq!(harness.deliver_items(position, vec![item]), Ok(Position(position)));
     }
@@ -61,7 +61,9 @@ fn out_of_range_positions_are_rejected() {
 fn stream_must_start_with_begin() {
     let mut backup = synced_backup();
     let keys = Item::Keys { pairs: Vec::new(), up_to: None };
-    for items in [vec![], vec![Item::Probe], vec![keys], vec![Item::OpenSession { evict: None }]] {
+    for items in
+        [vec![], vec![Item::Probe], vec![keys], vec![Item::OpenSession { nonce: 0, evict: None }]]
+    {
         assert_eq!(
             backup.deliver_items(1, items.clone()),
             Err(ForwardError::Malformed),
@@ -80,7 +82,7 @@ fn out_of_order_chunks_are_rejected() {
     };
     let rows = |sessions: &[u64], up_to: Option<u64>| Item::Sessions {
         rows: sessions.iter().copied().map(row).collect(),
-        up_to: up_to.map(SessionId),
+        up_to: up_to.map(SessionId::lowest),
     };
     let begin = || Item::Begin { sessions_opened: 9, clock: 9 };
     let steps = [
@@ -285,7 +287,10 @@ fn random_item(rng: &mut Rng) -> Item {
     let key = |rng: &mut Rng| bytes_of_len(rng.below(4) as usize);
     match rng.below(7) {
         0 => Item::Probe,
-        1 => Item::OpenSession { evict: rng.chance(500).then(|| SessionId(edge_value(rng))) },
+        1 => Item::OpenSession {
+            nonce: 0,
+            evict: rng.chance(500).then(|| SessionId::lowest(edge_value(rng))),
+        },
         2 => Item::Begin { sessions_opened: edge_value(rng), clock: edge_value(rng) },
         3 => {
             let pairs = (0..rng.below(4)).map(|_| (key(rng), key(rng))).collect();
@@ -293,16 +298,19 @@ fn random_item(rng: &mut Rng) -> Item {
         }
         4 => {
             let row = |rng: &mut Rng| SessionRow {
-                session: SessionId(edge_value(rng)),
+                session: SessionId::lowest(edge_value(rng)),
                 seq: SeqNum(edge_value(rng)),
                 response: Response::Written,
                 last_used: edge_value(rng),
             };
             let rows = (0..rng.below(4)).map(|_| row(rng)).collect();
-            Item::Sessions { rows, up_to: rng.chance(500).then(|| SessionId(edge_value(rng))) }
+            Item::Sessions {
+                rows,
+                up_to: rng.chance(500).then(|| SessionId::lowest(edge_value(rng))),
+            }
         }
         _ => {
-            let (session, seq) = (SessionId(edge_value(rng)), SeqNum(edge_value(rng)));
+            let (session, seq) = (SessionId::lowest(edge_value(rng)), SeqNum(edge_value(rng)));
             let command = match rng.below(3) {
                 0 => Command::Put(key(rng), key(rng)),
                 1 => Command::Append(key(rng), key(rng)),

@@ -85,7 +85,7 @@ fn run_workload(seed: u64, operations: u64) -> (Harness, StateHistory, BTreeMap<
     let (mut history, mut acked) = (StateHistory::new(&harness), BTreeMap::new());
     harness.deliver_view(view(1, &[member(1)]));
     history.record(&harness);
-    harness.call(Request::OpenSession(OpenSession)).expect("open session");
+    harness.call(Request::OpenSession(OpenSession { nonce: 0 })).expect("open session");
     history.record(&harness);
     for seq in 1..=operations {
         let result = harness.call(submit(seq, random_command(&mut rng)));
@@ -109,7 +109,7 @@ fn every_primary_log_prefix_recovers_matching_state() {
         for (up_to, seq) in acked {
             let restarted =
                 Harness::durable(RESTARTED, CHECKPOINT_BYTES, retained(&harness, up_to));
-            let status = restarted.core().state().classify(SessionId(1), SeqNum(seq));
+            let status = restarted.core().state().classify(SessionId::lowest(1), SeqNum(seq));
             assert!(matches!(status, crate::sessions::RequestStatus::Duplicate(_)));
         }
         checkpoints += harness.truncations.len();
@@ -239,7 +239,7 @@ fn pings_and_replies_wait_for_durability() {
     let Some(Action::Send { call, .. }) = raw_node.next_action() else { panic!("expected a ping") };
     let reply = viewservice::Reply::Ping(Ok(PingReply { view: view(1, &[member(1)]) }));
     raw_node.on_reply(Time::ZERO, SERVICE_NODE, call, Reply::View(reply));
-    raw_node.on_request(Time::ZERO, 5, None, Request::OpenSession(OpenSession));
+    raw_node.on_request(Time::ZERO, 5, None, Request::OpenSession(OpenSession { nonce: 0 }));
     while let Some(action) = raw_node.next_action() {
         assert!(matches!(action, Action::Output(_)), "{action:?}");
     }

@@ -18,7 +18,9 @@ fn bytes_of_len(bytes: usize) -> Bytes {
 fn only_primary_serves_clients() {
     let mut idle = Harness::new(member(3));
     let not_primary = |number| Err(RequestError::NotPrimary(ViewNum(number)));
-    for request in [Request::OpenSession(OpenSession), submit(1, put("k", "v")), get("k")] {
+    for request in
+        [Request::OpenSession(OpenSession { nonce: 0 }), submit(1, put("k", "v")), get("k")]
+    {
         assert_eq!(idle.call(request), not_primary(0));
     }
     idle.deliver_view(view(2, &[member(1), member(2)]));
@@ -68,7 +70,7 @@ fn duplicate_request_returns_stored_response() {
     }
     assert_eq!(primary.call(submit(2, append("k", "b"))), done);
     assert_eq!(primary.call(submit(1, append("k", "a"))), Err(RequestError::StaleRequest));
-    let (session, seq) = (SessionId(9), SeqNum(1));
+    let (session, seq) = (SessionId::lowest(9), SeqNum(1));
     let command = append("k", "x");
     let unknown_session = Request::Submit(Submit { session, seq, command });
     assert_eq!(primary.call(unknown_session), Err(RequestError::SessionExpired));
@@ -83,7 +85,7 @@ fn replies_wait_for_backup_ack() {
     let retry = primary.send(submit(1, put("k", "v")));
     let stale = primary.send(submit(0, put("k", "v")));
     let read = primary.send(get("k"));
-    let open = primary.send(Request::OpenSession(OpenSession));
+    let open = primary.send(Request::OpenSession(OpenSession { nonce: 0 }));
     let all = [write, retry, stale, read, open];
     assert!(all.iter().all(|id| primary.reply_to(*id).is_none()));
     // The first forward carries only the write, so its acknowledgment releases no other reply.
@@ -97,7 +99,7 @@ fn replies_wait_for_backup_ack() {
     assert_eq!(primary.reply_to(retry), Some(Ok(ClientReply::Applied(Response::Written))));
     assert_eq!(primary.reply_to(stale), Some(Err(RequestError::StaleRequest)));
     assert_eq!(primary.reply_to(read), Some(Ok(ClientReply::Value(Some(b("v"))))));
-    assert_eq!(primary.reply_to(open), Some(Ok(ClientReply::SessionOpened(SessionId(2)))));
+    assert_eq!(primary.reply_to(open), Some(Ok(ClientReply::SessionOpened(SessionId::lowest(2)))));
 }
 
 /// The backup may have been promoted since it acknowledged an earlier forward.
@@ -188,7 +190,7 @@ fn stalled_transfer_bounds_queued_items() {
     let before = primary.core().state().clone();
     for request in [
         submit(capacity + 1, put("k", "w")),
-        Request::OpenSession(OpenSession),
+        Request::OpenSession(OpenSession { nonce: 0 }),
         submit(capacity, put("k", "v")),
     ] {
         assert_eq!(primary.call(request), Err(RequestError::Busy));

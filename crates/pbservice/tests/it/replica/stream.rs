@@ -10,7 +10,7 @@ use crate::core::stream::{AckResult, Stream};
 
 fn item(bytes: usize) -> Item {
     let command = Command::Put(Bytes::new(), Bytes::from(vec![0; bytes]));
-    Item::Apply { session: SessionId(1), seq: SeqNum(1), command }
+    Item::Apply { session: SessionId::lowest(1), seq: SeqNum(1), command }
 }
 
 fn queue(items: impl IntoIterator<Item = Item>) -> Stream {
