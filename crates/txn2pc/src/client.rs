@@ -450,8 +450,8 @@ impl Client {
         }
     }
 
-    /// Returns a transaction's status without forcing a decision. `None` means that its
-    /// participants were not found: it is not prepared yet, or has been forgotten.
+    /// Returns a transaction's status without forcing a decision. `None` means that no shard has a
+    /// record of it: it never existed, is not prepared yet, or has been forgotten.
     ///
     /// # Errors
     ///
@@ -503,6 +503,8 @@ impl Client {
                 GlobalTxnStatus::Undecided if !resolver.has_all_statuses() => {
                     Err(Error::StatusUnavailable(handle.clone(), String::new()))
                 }
+                // Only the handle says that the transaction exists.
+                GlobalTxnStatus::Undecided if !resolver.is_prepared_anywhere() => Ok(None),
                 status => Ok(Some(status)),
             }
         })

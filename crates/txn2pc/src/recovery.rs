@@ -127,6 +127,11 @@ impl Resolver {
         self.statuses.len() == self.participants.len()
     }
 
+    /// Returns whether a participant has reported a yes vote that awaits the decision.
+    pub(crate) fn is_prepared_anywhere(&self) -> bool {
+        self.statuses.values().any(|status| *status == TxnStatus::Prepared)
+    }
+
     fn query_statuses(&mut self, shards: &[ShardId]) -> Vec<OutgoingRequest> {
         let query = |shard: &ShardId| {
             let request = ShardRequest::Query(vec![*shard], Query::TxnStatus(self.id, *shard));

@@ -66,3 +66,17 @@ fn pending_lists_reachable_groups_while_one_is_away() {
     store.run_ok("cluster leave --group 2");
     wait_until("the draining group lists the transaction", is_listed);
 }
+
+#[test]
+fn invented_handle_is_unknown_and_resolving_it_harms_no_later_client() {
+    let store = TestCluster::launch(Topology::Sharded(vec![vec![1]]));
+    store.run_ok("cluster init --shards 1");
+    store.run_ok(&format!("cluster join --wait --group 1 --peers {}", store.members(Gid(1))));
+    for handle in ["1.1", "1.1@0", "1.1@7"] {
+        let output = store.run(&format!("txn status {handle}"));
+        assert_eq!((exit_code(&output), &stdout(&output)[..]), (EXIT_UNKNOWN, "unknown"));
+    }
+    assert_eq!(stdout(&store.run("txn resolve 1.1@0")), "aborted");
+    // This is request 1 of the client with number 1.
+    store.run_ok("put k v");
+}
