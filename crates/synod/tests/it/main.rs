@@ -20,6 +20,7 @@ mod nodes;
 mod output_files;
 mod primary_backup;
 mod reconfiguration;
+mod restores;
 mod sharded;
 mod shell;
 mod snapshots;
