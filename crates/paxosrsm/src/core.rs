@@ -451,6 +451,7 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
                 self.step_consensus(now, Input::DiskHealthy(healthy), fx)
             }
             Input::Wake => {
+                self.snapshots.paused_until.take_if(|until| *until <= now);
                 self.compact_if_due(now, fx);
                 // Release requests first, so that they join the batch that this wake-up proposes.
                 self.run_scheduled(now, fx);

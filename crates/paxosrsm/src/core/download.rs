@@ -104,7 +104,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     ) {
         let rejected = self.downloader.rejected.get(&from);
         let is_rejected = rejected.is_some_and(|(index, until)| *index == upto && now < *until);
-        if is_rejected || upto <= self.applied {
+        if is_rejected || self.snapshots.paused_until.is_some() || upto <= self.applied {
             return self.consensus.on_snapshot_rejected();
         }
         match &mut self.downloader.download {
@@ -197,7 +197,16 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     pub(super) fn on_chunk_written(&mut self, now: Time, is_ok: bool, fx: &mut Effects<Self>) {
         self.downloader.unwritten -= 1;
-        if is_ok { self.continue_download(now, fx) } else { self.reject_download(now, fx) }
+        if is_ok { self.continue_download(now, fx) } else { self.on_download_failed(now, fx) }
+    }
+
+    /// Handles a download that could not be written or verified.
+    pub(super) fn on_download_failed(&mut self, now: Time, fx: &mut Effects<Self>) {
+        // The other chunks of a cancelled download do not count as further failures.
+        if self.downloader.download.is_some() {
+            self.snapshots.on_failed(now);
+        }
+        self.reject_download(now, fx);
     }
 
     /// Tells the source of a corrupt download to replace its file, and turns to another peer.
@@ -208,11 +217,11 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if let Some(download) = &self.downloader.download {
             fx.send(download.source, Request::SnapshotDamaged(download.upto));
         }
-        self.reject_download(now, fx);
+        self.on_download_failed(now, fx);
     }
 
     /// Cancels the download, and avoids that snapshot of that peer for a while.
-    pub(super) fn reject_download(&mut self, now: Time, fx: &mut Effects<Self>) {
+    fn reject_download(&mut self, now: Time, fx: &mut Effects<Self>) {
         if let Some(Download { source, upto, .. }) = self.downloader.download {
             self.downloader.rejected.insert(source, (upto, now.plus(REJECTION_TIME)));
         }

@@ -24,6 +24,11 @@ const LARGE_LOG_BYTES: u64 = 512 << 20;
 /// After a peer has requested a chunk, the log is kept for one second per megabyte of snapshot, but
 /// at most this long. The peer needs that time to decode the snapshot and fetch the later entries.
 const MAX_LOG_RETENTION: Duration = Duration::from_secs(120);
+/// The pause after the second failure in a row to write or download a snapshot. It doubles with
+/// each further failure.
+const MIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The longest such pause.
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// The snapshots that a replica has, is writing, or is serving.
 #[derive(Debug, Default)]
@@ -53,6 +58,10 @@ pub(super) struct SnapshotState {
     deferred_compaction: Option<Responder>,
     /// The requests that wait for the hash being computed.
     digest_requests: Vec<Responder>,
+    /// After a failure, no snapshot is written or downloaded until this time.
+    pub(super) paused_until: Option<Time>,
+    /// The pause after the next failure.
+    next_pause: Duration,
 }
 
 impl SnapshotState {
@@ -72,10 +81,18 @@ impl SnapshotState {
     pub(super) fn on_durable(&mut self, upto: Index, size: u64) {
         self.previous = self.intact();
         (self.durable, self.size, self.is_damaged) = (upto, size, false);
+        (self.paused_until, self.next_pause) = (None, Duration::ZERO);
+    }
+
+    /// Starts a pause, because each attempt may write the whole state and logs an error.
+    pub(super) fn on_failed(&mut self, now: Time) {
+        self.paused_until = Some(now.plus(self.next_pause)).filter(|until| *until > now);
+        self.next_pause = (2 * self.next_pause).clamp(MIN_RETRY_PAUSE, MAX_RETRY_PAUSE);
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.deferred_compaction.as_ref().map(|_| self.retain_log_until)
+        let compaction = self.deferred_compaction.as_ref().map(|_| self.retain_log_until);
+        compaction.into_iter().chain(self.paused_until).min()
     }
 }
 
@@ -120,9 +137,12 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         fx.reply_immediately(responder, SnapshotReply(None));
     }
 
-    /// Starts a snapshot, unless one is being written or installed.
+    /// Starts a snapshot, unless one is being written or installed, or has just failed.
     pub(super) fn start_snapshot(&mut self, fx: &mut Effects<Self>) {
-        if self.snapshots.writing.is_some() || self.downloader.is_restoring() {
+        if self.snapshots.writing.is_some()
+            || self.snapshots.paused_until.is_some()
+            || self.downloader.is_restoring()
+        {
             return;
         }
         let upto =
@@ -157,13 +177,14 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             JobResult::Saved(..) => {}
             JobResult::Failed(upto) if self.snapshots.writing == Some(upto) => {
                 self.snapshots.writing = None;
+                self.snapshots.on_failed(now);
                 // The log has not shrunk, so try again after an eighth of the usual interval.
                 if !mutants::is_enabled("failed-snapshot-is-retried-late") {
                     let nearly_due = self.snapshot_threshold() / 8 * 7;
                     self.snapshots.changed_bytes = self.snapshots.changed_bytes.max(nearly_due);
                 }
             }
-            JobResult::Failed(_) => self.reject_download(now, fx),
+            JobResult::Failed(_) => self.on_download_failed(now, fx),
             JobResult::Damaged(_) => self.on_download_damaged(now, fx),
             JobResult::Verified(upto, size) => {
                 return self.on_download_verified(now, responder, upto, size, fx);

@@ -118,6 +118,29 @@ fn failed_snapshot_is_retried_soon() {
     assert_eq!(commands_until_snapshot(&mut node), None, "a write is in progress");
 }
 
+#[test]
+fn snapshot_that_keeps_failing_is_retried_with_growing_bounded_pauses() {
+    let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
+    // Asks as often as `synod snapshot save` does, and returns the time until a snapshot starts.
+    let millis_until = |node: &mut Node, result: fn(Index) -> JobResult| {
+        submit(node, "a");
+        (0..100_000).step_by(100).find(|_| {
+            call(node, Request::Snapshot { covering: node.core().applied() });
+            let Some((upto, _)) = take_pending_snapshot(node) else {
+                node.run_until(node.now.plus(Duration::from_millis(100)));
+                return false;
+            };
+            call(node, Request::JobDone(result(upto)));
+            true
+        })
+    };
+    let pauses = [(); 10].map(|()| millis_until(&mut node, JobResult::Failed).unwrap());
+    assert_eq!(pauses, [0, 0, 500, 1000, 2000, 4000, 8000, 16_000, 30_000, 30_000]);
+    assert_eq!(millis_until(&mut node, |upto| JobResult::Saved(upto, 1)), Some(30_000));
+    let pauses = [(); 3].map(|()| millis_until(&mut node, JobResult::Failed).unwrap());
+    assert_eq!(pauses, [0, 0, 500], "a success resets the pause");
+}
+
 /// If the latest snapshot is damaged, the node can recover from the previous one and this log.
 #[test]
 fn single_node_keeps_log_since_previous_snapshot() {

@@ -188,6 +188,22 @@ fn damaged_snapshot_is_avoided() {
 }
 
 #[test]
+fn download_that_keeps_failing_is_retried_with_growing_pauses() {
+    let mut node = Follower::new();
+    let mut attempts = Vec::new();
+    while attempts.len() < 8 {
+        node.offer_snapshot();
+        if node.send_chunks() > 0 {
+            node.report(JobResult::ChunkWritten(false));
+            node.take_chunk_calls(); // They belong to the cancelled download.
+            attempts.push(node.0.now);
+        }
+    }
+    let last_pause = attempts[7].since(attempts[6]);
+    assert!((16..18).contains(&last_pause.as_secs()), "{attempts:?}");
+}
+
+#[test]
 fn obsolete_download_is_discarded() {
     let mut node = Follower::new();
     node.offer_snapshot();
