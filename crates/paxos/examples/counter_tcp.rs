@@ -17,6 +17,7 @@ use std::{
     fs::{self, File},
     io::{self, BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
+    os::unix::fs::DirBuilderExt,
     path::Path,
     process::ExitCode,
     sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel},
@@ -52,7 +53,8 @@ fn serve(addrs: &[SocketAddr], id: NodeId, dir: &Path) -> Result<(), Error> {
     // Far below the defaults, so that a few dozen additions show a snapshot.
     (config.compact_after, config.trailing_slots) = (512, 4);
     if !dir.exists() {
-        fs::create_dir(dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
+        let created = fs::DirBuilder::new().mode(0o700).create(dir);
+        created.map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
     }
     // A power loss can remove a new directory, and the votes in it, until its parent is synced.
     File::open(dir.join(".."))?.sync_all()?;

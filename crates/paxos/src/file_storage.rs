@@ -37,14 +37,16 @@ const MIN_FREED_BYTES: u64 = 64 << 10;
 /// fails, and the disk also damages the last finished write. That write then looks unfinished, and
 /// its votes are lost.
 ///
+/// Only its owner can read the file. If another program removes or replaces it, the next `write` or
+/// `check` fails.
+///
 /// Once half of the file is no longer needed, a write copies the rest to a new file while the node
 /// waits. `WalStorage` (feature `net`) has no such pause.
 #[derive(Debug)]
 pub struct FileStorage {
     path: PathBuf,
+    /// The log, locked. A separate lock file could be removed.
     file: File,
-    /// A separate file, because a lock on the log would not survive its replacement.
-    lock: File,
     /// The number and the file offset of each record that is still needed.
     offsets: VecDeque<(u64, u64)>,
     /// The length of the file. `None` before `load` and after a failed write.
@@ -53,7 +55,7 @@ pub struct FileStorage {
 
 impl FileStorage {
     /// Opens or creates the file `path` in an existing directory. The storage also creates
-    /// `<path>.lock` and `<path>.new`. Do not create `path` yourself: `load` refuses an empty file.
+    /// `<path>.new`. Do not create `path` yourself: `load` refuses an empty file.
     /// If the directory is new, sync its parent first, so that it survives a power loss.
     ///
     /// # Errors
@@ -63,21 +65,13 @@ impl FileStorage {
         // The program may change its working directory before the file is rewritten.
         let path = &std::path::absolute(path)?;
         files::at(path, || {
-            let lock = File::create(path.with_added_extension("lock"))?;
-            lock.try_lock().map_err(|error| match error {
-                TryLockError::Error(error) => error,
-                TryLockError::WouldBlock => io::Error::new(
-                    ErrorKind::ResourceBusy,
-                    "another node uses this file: stop that node, or choose another path",
-                ),
-            })?;
-            let file = if path.try_exists()? { open(path)? } else { create(path, io::empty())? };
-            Ok(Self { path: path.to_owned(), file, lock, offsets: VecDeque::new(), len: None })
+            let file = open(path)?;
+            Ok(Self { path: path.to_owned(), file, offsets: VecDeque::new(), len: None })
         })
     }
 
     fn recover(&mut self) -> io::Result<Vec<Record>> {
-        self.file = open(&self.path)?;
+        files::check_unchanged(&self.file, &self.path, None)?;
         let [mark] = files::read_header(&self.file, MAGIC)?;
         let mut bytes = vec![0; HEADER_LEN as usize];
         self.file.read_to_end(&mut bytes)?;
@@ -106,6 +100,7 @@ impl FileStorage {
     fn append(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
         let start =
             self.len.take().ok_or_else(|| io::Error::other("call `load` before `write`"))?;
+        files::check_unchanged(&self.file, &self.path, Some(start))?;
         let mut bytes = Vec::new();
         for record in records {
             self.offsets.push_back((record.number, start + bytes.len() as u64));
@@ -118,7 +113,7 @@ impl FileStorage {
         let freed = needed_from - HEADER_LEN;
         if freed >= MIN_FREED_BYTES.max(len / 2) {
             self.file.seek(SeekFrom::Start(needed_from))?;
-            self.file = create(&self.path, &self.file)?;
+            self.file = replace(&self.path, lock_temporary(&self.path)?, &self.file)?;
             self.offsets.iter_mut().for_each(|(_, offset)| *offset -= freed);
             len -= freed;
         }
@@ -146,28 +141,58 @@ impl Storage for FileStorage {
     fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
         self.append(records, first_needed).map_err(|error| files::with_path(&self.path, &error))
     }
+
+    fn check(&mut self) -> io::Result<()> {
+        files::at(&self.path, || files::check_unchanged(&self.file, &self.path, self.len))
+    }
 }
 
 impl Drop for FileStorage {
     fn drop(&mut self) {
         // Closing is not enough: a child process that is just starting shares the lock.
-        let _ = self.lock.unlock();
+        let _ = self.file.unlock();
     }
 }
 
+/// Opens or creates the log, and locks it.
 fn open(path: &Path) -> io::Result<File> {
-    File::options().read(true).write(true).open(path)
+    if !path.try_exists()? {
+        let temporary = lock_temporary(path)?;
+        // Another node may have created the log meanwhile.
+        if !path.try_exists()? {
+            return replace(path, temporary, io::empty());
+        }
+    }
+    lock(File::options().read(true).write(true).open(path)?, path)
 }
 
-/// Atomically creates or replaces the file `path` with the encoded `records`, and opens it.
-fn create(path: &Path, mut records: impl Read) -> io::Result<File> {
+/// Locks `file`, which was opened at `path`.
+fn lock(file: File, path: &Path) -> io::Result<File> {
+    match file.try_lock() {
+        Err(TryLockError::Error(error)) => Err(error),
+        // The holder of the lock may have replaced the file after it was opened here.
+        Ok(()) if files::check_unchanged(&file, path, None).is_ok() => Ok(file),
+        _ => Err(io::Error::new(
+            ErrorKind::ResourceBusy,
+            "another node uses this file: stop that node, or choose another path",
+        )),
+    }
+}
+
+/// Opens the file that is to replace `path`. It is locked first, so that the log always is.
+fn lock_temporary(path: &Path) -> io::Result<File> {
     let temporary = path.with_added_extension("new");
-    let mut file = File::create(&temporary)?;
+    lock(files::open_or_create(&temporary)?, &temporary)
+}
+
+/// Writes the encoded `records` to the temporary `file`, and atomically moves it to `path`.
+fn replace(path: &Path, mut file: File, mut records: impl Read) -> io::Result<File> {
+    file.set_len(0)?;
     file.seek(SeekFrom::Start(HEADER_LEN))?;
     let len = HEADER_LEN + io::copy(&mut records, &mut file)?;
     files::write_header(&file, MAGIC, &[len])?;
-    files::replace(&file, &temporary, path)?;
-    open(path)
+    files::replace(&file, &path.with_added_extension("new"), path)?;
+    Ok(file)
 }
 
 fn encode(record: &Record, bytes: &mut Vec<u8>) -> io::Result<()> {

@@ -2,7 +2,7 @@
 //! [`SnapshotFile`](crate::SnapshotFile) share.
 
 use std::{
-    fs::{self, File},
+    fs::{self, File, Metadata},
     io::{self, ErrorKind, Read, Seek, Write},
     path::Path,
 };
@@ -38,6 +38,39 @@ pub(crate) fn read_header<const N: usize>(mut file: &File, magic: Magic) -> io::
         return Err(corrupt("the header"));
     }
     Ok(std::array::from_fn(|field| u64::from_le_bytes(words[1 + field])))
+}
+
+/// Opens `path` for reading and writing. If it is missing, creates it for its owner alone.
+pub(crate) fn open_or_create(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options.read(true).write(true).create(true).truncate(false).open(path)
+}
+
+/// Fails unless `path` still leads to `file`, and the file has the length `len`, if one is given.
+pub(crate) fn check_unchanged(file: &File, path: &Path, len: Option<u64>) -> io::Result<()> {
+    let own = inode(&file.metadata()?);
+    match fs::metadata(path) {
+        Ok(found) if inode(&found) == own && len.is_none_or(|len| len == found.len()) => Ok(()),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => Err(io::Error::other(
+            "the file was removed or replaced while the node was running: start the node only \
+             from its original file",
+        )),
+    }
+}
+
+/// Returns what tells a file from its copy.
+#[cfg(unix)]
+fn inode(metadata: &Metadata) -> (u64, u64) {
+    use std::os::unix::fs::MetadataExt;
+    (metadata.dev(), metadata.ino())
+}
+
+#[cfg(not(unix))]
+fn inode(metadata: &Metadata) -> Option<std::time::SystemTime> {
+    metadata.created().ok()
 }
 
 /// Moves `file` from `temporary` to `path`. A crash leaves either the old or the whole new file.

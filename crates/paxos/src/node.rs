@@ -2,13 +2,16 @@
 
 use std::{
     fmt,
-    io::Read,
+    io::{self, Read},
     time::{Duration, Instant},
 };
 
 use protocol::{NodeId, SuspendedTime, Time};
 
 use crate::{Action, Config, Error, Event, Message, NodeStatus, RawNode, Storage};
+
+/// The time between two calls of [`Storage::check`].
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// One member of a group that agrees on a sequence of commands.
 ///
@@ -60,6 +63,8 @@ pub struct Node<S, C> {
     storage: S,
     opened_at: Instant,
     suspended: SuspendedTime,
+    /// The time of the next [`Storage::check`].
+    check_at: Time,
 }
 
 impl<S: Storage, C> Node<S, C> {
@@ -76,7 +81,8 @@ impl<S: Storage, C> Node<S, C> {
     /// If `config` is invalid, the storage fails, or it does not fit `config` or `applied`.
     pub fn open(config: Config, mut storage: S, applied: u64) -> Result<Self, Error> {
         let raw = RawNode::open(config, storage.load()?, applied)?;
-        Ok(Self { raw, storage, opened_at: Instant::now(), suspended: SuspendedTime::default() })
+        let (opened_at, suspended) = (Instant::now(), SuspendedTime::default());
+        Ok(Self { raw, storage, opened_at, suspended, check_at: Time::ZERO })
     }
 
     /// Passes in a message from a peer. Messages for other nodes or from other groups are ignored.
@@ -140,27 +146,34 @@ impl<S: Storage, C> Node<S, C> {
         if self.raw.core().config.leader_lease {
             self.suspended.update();
         }
+        if self.now() >= self.check_at {
+            self.storage.check().map_err(|error| self.fail(error))?;
+            self.check_at = self.now().plus(CHECK_INTERVAL);
+        }
         loop {
             match self.raw.poll(self.now())? {
                 None => return Ok(None),
                 Some(Action::Event(event)) => return Ok(Some(event)),
-                Some(Action::Disk(job)) => match job.run(&mut self.storage) {
-                    Ok(done) => self.raw.disk_done(done),
-                    Err(error) => {
-                        let error = Error::Storage(error);
-                        self.raw.fail(error.duplicate());
-                        return Err(error);
-                    }
-                },
+                Some(Action::Disk(job)) => {
+                    let done = job.run(&mut self.storage).map_err(|error| self.fail(error))?;
+                    self.raw.disk_done(done);
+                }
             }
         }
+    }
+
+    /// Stops the node for good, and returns the error to report.
+    fn fail(&mut self, error: io::Error) -> Error {
+        let error = Error::Storage(error);
+        self.raw.fail(error.duplicate());
+        error
     }
 
     /// Returns how long the program may wait for input before it calls [`poll`](Self::poll). The
     /// result is zero while events may be left.
     #[must_use]
     pub fn timeout(&self) -> Duration {
-        self.raw.deadline().since(self.now())
+        self.raw.deadline().min(self.check_at).since(self.now())
     }
 
     /// Promises that the program's state up to `index` survives a crash, so the log may drop those

@@ -22,7 +22,7 @@ const HEADER_LEN: u64 = files::header_len(3);
 ///
 /// A crash leaves either the previous snapshot or the whole new one. An older snapshot never
 /// replaces a newer one. The file has no lock of its own. Open the node's storage first, whose lock
-/// keeps a second process out.
+/// keeps a second process out. Only its owner can read the file.
 ///
 /// ```
 /// use std::io::Read;
@@ -134,7 +134,8 @@ struct Writer {
 
 impl Writer {
     fn create(temporary: PathBuf, index: u64) -> io::Result<Self> {
-        let mut file = File::create(&temporary)?;
+        let mut file = files::open_or_create(&temporary)?;
+        file.set_len(0)?;
         file.seek(SeekFrom::Start(HEADER_LEN))?;
         Ok(Self { temporary, file, index, len: 0, checksum: 0 })
     }

@@ -36,6 +36,16 @@ pub trait Storage {
     ///
     /// If the records may not be durable. The node then stops.
     fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()>;
+
+    /// Checks that a restart would still find the records. A [`Node`](crate::Node) calls this four
+    /// times a second, also while it is idle.
+    ///
+    /// # Errors
+    ///
+    /// If, for example, another program has removed the file. The node then stops.
+    fn check(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl<S: Storage + ?Sized> Storage for &mut S {
@@ -46,6 +56,10 @@ impl<S: Storage + ?Sized> Storage for &mut S {
     fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
         (**self).write(records, first_needed)
     }
+
+    fn check(&mut self) -> io::Result<()> {
+        (**self).check()
+    }
 }
 
 impl<S: Storage + ?Sized> Storage for Box<S> {
@@ -55,6 +69,10 @@ impl<S: Storage + ?Sized> Storage for Box<S> {
 
     fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
         (**self).write(records, first_needed)
+    }
+
+    fn check(&mut self) -> io::Result<()> {
+        (**self).check()
     }
 }
 

@@ -91,6 +91,12 @@ impl Storage for WalStorage {
         }
         Ok(())
     }
+
+    fn check(&mut self) -> io::Result<()> {
+        // The writer thread checks the files, and fails the log.
+        _ = self.log.poll_durable(&mut Context::from_waker(Waker::noop()))?;
+        Ok(())
+    }
 }
 
 struct Unpark(Thread);

@@ -4,10 +4,14 @@ use std::{
     fs,
     io::{self, ErrorKind, Read},
     ops::RangeInclusive,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
+    time::{Duration, Instant},
 };
 
-use paxos::{FileStorage, Record, SnapshotChunk, SnapshotFile, Storage};
+use paxos::{
+    Config, Error, FileStorage, Node, NodeId, Record, SnapshotChunk, SnapshotFile, Storage,
+};
 use tempfile::TempDir;
 
 fn temporary_file() -> (TempDir, PathBuf) {
@@ -109,11 +113,78 @@ fn file_storage_stays_locked_across_a_rewrite() {
     assert_eq!(load(&path).unwrap().len(), 1);
 }
 
+#[test]
+fn file_storage_stays_locked_when_all_other_files_are_removed() {
+    let (dir, path) = temporary_file();
+    let _storage = FileStorage::open(&path).unwrap();
+    let files = fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path());
+    files.filter(|file| *file != path).for_each(|file| fs::remove_file(file).unwrap());
+    assert_eq!(FileStorage::open(&path).unwrap_err().kind(), ErrorKind::ResourceBusy);
+}
+
+#[test]
+fn file_storage_refuses_to_write_after_its_file_has_changed() {
+    let changes: [fn(&Path, &[u8]) -> io::Result<()>; 3] = [
+        |path, _| fs::remove_file(path),
+        |path, older| fs::write(path, older),
+        |path, _| {
+            let copy = path.with_extension("copy");
+            fs::copy(path, &copy).and_then(|_| fs::rename(copy, path))
+        },
+    ];
+    for change in changes {
+        let (_dir, path) = temporary_file();
+        let older = append(&path, &records(1..=1, 1));
+        let mut storage = FileStorage::open(&path).unwrap();
+        storage.load().unwrap();
+        storage.write(&records(2..=2, 1), 1).unwrap();
+        change(&path, &older).unwrap();
+        let error = storage.write(&records(3..=3, 1), 1).unwrap_err();
+        assert!(error.to_string().contains("was removed or replaced"), "{error}");
+    }
+}
+
+/// Asserts that a leader without requests stops once `path` is moved away.
+fn assert_idle_node_stops(storage: impl Storage, path: &Path) {
+    let mut node = Node::<_, ()>::open(Config::new(NodeId(1), [NodeId(1)]), storage, 0).unwrap();
+    let deadline = Instant::now() + Duration::from_secs(30);
+    let error = loop {
+        assert!(Instant::now() < deadline, "the node still runs");
+        match node.poll() {
+            Err(error) => break error,
+            Ok(Some(_)) => {}
+            Ok(None) if node.leader().is_some() && path.exists() => {
+                fs::rename(path, path.with_extension("moved")).unwrap();
+            }
+            Ok(None) => std::thread::sleep(node.timeout().min(Duration::from_secs(30))),
+        }
+    };
+    assert!(matches!(error, Error::Storage(_)));
+    assert!(error.to_string().contains("was removed or replaced"), "{error}");
+    assert!(node.poll().is_err());
+}
+
+#[test]
+fn idle_node_stops_when_its_file_is_moved() {
+    let (_dir, path) = temporary_file();
+    assert_idle_node_stops(FileStorage::open(&path).unwrap(), &path);
+}
+
+#[test]
+fn files_are_readable_by_their_owner_alone() {
+    let (dir, path) = temporary_file();
+    append(&path, &records(1..=1, 1));
+    write(&mut SnapshotFile::open(dir.path().join("snapshot")).unwrap(), 5, "five");
+    for file in fs::read_dir(&dir).unwrap().flatten() {
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o077, 0, "{file:?}");
+    }
+}
+
 #[cfg(feature = "net")]
 mod wal_storage {
     use std::task::{Context, Poll};
 
-    use paxos::{NodeId, WalStorage};
+    use paxos::WalStorage;
     use protocol::{Log, Lsn};
 
     use super::*;
@@ -131,6 +202,14 @@ mod wal_storage {
         let (_dir, path) = temporary_file();
         assert_eq!(WalStorage::open(&path, NodeId(1)).unwrap().load().unwrap(), []);
         assert!(WalStorage::open(&path, NodeId(2)).is_err(), "the directory belongs to n1");
+    }
+
+    #[test]
+    fn idle_node_stops_when_its_directory_is_moved() {
+        let (_dir, path) = temporary_file();
+        wal::Storage::init(&path, NodeId(1), &wal::Config::small()).unwrap();
+        let storage = wal::Storage::open(&path, NodeId(1), wal::Config::small()).unwrap();
+        assert_idle_node_stops(WalStorage::from(storage), &path);
     }
 
     /// A log that returns the given results of `poll_durable`, last one first.
