@@ -146,6 +146,7 @@ pub async fn open_all<E: ConsensusEngine, M: StateMachine + Send + 'static>(
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
     let mut setup = NodeSetup { groups: Vec::new(), config, network_config };
     for (engine, storage, initial) in groups {
+        let storage = storage.check_log().await?;
         let restored = restore(&storage.snapshots, StreamId(storage.group.0), initial)?;
         let restored = restored.map(|machine| TypedApplication::boxed(machine) as BoxedApplication);
         setup.groups.push((engine, storage, restored));

@@ -63,12 +63,8 @@ pub type Node = RunningNode<ReplicaHandle>;
 ///
 /// Fails if the log cannot be decoded, or the node id or address is unusable.
 pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, OpenError> {
-    let NodeOptions {
-        network,
-        addr,
-        view_addr,
-        storage: Storage { log, recovered, seed, wal, roster, .. },
-    } = options;
+    let NodeOptions { network, addr, view_addr, storage } = options;
+    let Storage { log, recovered, seed, wal, roster, .. } = storage.check_log().await?;
     let me = config.me;
     if me == config.view_service {
         let reason = format!("{me} is reserved for the view service; servers are numbered from 1");

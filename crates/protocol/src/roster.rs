@@ -20,7 +20,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, Rng, mutants};
+use crate::{Gid, NodeId, Rng, mutants};
 
 /// The random id of a data directory, drawn when the directory is created.
 #[derive(
@@ -126,8 +126,8 @@ impl Roster {
     }
 }
 
-/// The storage of a node's [`Roster`]. It must be on the same disk as the log: a roster that
-/// outlived the log would let the node vote without its promises.
+/// The storage of a node's [`Roster`]. It also notes which logs are in use: a roster that outlived a
+/// log would otherwise let the node vote without its promises.
 pub trait RosterStore: Send + Sync {
     /// Returns the roster last saved, or one that holds only the id of a new disk.
     fn load(&self) -> Roster;
@@ -135,7 +135,14 @@ pub trait RosterStore: Send + Sync {
     /// Replaces the roster atomically. May block, because it is called only before the node serves.
     fn save(&self, roster: &Roster) -> io::Result<()>;
 
-    /// Waits until the saved roster is durable, for stores whose `save` returns before that.
+    /// Returns whether [`note_log_used`](Self::note_log_used) was ever called for `group`.
+    fn is_log_used(&self, group: Gid) -> bool;
+
+    /// Saves, with the roster, that the log of `group` has had a record. May block, because it is
+    /// called only once for each group.
+    fn note_log_used(&self, group: Gid) -> io::Result<()>;
+
+    /// Waits until all that was saved is durable, for stores whose `save` returns before that.
     fn wait_until_durable(&self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(std::future::ready(()))
     }

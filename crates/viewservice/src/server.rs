@@ -44,8 +44,8 @@ pub type Service = RunningNode<Inbox<Request, Reply>>;
 ///
 /// Fails if the log is not that of a view service, or the address is not available.
 pub async fn open(options: NodeOptions) -> Result<Service, OpenError> {
-    let NodeOptions { network, me, addr, storage: Storage { log, recovered, roster, .. } } =
-        options;
+    let NodeOptions { network, me, addr, storage } = options;
+    let Storage { log, recovered, roster, .. } = storage.check_log().await?;
     let (core, saved) = record::replay(recovered, |records| ViewService::recover(records))?;
     let core = core.map_err(|error| OpenError::Recovery(error.to_string()))?;
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;

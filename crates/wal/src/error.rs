@@ -61,6 +61,12 @@ pub enum OpenError {
         /// The check that failed.
         reason: String,
     },
+    /// The log of this group is empty, but the roster notes that it has had records.
+    #[error(
+        "the log of {0} is empty but has had records, so this node must not vote: put the \
+         original log back, or treat the disk as lost"
+    )]
+    LogLost(protocol::Gid),
     /// Another process has the directory open.
     #[error(
         "{dir} is in use by another process: stop that process first, or choose another directory"

@@ -66,6 +66,7 @@ pub mod identity;
 pub mod inspect;
 pub mod log;
 pub mod memory_log;
+mod noted_log;
 mod recovery;
 pub mod roster_file;
 mod scan;

@@ -1,12 +1,13 @@
 //! The file that holds a node's [`Roster`], which notes the disk id of each member. The file
-//! consists of a CRC32C and the encoded roster.
+//! consists of a CRC32C, the encoded roster, and the groups whose logs are in use.
 
 use std::{
+    collections::BTreeSet,
     io,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use protocol::{DiskId, Roster, RosterStore, record};
+use protocol::{DiskId, Gid, Roster, RosterStore, record};
 
 use crate::{
     Disk, OpenError,
@@ -19,8 +20,11 @@ pub const ROSTER_FILE: &str = "roster";
 /// A [`RosterStore`] on a [`Disk`].
 pub struct RosterFile {
     disk: Arc<dyn Disk>,
-    roster: Mutex<Roster>,
+    contents: Mutex<Contents>,
 }
+
+/// The roster, and the groups whose logs are in use.
+type Contents = (Roster, BTreeSet<Gid>);
 
 impl RosterFile {
     /// Reads the roster. If there is no file yet, starts an empty roster with `new_id` as this
@@ -31,7 +35,7 @@ impl RosterFile {
     /// If the file is corrupt or cannot be read.
     pub fn open(disk: Arc<dyn Disk>, new_id: DiskId) -> Result<Self, OpenError> {
         let dir = disk.location();
-        let roster = match read_file(&*disk, ROSTER_FILE) {
+        let contents = match read_file(&*disk, ROSTER_FILE) {
             Ok(bytes) => match bytes.split_first_chunk() {
                 Some((crc, body)) if *crc == crc32c::crc32c(body).to_le_bytes() => {
                     record::decode(body)?
@@ -42,25 +46,44 @@ impl RosterFile {
                 }
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Roster { disk: new_id, ..Roster::default() }
+                (Roster { disk: new_id, ..Roster::default() }, BTreeSet::new())
             }
             Err(error) => return Err(OpenError::io(&dir, "read the roster")(error)),
         };
-        Ok(Self { disk, roster: Mutex::new(roster) })
+        Ok(Self { disk, contents: Mutex::new(contents) })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Contents> {
+        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Applies `change` durably. Holds the lock meanwhile, because the node's groups share the file.
+    fn update(&self, change: impl FnOnce(&mut Contents)) -> io::Result<()> {
+        let mut contents = self.lock();
+        let (mut changed, mut body) = (contents.clone(), Vec::new());
+        change(&mut changed);
+        record::encode(&changed, &mut body);
+        let bytes = [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat();
+        write_atomically(&*self.disk, ROSTER_FILE, &bytes)?;
+        *contents = changed;
+        Ok(())
     }
 }
 
 impl RosterStore for RosterFile {
     fn load(&self) -> Roster {
-        self.roster.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.lock().0.clone()
     }
 
     fn save(&self, roster: &Roster) -> io::Result<()> {
-        let mut body = Vec::new();
-        record::encode(roster, &mut body);
-        let bytes = [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat();
-        write_atomically(&*self.disk, ROSTER_FILE, &bytes)?;
-        self.roster.lock().unwrap_or_else(PoisonError::into_inner).clone_from(roster);
-        Ok(())
+        self.update(|(saved, _)| saved.clone_from(roster))
+    }
+
+    fn is_log_used(&self, group: Gid) -> bool {
+        self.lock().1.contains(&group)
+    }
+
+    fn note_log_used(&self, group: Gid) -> io::Result<()> {
+        self.update(|(_, groups)| _ = groups.insert(group))
     }
 }

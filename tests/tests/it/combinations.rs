@@ -179,7 +179,7 @@ impl<E: ConsensusEngine> TestCluster<E> {
         self.addrs.keys().copied().collect()
     }
 
-    async fn start(&mut self, me: NodeId) {
+    async fn try_start(&mut self, me: NodeId) -> Result<(), OpenError> {
         let open = || {
             self.starts += 1;
             let storage = self.backend.storage(me, self.starts);
@@ -195,7 +195,12 @@ impl<E: ConsensusEngine> TestCluster<E> {
             server::open(engine, config, storage, network_config)
         };
         let opened = open_when_free(open, |error| matches!(error, OpenError::Listen { .. })).await;
-        self.running.insert(me, opened.unwrap_or_else(|error| panic!("{me}: {error}")));
+        self.running.insert(me, opened?);
+        Ok(())
+    }
+
+    async fn start(&mut self, me: NodeId) {
+        self.try_start(me).await.unwrap_or_else(|error| panic!("{me}: {error}"));
     }
 
     async fn start_all(&mut self) {
@@ -328,6 +333,26 @@ fn memory_network() -> Arc<dyn Network> {
 
 fn tcp_network() -> Arc<dyn Network> {
     Arc::new(TcpNetwork)
+}
+
+#[tokio::test]
+async fn node_that_lost_only_its_custom_log_does_not_start() {
+    let mut cluster = TestCluster::new(3, multi_paxos, in_plain_logs, memory_network()).await;
+    let mut client = Client::new(cluster.connections(), 1);
+    client.timeout = TEST_TIMEOUT;
+    client.put("k".into(), "old".into()).await.unwrap();
+    cluster.wait_for_equal_digests().await;
+    cluster.stop(NodeId(3)).await;
+    client.put("k".into(), "new".into()).await.unwrap();
+    cluster.stop(NodeId(1)).await;
+    cluster.stop(NodeId(2)).await;
+    let StorageBackend::PlainLogs(root) = &cluster.backend else { unreachable!() };
+    std::fs::remove_file(root.path().join("n2/plain-log")).unwrap();
+    // The first attempt creates an empty log file, which the second one finds.
+    for _ in 0..2 {
+        let error = cluster.try_start(NodeId(2)).await.unwrap_err();
+        assert!(error.to_string().contains("must not vote"), "{error}");
+    }
 }
 
 #[tokio::test]

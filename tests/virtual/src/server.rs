@@ -124,6 +124,14 @@ impl RosterStore for VirtualRoster {
         self.file.save(roster)
     }
 
+    fn is_log_used(&self, group: protocol::Gid) -> bool {
+        self.file.is_log_used(group)
+    }
+
+    fn note_log_used(&self, group: protocol::Gid) -> io::Result<()> {
+        self.file.note_log_used(group)
+    }
+
     fn wait_until_durable(&self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         self.disk.wait_until_idle()
     }

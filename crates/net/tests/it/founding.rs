@@ -108,6 +108,14 @@ impl RosterStore for Disk {
         self.0.lock().unwrap().clone_from(roster);
         Ok(())
     }
+
+    fn is_log_used(&self, _: protocol::Gid) -> bool {
+        unreachable!("founding uses no log")
+    }
+
+    fn note_log_used(&self, _: protocol::Gid) -> io::Result<()> {
+        unreachable!("founding uses no log")
+    }
 }
 
 fn disk(id: u64) -> Arc<Disk> {

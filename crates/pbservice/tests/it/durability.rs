@@ -214,6 +214,30 @@ async fn backup_with_replaced_disk_receives_full_state() {
     pair.cluster.shutdown().await;
 }
 
+#[tokio::test]
+async fn server_and_view_service_that_lost_only_their_log_do_not_start() {
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let mut pair = DurablePair::new(network.clone()).await;
+    pair.cluster.wait_for_members(1, Some(2)).await;
+    pair.cluster.shutdown().await;
+    let without_log = |id: u16| Storage {
+        log: Box::new(wal::MemoryLog::default()),
+        recovered: (protocol::Lsn(1), Vec::new()),
+        ..server_storage(Arc::new(pair.disks[usize::from(id)].crash_image(0)), id)
+    };
+    let addr = net::Addr::any;
+    let (me, storage) = (SERVICE_NODE, without_log(0));
+    let options = viewservice::NodeOptions { network: network.clone(), me, addr: addr(), storage };
+    let view = viewservice::server::open(options).await.err();
+    let storage = without_log(1);
+    let options = pbservice::NodeOptions { network, addr: addr(), view_addr: addr(), storage };
+    let server = pbservice::server::open(pbservice::Config::new(NodeId(1), ""), options).await;
+    for error in [view, server.err()] {
+        let error = error.expect("the start is refused");
+        assert!(error.to_string().contains("must not vote"), "{error}");
+    }
+}
+
 /// Returns the records in a server's log.
 fn records(disk: &SimDisk, id: u16) -> Vec<Record> {
     let storage = server_storage(Arc::new(disk.crash_image(0)), id);
