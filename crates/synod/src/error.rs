@@ -96,7 +96,7 @@ impl From<wal::OpenError> for CliError {
 }
 
 /// Returns whether the disk is full, or a quota or file size limit was reached.
-fn is_disk_full(kind: std::io::ErrorKind) -> bool {
+pub(crate) fn is_disk_full(kind: std::io::ErrorKind) -> bool {
     use std::io::ErrorKind as K;
     matches!(kind, K::StorageFull | K::QuotaExceeded | K::FileTooLarge)
 }

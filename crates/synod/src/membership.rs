@@ -6,6 +6,7 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
     path::Path,
 };
 
@@ -98,7 +99,8 @@ pub(crate) fn claim(dir: &Path, service: &str, settings: Settings) -> Result<(),
 
 fn write_atomically(dir: &Path, settings: &Table) -> io::Result<()> {
     let temporary = dir.join(format!("{FILE_NAME}.tmp"));
-    let mut file = File::create(&temporary)?;
+    let mut file =
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
     for (flag, value) in settings {
         // All values are strings, which TOML quotes as JSON does.
         writeln!(file, "{flag} = {}", serde_json::json!(value.as_str()))?;

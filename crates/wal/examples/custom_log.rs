@@ -27,7 +27,7 @@ const TRUNCATE: u8 = 1;
 /// A file of frames: a 4-byte length, a 1-byte kind, the payload and a 4-byte running checksum.
 pub(crate) struct PlainLog {
     file: Arc<dyn DiskFile>,
-    _disk: Arc<dyn Disk>, // Holds the directory lock.
+    disk: Arc<dyn Disk>,
     checksum: u32,
     queued: Vec<u8>,
     appended: Lsn,
@@ -102,7 +102,7 @@ impl PlainLog {
         let (file, last) = (disk.open(FILE_NAME, false)?, Lsn(first + records.len() as u64 - 1));
         let log = Self {
             file,
-            _disk: disk,
+            disk,
             checksum,
             queued: Vec::new(),
             appended: last,
@@ -126,7 +126,8 @@ impl Log for PlainLog {
             return;
         }
         let written = self.file.size().and_then(|end| self.file.write_at(end, &self.queued));
-        match written.and_then(|()| self.file.sync()) {
+        // A write to a removed file succeeds too.
+        match written.and_then(|()| self.file.sync()).and_then(|()| self.disk.check_files()) {
             Ok(()) => self.durable = self.appended,
             Err(error) => self.failure = Some(error.kind()),
         }

@@ -1,17 +1,15 @@
 //! The file system interface of the log, implemented by [`RealDisk`] and
 //! [`SimDisk`](crate::SimDisk).
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use crate::OpenError;
-
-/// Name of the file that the owning process locks. [`Disk::list`] omits it.
-pub const LOCK_FILE: &str = "lock";
 
 /// Bytes that [`RealDisk`] frees at once when it removes a file gradually.
 const REMOVAL_STEP_BYTES: u64 = 8 << 20;
@@ -54,6 +52,21 @@ pub trait Disk: Send + Sync {
     fn usage(&self) -> Option<DiskUsage> {
         None
     }
+
+    /// Checks that the files that were opened through this value are still on the disk.
+    ///
+    /// # Errors
+    ///
+    /// If another program has removed or replaced one. Writes to it succeed, but a restart would
+    /// not find them.
+    fn check_files(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Returns the error for a file or directory that another program has changed.
+pub(crate) fn replaced(name: &str) -> io::Error {
+    io::Error::other(format!("{name} was removed or replaced while the node was running"))
 }
 
 /// The free and used space of a [`Disk`].
@@ -127,14 +140,35 @@ pub fn write_atomically(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result
 }
 
 /// A directory in the file system, locked against other processes until this value is dropped.
+///
+/// Only their owner can read the files and directories that it creates.
 #[derive(Debug)]
 pub struct RealDisk {
     /// Absolute, because the program may change its working directory.
     dir: PathBuf,
     /// The path as the caller gave it, for messages.
     location: String,
-    // `None` if read-only. The operating system releases the lock if the process dies.
-    lock: Option<File>,
+    /// The locked directory itself, because a lock file could be removed. `None` if read-only. The
+    /// operating system releases the lock if the process dies.
+    lock: Option<(File, Inode)>,
+    /// The files that were opened, by name. Locked during each change of the directory.
+    opened: Mutex<BTreeMap<String, Inode>>,
+}
+
+/// The device and the inode number, which tell a file from its copy.
+type Inode = (u64, u64);
+
+fn inode(metadata: &Metadata) -> Inode {
+    (metadata.dev(), metadata.ino())
+}
+
+/// Fails unless `path`, which the error calls `name`, still leads to `expected`.
+fn check_inode(path: &Path, name: &str, expected: Inode) -> io::Result<()> {
+    match fs::metadata(path) {
+        Ok(metadata) if inode(&metadata) == expected => Ok(()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Err(replaced(name)),
+    }
 }
 
 impl RealDisk {
@@ -149,14 +183,12 @@ impl RealDisk {
             return Err(OpenError::Empty { dir: format!("directory {location}") });
         }
         let dir = std::path::absolute(dir).map_err(OpenError::io(&location, "resolve the path"))?;
-        let lock = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(dir.join(LOCK_FILE))
-            .map_err(OpenError::io(&location, "open the lock file"))?;
+        let lock = File::open(&dir).and_then(|file| Ok((inode(&file.metadata()?), file)));
+        let (inode, lock) = lock.map_err(OpenError::io(&location, "open the directory"))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self { dir, location, lock: Some(lock) }),
+            Ok(()) => {
+                Ok(Self { dir, location, lock: Some((lock, inode)), opened: Mutex::default() })
+            }
             Err(TryLockError::WouldBlock) => {
                 Err(OpenError::Locked { dir: format!("directory {location}") })
             }
@@ -168,7 +200,8 @@ impl RealDisk {
     pub fn create(dir: &Path) -> Result<Self, OpenError> {
         let location = dir.display().to_string();
         let parents = parents_to_sync(dir);
-        fs::create_dir_all(dir).map_err(OpenError::io(&location, "create the directory"))?;
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        created.map_err(OpenError::io(&location, "create the directory"))?;
         for parent in parents {
             File::open(parent)
                 .and_then(|p| p.sync_all())
@@ -183,14 +216,21 @@ impl RealDisk {
         let location = dir.display().to_string();
         // If the path is unusable, the first read reports it.
         let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
-        Self { dir, location, lock: None }
+        Self { dir, location, lock: None, opened: Mutex::default() }
     }
 
+    /// Fails unless the path still leads to the locked directory. Another process may have locked
+    /// a directory that has replaced it.
     fn check_writable(&self) -> io::Result<()> {
-        if self.lock.is_some() {
-            return Ok(());
-        }
-        Err(io::Error::new(io::ErrorKind::PermissionDenied, "the directory was opened read-only"))
+        let Some((_, inode)) = self.lock else {
+            let reason = "the directory was opened read-only";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+        };
+        check_inode(&self.dir, "the directory", inode)
+    }
+
+    fn opened(&self) -> MutexGuard<'_, BTreeMap<String, Inode>> {
+        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -230,7 +270,7 @@ impl Drop for RealDisk {
     fn drop(&mut self) {
         // Closing the file is not enough. A child process that another thread is starting shares
         // the descriptor until its `exec`, and would keep the directory locked until then.
-        if let Some(lock) = &self.lock {
+        if let Some((lock, _)) = &self.lock {
             let _ = lock.unlock();
         }
     }
@@ -250,34 +290,42 @@ impl Disk for RealDisk {
                 continue;
             }
             // This crate creates only UTF-8 names, so other files are ignored.
-            if let Ok(name) = entry.file_name().into_string()
-                && name != LOCK_FILE
-            {
-                names.push(name);
-            }
+            names.extend(entry.file_name().into_string());
         }
         names.sort();
         Ok(names)
     }
 
     fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>> {
-        let mut options = OpenOptions::new();
-        options.read(true);
-        if create {
-            self.check_writable()?;
-            options.create_new(true);
+        let path = self.dir.join(name);
+        if self.lock.is_none() && !create {
+            return Ok(Arc::new(File::open(path)?));
         }
-        options.write(self.lock.is_some());
-        Ok(Arc::new(options.open(self.dir.join(name))?))
+        self.check_writable()?;
+        let mut opened = self.opened();
+        let file =
+            File::options().read(true).write(true).create_new(create).mode(0o600).open(path)?;
+        if create || !opened.contains_key(name) {
+            opened.insert(name.to_owned(), inode(&file.metadata()?));
+        }
+        Ok(Arc::new(file))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.check_writable()?;
-        fs::rename(self.dir.join(from), self.dir.join(to))
+        let mut opened = self.opened();
+        fs::rename(self.dir.join(from), self.dir.join(to))?;
+        match opened.remove(from) {
+            Some(inode) => opened.insert(to.to_owned(), inode),
+            None => opened.remove(to),
+        };
+        Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.check_writable()?;
+        let mut opened = self.opened();
+        opened.remove(name);
         fs::remove_file(self.dir.join(name))
     }
 
@@ -301,6 +349,16 @@ impl Disk for RealDisk {
         });
         let free_bytes = stats.f_bavail.saturating_mul(stats.f_frsize);
         Some(DiskUsage { free_bytes, files: files.collect() })
+    }
+
+    fn check_files(&self) -> io::Result<()> {
+        let Some((_, inode)) = self.lock else { return Ok(()) };
+        check_inode(&self.dir, "the directory", inode)?;
+        // The log must not wait while another thread removes a large file. It checks again soon.
+        let Ok(opened) = self.opened.try_lock() else { return Ok(()) };
+        // Nothing relies on an unfinished file.
+        let mut finished = opened.iter().filter(|(name, _)| !name.ends_with(".tmp"));
+        finished.try_for_each(|(name, inode)| check_inode(&self.dir.join(name), name, *inode))
     }
 }
 
@@ -337,7 +395,7 @@ mod tests {
     fn drop_unlocks_despite_inherited_descriptor() {
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::open(dir.path()).unwrap();
-        let _inherited = disk.lock.as_ref().unwrap().try_clone().unwrap();
+        let _inherited = disk.lock.as_ref().unwrap().0.try_clone().unwrap();
         drop(disk);
         RealDisk::open(dir.path()).unwrap();
     }

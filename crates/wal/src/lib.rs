@@ -30,13 +30,14 @@
 //!   tail* is dropped: the incomplete last batch, which was never reported durable.
 //! - **Fail-stop.** After a failed write or sync, or on a full disk, every stream returns an error
 //!   until the log is reopened. [`space`] lets a store refuse writes before its disk is full.
+//!   The log also fails within a second if another program removes or replaces its files.
 //!
 //! # Assumptions
 //!
 //! - Data and directory entries survive power loss once a sync has succeeded. A failed sync
 //!   guarantees nothing.
 //! - After a crash, each unsynced 512-byte sector may be old, new or half of each.
-//! - One process at a time uses the directory. A file lock enforces this.
+//! - One process at a time uses the directory. A lock on the directory enforces this.
 //!
 //! # Limits
 //!

@@ -462,13 +462,16 @@ impl Drop for PoisonOnPanic {
 }
 
 /// Runs the group commit loop: waits for a command, drains the queue, and writes it all as one
-/// batch.
+/// batch. It checks the files and the space periodically, which adds no system call to a batch.
 fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
     let _guard = PoisonOnPanic(writer.shared.clone());
     let mut batch = Vec::new();
     let mut measured_at = Instant::now();
     loop {
         if measured_at.elapsed() >= SPACE_INTERVAL {
+            if !writer.check_files() {
+                return;
+            }
             writer.measure_space();
             measured_at = Instant::now();
         }

@@ -140,6 +140,7 @@ fn resume_in_new_segment(
         needs_mark: true,
         streams_to_notify: Vec::new(),
         is_space_low: false,
+        recent_batches: Vec::new(),
     };
     let segment_len =
         config.segment_bytes.max((SEGMENT_HEADER_LEN + scan.last_frames.len()) as u64);

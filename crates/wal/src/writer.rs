@@ -28,7 +28,7 @@ use crate::format::{
 use crate::log::{Shared, WriterCommand};
 use crate::segment_pool::{FreeSegment, SegmentPool};
 use crate::space::Space;
-use crate::{Config, DiskFile, Identity};
+use crate::{Config, DiskFile, Identity, disk};
 
 /// Maximum capacity, in bytes, that the write buffer keeps between batches.
 const MAX_RETAINED_BUFFER: usize = 4 << 20;
@@ -90,6 +90,9 @@ pub(crate) struct Writer {
     /// Whether the disk has no space for [`Config::max_segments`] further segments. The log then
     /// keeps as few as it can.
     pub(crate) is_space_low: bool,
+    /// The segment number, offset and first header of up to three batches: the last one before the
+    /// previous [`check_files`](Self::check_files), the one after it, and the latest.
+    pub(crate) recent_batches: Vec<(u64, u64, [u8; RECORD_HEADER_LEN])>,
 }
 
 impl Writer {
@@ -104,6 +107,31 @@ impl Writer {
     pub(crate) fn flush_mark(&mut self) -> bool {
         let result = self.try_flush_mark();
         self.finish(result)
+    }
+
+    /// Checks that a restart would find what was written. If not, poisons the log and returns
+    /// `false`.
+    pub(crate) fn check_files(&mut self) -> bool {
+        let result = self.pool.disk.check_files().and_then(|()| self.check_contents());
+        self.finish(result)
+    }
+
+    /// Detects a segment that was overwritten in place, as `cp` does. Reading back the latest batch
+    /// is not enough, because it may have been written into the copy.
+    fn check_contents(&mut self) -> io::Result<()> {
+        for (number, offset, written) in &self.recent_batches {
+            let Some(segment) = self.segments.iter().find(|live| live.number == *number) else {
+                continue;
+            };
+            let mut found = EMPTY_FRAME;
+            match segment.file.read_at(*offset, &mut found) {
+                Ok(()) if found == *written => {}
+                Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
+                _ => return Err(disk::replaced(&segment_name(*number))),
+            }
+        }
+        self.recent_batches.drain(..self.recent_batches.len().saturating_sub(1));
+        Ok(())
     }
 
     /// Returns whether `flush_mark` would write anything.
@@ -264,6 +292,9 @@ impl Writer {
         file.write_at(self.offset as u64, &self.buffer)?;
         self.sync(&*file)?;
         self.shared.counters.record_sync(started.elapsed());
+        let header = *self.buffer.first_chunk().expect("a record begins with its header");
+        self.recent_batches.truncate(2);
+        self.recent_batches.push((self.current().number, self.offset as u64, header));
         self.offset += self.buffer.len();
         self.durable_mark = self.position;
         self.buffer.clear();

@@ -273,7 +273,12 @@ impl NodeFlags {
         if let Some(error) = error.get_ref().and_then(|error| error.downcast_ref()) {
             return Err(identity_error(error, &membership::read_service(&data)));
         }
-        let hint = "nothing acknowledged is lost; repair the disk and start the node again";
+        let hint = if crate::error::is_disk_full(error.kind()) {
+            "nothing acknowledged is lost; make space and start the node again"
+        } else {
+            "it may lack acknowledged writes; check it with `synod wal verify`, and start the node \
+             only from its original files"
+        };
         let message = format!("the log in {} failed ({error}): {hint}", data.display());
         Err(CliError::new(Exit::Storage, message))
     }

@@ -25,7 +25,6 @@ use serde_json::json;
 use tokio::time::Instant;
 use wal::{
     ClusterId, OpenError, RealDisk, SnapshotId, SnapshotStore, Storage, StreamId,
-    disk::LOCK_FILE,
     identity::IDENTITY_FILE,
     snapshots::{Header, MAGIC, Origin},
 };
@@ -410,8 +409,7 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     let dir = &flags.data;
     let id = flags.id;
     let data = dir.display();
-    let is_data =
-        |entry: fs::DirEntry| !matches!(entry.file_name().to_str(), Some("lost+found" | LOCK_FILE));
+    let is_data = |entry: fs::DirEntry| entry.file_name() != "lost+found";
     if fs::read_dir(dir).is_ok_and(|entries| entries.flatten().any(is_data)) {
         return Err(CliError::new(
             Exit::Refused,

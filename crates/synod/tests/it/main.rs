@@ -7,6 +7,7 @@ mod commands;
 mod connections;
 mod demo;
 mod disks;
+mod files;
 mod flags;
 mod harness;
 mod identity;

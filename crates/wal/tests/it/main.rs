@@ -6,6 +6,7 @@ use std::sync::Arc;
 use protocol::{Log, Lsn, NodeId};
 use wal::{Config, Disk, Identity, OpenError, RecoveredStream, SimDisk, Wal, init};
 
+mod changed_files;
 mod conformance;
 mod corrupt_segments;
 mod corruption;

@@ -1,0 +1,58 @@
+//! The files of a running node: who may read them, and what happens when they change.
+
+use std::{fs, os::unix::fs::PermissionsExt, path::Path};
+
+use synod::testbed::processes::Topology;
+
+use crate::harness::{EXIT_ENVIRONMENT, EXIT_STORAGE, NODES, TestCluster, assert_fails};
+
+#[test]
+fn second_start_is_refused_after_a_search_for_stale_lock_files() {
+    let store = TestCluster::kv();
+    store.run_ok("put k v");
+    for node in NODES {
+        let files = fs::read_dir(store.data_dir(node)).unwrap().flatten();
+        for file in files.filter(|file| file.file_name().to_string_lossy().contains("lock")) {
+            fs::remove_file(file.path()).unwrap();
+        }
+        let second = store.run(&format!("kv --data node-{}", node.0));
+        assert_fails(&second, EXIT_ENVIRONMENT, "in use by another process");
+    }
+    assert_eq!(store.run_ok("get k"), "v");
+}
+
+#[test]
+fn idle_node_of_any_service_stops_when_its_directory_is_moved() {
+    let (sharded, pb) =
+        (Topology::Sharded(vec![vec![1]]), Topology::PrimaryBackup { durable: true });
+    for topology in [Topology::Kv, Topology::Locks, sharded, pb] {
+        let mut store = TestCluster::launch(topology);
+        for node in store.running() {
+            let dir = store.data_dir(node);
+            fs::rename(&dir, dir.with_extension("moved")).unwrap();
+            assert_eq!(store.wait_for_exit(node), Some(EXIT_STORAGE));
+            let log = store.log(node);
+            assert!(log.contains("was removed or replaced"), "{log}");
+            assert!(!log.contains("nothing acknowledged is lost"), "{log}");
+        }
+    }
+}
+
+#[track_caller]
+fn assert_private(path: &Path) {
+    let mode = fs::metadata(path).unwrap().permissions().mode();
+    assert_eq!(mode & 0o077, 0, "{} has the mode {mode:o}", path.display());
+}
+
+#[test]
+fn data_is_readable_by_its_owner_alone() {
+    let mut store = TestCluster::kv();
+    store.run_ok("put password secret");
+    store.run_ok("snapshot save saved --node 1");
+    store.run_ok("snapshot restore saved --id 1 --data restored");
+    store.kill(NODES[0]).unwrap();
+    for dir in [store.data_dir(NODES[0]), store.dir.path().join("restored")] {
+        assert_private(&dir);
+        fs::read_dir(dir).unwrap().for_each(|file| assert_private(&file.unwrap().path()));
+    }
+}
