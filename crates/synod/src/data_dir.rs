@@ -83,9 +83,6 @@ impl Drop for DataDir {
             names.sort_by_key(|name| name != IDENTITY_FILE);
             names.iter().for_each(|name| _ = self.disk.remove(name));
         }
-        if !self.new_dirs.is_empty() {
-            let _ = fs::remove_file(self.path.join(wal::disk::LOCK_FILE));
-        }
         remove_empty(&self.new_dirs);
     }
 }

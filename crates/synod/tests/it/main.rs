@@ -8,6 +8,7 @@ mod connections;
 mod demo;
 mod disks;
 mod failed_starts;
+mod files;
 mod flags;
 mod harness;
 mod identity;
