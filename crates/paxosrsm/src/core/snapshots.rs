@@ -105,6 +105,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.snapshots.freed_bytes += freed;
         self.snapshots.changed_bytes += bytes + freed;
         if self.snapshots.changed_bytes >= self.snapshot_threshold() {
+            // A pause must not let the log grow by more than the usual interval.
+            self.snapshots.paused_until = None;
             self.start_snapshot(fx);
         }
     }
@@ -178,8 +180,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             JobResult::Failed(upto) if self.snapshots.writing == Some(upto) => {
                 self.snapshots.writing = None;
                 self.snapshots.on_failed(now);
-                // The log has not shrunk, so try again after an eighth of the usual interval.
-                if !mutants::is_enabled("failed-snapshot-is-retried-late") {
+                // The log has not shrunk, so first try again after an eighth of the usual interval.
+                if self.snapshots.paused_until.is_none()
+                    && !mutants::is_enabled("failed-snapshot-is-retried-late")
+                {
                     let nearly_due = self.snapshot_threshold() / 8 * 7;
                     self.snapshots.changed_bytes = self.snapshots.changed_bytes.max(nearly_due);
                 }

@@ -116,6 +116,8 @@ fn failed_snapshot_is_retried_soon() {
         "retried after {retry} commands; the usual interval is {interval}"
     );
     assert_eq!(commands_until_snapshot(&mut node), None, "a write is in progress");
+    call(&mut node, Request::JobDone(JobResult::Failed(Index(interval + retry))));
+    assert_eq!(commands_until_snapshot(&mut node), Some(1), "the log has outgrown the pause");
 }
 
 #[test]
