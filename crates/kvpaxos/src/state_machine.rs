@@ -28,7 +28,7 @@ const MIN_SHARED_VALUE_BYTES: usize = 512 << 10;
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Store {
     entries: Entries,
-    /// The number of writes and deletions so far, which is the source of versions.
+    /// The latest version. Each write and deletion increments it.
     writes: u64,
     /// Bytes deleted since the last call of `take_freed_bytes`.
     #[serde(skip)]
@@ -46,6 +46,12 @@ impl Store {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
+    }
+
+    /// Leaves the next `count` versions unused. A store that continues from a snapshot calls this,
+    /// because its original may have issued them.
+    pub fn skip_versions(&mut self, count: u64) {
+        self.writes += count;
     }
 
     /// Returns the value and version of `key`.

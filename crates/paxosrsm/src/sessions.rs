@@ -226,6 +226,11 @@ impl<M: StateMachine> Sessions<M> {
         &self.machine
     }
 
+    /// Returns the wrapped state machine, to change it before any replica runs it.
+    pub fn machine_mut(&mut self) -> &mut M {
+        &mut self.machine
+    }
+
     /// Returns the number of sessions.
     #[must_use]
     pub fn len(&self) -> usize {

@@ -40,6 +40,8 @@ use crate::{
     store,
 };
 
+/// The number of versions that a restored store skips: four months of 100,000 writes a second.
+const SKIPPED_VERSIONS: u64 = 1_000_000_000_000;
 /// The delay before polling a node again for a snapshot or a chunk.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The limit on download attempts. A download restarts when the node replaces its snapshot.
@@ -132,6 +134,7 @@ type State = Restored<Sessions<Store>>;
 struct SnapshotExport {
     cluster: ClusterId,
     state: State,
+    checksum: u64,
 }
 
 fn corruption_error(source: impl std::fmt::Display, reason: &str) -> CliError {
@@ -155,6 +158,10 @@ fn read_state(mut file: File) -> io::Result<(Origin, State)> {
 }
 
 impl SnapshotExport {
+    fn new(cluster: ClusterId, state: State) -> Self {
+        Self { cluster, checksum: state.to_payload().into_hash(), state }
+    }
+
     fn load(path: &Path) -> Result<Self, CliError> {
         let file = File::open(path).map_err(io_error("read", path))?;
         if file.metadata().is_ok_and(|found| !found.is_file()) {
@@ -170,14 +177,10 @@ impl SnapshotExport {
             return Err(CliError::new(Exit::Environment, message));
         }
         match read_state(file) {
-            Ok((Origin::Export(cluster), state)) => Ok(Self { cluster, state }),
+            Ok((Origin::Export(cluster), state)) => Ok(Self::new(cluster, state)),
             Ok(_) => Err(corruption_error(path, "`snapshot save` did not write it")),
             Err(error) => Err(corruption_error(path, &error.to_string())),
         }
-    }
-
-    fn checksum(&self) -> u64 {
-        self.state.to_payload().into_hash()
     }
 
     /// Prints a summary of this snapshot, which is stored at `path`.
@@ -185,7 +188,7 @@ impl SnapshotExport {
         let path = path.display().to_string();
         let cluster = self.cluster.to_string();
         let slot = self.state.applied.0;
-        let checksum = format!("{:016x}", self.checksum());
+        let checksum = format!("{:016x}", self.checksum);
         let session_layer = &self.state.machine;
         let keys = session_layer.machine().len();
         let sessions = session_layer.len();
@@ -218,7 +221,7 @@ async fn save(flags: &SaveFlags, format: Format) -> Result<(), CliError> {
         eprintln!("saved {} keys", state.machine.machine().len());
         return Ok(());
     }
-    SnapshotExport { cluster, state }.print_summary(&flags.file, format)
+    SnapshotExport::new(cluster, state).print_summary(&flags.file, format)
 }
 
 /// Builds a snapshot from a node's newest intact one and the chosen commands that follow it.
@@ -407,7 +410,8 @@ async fn download_chunks(
 
 /// Restores a data directory. It may be a mount point, so the files are built in a subdirectory.
 fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
-    let export = SnapshotExport::load(&flags.file)?;
+    let mut export = SnapshotExport::load(&flags.file)?;
+    export.state.machine.machine_mut().skip_versions(SKIPPED_VERSIONS);
     let dir = &flags.data;
     let id = flags.id;
     let data = dir.display();
@@ -424,7 +428,7 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     Storage::init(temporary.path(), NodeId(id), &wal::Config::default())?;
     let storage = Storage::open(temporary.path(), NodeId(id), wal::Config::default())?;
     // Only nodes with the same origin form a group, so all must be restored from the same file.
-    let origin = format!("snapshot {:016x}", export.checksum());
+    let origin = format!("snapshot {:016x}", export.checksum);
     storage
         .roster
         .save(&Roster { origin, ..storage.roster.load() })
