@@ -355,7 +355,8 @@ impl Migrator {
             self.next_report = now.plus(REPORT_INTERVAL);
             let load = self.update_rates(now, migrations.op_counts);
             let (identity, expired) = (migrations.identity, migrations.expired);
-            let report = Report { gid: self.gid, identity, installed, expired, load };
+            let (gid, adopted) = (self.gid, migrations.config);
+            let report = Report { gid, identity, adopted, installed, expired, load };
             self.send(Purpose::Report, MigratorRequest::Report(report), requests);
         }
     }

@@ -71,6 +71,8 @@ pub struct Report {
     pub gid: Gid,
     /// The identity in the group's log.
     pub identity: Option<GroupIdentity>,
+    /// The latest configuration that the group has logged.
+    pub adopted: ConfigNum,
     /// The latest configuration for which the group has received all its shards.
     pub installed: ConfigNum,
     /// The client ids that the group refuses.
@@ -149,7 +151,7 @@ pub enum Refusal {
     /// This group has reported a configuration that the shardmaster lacks. A change would issue
     /// that number again, with other contents.
     #[error(
-        "{0} has installed {1}, which the shardmaster lacks because it runs on an old copy of its \
+        "{0} has adopted {1}, which the shardmaster lacks because it runs on an old copy of its \
          data: restart it on its current directories"
     )]
     OldCopy(Gid, ConfigNum),

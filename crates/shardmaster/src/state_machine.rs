@@ -254,11 +254,12 @@ impl ShardMaster {
     }
 
     fn on_report(&mut self, report: &Report) {
-        let Report { gid, identity, installed, expired, load } = report;
+        let Report { gid, identity, adopted, installed, expired, load } = report;
         self.clients.skip(*expired);
         // An old copy may not list the group either, so this check comes first.
-        if *installed > self.latest().num {
-            self.lost_config = Some((*gid, *installed));
+        let highest = *adopted.max(installed);
+        if highest > self.latest().num {
+            self.lost_config = Some((*gid, highest));
             return;
         }
         if !self.is_listed(*gid, *identity) {
@@ -299,7 +300,9 @@ impl ShardMaster {
         let is_installed = self.installed.get(&gid).is_some_and(|installed| *installed >= num);
         // A group is forgotten, or its id reused, only after it has finished draining.
         let is_retired = gid.is_some() && self.latest().since(gid).is_none_or(|since| since > num);
-        is_installed || is_retired
+        // An old copy of this state lacks the groups that joined later. They have not retired.
+        let is_known = num <= self.latest().num && self.lost_config.is_none();
+        is_known && (is_installed || is_retired)
     }
 
     fn overview(&self) -> Overview {

@@ -123,6 +123,7 @@ fn migrator_polls_group_then_requests_next_configuration() {
     let report = Report {
         gid: Gid(2),
         identity: None,
+        adopted: ConfigNum(3),
         installed: ConfigNum(3),
         expired: expired(4),
         load: Vec::new(),

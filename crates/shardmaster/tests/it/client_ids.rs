@@ -45,7 +45,14 @@ fn copy_skips_the_ids_that_a_group_refuses() {
     let mut copy = ShardMaster::new(Scheme::HashTag, 1);
     let expired = ExpiredClients { below: ClientId::lowest(1000) };
     let (gid, installed, load) = (Gid(1), ConfigNum(0), Vec::new());
-    copy.apply(Command::Report(Report { gid, identity: None, installed, expired, load }));
+    copy.apply(Command::Report(Report {
+        gid,
+        identity: None,
+        adopted: installed,
+        installed,
+        expired,
+        load,
+    }));
     let id = ClientId { number: 1000, nonce: 7 };
     assert_eq!(copy.apply(Command::Register { nonce: 7 }), Response::Registered(id));
     assert_eq!(advance_clock(&mut copy, 1), expired);

@@ -354,6 +354,7 @@ fn only_nodes_may_report() {
     let report = Report {
         gid: Gid(1),
         identity: None,
+        adopted: ConfigNum(1),
         installed: ConfigNum(1),
         expired: Default::default(),
         load: Vec::new(),
@@ -378,7 +379,11 @@ fn report_of_missing_configuration_stops_all_changes() {
     for gid in [1, 9] {
         let mut master = ShardMaster::new(Scheme::HashTag, 4);
         assert_applied(&mut master, join(&[1]));
-        report(&mut master, gid, 2, &[]);
+        // The group still waits for a shard of configuration 2.
+        let (adopted, installed) = (ConfigNum(2), ConfigNum(1));
+        let (identity, expired, load) = (None, Default::default(), Vec::new());
+        let report = Report { gid: Gid(gid), identity, adopted, installed, expired, load };
+        master.apply(Command::Report(report));
         for change in [join(&[2]), leave(&[1]), Change::Rebalance] {
             assert_refused(&mut master, change, Refusal::OldCopy(Gid(gid), ConfigNum(2)));
         }
@@ -392,4 +397,7 @@ fn configuration_that_does_not_exist_is_not_installed() {
         panic!("expected Overview")
     };
     assert!(overview.is_installed(ConfigNum(0)) && !overview.is_installed(ConfigNum(1)));
+    // The old owner of a shard would drop what may be its only copy.
+    let new_owner = Query::Installed(vec![(Gid(2), ConfigNum(1))]);
+    assert_eq!(master.query(new_owner), QueryResult::Installed(vec![false]));
 }

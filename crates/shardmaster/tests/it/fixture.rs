@@ -53,6 +53,7 @@ pub fn report(master: &mut ShardMaster, gid: u32, installed: u64, load: &[(u16, 
     let report = Report {
         gid: Gid(gid),
         identity: Some(IDENTITY),
+        adopted: ConfigNum(installed),
         installed: ConfigNum(installed),
         expired: Default::default(),
         load,

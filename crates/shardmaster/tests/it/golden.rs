@@ -25,6 +25,7 @@ fn commands() -> Vec<Command> {
         Command::Report(Report {
             gid,
             identity: Some(GroupIdentity(300)),
+            adopted: installed,
             installed,
             expired: Default::default(),
             load: vec![(ShardId(3), 300)],

@@ -256,6 +256,7 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
             reports.push(Command::Report(Report {
                 gid,
                 identity: Some(IDENTITY),
+                adopted: before.num,
                 installed: before.num,
                 expired: Default::default(),
                 load,
