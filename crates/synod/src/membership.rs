@@ -13,6 +13,7 @@ use crate::{
     data_dir::DataDir,
     error::{CliError, Exit},
     output,
+    output_file::OutputFile,
 };
 
 /// The settings file. It has the format of a `--config` file, with the additional key `service`.
@@ -101,6 +102,8 @@ pub(crate) fn write(dir: &DataDir, settings: &Table) -> Result<(), CliError> {
         format!("{flag} = {}\n", serde_json::json!(value.as_str()))
     };
     let text: String = settings.iter().map(line).collect();
-    Ok(wal::disk::write_atomically(&*dir.disk, FILE_NAME, text.as_bytes())
-        .context(format!("cannot write {FILE_NAME} in {}", dir.path.display()))?)
+    // Not through `dir.disk`, which would stop the node if an editor replaced the file.
+    let can_replace = true;
+    OutputFile::open(&dir.path.join(FILE_NAME), can_replace)?
+        .write(|file| file.write_all(text.as_bytes()))
 }

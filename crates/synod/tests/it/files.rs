@@ -38,6 +38,22 @@ fn idle_node_of_any_service_stops_when_its_directory_is_moved() {
     }
 }
 
+#[test]
+fn replaced_settings_are_no_reason_to_stop() {
+    let mut store = TestCluster::kv();
+    let (dir, edited) = (store.data_dir(NODES[0]), store.dir.path().join("edited"));
+    fs::copy(dir.join("settings.toml"), &edited).unwrap();
+    fs::rename(&edited, dir.join("settings.toml")).unwrap();
+    // A node notices changes in the order of the files' names, so it has then checked both.
+    let is_segment = |file: &fs::DirEntry| file.file_name().to_string_lossy().starts_with("wal-");
+    for segment in fs::read_dir(&dir).unwrap().flatten().filter(is_segment) {
+        fs::remove_file(segment.path()).unwrap();
+    }
+    assert_eq!(store.wait_for_exit(NODES[0]), Some(EXIT_STORAGE));
+    let log = store.log(NODES[0]);
+    assert!(!log.contains("settings.toml was"), "{log}");
+}
+
 #[track_caller]
 fn assert_private(path: &Path) {
     let mode = fs::metadata(path).unwrap().permissions().mode();
