@@ -734,7 +734,9 @@ pub(crate) fn validate_reply(reply: &Reply) -> Result<(), Ignored> {
                     .is_none_or(|(slot, chosen)| is_valid_slot(*slot) && is_valid_value(chosen))
         }
         Reply::Accepted(accepted) => {
-            is_valid_slot(accepted.slot) && is_valid_bound(accepted.committed)
+            is_valid_ballot(accepted.ballot)
+                && is_valid_slot(accepted.slot)
+                && is_valid_bound(accepted.committed)
         }
         Reply::HeartbeatReply(reply) => {
             is_valid_bound(reply.committed) && is_valid_done(&reply.done)

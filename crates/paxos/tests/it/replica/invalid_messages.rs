@@ -178,3 +178,13 @@ fn duplicate_promise_page_triggers_no_request() {
     assert_eq!(node.driver.sent.len(), sent_before + 1, "the next page is requested once");
     assert_eq!(node.ignored(), [Ignored::Duplicate; 2]);
 }
+
+/// The leader would log that vote, and its peers would refuse every probe that reports it.
+#[test]
+fn vote_with_an_invalid_ballot_is_not_noted() {
+    let mut node = Harness::new(Mode::Append);
+    node.become_leader(Vec::new());
+    node.append(1);
+    node.reply(N2, is_accept, vote(ballot(u64::MAX, N1), 0));
+    assert_eq!(node.ignored(), [Ignored::Invalid]);
+}
