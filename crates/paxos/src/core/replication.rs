@@ -85,10 +85,10 @@ pub(super) struct Undecided {
 }
 
 impl Progress {
-    /// Returns whether the peer's window has room for another `Accept`.
+    /// Returns whether the peer's window has space for another `Accept`.
     ///
     /// Recovered values cannot be batched, so their window is as large as that of full batches.
-    fn has_room(&self, config: &Config, is_recovered: bool) -> bool {
+    fn has_space(&self, config: &Config, is_recovered: bool) -> bool {
         let (count, batches) = (self.in_flight.len(), config.max_in_flight_per_peer);
         let sizes = self.in_flight.iter().map(|accept| accept.bytes);
         !self.is_paused && (count < batches || (is_recovered && fits(sizes, batches, config)))
@@ -234,7 +234,7 @@ impl Replication {
     }
 }
 
-/// Returns whether values of `sizes` leave room in a window that holds `batches` full batches.
+/// Returns whether values of `sizes` leave space in a window that holds `batches` full batches.
 fn fits(sizes: impl ExactSizeIterator<Item = usize>, batches: usize, config: &Config) -> bool {
     sizes.len() < config.max_undecided_slots
         && sizes.sum::<usize>() < batches.saturating_mul(config.max_batch_bytes)
@@ -332,7 +332,7 @@ impl Paxos {
         self.replication.undecided.insert(index, Undecided { slot, bytes, arrives_by });
         self.replication.next_slot = self.replication.next_slot.max(slot.next());
         for peer in &mut self.replication.peers {
-            if peer.has_room(&self.config, is_recovered) {
+            if peer.has_space(&self.config, is_recovered) {
                 let (value, watermark) = (value.clone(), watermark.clone());
                 let accept = Accept { ballot, slot, value, watermark, in_flight_kib };
                 let call = fx.send_immediately(peer.node, accept);
@@ -361,7 +361,7 @@ impl Paxos {
         let first = replication.undecided.partition_point(|proposal| proposal.slot < sent_below);
         for &Undecided { slot, bytes, arrives_by } in &replication.undecided[first..] {
             let peer = &mut replication.peers[index];
-            if !peer.has_room(&self.config, slot < leader.recovery_end) {
+            if !peer.has_space(&self.config, slot < leader.recovery_end) {
                 return;
             }
             peer.sent_below = slot.next();

@@ -124,7 +124,8 @@ fn file_storage_stays_locked_when_all_other_files_are_removed() {
 
 #[test]
 fn file_storage_refuses_to_write_after_its_file_has_changed() {
-    let changes: [fn(&Path, &[u8]) -> io::Result<()>; 3] = [
+    type Change = fn(&Path, &[u8]) -> io::Result<()>;
+    let changes: [Change; 3] = [
         |path, _| fs::remove_file(path),
         |path, older| fs::write(path, older),
         |path, _| {

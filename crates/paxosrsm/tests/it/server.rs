@@ -9,7 +9,7 @@ use net::{
 };
 use paxos::{
     Ballot,
-    core::{Fetch, Heartbeat, Watermark},
+    core::{Fetch, Heartbeat, ProbeReply, Watermark},
 };
 use paxosrsm::{
     Config, Index, RequestError, Restored,
@@ -110,12 +110,14 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let network = Arc::new(MemoryNetwork::new());
     let listener = network.listen(&Addr::any()).await.expect("an address");
     let (request_tx, mut request_rx) = mpsc::unbounded_channel();
+    let ballot = Ballot { round: 1, node: LEADER };
     let answers_only_probes = RpcService::from_fn(
         ConnectionLimits::PEER,
         move |_, (_, request): GroupRequest<MultiPaxos>| {
             let is_probe = matches!(request, Request::Consensus(paxos::core::Request::Probe(_)));
             let _ = request_tx.send(request);
-            let reply = paxos::core::Reply::from(paxos::core::ProbeReply::default());
+            let healthy = ProbeReply { healthy_leader: Some(ballot), ..ProbeReply::default() };
+            let reply = paxos::core::Reply::from(healthy);
             async move { if is_probe { Ok(Reply::Consensus(reply)) } else { pending().await } }
         },
     );
@@ -125,7 +127,6 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let node = open(network, leader.addr.clone(), Storage::in_memory(1)).await;
     let send_heartbeat = async |end| {
         let watermark = Watermark { end, ..Watermark::default() };
-        let ballot = Ballot { round: 1, node: LEADER };
         let heartbeat = Heartbeat { ballot, watermark, ..Heartbeat::default() };
         let reply = node.handle.request(Some(LEADER), Request::Consensus(heartbeat.into())).await;
         matches!(

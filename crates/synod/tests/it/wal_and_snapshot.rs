@@ -89,7 +89,7 @@ fn saved_store_is_restored_as_new_cluster() {
     old.run_ok("put k v");
     assert_eq!(old.run_json("snapshot save saved")["keys"], 2);
     assert_fails(&old.run("snapshot save saved"), EXIT_REFUSED, "--force");
-    let lost_version = old.run_json("put later 1")["version"].as_u64().unwrap();
+    let lost_version: u64 = old.run_ok("put later 1").parse().unwrap();
     old.run_ok("snapshot save other --node 2");
     assert!(old.run_ok("snapshot info other").contains("3 keys"));
     let from = old.data_dir(NodeId(2));
@@ -125,7 +125,7 @@ fn saved_store_is_restored_as_new_cluster() {
     new.start_all().unwrap();
     assert_eq!(new.run_ok("get large"), part.repeat(7));
     assert_fails(&new.run("get later"), EXIT_NOT_FOUND, "key not found");
-    assert!(new.run_json("append k w")["version"].as_u64().unwrap() > lost_version);
+    assert!(new.run_ok("append k w").parse::<u64>().unwrap() > lost_version);
     assert_eq!([old.run_ok("get k"), new.run_ok("get k")], ["v", "vw"]);
 
     // The snapshot is saved even if the log is unreadable.

@@ -94,6 +94,6 @@ fn recovery_fills_the_window_of_slots_or_of_bytes() {
         node.reply(N2, is_accept, vote(ballot, 0));
         node.wake(Duration::ZERO);
         let slots: Vec<_> = node.proposals().into_iter().map(|(slot, _)| slot.0).collect();
-        assert_eq!(slots, [0, window as u64], "one decision makes room for one proposal");
+        assert_eq!(slots, [0, window as u64], "one decision makes space for one proposal");
     }
 }
