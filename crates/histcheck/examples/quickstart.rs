@@ -4,28 +4,28 @@
 
 use std::time::Duration;
 
-use histcheck::{Action, Header, OpResult, Operation, Verdict, Writer, check, read};
+use histcheck::{HistoryHeader, Invocation, Operation, ReturnValue, Verdict, Writer, check, read};
 
 /// Time limit of each check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn main() -> Result<(), histcheck::Error> {
     let key = || b"color".to_vec();
-    let put = |value: &str| Action::Put { key: key(), value: value.into() };
-    let get = || Action::Get { key: key() };
-    let returned = |value: &str| OpResult::Value(Some(value.into()));
+    let put = |value: &str| Invocation::Put { key: key(), value: value.into() };
+    let get = || Invocation::Get { key: key() };
+    let returned = |value: &str| ReturnValue::Value(Some(value.into()));
 
     // Client 1 writes red. Client 2 writes blue and gets no reply, so its write may take effect at
     // any later time. Client 3 can therefore read red and then blue.
     let valid = vec![
-        Operation::invoked(1, 1, 100, put("red")).completed(200, OpResult::Done),
+        Operation::invoked(1, 1, 100, put("red")).completed(200, ReturnValue::Done),
         Operation::invoked(2, 2, 150, put("blue")),
         Operation::invoked(3, 3, 300, get()).completed(350, returned("red")),
         Operation::invoked(4, 3, 400, get()).completed(450, returned("blue")),
     ];
 
     // A history file has one line of JSON per operation.
-    let mut writer = Writer::new(Vec::new(), &Header::default())?;
+    let mut writer = Writer::new(Vec::new(), &HistoryHeader::default())?;
     for operation in &valid {
         writer.record(operation)?;
     }

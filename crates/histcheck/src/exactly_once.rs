@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Action, Operation, Outcome};
+use crate::{Completion, Invocation, Operation};
 
 /// Checks that `value` contains each acknowledged append exactly once, each append of unknown
 /// outcome at most once, and nothing else.
@@ -19,12 +19,12 @@ pub fn check_appends(value: &[u8], delimiter: u8, appends: &[&Operation]) -> Res
         *counts.entry(token).or_default() += 1;
     }
     for append in appends {
-        let Action::Append { value: token, .. } = &append.action else { continue };
+        let Invocation::Append { value: token, .. } = &append.action else { continue };
         let count = counts.remove(&token[..]).unwrap_or_default();
         let is_allowed = match append.outcome {
-            Outcome::Ok(_) => count == 1,
-            Outcome::Unknown => count <= 1,
-            Outcome::Fail => count == 0,
+            Completion::Ok(_) => count == 1,
+            Completion::Unknown => count <= 1,
+            Completion::Fail => count == 0,
         };
         if !is_allowed {
             return Err(format!("exactly-once violation: {append} appears {count} times"));

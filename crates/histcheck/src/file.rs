@@ -8,7 +8,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::{Value, json};
 use thiserror::Error;
 
-use crate::history::{Action, ByteString, OpResult, Operation, Outcome, StepKind, TxnStep};
+use crate::history::{
+    ByteString, Completion, Invocation, Operation, ReturnValue, StepKind, TxnStep,
+};
 
 /// The format version that this crate reads and writes.
 pub const FORMAT_VERSION: u64 = 1;
@@ -34,7 +36,7 @@ pub enum Error {
 
 /// The optional first line, which describes how the history was recorded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Header {
+pub struct HistoryHeader {
     /// The format version, [`FORMAT_VERSION`].
     pub synod_history: u64,
     /// Version of the recording program.
@@ -55,7 +57,7 @@ pub struct Header {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
     /// The first line, if it is a header.
-    pub header: Option<Header>,
+    pub header: Option<HistoryHeader>,
     /// Client operations, in file order.
     pub operations: Vec<Operation>,
     /// Cluster events, in file order. They do not affect the verdict.
@@ -133,7 +135,7 @@ pub fn read(mut input: impl BufRead) -> Result<History, Error> {
 }
 
 /// Parses the first line. Returns `None` if it is not a header.
-fn parse_header(line: &[u8]) -> Result<Option<Header>, String> {
+fn parse_header(line: &[u8]) -> Result<Option<HistoryHeader>, String> {
     let Ok(value) = serde_json::from_slice::<Value>(line) else { return Ok(None) };
     let Some(format) = value.get("synod_history") else { return Ok(None) };
     if format != FORMAT_VERSION {
@@ -150,9 +152,9 @@ pub struct Writer<W> {
 
 impl<W: Write> Writer<W> {
     /// Creates a writer and writes `header` as the first line.
-    pub fn new(output: W, header: &Header) -> Result<Self, Error> {
+    pub fn new(output: W, header: &HistoryHeader) -> Result<Self, Error> {
         let mut writer = Self { output };
-        writer.write_line(&Header { synod_history: FORMAT_VERSION, ..header.clone() })?;
+        writer.write_line(&HistoryHeader { synod_history: FORMAT_VERSION, ..header.clone() })?;
         Ok(writer)
     }
 
@@ -285,23 +287,27 @@ impl JsonOperation {
         let blob = |text: &ByteString| Some(JsonBytes(text.clone()));
         let nullable = |text: &Option<ByteString>| Some(text.clone().map(JsonBytes));
         let (op, expect, value, ops) = match &operation.action {
-            Action::Get { .. } => (JsonAction::Get, None, None, None),
-            Action::Put { value, .. } => (JsonAction::Put, None, blob(value), None),
-            Action::Append { value, .. } => (JsonAction::Append, None, blob(value), None),
-            Action::Delete { .. } => (JsonAction::Delete, None, None, None),
-            Action::Cas { expect, value, .. } => {
+            Invocation::Get { .. } => (JsonAction::Get, None, None, None),
+            Invocation::Put { value, .. } => (JsonAction::Put, None, blob(value), None),
+            Invocation::Append { value, .. } => (JsonAction::Append, None, blob(value), None),
+            Invocation::Delete { .. } => (JsonAction::Delete, None, None, None),
+            Invocation::Cas { expect, value, .. } => {
                 (JsonAction::Cas, nullable(expect), blob(value), None)
             }
-            Action::Txn { steps } => {
+            Invocation::Txn { steps } => {
                 (JsonAction::Txn, None, None, Some(steps.iter().map(step_to_json).collect()))
             }
         };
         let (outcome, result, swapped) = match &operation.outcome {
-            Outcome::Ok(OpResult::Done) => (JsonOutcome::Ok, None, None),
-            Outcome::Ok(OpResult::Value(observed)) => (JsonOutcome::Ok, nullable(observed), None),
-            Outcome::Ok(OpResult::Swapped(swapped)) => (JsonOutcome::Ok, None, Some(*swapped)),
-            Outcome::Fail => (JsonOutcome::Fail, None, None),
-            Outcome::Unknown => (JsonOutcome::Unknown, None, None),
+            Completion::Ok(ReturnValue::Done) => (JsonOutcome::Ok, None, None),
+            Completion::Ok(ReturnValue::Value(observed)) => {
+                (JsonOutcome::Ok, nullable(observed), None)
+            }
+            Completion::Ok(ReturnValue::Swapped(swapped)) => {
+                (JsonOutcome::Ok, None, Some(*swapped))
+            }
+            Completion::Fail => (JsonOutcome::Fail, None, None),
+            Completion::Unknown => (JsonOutcome::Unknown, None, None),
         };
         Self {
             id: operation.id,
@@ -330,36 +336,36 @@ impl JsonOperation {
         }
         let result = match self.op {
             JsonAction::Get => {
-                self.result.map(|observed| OpResult::Value(observed.map(|blob| blob.0)))
+                self.result.map(|observed| ReturnValue::Value(observed.map(|blob| blob.0)))
             }
-            JsonAction::Cas => self.swapped.map(OpResult::Swapped),
+            JsonAction::Cas => self.swapped.map(ReturnValue::Swapped),
             JsonAction::Put | JsonAction::Append | JsonAction::Delete | JsonAction::Txn => {
-                Some(OpResult::Done)
+                Some(ReturnValue::Done)
             }
         };
         let outcome = match self.outcome {
             JsonOutcome::Ok => {
                 let field = if matches!(self.op, JsonAction::Get) { "result" } else { "swapped" };
-                Outcome::Ok(result.ok_or_else(|| missing_field(field))?)
+                Completion::Ok(result.ok_or_else(|| missing_field(field))?)
             }
-            JsonOutcome::Fail => Outcome::Fail,
-            JsonOutcome::Unknown => Outcome::Unknown,
+            JsonOutcome::Fail => Completion::Fail,
+            JsonOutcome::Unknown => Completion::Unknown,
         };
         let key = || self.key.map(|blob| blob.0).ok_or_else(|| missing_field("key"));
         let value = || self.value.map(|blob| blob.0).ok_or_else(|| missing_field("value"));
         let action = match self.op {
-            JsonAction::Get => Action::Get { key: key()? },
-            JsonAction::Put => Action::Put { key: key()?, value: value()? },
-            JsonAction::Append => Action::Append { key: key()?, value: value()? },
-            JsonAction::Delete => Action::Delete { key: key()? },
-            JsonAction::Cas => Action::Cas {
+            JsonAction::Get => Invocation::Get { key: key()? },
+            JsonAction::Put => Invocation::Put { key: key()?, value: value()? },
+            JsonAction::Append => Invocation::Append { key: key()?, value: value()? },
+            JsonAction::Delete => Invocation::Delete { key: key()? },
+            JsonAction::Cas => Invocation::Cas {
                 key: key()?,
                 expect: self.expect.ok_or_else(|| missing_field("expect"))?.map(|blob| blob.0),
                 value: value()?,
             },
             JsonAction::Txn => {
                 let ops = self.ops.ok_or_else(|| missing_field("ops"))?;
-                Action::Txn { steps: ops.iter().map(step_from_json).collect::<Result<_, _>>()? }
+                Invocation::Txn { steps: ops.iter().map(step_from_json).collect::<Result<_, _>>()? }
             }
         };
         let Self { id, client, call: call_time, return_time, version, .. } = self;

@@ -19,16 +19,16 @@ pub struct Operation {
     /// Time at which the reply arrived, if it did.
     pub return_time: Option<u64>,
     /// The request.
-    pub action: Action,
+    pub action: Invocation,
     /// The outcome that the client observed.
-    pub outcome: Outcome,
+    pub outcome: Completion,
     /// The key's version, if the reply included it.
     pub version: Option<u64>,
 }
 
 /// A client's request to the store.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Action {
+pub enum Invocation {
     /// Reads a value.
     Get {
         /// Key to read.
@@ -109,9 +109,9 @@ impl StepKind {
 
 /// The outcome of an operation, as observed by the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum Completion {
     /// The operation took effect and returned this result.
-    Ok(OpResult),
+    Ok(ReturnValue),
     /// The operation had no effect and never will.
     Fail,
     /// The operation may take effect at any time after its call, or never.
@@ -120,7 +120,7 @@ pub enum Outcome {
 
 /// The result of a successful operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum OpResult {
+pub enum ReturnValue {
     /// A put, append, delete or transaction completed.
     Done,
     /// A get returned this value, or `None` for a missing key.
@@ -132,28 +132,28 @@ pub enum OpResult {
 impl Operation {
     /// Creates a pending operation, whose outcome is unknown.
     #[must_use]
-    pub fn invoked(id: u64, client: u64, call_time: u64, action: Action) -> Self {
+    pub fn invoked(id: u64, client: u64, call_time: u64, action: Invocation) -> Self {
         Self {
             id,
             client,
             call_time,
             return_time: None,
             action,
-            outcome: Outcome::Unknown,
+            outcome: Completion::Unknown,
             version: None,
         }
     }
 
     /// Marks the operation as successful at `return_time`.
     #[must_use]
-    pub fn completed(self, return_time: u64, result: OpResult) -> Self {
-        Self { return_time: Some(return_time), outcome: Outcome::Ok(result), ..self }
+    pub fn completed(self, return_time: u64, result: ReturnValue) -> Self {
+        Self { return_time: Some(return_time), outcome: Completion::Ok(result), ..self }
     }
 
     /// Marks the operation as having failed, without effect, at `return_time`.
     #[must_use]
     pub fn failed(self, return_time: u64) -> Self {
-        Self { return_time: Some(return_time), outcome: Outcome::Fail, ..self }
+        Self { return_time: Some(return_time), outcome: Completion::Fail, ..self }
     }
 
     /// Sets the key version that the reply included.
@@ -166,12 +166,12 @@ impl Operation {
     #[must_use]
     pub fn key(&self) -> Option<&[u8]> {
         match &self.action {
-            Action::Get { key }
-            | Action::Put { key, .. }
-            | Action::Append { key, .. }
-            | Action::Delete { key }
-            | Action::Cas { key, .. } => Some(key),
-            Action::Txn { .. } => None,
+            Invocation::Get { key }
+            | Invocation::Put { key, .. }
+            | Invocation::Append { key, .. }
+            | Invocation::Delete { key }
+            | Invocation::Cas { key, .. } => Some(key),
+            Invocation::Txn { .. } => None,
         }
     }
 }
@@ -206,24 +206,24 @@ struct Summary<'a>(&'a Operation);
 impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0.action {
-            Action::Get { .. } => write!(f, "get")?,
-            Action::Put { value, .. } => write!(f, "put {}", quote(value))?,
-            Action::Append { value, .. } => write!(f, "append {}", quote(value))?,
-            Action::Delete { .. } => write!(f, "delete")?,
-            Action::Cas { expect, value, .. } => {
+            Invocation::Get { .. } => write!(f, "get")?,
+            Invocation::Put { value, .. } => write!(f, "put {}", quote(value))?,
+            Invocation::Append { value, .. } => write!(f, "append {}", quote(value))?,
+            Invocation::Delete { .. } => write!(f, "delete")?,
+            Invocation::Cas { expect, value, .. } => {
                 write!(f, "cas {} to {}", quote_optional(expect.as_ref()), quote(value))?;
             }
-            Action::Txn { steps } => write!(f, "transaction of {} steps", steps.len())?,
+            Invocation::Txn { steps } => write!(f, "transaction of {} steps", steps.len())?,
         }
         match &self.0.outcome {
-            Outcome::Ok(OpResult::Done) => write!(f, " -> done")?,
-            Outcome::Ok(OpResult::Value(observed)) => {
+            Completion::Ok(ReturnValue::Done) => write!(f, " -> done")?,
+            Completion::Ok(ReturnValue::Value(observed)) => {
                 write!(f, " -> {}", quote_optional(observed.as_ref()))?;
             }
-            Outcome::Ok(OpResult::Swapped(true)) => write!(f, " -> swapped")?,
-            Outcome::Ok(OpResult::Swapped(false)) => write!(f, " -> not swapped")?,
-            Outcome::Fail => write!(f, " -> failed")?,
-            Outcome::Unknown => write!(f, " -> unknown")?,
+            Completion::Ok(ReturnValue::Swapped(true)) => write!(f, " -> swapped")?,
+            Completion::Ok(ReturnValue::Swapped(false)) => write!(f, " -> not swapped")?,
+            Completion::Fail => write!(f, " -> failed")?,
+            Completion::Unknown => write!(f, " -> unknown")?,
         }
         match self.0.version {
             Some(version) => write!(f, " at version {version}"),

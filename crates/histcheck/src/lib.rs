@@ -3,14 +3,14 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use histcheck::{Action, OpResult, Operation, Verdict, check};
+//! use histcheck::{Invocation, ReturnValue, Operation, Verdict, check};
 //!
-//! let put = Action::Put { key: "k".into(), value: "v".into() };
-//! let get = Action::Get { key: "k".into() };
+//! let put = Invocation::Put { key: "k".into(), value: "v".into() };
+//! let get = Invocation::Get { key: "k".into() };
 //! // The put returns at time 20, but a get called at time 30 finds no value.
 //! let history = [
-//!     Operation::invoked(1, 1, 10, put).completed(20, OpResult::Done),
-//!     Operation::invoked(2, 2, 30, get).completed(40, OpResult::Value(None)),
+//!     Operation::invoked(1, 1, 10, put).completed(20, ReturnValue::Done),
+//!     Operation::invoked(2, 2, 30, get).completed(40, ReturnValue::Value(None)),
 //! ];
 //! let report = check(&history, Duration::from_secs(10));
 //! assert!(matches!(report.verdict, Verdict::Illegal(_)));
@@ -22,7 +22,7 @@
 //!   respects real time and produces every recorded result.
 //! - It returns [`Verdict::Illegal`] only if none exists, and includes a small counterexample.
 //! - If time or memory runs out, it returns [`Verdict::Unknown`]. Neither that nor a history with
-//!   nothing to check counts as [passed](Report::passed).
+//!   nothing to check counts as [passed](CheckReport::passed).
 //! - [`read`] does not panic on any input, and [`check`] does not panic on any history that
 //!   [`read`] accepts.
 //!
@@ -63,9 +63,9 @@ extern crate self as histcheck;
 mod it;
 
 pub use file::{
-    Error, Header, History, Mark, MarkKind, Writer, bytes_from_json, bytes_to_json, read,
+    Error, History, HistoryHeader, Mark, MarkKind, Writer, bytes_from_json, bytes_to_json, read,
 };
-pub use history::{Action, ByteString, OpResult, Operation, Outcome, StepKind, TxnStep};
-pub use linearizable::{Counts, LimitExceeded, Report, Verdict, Violation, check};
+pub use history::{ByteString, Completion, Invocation, Operation, ReturnValue, StepKind, TxnStep};
+pub use linearizable::{CheckReport, Counterexample, Counts, LimitExceeded, Verdict, check};
 pub use serializable::{TxnVerdict, check_serializable};
 pub use timeline::timeline;

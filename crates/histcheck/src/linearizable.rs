@@ -10,7 +10,7 @@ use std::{
 };
 
 use crate::{
-    history::{Action, OpResult, Operation, Outcome, quote},
+    history::{Completion, Invocation, Operation, ReturnValue, quote},
     problem::{Effect, Entry, Problem, is_write},
     search::{Budget, SearchResult, search},
 };
@@ -27,7 +27,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The result of [`check`].
 #[derive(Clone, Debug, PartialEq)]
-pub struct Report {
+pub struct CheckReport {
     /// Whether the history is linearizable.
     pub verdict: Verdict,
     /// Statistics on how much was checked.
@@ -40,7 +40,7 @@ pub enum Verdict {
     /// The history of every checked key is linearizable.
     Ok,
     /// The history of at least one key is not linearizable.
-    Illegal(Box<Violation>),
+    Illegal(Box<Counterexample>),
     /// The search exceeded a limit. This is neither a pass nor a violation.
     Unknown(LimitExceeded),
 }
@@ -62,7 +62,7 @@ pub enum LimitExceeded {
 
 /// Evidence that one key's history is not linearizable.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Violation {
+pub struct Counterexample {
     /// The affected key.
     pub key: Vec<u8>,
     /// The operation whose result first made the history non-linearizable.
@@ -96,7 +96,7 @@ pub struct Counts {
     pub skipped_keys: usize,
 }
 
-impl Report {
+impl CheckReport {
     /// Returns whether the history had no result that could reveal a violation.
     #[must_use]
     pub fn is_vacuous(&self) -> bool {
@@ -116,7 +116,7 @@ impl Report {
 /// An operation of unknown outcome may take effect at any time after its call, or never. A failed
 /// one has no effect. If replies include versions, these must increase with every write.
 #[must_use]
-pub fn check(history: &[Operation], timeout: Duration) -> Report {
+pub fn check(history: &[Operation], timeout: Duration) -> CheckReport {
     let deadline = Instant::now() + timeout.min(MAX_TIMEOUT);
     let mut counts = count_outcomes(history);
     let keys = partition_by_key(history, &mut counts);
@@ -138,7 +138,7 @@ pub fn check(history: &[Operation], timeout: Duration) -> Report {
                 SearchResult::NotLinearizable => {
                     let verdict =
                         Verdict::Illegal(Box::new(shrink_violation(key, entries, deadline)));
-                    return Report { verdict, counts };
+                    return CheckReport { verdict, counts };
                 }
                 SearchResult::OutOfTime => out_of_time.push((key, entries)),
                 SearchResult::OutOfMemory => out_of_memory += 1,
@@ -152,7 +152,7 @@ pub fn check(history: &[Operation], timeout: Duration) -> Report {
             Verdict::Unknown(LimitExceeded::Deadline { keys: timed_out + out_of_memory })
         }
     };
-    Report { verdict, counts }
+    CheckReport { verdict, counts }
 }
 
 /// Counts the operations by outcome.
@@ -161,10 +161,10 @@ fn count_outcomes(history: &[Operation]) -> Counts {
         |predicate: &dyn Fn(&Operation) -> bool| history.iter().filter(|op| predicate(op)).count();
     Counts {
         operations: history.len(),
-        ok: count(&|op| matches!(op.outcome, Outcome::Ok(_))),
-        failed: count(&|op| op.outcome == Outcome::Fail),
-        unknown: count(&|op| op.outcome == Outcome::Unknown),
-        transactions: count(&|op| matches!(op.action, Action::Txn { .. })),
+        ok: count(&|op| matches!(op.outcome, Completion::Ok(_))),
+        failed: count(&|op| op.outcome == Completion::Fail),
+        unknown: count(&|op| op.outcome == Completion::Unknown),
+        transactions: count(&|op| matches!(op.action, Invocation::Txn { .. })),
         ..Counts::default()
     }
 }
@@ -179,7 +179,7 @@ fn partition_by_key<'a>(
     for operation in history {
         if let Some(key) = operation.key() {
             keys.entry(key).or_default().push(Entry::new(operation));
-        } else if let (Action::Txn { steps }, Outcome::Ok(_) | Outcome::Unknown) =
+        } else if let (Invocation::Txn { steps }, Completion::Ok(_) | Completion::Unknown) =
             (&operation.action, &operation.outcome)
         {
             let writes = steps.iter().filter(|step| step.kind.is_write());
@@ -261,15 +261,15 @@ const SHRINK_TIMEOUT: Duration = Duration::from_secs(5);
 /// makes the history illegal. Then ever smaller chunks of operations are marked *untrusted*, which
 /// treats their outcome as unknown. If the history stays illegal, the chunk is left out of the
 /// counterexample.
-fn shrink_violation(key: &[u8], entries: &[Entry<'_>], deadline: Instant) -> Violation {
+fn shrink_violation(key: &[u8], entries: &[Entry<'_>], deadline: Instant) -> Counterexample {
     let deadline = deadline.min(Instant::now() + SHRINK_TIMEOUT);
     let mut current = shortest_illegal_prefix(entries, deadline);
     let culprit = last_to_return(&current);
     // Try without the failed compare-and-swaps first: they rarely matter and slow the search down.
     let mut candidate = current.clone();
     for (index, entry) in candidate.iter_mut().enumerate() {
-        entry.is_trusted &=
-            index == culprit || entry.operation.outcome != Outcome::Ok(OpResult::Swapped(false));
+        entry.is_trusted &= index == culprit
+            || entry.operation.outcome != Completion::Ok(ReturnValue::Swapped(false));
     }
     if is_proven_illegal(&candidate, deadline, MAX_SHRINK_CHOICES) {
         current = candidate;
@@ -292,7 +292,7 @@ fn shrink_violation(key: &[u8], entries: &[Entry<'_>], deadline: Instant) -> Vio
         chunk_len /= 2;
     }
     let trusted = current.iter().filter(|entry| entry.is_trusted);
-    Violation {
+    Counterexample {
         key: key.to_vec(),
         culprit: current[culprit].operation.clone(),
         counterexample: trusted.map(|entry| entry.operation.clone()).collect(),
@@ -335,7 +335,7 @@ fn last_to_return(entries: &[Entry<'_>]) -> usize {
     trusted.max_by_key(end).expect("an illegal history has a trusted entry")
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for CheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.verdict)?;
         write!(f, "{}", self.counts)?;
@@ -361,7 +361,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-impl fmt::Display for Violation {
+impl fmt::Display for Counterexample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "no order explains these results for key {}", quote(&self.key))?;
         let hidden = self.counterexample.len().saturating_sub(MAX_PRINTED_OPERATIONS);

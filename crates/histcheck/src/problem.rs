@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    history::{Action, OpResult, Operation, Outcome},
+    history::{Completion, Invocation, Operation, ReturnValue},
     prefix_tree::{EMPTY_PREFIX, Prefix, PrefixTree},
 };
 
@@ -89,7 +89,7 @@ pub(crate) struct Entry<'a> {
 
 impl<'a> Entry<'a> {
     pub(crate) fn new(operation: &'a Operation) -> Self {
-        Self { operation, is_trusted: matches!(operation.outcome, Outcome::Ok(_)) }
+        Self { operation, is_trusted: matches!(operation.outcome, Completion::Ok(_)) }
     }
 }
 
@@ -210,8 +210,12 @@ impl<'a> Problem<'a> {
 /// Returns the value that a get returned or a compare-and-swap expected.
 fn observed_value<'a>(entry: &Entry<'a>) -> Option<&'a [u8]> {
     match (&entry.operation.action, &entry.operation.outcome) {
-        (Action::Cas { expect, .. }, Outcome::Ok(_) | Outcome::Unknown) => expect.as_deref(),
-        (Action::Get { .. }, Outcome::Ok(OpResult::Value(observed))) if entry.is_trusted => {
+        (Invocation::Cas { expect, .. }, Completion::Ok(_) | Completion::Unknown) => {
+            expect.as_deref()
+        }
+        (Invocation::Get { .. }, Completion::Ok(ReturnValue::Value(observed)))
+            if entry.is_trusted =>
+        {
             observed.as_deref()
         }
         _ => None,
@@ -221,7 +225,7 @@ fn observed_value<'a>(entry: &Entry<'a>) -> Option<&'a [u8]> {
 /// Converts an entry, or returns `None` if it cannot affect the verdict.
 fn to_op<'a>(tree: &PrefixTree<'a>, entry_index: usize, entry: &Entry<'a>) -> Option<Op<'a>> {
     let Entry { operation, is_trusted } = *entry;
-    if operation.outcome == Outcome::Fail {
+    if operation.outcome == Completion::Fail {
         return None;
     }
     let value = |bytes: &[u8]| {
@@ -229,27 +233,31 @@ fn to_op<'a>(tree: &PrefixTree<'a>, entry_index: usize, entry: &Entry<'a>) -> Op
     };
     let optional_value = |bytes: Option<&[u8]>| bytes.map_or(KeyState::Missing, value);
     let effect = match (&operation.action, &operation.outcome) {
-        (Action::Get { .. }, Outcome::Ok(OpResult::Value(observed))) if is_trusted => {
+        (Invocation::Get { .. }, Completion::Ok(ReturnValue::Value(observed))) if is_trusted => {
             Effect::Read(optional_value(observed.as_deref()))
         }
-        (Action::Put { value: to, .. }, _) => Effect::Set(value(to)),
-        (Action::Append { value, .. }, _) => Effect::Append(value),
-        (Action::Delete { .. }, _) => Effect::Set(KeyState::Missing),
-        (Action::Cas { expect, value: to, .. }, outcome) => {
+        (Invocation::Put { value: to, .. }, _) => Effect::Set(value(to)),
+        (Invocation::Append { value, .. }, _) => Effect::Append(value),
+        (Invocation::Delete { .. }, _) => Effect::Set(KeyState::Missing),
+        (Invocation::Cas { expect, value: to, .. }, outcome) => {
             let (expect, to) = (optional_value(expect.as_deref()), value(to));
             match outcome {
-                Outcome::Ok(OpResult::Swapped(true)) if is_trusted => Effect::Swap { expect, to },
-                Outcome::Ok(OpResult::Swapped(false)) if is_trusted => Effect::FailedSwap(expect),
+                Completion::Ok(ReturnValue::Swapped(true)) if is_trusted => {
+                    Effect::Swap { expect, to }
+                }
+                Completion::Ok(ReturnValue::Swapped(false)) if is_trusted => {
+                    Effect::FailedSwap(expect)
+                }
                 _ => Effect::MaybeSwap { expect, to },
             }
         }
-        (Action::Get { .. } | Action::Txn { .. }, _) => return None,
+        (Invocation::Get { .. } | Invocation::Txn { .. }, _) => return None,
     };
     // Check a version only if it must be that of the latest write. A delete, or a read of a missing
     // key, may report an earlier one.
     let has_exact_version = match effect {
         Effect::Read(observed) => observed != KeyState::Missing,
-        Effect::Set(_) => !matches!(operation.action, Action::Delete { .. }),
+        Effect::Set(_) => !matches!(operation.action, Invocation::Delete { .. }),
         Effect::Append(_) | Effect::Swap { .. } => true,
         Effect::FailedSwap(_) | Effect::MaybeSwap { .. } => false,
     };
@@ -282,8 +290,8 @@ fn collect_values<'a>(ops: &[Op<'a>], entries: &[Entry<'a>]) -> Values<'a> {
     let mut values = Values::default();
     for (index, op) in (0..).zip(ops) {
         let write = match &entries[op.entry_index].operation.action {
-            Action::Put { value, .. } | Action::Cas { value, .. } => Some((value, false)),
-            Action::Append { value, .. } => Some((value, true)),
+            Invocation::Put { value, .. } | Invocation::Cas { value, .. } => Some((value, false)),
+            Invocation::Append { value, .. } => Some((value, true)),
             _ => None,
         };
         if let Some((bytes, is_append)) = write.filter(|_| is_write(op.effect)) {

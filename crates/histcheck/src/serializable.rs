@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::{Action, Operation, Outcome, StepKind, history::quote};
+use crate::{Completion, Invocation, Operation, StepKind, history::quote};
 
 /// The reason why a transaction T1 must precede a transaction T2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,9 +98,9 @@ pub fn check_serializable(history: &[Operation]) -> TxnVerdict {
 fn keys_without_lists(history: &[Operation]) -> BTreeSet<Key<'_>> {
     let (mut keys, mut elements) = (BTreeSet::new(), BTreeSet::new());
     for operation in history {
-        let may_have_applied = operation.outcome != Outcome::Fail;
+        let may_have_applied = operation.outcome != Completion::Fail;
         match &operation.action {
-            Action::Txn { steps } => {
+            Invocation::Txn { steps } => {
                 for step in steps.iter().filter(|step| step.kind.is_write()) {
                     let is_skipped = match (step.kind, parse_element(&step.value)) {
                         (StepKind::Append, Some(element)) => !elements.insert((&step.key, element)),
@@ -109,7 +109,7 @@ fn keys_without_lists(history: &[Operation]) -> BTreeSet<Key<'_>> {
                     keys.extend(is_skipped.then_some(step.key.as_slice()));
                 }
             }
-            Action::Get { .. } => {}
+            Invocation::Get { .. } => {}
             _ => keys.extend(operation.key().filter(|_| may_have_applied)),
         }
     }
@@ -117,7 +117,8 @@ fn keys_without_lists(history: &[Operation]) -> BTreeSet<Key<'_>> {
 }
 
 fn try_check(history: &[Operation]) -> Result<TxnVerdict, String> {
-    let txns = history.iter().filter(|operation| matches!(operation.action, Action::Txn { .. }));
+    let txns =
+        history.iter().filter(|operation| matches!(operation.action, Invocation::Txn { .. }));
     let skipped_keys = keys_without_lists(history);
     let mut checker = Checker { txns: txns.collect(), skipped_keys, ..Checker::default() };
     for txn in 0..checker.txns.len() {
@@ -131,9 +132,9 @@ fn try_check(history: &[Operation]) -> Result<TxnVerdict, String> {
     if let Some(cycle) = find_cycle(&edges, nodes, checker.txns.len()) {
         return Err(checker.describe_cycle(&cycle));
     }
-    let is_committed = |operation: &&&Operation| matches!(operation.outcome, Outcome::Ok(_));
+    let is_committed = |operation: &&&Operation| matches!(operation.outcome, Completion::Ok(_));
     let is_incomplete = |txn: &usize| {
-        checker.txns[*txn].outcome != Outcome::Fail
+        checker.txns[*txn].outcome != Completion::Fail
             && !checker.steps(*txn).iter().all(|step| checker.can_check(step))
     };
     Ok(match (0..checker.txns.len()).filter(is_incomplete).count() {
@@ -145,7 +146,7 @@ fn try_check(history: &[Operation]) -> Result<TxnVerdict, String> {
 impl<'a> Checker<'a> {
     fn steps(&self, txn: usize) -> &'a [crate::TxnStep] {
         match &self.txns[txn].action {
-            Action::Txn { steps } => steps,
+            Invocation::Txn { steps } => steps,
             _ => &[],
         }
     }
@@ -175,7 +176,7 @@ impl<'a> Checker<'a> {
     }
 
     fn record_reads(&mut self, txn: usize) -> Result<(), String> {
-        if !matches!(self.txns[txn].outcome, Outcome::Ok(_)) {
+        if !matches!(self.txns[txn].outcome, Completion::Ok(_)) {
             return Ok(());
         }
         let mut own_appends: BTreeMap<Key<'_>, Vec<Element>> = BTreeMap::new();
@@ -236,7 +237,7 @@ impl<'a> Checker<'a> {
                     return Err(format!("{key_name} has {element}, which was never appended"));
                 };
                 let writer = self.txns[append.txn];
-                if writer.outcome == Outcome::Fail {
+                if writer.outcome == Completion::Fail {
                     return Err(format!("{key_name} has {element} of {writer}, which aborted"));
                 }
                 if list[..index].contains(element) {
@@ -266,7 +267,7 @@ impl<'a> Checker<'a> {
         // Committed appends that no read observed must follow all observed ones.
         let mut unobserved: BTreeMap<Key<'_>, Vec<usize>> = BTreeMap::new();
         for ((key, element), append) in &self.appends {
-            let is_committed = matches!(self.txns[append.txn].outcome, Outcome::Ok(_))
+            let is_committed = matches!(self.txns[append.txn].outcome, Completion::Ok(_))
                 || observed_writers.contains(&append.txn);
             if is_committed && !self.lists.get(key).is_some_and(|list| list.contains(element)) {
                 unobserved.entry(key).or_default().push(append.txn);
@@ -305,7 +306,7 @@ impl<'a> Checker<'a> {
     /// Adds the real-time order and returns the number of nodes. A chain with one node per return
     /// time avoids a quadratic number of edges.
     fn add_real_time_edges(&self, edges: &mut Vec<Vec<(usize, Dependency)>>) -> usize {
-        let is_committed = |txn: &usize| matches!(self.txns[*txn].outcome, Outcome::Ok(_));
+        let is_committed = |txn: &usize| matches!(self.txns[*txn].outcome, Completion::Ok(_));
         let ends = (0..self.txns.len()).filter(is_committed);
         let mut ends: Vec<_> =
             ends.filter_map(|txn| Some((self.txns[txn].return_time?, txn))).collect();

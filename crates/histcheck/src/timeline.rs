@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::{
     file::{History, Mark},
-    history::{Action, Operation, Outcome, quote},
-    linearizable::{Report, Verdict},
+    history::{Completion, Invocation, Operation, quote},
+    linearizable::{CheckReport, Verdict},
     serializable::{TxnVerdict, check_serializable},
 };
 
@@ -31,7 +31,7 @@ const TRANSACTIONS_LABEL: &str = "transactions";
 /// Returns an HTML page for `history` that loads no external resources. `report` must be the result
 /// of [`check`](crate::check) on the same operations.
 #[must_use]
-pub fn timeline(history: &History, report: &Report) -> String {
+pub fn timeline(history: &History, report: &CheckReport) -> String {
     // Escape `<` so that the data cannot close its script element.
     let data = page_data(history, report).to_string().replace('<', "\\u003c");
     let (before, after) =
@@ -39,7 +39,7 @@ pub fn timeline(history: &History, report: &Report) -> String {
     [before, &data, after].concat()
 }
 
-fn page_data(history: &History, report: &Report) -> Value {
+fn page_data(history: &History, report: &CheckReport) -> Value {
     let (culprit, counterexample) = match &report.verdict {
         Verdict::Illegal(violation) => {
             (Some(violation.culprit.id), violation.counterexample.iter().map(|op| op.id).collect())
@@ -86,7 +86,10 @@ fn page_data(history: &History, report: &Report) -> Value {
 }
 
 /// Returns the CSS class, text and explanation of the verdict on both keys and transactions.
-fn describe_verdict(history: &History, report: &Report) -> (&'static str, String, Option<String>) {
+fn describe_verdict(
+    history: &History,
+    report: &CheckReport,
+) -> (&'static str, String, Option<String>) {
     let (class, text, explanation) =
         match (&report.verdict, check_serializable(&history.operations)) {
             (Verdict::Illegal(violation), _) => {
@@ -137,13 +140,13 @@ fn key_label(key: &[u8]) -> String {
 /// Encodes an operation as the array that `page.html` expects. `highlight` is 2 for the culprit, 1
 /// for the rest of the counterexample, and otherwise 0.
 fn operation_to_json(operation: &Operation, key_index: usize, highlight: u8) -> Value {
-    let kind = if matches!(operation.action, Action::Get { .. }) { "r" } else { "w" };
+    let kind = if matches!(operation.action, Invocation::Get { .. }) { "r" } else { "w" };
     let outcome = match operation.outcome {
-        Outcome::Ok(_) => "ok",
-        Outcome::Fail => "fail",
-        Outcome::Unknown => "unknown",
+        Completion::Ok(_) => "ok",
+        Completion::Fail => "fail",
+        Completion::Unknown => "unknown",
     };
-    let return_time = operation.return_time.filter(|_| operation.outcome != Outcome::Unknown);
+    let return_time = operation.return_time.filter(|_| operation.outcome != Completion::Unknown);
     json!([
         operation.id,
         operation.client,
@@ -166,7 +169,7 @@ fn mark_to_json(mark: &Mark) -> Value {
 }
 
 /// Returns the page's summary line: the counts and the recording command.
-fn summary(history: &History, report: &Report) -> String {
+fn summary(history: &History, report: &CheckReport) -> String {
     let mut summary = report.counts.to_string();
     if let Some(header) = &history.header {
         if let Some(command) = &header.command {

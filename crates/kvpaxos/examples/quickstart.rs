@@ -9,11 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use kvpaxos::{Client, Connections, Expect, server};
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{
-    Config,
-    consensus::{MultiPaxos, NetworkConfig},
-    storage::Storage,
-};
+use paxosrsm::{Config, consensus::NetworkConfig, paxos, storage::NodeStorage};
 use protocol::NodeId;
 
 const CLIENT_SEED: u64 = 1;
@@ -26,9 +22,9 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
         ids.clone().map(|id| (id, Addr::from(format!("server {id}")))).collect();
     let mut servers = BTreeMap::new();
     for me in ids.clone() {
-        let engine = MultiPaxos::new(me, ids.clone());
+        let engine = paxos::Config::new(me, ids.clone());
         let network_config = NetworkConfig::new(&network, me, addrs.clone());
-        let storage = Storage::in_memory(network_config.seed);
+        let storage = NodeStorage::in_memory(network_config.seed);
         servers.insert(me, server::open(engine, Config::new(me), storage, network_config).await?);
     }
     let connections = Connections::new(network, addrs, CLIENT_SEED);

@@ -7,7 +7,8 @@ use paxosrsm::{Codec, RetryingClient};
 
 use crate::{
     command::{
-        Command, Cursor, Expect, Page, Projection, Query, QueryResult, Response, Value, Version,
+        Command, Cursor, Expect, Page, Projection, Query, QueryResult, Response, Version,
+        VersionedValue,
     },
     state_machine::Store,
 };
@@ -70,7 +71,7 @@ impl Client {
     }
 
     /// Returns the value and version of `key`. The read is linearizable.
-    pub async fn get(&mut self, key: Bytes) -> Result<Option<Value>, Error> {
+    pub async fn get(&mut self, key: Bytes) -> Result<Option<VersionedValue>, Error> {
         match self.query(&Query::Get(key)).await? {
             QueryResult::One(value) => Ok(value),
             _ => Err(Error::Malformed),
@@ -97,7 +98,10 @@ impl Client {
     ///
     /// The limits are [`MAX_KEYS_PER_CALL`](crate::MAX_KEYS_PER_CALL) keys and
     /// [`MAX_RESULT_BYTES`](crate::MAX_RESULT_BYTES) of values. An empty list sends no request.
-    pub async fn get_many(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Value>>, Error> {
+    pub async fn get_many(
+        &mut self,
+        keys: Vec<Bytes>,
+    ) -> Result<Vec<Option<VersionedValue>>, Error> {
         if keys.is_empty() {
             return Ok(Vec::new());
         }

@@ -102,7 +102,7 @@ impl Command {
 }
 
 /// A value and the version of its last write.
-pub type Value = (Bytes, Version);
+pub type VersionedValue = (Bytes, Version);
 
 /// A read of the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -149,14 +149,14 @@ pub enum Projection {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     /// The matching keys, unordered. May be empty even if more pages follow.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<ScanEntry>,
     /// The cursor of the next page, or `None` if the scan is complete.
     pub next: Option<Cursor>,
 }
 
 /// A key returned by a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct ScanEntry {
     /// The key.
     pub key: Bytes,
     /// The version of the key's last write.
@@ -169,9 +169,9 @@ pub struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueryResult {
     /// The result of [`Query::Get`]: the value, if the key exists.
-    One(Option<Value>),
+    One(Option<VersionedValue>),
     /// The result of [`Query::GetMany`], in the order of the keys.
-    Many(Vec<Option<Value>>),
+    Many(Vec<Option<VersionedValue>>),
     /// The result of [`Query::Scan`].
     Page(Page),
     /// The values exceed [`MAX_RESULT_BYTES`] in total, or the query itself exceeds a limit.
@@ -368,7 +368,7 @@ impl Codec for QueryResult {
             }
             Self::Many(values) => {
                 // 16 bytes per value are enough for its flag, version and length.
-                let size = |entry: &Value| entry.0.len();
+                let size = |entry: &VersionedValue| entry.0.len();
                 buf.reserve(values.iter().map(|entry| 16 + entry.as_ref().map_or(0, size)).sum());
                 buf.push(MANY);
                 buf.extend_from_slice(&(values.len() as u64).to_le_bytes());
@@ -379,8 +379,9 @@ impl Codec for QueryResult {
             }
             Self::Page(page) => {
                 // 32 and 24 are upper bounds for the fixed fields of the page and of an entry.
-                let size =
-                    |entry: &Entry| entry.key.len() + entry.value.as_ref().map_or(0, Bytes::len);
+                let size = |entry: &ScanEntry| {
+                    entry.key.len() + entry.value.as_ref().map_or(0, Bytes::len)
+                };
                 buf.reserve(32 + page.entries.iter().map(|entry| 24 + size(entry)).sum::<usize>());
                 buf.push(PAGE);
                 // 0 stands for `None`: a scan that has reached position 0 is complete.
@@ -388,7 +389,7 @@ impl Codec for QueryResult {
                 for number in [next, page.entries.len() as u64] {
                     buf.extend_from_slice(&number.to_le_bytes());
                 }
-                for Entry { key, version, value } in &page.entries {
+                for ScanEntry { key, version, value } in &page.entries {
                     put_bytes(buf, key);
                     buf.extend_from_slice(&version.0.to_le_bytes());
                     buf.push(u8::from(value.is_some()));
@@ -426,7 +427,7 @@ fn put_optional_value(buf: &mut Vec<u8>, value: Option<(Version, &Bytes)>) {
 
 /// Reverses [`put_optional_value`]. Returns `Some(None)` for an absent key, and `None` for invalid
 /// input.
-fn read_optional_value(reader: &mut Reader<'_>) -> Option<Option<Value>> {
+fn read_optional_value(reader: &mut Reader<'_>) -> Option<Option<VersionedValue>> {
     match reader.u8()? {
         0 => Some(None),
         1 => {
@@ -448,7 +449,7 @@ fn read_page(reader: &mut Reader<'_>) -> Option<Page> {
             1 => Some(reader.bytes()?),
             _ => return None,
         };
-        entries.push(Entry { key, version, value });
+        entries.push(ScanEntry { key, version, value });
     }
     Some(Page { entries, next })
 }

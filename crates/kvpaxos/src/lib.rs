@@ -50,7 +50,7 @@ pub mod state_machine;
 
 pub use client::{Client, Connections, Error};
 pub use command::{
-    Command, Cursor, Entry, Expect, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES,
-    MAX_VALUE, Page, Projection, Query, QueryResult, Response, Value, Version,
+    Command, Cursor, Expect, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES, MAX_VALUE,
+    Page, Projection, Query, QueryResult, Response, ScanEntry, Version, VersionedValue,
 };
 pub use state_machine::Store;

@@ -8,7 +8,7 @@ use paxosrsm::{
     core::Config,
     server::{OpenError, ReplicaNode},
     sessions,
-    storage::Storage,
+    storage::NodeStorage,
 };
 use protocol::NodeId;
 
@@ -25,7 +25,7 @@ use crate::{
 pub async fn open<E: ConsensusEngine>(
     engine: E,
     config: Config,
-    storage: Storage,
+    storage: NodeStorage,
     network_config: NetworkConfig,
 ) -> Result<ReplicaNode<E>, OpenError> {
     let log = storage.wal.clone();

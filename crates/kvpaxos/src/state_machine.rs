@@ -7,8 +7,8 @@ use paxosrsm::{LazySnapshot, PagedMap, SnapshotReader, StateMachine, read_serde}
 use serde::{Deserialize, Serialize};
 
 use crate::command::{
-    Command, Cursor, Entry, Expect, MAX_RESULT_BYTES, MAX_SCAN_BYTES, MAX_SCAN_KEYS, MAX_VALUE,
-    Page, Projection, Query, QueryResult, Response, Version,
+    Command, Cursor, Expect, MAX_RESULT_BYTES, MAX_SCAN_BYTES, MAX_SCAN_KEYS, MAX_VALUE, Page,
+    Projection, Query, QueryResult, Response, ScanEntry, Version,
 };
 
 /// The keys with their values and versions.
@@ -150,7 +150,7 @@ impl Store {
             }
             let value = (projection == Projection::Values).then(|| value.clone());
             bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
-            entries.push(Entry { key: key.clone(), version: *version, value });
+            entries.push(ScanEntry { key: key.clone(), version: *version, value });
         }
         Page { entries, next: (index > 0).then_some(Cursor(index as u64)) }
     }

@@ -7,16 +7,17 @@
 use std::time::Duration;
 
 use lockmgr::{
-    Acquire, Command, LockSpec, Mode, Owner, OwnerOptions, Policy, RequestId, SeqNum, Table, Token,
-    WaitPolicy, policy::DEADLOCK_SEARCH_DELAY,
+    Acquire, Command, LockMode, LockRequestId, LockSpec, Owner, OwnerOptions, Policy, SeqNum,
+    Table, Token, WaitPolicy, policy::DEADLOCK_SEARCH_DELAY,
 };
 use protocol::Time;
 
 const LEASE: Duration = Duration::from_secs(30);
 
 fn acquire(table: &mut Table, session: u64, seq: u64, name: &str) {
-    let request_id = RequestId { owner: Owner::session(session), seq: SeqNum(seq) };
-    let (specs, wait_policy) = (vec![LockSpec::new(name, Mode::X)], WaitPolicy::Timeout(2 * LEASE));
+    let request_id = LockRequestId { owner: Owner::session(session), seq: SeqNum(seq) };
+    let (specs, wait_policy) =
+        (vec![LockSpec::new(name, LockMode::X)], WaitPolicy::Timeout(2 * LEASE));
     let command = Command::Acquire(Acquire { request_id, specs, wait_policy });
     let reply = table.apply(Time::ZERO, command, &mut Vec::new());
     println!("session {session} requests `{name}`: {reply:?}");

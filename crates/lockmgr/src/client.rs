@@ -8,8 +8,8 @@ use paxosrsm::{Codec, RetryingClient};
 use protocol::NodeId;
 
 use crate::{
-    Command, LockStateMachine, Name, Refusal, Reply, View,
-    message::{Entry, Query, ServiceReply},
+    Command, LockStateMachine, Name, Refusal, Reply, TableView,
+    message::{LockServiceReply, LogEntry, Query},
     table::LockView,
 };
 
@@ -46,7 +46,7 @@ impl Connections {
     /// If no leader replies within `timeout`.
     pub async fn inspect(&self, name: Name, timeout: Duration) -> Result<Option<LockView>, Error> {
         match Client::new(&self.calls, 0).query(Query::Inspect(name), timeout).await? {
-            ServiceReply::Lock(lock) => Ok(lock),
+            LockServiceReply::Lock(lock) => Ok(lock),
             _ => Err(Error::OutcomeUnknown),
         }
     }
@@ -56,9 +56,9 @@ impl Connections {
     /// # Errors
     ///
     /// If no leader replies within `timeout`.
-    pub async fn view(&self, timeout: Duration) -> Result<View, Error> {
+    pub async fn view(&self, timeout: Duration) -> Result<TableView, Error> {
         match Client::new(&self.calls, 0).query(Query::View, timeout).await? {
-            ServiceReply::View(view) => Ok(view),
+            LockServiceReply::View(view) => Ok(view),
             _ => Err(Error::OutcomeUnknown),
         }
     }
@@ -76,23 +76,23 @@ impl Client {
         &mut self,
         command: Command,
         timeout: Duration,
-    ) -> Result<ServiceReply, Error> {
+    ) -> Result<LockServiceReply, Error> {
         command.validate().map_err(Refusal::Invalid)?;
-        decode(self.0.submit_without_session(Entry::Client(command).to_bytes(), timeout).await)
+        decode(self.0.submit_without_session(LogEntry::Client(command).to_bytes(), timeout).await)
     }
 
     pub(crate) async fn query(
         &mut self,
         query: Query,
         timeout: Duration,
-    ) -> Result<ServiceReply, Error> {
+    ) -> Result<LockServiceReply, Error> {
         decode(self.0.query(query.to_bytes(), timeout).await)
     }
 }
 
-fn decode(result: Result<Bytes, ClientError>) -> Result<ServiceReply, Error> {
-    match ServiceReply::decode(&result.map_err(ClientError::widen::<Refusal>)?) {
-        Some(ServiceReply::Outcome(Reply::Refused(refusal))) => Err(refusal.into()),
+fn decode(result: Result<Bytes, ClientError>) -> Result<LockServiceReply, Error> {
+    match LockServiceReply::decode(&result.map_err(ClientError::widen::<Refusal>)?) {
+        Some(LockServiceReply::Outcome(Reply::Refused(refusal))) => Err(refusal.into()),
         reply => reply.ok_or(Error::OutcomeUnknown),
     }
 }

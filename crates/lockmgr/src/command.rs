@@ -3,6 +3,7 @@
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
+use protocol::SeqNum;
 use serde::{Deserialize, Serialize};
 
 /// The maximum length of a lock name, in bytes.
@@ -75,26 +76,22 @@ protocol::debug_as_display!(Owner);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StartTimestamp(pub u64);
 
-/// The sequence number of a request. Starts at 1 and increases with each request of an owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct SeqNum(pub u64);
-
 /// The id of a request, displayed as `owner#seq`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct RequestId {
+pub struct LockRequestId {
     /// The requesting owner.
     pub owner: Owner,
     /// The sequence number within that owner.
     pub seq: SeqNum,
 }
 
-impl fmt::Display for RequestId {
+impl fmt::Display for LockRequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}#{}", self.owner, self.seq.0)
     }
 }
 
-protocol::debug_as_display!(RequestId);
+protocol::debug_as_display!(LockRequestId);
 
 /// The fencing token of a grant. Tokens increase across all names, and in the service also across
 /// restarts, but not across a restore from a copy.
@@ -106,14 +103,14 @@ pub struct Token(pub u64);
 
 /// A lock mode. `X` is stronger than `S`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Mode {
+pub enum LockMode {
     /// Shared with other readers.
     S,
     /// Exclusive.
     X,
 }
 
-impl Mode {
+impl LockMode {
     /// Returns whether two owners cannot hold the same lock in these modes.
     #[must_use]
     pub fn conflicts_with(self, other: Self) -> bool {
@@ -121,13 +118,13 @@ impl Mode {
     }
 }
 
-impl fmt::Display for Mode {
+impl fmt::Display for LockMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
 }
 
-impl std::str::FromStr for Mode {
+impl std::str::FromStr for LockMode {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -145,13 +142,13 @@ pub struct LockSpec {
     /// The name of the lock.
     pub name: Name,
     /// The requested mode.
-    pub mode: Mode,
+    pub mode: LockMode,
 }
 
 impl LockSpec {
     /// Creates a spec for `name` in `mode`.
     #[must_use]
-    pub fn new(name: impl Into<Name>, mode: Mode) -> Self {
+    pub fn new(name: impl Into<Name>, mode: LockMode) -> Self {
         Self { name: name.into(), mode }
     }
 }
@@ -231,7 +228,7 @@ impl WaitPolicy {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
     /// The id of the request. A retry uses the same id.
-    pub request_id: RequestId,
+    pub request_id: LockRequestId,
     /// The locks to acquire. A lock that the owner already holds is upgraded if necessary.
     pub specs: Vec<LockSpec>,
     /// The behavior on a conflict.
@@ -242,7 +239,7 @@ pub struct Acquire {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
     /// The id of the request. A retry uses the same id.
-    pub request_id: RequestId,
+    pub request_id: LockRequestId,
     /// The lock to release.
     pub name: Name,
     /// If set, the lock is released only if it is held with this token.
@@ -288,7 +285,7 @@ pub enum Command {
     /// Cancels an acquire request.
     Cancel {
         /// The request to cancel.
-        request_id: RequestId,
+        request_id: LockRequestId,
         /// The reason, which determines whether a grant is undone.
         reason: CancelReason,
     },
@@ -345,7 +342,7 @@ pub struct Grant {
     /// The name of the lock.
     pub name: Name,
     /// The mode now held. May be stronger than requested if the owner already held the lock.
-    pub mode: Mode,
+    pub mode: LockMode,
     /// The fencing token, if the table issues tokens.
     pub token: Option<Token>,
 }
@@ -355,15 +352,15 @@ pub struct Grant {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitEdge {
     /// The waiting request.
-    pub waiter: RequestId,
+    pub waiter: LockRequestId,
     /// The contended lock.
     pub name: Name,
     /// The mode that the waiter requests.
-    pub requested_mode: Mode,
+    pub requested_mode: LockMode,
     /// The conflicting owner.
     pub blocker: Owner,
     /// The mode that the blocker holds or requests.
-    pub blocker_mode: Mode,
+    pub blocker_mode: LockMode,
     /// Whether the blocker holds the lock, rather than preceding the waiter in the queue.
     pub is_holder: bool,
 }
@@ -426,14 +423,14 @@ pub enum Refusal {
     UnknownOwner(Owner),
     /// The owner has made a newer request. This copy of an older one is not applied.
     #[error("request {0} is outdated: its owner has made a newer one")]
-    StaleRequest(RequestId),
+    StaleRequest(LockRequestId),
     /// A transaction requested a lock after a release (the shrinking phase of two-phase locking),
     /// which aborts it, or after it was prepared, which does not.
     #[error("two-phase locking: {0} cannot acquire locks after a release or prepare")]
     Shrinking(Owner),
     /// The owner cannot be prepared while this request waits.
     #[error("request {0} is still waiting")]
-    StillWaiting(RequestId),
+    StillWaiting(LockRequestId),
     /// A release failed: the owner does not hold the lock with that token, or is prepared.
     #[error("cannot release `{0}`: not held by this owner, or held with another token")]
     NotHeld(Name),
@@ -493,9 +490,9 @@ pub enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockEvent {
     /// A queued request was granted all its locks.
-    Granted(RequestId, Vec<Grant>),
+    Granted(LockRequestId, Vec<Grant>),
     /// A queued request was refused and has left the queues.
-    Refused(RequestId, Refusal),
+    Refused(LockRequestId, Refusal),
     /// An owner was aborted or has expired, and holds no locks any more.
     LocksLost(Owner, Refusal),
 }

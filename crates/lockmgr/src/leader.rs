@@ -6,7 +6,7 @@
 //! 1. A renewal is a linearizable read, so a deposed leader cannot acknowledge one.
 //! 2. Once a lease's timer has fired, the leader no longer acknowledges renewals of that lease.
 //! 3. A leader acknowledges renewals only after it has started an *epoch* by logging
-//!    [`Entry::NewEpoch`]. That restarts every lease. Expiries that were proposed in earlier epochs
+//!    [`LogEntry::NewEpoch`]. That restarts every lease. Expiries that were proposed in earlier epochs
 //!    may still be chosen, but are then ignored.
 
 #![deny(clippy::disallowed_methods)]
@@ -21,8 +21,8 @@ use paxosrsm::{Codec, Scheduled, Scheduler};
 use protocol::{Responder, Time};
 
 use crate::{
-    Owner, Reply, RequestId,
-    message::{Entry, Query, ServiceReply},
+    LockRequestId, Owner, Reply,
+    message::{LockServiceReply, LogEntry, Query},
     state_machine::{Applied, LockStateMachine, Response},
     table::{RETRY_INTERVAL, Timers},
 };
@@ -41,7 +41,7 @@ const MIN_TICK_DELAY: Duration = Duration::from_micros(1);
 enum Role {
     #[default]
     Follower,
-    /// Leader that has not started its epoch yet. Proposes [`Entry::NewEpoch`] at this time.
+    /// Leader that has not started its epoch yet. Proposes [`LogEntry::NewEpoch`] at this time.
     Starting(Time),
     /// Leader whose timers reflect the first `applied` entries.
     Active { timers: Timers, applied: u64 },
@@ -56,11 +56,11 @@ pub struct LockScheduler {
     now: Time,
     role: Role,
     /// At most one long poll for each session, with its deadline.
-    polls: BTreeMap<Owner, (Time, RequestId, Responder)>,
+    polls: BTreeMap<Owner, (Time, LockRequestId, Responder)>,
     poll_deadlines: BTreeSet<(Time, Owner)>,
     // The replica empties both queues in each step.
     scheduled: VecDeque<Scheduled>,
-    proposals: VecDeque<Entry>,
+    proposals: VecDeque<LogEntry>,
 }
 
 impl LockScheduler {
@@ -105,14 +105,14 @@ impl Scheduler<LockStateMachine> for LockScheduler {
             Some(timers) => {
                 let (epoch, commands) = (machine.epoch, timers.fire(&machine.state, now));
                 if !commands.is_empty() {
-                    self.proposals.push_back(Entry::Timeouts { epoch, commands });
+                    self.proposals.push_back(LogEntry::Timeouts { epoch, commands });
                 }
             }
             None => {}
         }
         if matches!(self.role, Role::Starting(due) if due <= now) {
             self.role = Role::Starting(now.plus(RETRY_INTERVAL));
-            self.proposals.push_back(Entry::NewEpoch(machine.state.policy()));
+            self.proposals.push_back(LogEntry::NewEpoch(machine.state.policy()));
         }
         while let Some(&(_, owner)) = self.poll_deadlines.first().filter(|(due, _)| *due <= now) {
             self.end_poll(owner);
@@ -148,7 +148,7 @@ impl Scheduler<LockStateMachine> for LockScheduler {
         entry: Bytes,
     ) -> Option<(Responder, Bytes)> {
         // Clients retry until the first epoch has set the policy.
-        if machine.epoch == 0 && matches!(Entry::decode(&entry), Some(Entry::Client(_))) {
+        if machine.epoch == 0 && matches!(LogEntry::decode(&entry), Some(LogEntry::Client(_))) {
             self.scheduled.push_back(Scheduled::Reject(responder));
             return None;
         }
@@ -164,7 +164,7 @@ impl Scheduler<LockStateMachine> for LockScheduler {
     ) -> Option<(Responder, Response)> {
         match (&mut self.role, &response.reply) {
             // The reply to `NewEpoch`.
-            (Role::Starting(_) | Role::Active { .. }, ServiceReply::Policy(_)) => {
+            (Role::Starting(_) | Role::Active { .. }, LockServiceReply::Policy(_)) => {
                 let timers = Timers::start(&machine.state, self.now);
                 self.role = Role::Active { timers, applied: machine.applied };
             }
@@ -200,18 +200,18 @@ impl Scheduler<LockStateMachine> for LockScheduler {
         machine: &LockStateMachine,
         responder: Responder,
         query: &Bytes,
-        reply: ServiceReply,
-    ) -> Option<(Responder, ServiceReply)> {
+        reply: LockServiceReply,
+    ) -> Option<(Responder, LockServiceReply)> {
         match (Query::decode(query), &reply) {
             // Rules 2 and 3: an expiry may be on its way into the log. The client retries until it
             // is known whether the session has survived.
-            (Some(Query::Renew(owner)), ServiceReply::Renewed { .. })
+            (Some(Query::Renew(owner)), LockServiceReply::Renewed { .. })
                 if !self.renew(machine, owner) =>
             {
                 self.scheduled.push_back(Scheduled::Reject(responder));
                 None
             }
-            (Some(Query::AwaitOutcome(request_id)), ServiceReply::Outcome(Reply::Waiting)) => {
+            (Some(Query::AwaitOutcome(request_id)), LockServiceReply::Outcome(Reply::Waiting)) => {
                 self.end_poll(request_id.owner);
                 let deadline = self.now.plus(LONG_POLL_TIMEOUT);
                 self.poll_deadlines.insert((deadline, request_id.owner));

@@ -16,8 +16,8 @@
 //! let options = OwnerOptions::session(Duration::from_secs(10));
 //! let Reply::Opened(owner) = apply(Command::Open { options, nonce: 0 }) else { panic!() };
 //! let reply = apply(Command::Acquire(Acquire {
-//!     request_id: RequestId { owner, seq: SeqNum(1) },
-//!     specs: vec![LockSpec::new("backups", Mode::X)],
+//!     request_id: LockRequestId { owner, seq: SeqNum(1) },
+//!     specs: vec![LockSpec::new("backups", LockMode::X)],
 //!     wait_policy: WaitPolicy::NoWait,
 //! }));
 //! assert!(matches!(reply, Reply::Granted(grants) if grants[0].token == Some(Token(1))));
@@ -73,12 +73,13 @@ pub mod table;
 
 pub use client::{Connections, Error};
 pub use command::{
-    Acquire, CancelReason, Command, Discipline, Grant, InvalidCommand, LockEvent, LockSpec,
-    MAX_DURATION, MAX_ENTRIES, MAX_LOCKS_PER_REQUEST, MAX_NAME_LEN, MAX_OWNERS, MAX_REPORTED_EDGES,
-    Mode, Name, Owner, OwnerOptions, Refusal, Release, Reply, RequestId, SeqNum, StartTimestamp,
-    TableLimit, Token, WaitEdge, WaitPolicy,
+    Acquire, CancelReason, Command, Discipline, Grant, InvalidCommand, LockEvent, LockMode,
+    LockRequestId, LockSpec, MAX_DURATION, MAX_ENTRIES, MAX_LOCKS_PER_REQUEST, MAX_NAME_LEN,
+    MAX_OWNERS, MAX_REPORTED_EDGES, Name, Owner, OwnerOptions, Refusal, Release, Reply,
+    StartTimestamp, TableLimit, Token, WaitEdge, WaitPolicy,
 };
 pub use policy::Policy;
+pub use protocol::SeqNum;
 pub use session::{LockLoss, Session};
 pub use state_machine::LockStateMachine;
-pub use table::{State, Table, View};
+pub use table::{Table, TableState, TableView};

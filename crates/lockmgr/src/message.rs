@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Command, Name, Owner, Policy, Refusal, Reply, RequestId, Token, View, table::LockView,
+    Command, LockRequestId, Name, Owner, Policy, Refusal, Reply, TableView, Token, table::LockView,
 };
 
 /// An entry of the replicated log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Entry {
+pub enum LogEntry {
     /// A client's command. A repeated `Open` opens another session; all others apply at most once.
     Client(Command),
     /// Starts an epoch: the leader restarts all timers, and earlier timers no longer count. The
@@ -29,18 +29,18 @@ pub enum Query {
     /// Restarts the lease of a session.
     Renew(Owner),
     /// Returns the current outcome of a request.
-    Outcome(RequestId),
+    Outcome(LockRequestId),
     /// Like `Outcome`, but a long poll: the leader delays the reply while the request is waiting.
-    AwaitOutcome(RequestId),
+    AwaitOutcome(LockRequestId),
     /// Returns the holders and waiters of one lock.
     Inspect(Name),
     /// Returns an overview of the table.
     View,
 }
 
-/// The reply to an [`Entry`] or a [`Query`].
+/// The reply to an [`LogEntry`] or a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ServiceReply {
+pub enum LockServiceReply {
     /// The outcome of a client's command, or the refusal to renew a session that has ended.
     Outcome(Reply),
     /// The session stays valid for at least its lease, counted from when the renewal was sent.
@@ -51,7 +51,7 @@ pub enum ServiceReply {
     /// One lock, if it is held or requested.
     Lock(Option<LockView>),
     /// An overview of the table.
-    View(View),
+    View(TableView),
     /// A new epoch has begun, under this policy.
     Policy(Policy),
     /// The reply to `Timeouts`: the owners whose requests were refused to break deadlocks. Long
@@ -59,4 +59,4 @@ pub enum ServiceReply {
     Victims(Vec<(Owner, Refusal)>),
 }
 
-paxosrsm::impl_codec!(Entry, Query, ServiceReply);
+paxosrsm::impl_codec!(LogEntry, Query, LockServiceReply);

@@ -9,13 +9,13 @@ use paxosrsm::{
     consensus::{ConsensusEngine, NetworkConfig},
     message::{Reply, Request},
     server::{OpenError, ReplicaHandle, ReplicaNode, RunningReplica, open_all},
-    storage::Storage,
+    storage::NodeStorage,
 };
 use protocol::NodeId;
 
 use crate::{
     CancelReason, Command, LockStateMachine, OwnerOptions, Policy,
-    message::{Entry, Query, ServiceReply},
+    message::{LockServiceReply, LogEntry, Query},
 };
 
 /// The maximum number of the leader's own entries that are submitted concurrently.
@@ -29,7 +29,7 @@ impl RequestValidator for LockStateMachine {
 
     /// Clients cannot expire sessions, or create owners that never expire.
     fn validate_command(_: Option<NodeId>, entry: &Bytes) -> Result<(), RequestError> {
-        let Some(Entry::Client(command)) = Entry::decode(entry) else {
+        let Some(LogEntry::Client(command)) = LogEntry::decode(entry) else {
             return Err(RequestError::Malformed);
         };
         match command {
@@ -55,7 +55,7 @@ impl RequestValidator for LockStateMachine {
 pub async fn open<E: ConsensusEngine>(
     engine: E,
     config: Config,
-    storage: Storage,
+    storage: NodeStorage,
     network_config: NetworkConfig,
     policy: Policy,
 ) -> Result<ReplicaNode<E>, OpenError> {
@@ -78,8 +78,8 @@ pub async fn open<E: ConsensusEngine>(
 /// Submits an entry from the scheduler. Errors are ignored, because the scheduler retries.
 async fn propose<E: ConsensusEngine>(handle: &ReplicaHandle<E>, entry: Bytes, policy: Policy) {
     // The scheduler does not know the configured policy, so it is filled in here.
-    let entry = match Entry::decode(&entry) {
-        Some(Entry::NewEpoch(_)) => Entry::NewEpoch(policy).to_bytes(),
+    let entry = match LogEntry::decode(&entry) {
+        Some(LogEntry::NewEpoch(_)) => LogEntry::NewEpoch(policy).to_bytes(),
         _ => entry,
     };
     if let Ok(Reply::Done(done)) = handle.request(None, Request::command(entry)).await {
@@ -88,11 +88,11 @@ async fn propose<E: ConsensusEngine>(handle: &ReplicaHandle<E>, entry: Bytes, po
 }
 
 fn log_warnings(reply: &Bytes, configured: Policy) {
-    match ServiceReply::decode(reply) {
-        Some(ServiceReply::Policy(policy)) if policy != configured => {
+    match LockServiceReply::decode(reply) {
+        Some(LockServiceReply::Policy(policy)) if policy != configured => {
             tracing::warn!("ignoring policy {configured}: the service was created with {policy}");
         }
-        Some(ServiceReply::Victims(victims)) => {
+        Some(LockServiceReply::Victims(victims)) => {
             for (session, deadlock) in victims {
                 tracing::warn!("refused a request of session {session}: {deadlock}");
             }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use protocol::mutants;
+use protocol::{SeqNum, mutants};
 use tokio::{
     sync::{Mutex, MutexGuard, Notify, watch},
     task::JoinSet,
@@ -10,10 +10,10 @@ use tokio::{
 };
 
 use crate::{
-    Acquire, CancelReason, Command, Connections, Error, Grant, InvalidCommand, LockSpec, Name,
-    Owner, OwnerOptions, Refusal, Release, Reply, RequestId, SeqNum, Token, WaitPolicy,
+    Acquire, CancelReason, Command, Connections, Error, Grant, InvalidCommand, LockRequestId,
+    LockSpec, Name, Owner, OwnerOptions, Refusal, Release, Reply, Token, WaitPolicy,
     client::Client,
-    message::{Query, ServiceReply},
+    message::{LockServiceReply, Query},
 };
 
 /// The timeout for cancelling an overdue wait, and the shortest timeout of a background call.
@@ -62,7 +62,7 @@ impl Status {
 struct Requests {
     calls: Client,
     polls: Client,
-    latest: RequestId,
+    latest: LockRequestId,
     /// The command that cancels or completes the latest request if its outcome is unknown.
     cleanup: Option<Command>,
 }
@@ -78,12 +78,12 @@ impl Requests {
     }
 
     /// Polls for the outcome of the latest request, and cancels it if `limit` passes first.
-    async fn await_outcome(&mut self, limit: Duration) -> Result<ServiceReply, Error> {
+    async fn await_outcome(&mut self, limit: Duration) -> Result<LockServiceReply, Error> {
         let started = Instant::now();
         loop {
             let timeout = limit.saturating_sub(started.elapsed());
             match self.polls.query(Query::AwaitOutcome(self.latest), timeout).await {
-                Ok(ServiceReply::Outcome(Reply::Waiting)) => {}
+                Ok(LockServiceReply::Outcome(Reply::Waiting)) => {}
                 outcome @ (Ok(_) | Err(Error::Refused(_))) => return outcome,
                 Err(_) => break,
             }
@@ -93,7 +93,7 @@ impl Requests {
     }
 }
 
-fn is_unanswered(result: &Result<ServiceReply, Error>) -> bool {
+fn is_unanswered(result: &Result<LockServiceReply, Error>) -> bool {
     matches!(result, Err(Error::OutcomeUnknown | Error::Unreachable(_)))
 }
 
@@ -124,15 +124,15 @@ struct Shared {
 
 impl Shared {
     /// Updates the session's status from the reply to a call that started at `sent_at`.
-    fn on_reply(&self, sent_at: Instant, reply: &Result<ServiceReply, Error>) {
+    fn on_reply(&self, sent_at: Instant, reply: &Result<LockServiceReply, Error>) {
         self.status.send_modify(|status| match reply {
-            Ok(ServiceReply::Renewed { revoked_up_to }) => {
+            Ok(LockServiceReply::Renewed { revoked_up_to }) => {
                 let is_from_reply = mutants::is_enabled("lease-counts-from-the-reply");
                 let start = if is_from_reply { Instant::now() } else { sent_at };
                 status.valid_until = status.valid_until.max(start + self.lease);
                 status.revoked_up_to = status.revoked_up_to.max(*revoked_up_to);
             }
-            Ok(ServiceReply::Outcome(Reply::Granted(grants))) => {
+            Ok(LockServiceReply::Outcome(Reply::Granted(grants))) => {
                 let tokens =
                     grants.iter().filter_map(|grant| Some((grant.name.clone(), grant.token?)));
                 status.held.extend(tokens);
@@ -221,13 +221,14 @@ impl Session {
         let mut calls = Client::new(&connections.calls, seed);
         let sent_at = Instant::now();
         let open = Command::Open { options, nonce: net::random_nonce() };
-        let ServiceReply::Outcome(Reply::Opened(owner)) = calls.submit(open, timeout).await? else {
+        let LockServiceReply::Outcome(Reply::Opened(owner)) = calls.submit(open, timeout).await?
+        else {
             return Err(Error::OutcomeUnknown);
         };
         let (valid_until, held) = (sent_at + lease, BTreeMap::new());
         let status = Status { valid_until, is_expired: false, held, revoked_up_to: Token(0) };
         let polls = Client::new(&connections.polls, seed);
-        let latest = RequestId { owner, seq: SeqNum(0) };
+        let latest = LockRequestId { owner, seq: SeqNum(0) };
         let shared = Arc::new(Shared {
             owner,
             lease,
@@ -295,7 +296,7 @@ impl Session {
         let acquire = Command::Acquire(Acquire { request_id, specs, wait_policy });
         let cancel = Command::Cancel { request_id, reason: CancelReason::Requested };
         match self.request(guard, acquire, cancel, wait_policy.timeout()).await? {
-            ServiceReply::Outcome(Reply::Granted(grants)) => Ok(grants),
+            LockServiceReply::Outcome(Reply::Granted(grants)) => Ok(grants),
             _ => Err(Error::OutcomeUnknown),
         }
     }
@@ -335,14 +336,14 @@ impl Session {
         command: Command,
         cleanup: Command,
         wait: Duration,
-    ) -> Result<ServiceReply, Error> {
+    ) -> Result<LockServiceReply, Error> {
         let sent_at = Instant::now();
         let limit = wait.min(crate::MAX_DURATION).saturating_add(self.timeout);
         let requests = &mut *guard.requests;
         requests.cleanup = Some(cleanup);
         let is_release = matches!(command, Command::Release(_));
         let reply = match requests.calls.submit(command, limit).await {
-            Ok(ServiceReply::Outcome(Reply::Waiting)) => {
+            Ok(LockServiceReply::Outcome(Reply::Waiting)) => {
                 requests.await_outcome(limit.saturating_sub(sent_at.elapsed())).await
             }
             // Keep retrying in the background: the session no longer tracks the lock, and

@@ -6,9 +6,9 @@ use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Command, LockEvent, Policy, Refusal, Reply, State,
+    Command, LockEvent, Policy, Refusal, Reply, TableState,
     leader::LockScheduler,
-    message::{Entry, Query, ServiceReply},
+    message::{LockServiceReply, LogEntry, Query},
 };
 
 /// The maximum number of deadlock victims in one reply.
@@ -19,9 +19,9 @@ const FORMAT_VERSION: u8 = 2;
 /// The state of one replica of the lock service.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockStateMachine {
-    pub(crate) state: State,
+    pub(crate) state: TableState,
     /// The current epoch: the number of times that a leader has restarted all timers with
-    /// [`Entry::NewEpoch`].
+    /// [`LogEntry::NewEpoch`].
     pub(crate) epoch: u64,
     /// The number of entries applied. The leader uses it to detect that its timers missed an entry.
     pub(crate) applied: u64,
@@ -38,11 +38,11 @@ pub struct Applied {
     pub events: Vec<LockEvent>,
 }
 
-/// The result of an [`Entry`]. Only `reply` is serialized.
+/// The result of an [`LogEntry`]. Only `reply` is serialized.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Response {
     /// The reply for the caller.
-    pub reply: ServiceReply,
+    pub reply: LockServiceReply,
     /// The commands of the entry, for the leader's timers.
     #[serde(skip)]
     pub applied: Vec<Applied>,
@@ -52,14 +52,14 @@ paxosrsm::impl_codec!(Response);
 
 impl Default for LockStateMachine {
     fn default() -> Self {
-        Self { state: State::with_tokens(Policy::default()), epoch: 0, applied: 0 }
+        Self { state: TableState::with_tokens(Policy::default()), epoch: 0, applied: 0 }
     }
 }
 
 impl LockStateMachine {
     /// Returns the holders and queues.
     #[must_use]
-    pub fn state(&self) -> &State {
+    pub fn state(&self) -> &TableState {
         &self.state
     }
 
@@ -71,28 +71,28 @@ impl LockStateMachine {
 }
 
 impl StateMachine for LockStateMachine {
-    type Command = Entry;
+    type Command = LogEntry;
     type Response = Response;
     type Query = Query;
-    type QueryResult = ServiceReply;
+    type QueryResult = LockServiceReply;
     type Scheduler = LockScheduler;
 
-    fn apply(&mut self, entry: Entry) -> Response {
+    fn apply(&mut self, entry: LogEntry) -> Response {
         self.applied = self.applied.wrapping_add(1);
         let mut applied = Vec::new();
         let reply = match entry {
-            Entry::Client(command) => {
+            LogEntry::Client(command) => {
                 applied.push(self.execute(command));
-                ServiceReply::Outcome(applied[0].reply.clone())
+                LockServiceReply::Outcome(applied[0].reply.clone())
             }
-            Entry::NewEpoch(policy) => {
+            LogEntry::NewEpoch(policy) => {
                 if self.epoch == 0 {
                     self.state.set_policy(policy);
                 }
                 self.epoch = self.epoch.saturating_add(1);
-                ServiceReply::Policy(self.state.policy())
+                LockServiceReply::Policy(self.state.policy())
             }
-            Entry::Timeouts { epoch, commands } => {
+            LogEntry::Timeouts { epoch, commands } => {
                 if epoch == self.epoch {
                     applied.extend(commands.into_iter().map(|command| self.execute(command)));
                 }
@@ -103,27 +103,27 @@ impl StateMachine for LockStateMachine {
                     }
                     _ => None,
                 });
-                ServiceReply::Victims(victims.take(MAX_VICTIMS).collect())
+                LockServiceReply::Victims(victims.take(MAX_VICTIMS).collect())
             }
         };
         Response { reply, applied }
     }
 
-    fn needs_space(&self, command: &Entry) -> bool {
-        matches!(command, Entry::Client(Command::Open { .. } | Command::Acquire(_)))
+    fn needs_space(&self, command: &LogEntry) -> bool {
+        matches!(command, LogEntry::Client(Command::Open { .. } | Command::Acquire(_)))
     }
 
-    fn query(&self, query: Query) -> ServiceReply {
+    fn query(&self, query: Query) -> LockServiceReply {
         match query {
             Query::Renew(owner) => match self.state.revoked_up_to(owner) {
-                Ok(revoked_up_to) => ServiceReply::Renewed { revoked_up_to },
-                Err(refusal) => ServiceReply::Outcome(Reply::Refused(refusal)),
+                Ok(revoked_up_to) => LockServiceReply::Renewed { revoked_up_to },
+                Err(refusal) => LockServiceReply::Outcome(Reply::Refused(refusal)),
             },
             Query::Outcome(request_id) | Query::AwaitOutcome(request_id) => {
-                ServiceReply::Outcome(self.state.outcome_of(request_id))
+                LockServiceReply::Outcome(self.state.outcome_of(request_id))
             }
-            Query::Inspect(name) => ServiceReply::Lock(self.state.inspect(&name)),
-            Query::View => ServiceReply::View(self.state.view()),
+            Query::Inspect(name) => LockServiceReply::Lock(self.state.inspect(&name)),
+            Query::View => LockServiceReply::View(self.state.view()),
         }
     }
 

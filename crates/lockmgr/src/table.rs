@@ -1,6 +1,6 @@
 //! The lock table: holders, queues and deadlines.
 //!
-//! [`State`] changes only through commands and has no clock, so it can be replicated. [`Timers`]
+//! [`TableState`] changes only through commands and has no clock, so it can be replicated. [`Timers`]
 //! holds the deadlines and turns each one that passes into a command. [`Table`] combines the two
 //! for use in one process.
 
@@ -16,15 +16,15 @@ mod waits_for;
 use protocol::Time;
 
 use crate::{Command, Grant, LockEvent, Owner, Policy, Reply};
-pub use state::State;
+pub use state::TableState;
 pub(crate) use timers::RETRY_INTERVAL;
 pub use timers::Timers;
-pub use view::{HolderView, LockView, MAX_LOCKS_SHOWN, View, WaiterView};
+pub use view::{HolderView, LockView, MAX_LOCKS_SHOWN, TableView, WaiterView};
 
 /// A lock table in the memory of one process.
 #[derive(Debug)]
 pub struct Table {
-    state: State,
+    state: TableState,
     timers: Timers,
 }
 
@@ -32,18 +32,18 @@ impl Table {
     /// Creates an empty table that issues no fencing tokens.
     #[must_use]
     pub fn without_tokens(policy: Policy) -> Self {
-        Self { state: State::without_tokens(policy), timers: Timers::default() }
+        Self { state: TableState::without_tokens(policy), timers: Timers::default() }
     }
 
     /// Creates an empty table that issues fencing tokens. Each new table starts again at token 1.
     #[must_use]
     pub fn with_tokens(policy: Policy) -> Self {
-        Self { state: State::with_tokens(policy), timers: Timers::default() }
+        Self { state: TableState::with_tokens(policy), timers: Timers::default() }
     }
 
     /// Returns the holders and queues.
     #[must_use]
-    pub fn state(&self) -> &State {
+    pub fn state(&self) -> &TableState {
         &self.state
     }
 

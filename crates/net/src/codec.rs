@@ -82,7 +82,6 @@ impl io::Write for Appender<'_> {
         self.write_all(bytes).map(|()| bytes.len())
     }
 
-    #[inline]
     fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0.extend_from_slice(bytes);
         Ok(())
@@ -165,12 +164,12 @@ impl Incoming {
 }
 
 /// The codec for one end of a connection. Use it as [`ServerCodec`] or [`ClientCodec`].
-pub struct Codec<const IS_SERVER: bool> {
+pub struct FrameCodec<const IS_SERVER: bool> {
     framer: Framer,
     decode_body: Decode,
 }
 
-impl<const IS_SERVER: bool> Codec<IS_SERVER> {
+impl<const IS_SERVER: bool> FrameCodec<IS_SERVER> {
     /// Creates a codec for frames of at most `limit` bytes.
     #[must_use]
     pub fn new(limit: usize, decode: Decode) -> Self {
@@ -179,7 +178,7 @@ impl<const IS_SERVER: bool> Codec<IS_SERVER> {
 }
 
 /// Decodes requests and encodes replies.
-pub type ServerCodec = Codec<true>;
+pub type ServerCodec = FrameCodec<true>;
 
 impl Decoder for ServerCodec {
     type Item = ClientMessage<Incoming>;
@@ -230,7 +229,7 @@ impl Encoder<Response<Outgoing>> for ServerCodec {
 }
 
 /// Encodes requests and decodes replies.
-pub type ClientCodec = Codec<false>;
+pub type ClientCodec = FrameCodec<false>;
 
 impl Decoder for ClientCodec {
     type Item = Response<Incoming>;

@@ -16,7 +16,7 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use protocol::{
-    Action, CallId, Core, Log, Lsn, NodeId, RawNode, SuspendedTime, Time, log::SyncMonitor,
+    Action, CallId, Core, DurableCore, Log, Lsn, NodeId, SuspendedTime, Time, log::SyncMonitor,
     mutants, record,
 };
 use serde::Serialize;
@@ -98,7 +98,7 @@ where
     let DriverConfig { me, core, saved, log, transport, inbox_rx, on_output } = config;
     let mut in_flight = FuturesUnordered::new();
     let mut driver = Driver {
-        node: RawNode::new(me, core, saved),
+        node: DurableCore::new(me, core, saved),
         log,
         inbox_rx,
         on_output,
@@ -132,7 +132,7 @@ where
 type CompletedCall<R> = (NodeId, CallId, Result<R, CallError>);
 
 struct Driver<C: Core, L, O> {
-    node: RawNode<C>,
+    node: DurableCore<C>,
     log: L,
     inbox_rx: InboxReceiver<C::Request, C::Reply>,
     on_output: O,

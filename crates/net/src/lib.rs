@@ -65,7 +65,7 @@
 //! identity that it presents in the handshake.
 //!
 //! ```text
-//! driver ─▶ Peers ─▶ Network ─▶ Server ─▶ RpcService ─▶ Inbox ─▶ driver ─▶ RawNode ─▶ Log
+//! driver ─▶ Peers ─▶ Network ─▶ Server ─▶ RpcService ─▶ Inbox ─▶ driver ─▶ DurableCore ─▶ Log
 //! ```
 
 pub mod admission;

@@ -18,7 +18,7 @@ use std::{
 
 use protocol::mutants;
 
-use crate::{Record, Storage, files};
+use crate::{Storage, StoredRecord, files};
 
 const MAGIC: files::Magic = *b"PAXOSlg\x01";
 /// The size of the file's header, in bytes.
@@ -70,7 +70,7 @@ impl FileStorage {
         })
     }
 
-    fn recover(&mut self) -> io::Result<Vec<Record>> {
+    fn recover(&mut self) -> io::Result<Vec<StoredRecord>> {
         files::check_unchanged(&self.file, &self.path, None)?;
         let [mark] = files::read_header(&self.file, MAGIC)?;
         let mut bytes = vec![0; HEADER_LEN as usize];
@@ -97,7 +97,7 @@ impl FileStorage {
         Ok(records)
     }
 
-    fn append(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
+    fn append(&mut self, records: &[StoredRecord], first_needed: u64) -> io::Result<()> {
         let start =
             self.len.take().ok_or_else(|| io::Error::other("call `load` before `write`"))?;
         files::check_unchanged(&self.file, &self.path, Some(start))?;
@@ -134,11 +134,11 @@ impl FileStorage {
 }
 
 impl Storage for FileStorage {
-    fn load(&mut self) -> io::Result<Vec<Record>> {
+    fn load(&mut self) -> io::Result<Vec<StoredRecord>> {
         self.recover().map_err(|error| files::with_path(&self.path, &error))
     }
 
-    fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
+    fn write(&mut self, records: &[StoredRecord], first_needed: u64) -> io::Result<()> {
         self.append(records, first_needed).map_err(|error| files::with_path(&self.path, &error))
     }
 
@@ -195,7 +195,7 @@ fn replace(path: &Path, mut file: File, mut records: impl Read) -> io::Result<Fi
     Ok(file)
 }
 
-fn encode(record: &Record, bytes: &mut Vec<u8>) -> io::Result<()> {
+fn encode(record: &StoredRecord, bytes: &mut Vec<u8>) -> io::Result<()> {
     let start = bytes.len();
     bytes.extend([0; 4]);
     bytes.extend(u32::try_from(record.data.len()).map_err(io::Error::other)?.to_le_bytes());
@@ -207,11 +207,11 @@ fn encode(record: &Record, bytes: &mut Vec<u8>) -> io::Result<()> {
 }
 
 /// Returns the record at the start of `bytes`, if it is complete and intact.
-fn decode(bytes: &[u8]) -> Option<Record> {
+fn decode(bytes: &[u8]) -> Option<StoredRecord> {
     let (checksum, rest) = bytes.split_first_chunk()?;
     let (len, rest) = rest.split_first_chunk()?;
     let (number, rest) = rest.split_first_chunk()?;
     let data = rest.get(..u32::from_le_bytes(*len) as usize)?;
     (crc32c::crc32c(&bytes[4..RECORD_HEADER_LEN + data.len()]) == u32::from_le_bytes(*checksum))
-        .then(|| Record { number: u64::from_le_bytes(*number), data: data.to_vec() })
+        .then(|| StoredRecord { number: u64::from_le_bytes(*number), data: data.to_vec() })
 }

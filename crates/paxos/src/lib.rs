@@ -274,9 +274,9 @@ pub use instances::Instances;
 pub use message::Message;
 pub use node::Node;
 pub use protocol::{NodeId, Rng, Time};
-pub use raw_node::{Action, DiskDone, DiskJob, RawNode};
+pub use raw_node::{DiskDone, DiskJob, RawNode, Work};
 pub use snapshot_file::SnapshotFile;
-pub use storage::{MemoryStorage, Record, Storage};
+pub use storage::{MemoryStorage, Storage, StoredRecord};
 /// The crate below [`WalStorage`], for its options.
 #[cfg(feature = "net")]
 pub use wal;

@@ -164,7 +164,7 @@ impl Message {
         Self::from_bytes(&bytes)
     }
 
-    #[inline]
+    #[inline] // Only programs that send messages compile the encoder.
     fn append_to(&self, mut buffer: Vec<u8>) -> Vec<u8> {
         codec::encode_into(self, u64::MAX, &mut buffer).expect("every message can be serialized");
         buffer

@@ -8,7 +8,7 @@ use std::{
 
 use protocol::{NodeId, SuspendedTime, Time};
 
-use crate::{Action, Config, Error, Event, Message, NodeStatus, RawNode, Storage};
+use crate::{Config, Error, Event, Message, NodeStatus, RawNode, Storage, Work};
 
 /// The time between two calls of [`Storage::check`].
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -153,8 +153,8 @@ impl<S: Storage, C> Node<S, C> {
         loop {
             match self.raw.poll(self.now())? {
                 None => return Ok(None),
-                Some(Action::Event(event)) => return Ok(Some(event)),
-                Some(Action::Disk(job)) => {
+                Some(Work::Event(event)) => return Ok(Some(event)),
+                Some(Work::Disk(job)) => {
                     let done = job.run(&mut self.storage).map_err(|error| self.fail(error))?;
                     self.raw.disk_done(done);
                 }

@@ -27,7 +27,7 @@ use protocol::{NodeId, Rng, Time, log::SyncMonitor, mutants};
 pub use log::{DiskDone, DiskJob};
 
 use crate::{
-    Config, ConfigError, Error, Event, Message, Mode, NodeStatus, Record,
+    Config, ConfigError, Error, Event, Message, Mode, NodeStatus, StoredRecord,
     core::{LocalReply, Output, Paxos, Reply, Request},
     message::{Body, UniqueId},
 };
@@ -41,7 +41,7 @@ use upload::Upload;
 
 /// Work that a [`RawNode`] gives to its program.
 #[derive(Debug)]
-pub enum Action<C> {
+pub enum Work<C> {
     /// Handle this event.
     Event(Event<C>),
     /// Run this job on any thread, and pass its result to [`RawNode::disk_done`].
@@ -58,7 +58,7 @@ pub enum Action<C> {
 /// With [`Config::seed`], the same calls always give the same results.
 ///
 /// ```
-/// use paxos::{Action, Config, Event, MemoryStorage, NodeId, RawNode, Storage, Time};
+/// use paxos::{Work, Config, Event, MemoryStorage, NodeId, RawNode, Storage, Time};
 ///
 /// let mut storage = MemoryStorage::default();
 /// let mut node = RawNode::open(Config::new(NodeId(1), [NodeId(1)]), storage.load()?, 0)?;
@@ -66,16 +66,16 @@ pub enum Action<C> {
 /// let mut commands = Vec::new();
 /// while let Some(action) = node.poll(Time::ZERO)? {
 ///     match action {
-///         Action::Disk(job) => node.disk_done(job.run(&mut storage)?),
-///         Action::Event(Event::Committed { command, .. }) => commands.push(command),
-///         Action::Event(_) => {}
+///         Work::Disk(job) => node.disk_done(job.run(&mut storage)?),
+///         Work::Event(Event::Committed { command, .. }) => commands.push(command),
+///         Work::Event(_) => {}
 ///     }
 /// }
 /// assert_eq!(commands, ["hello"]);
 /// # Ok::<(), paxos::Error>(())
 /// ```
 pub struct RawNode<C> {
-    paxos: protocol::RawNode<Paxos>,
+    paxos: protocol::DurableCore<Paxos>,
     log: Log,
     sync_monitor: SyncMonitor,
     /// `Some` until the node may vote. The core gets no input before that.
@@ -110,7 +110,7 @@ impl<C> RawNode<C> {
     /// # Errors
     ///
     /// If `config` is invalid, or the records are damaged or do not fit `config` or `applied`.
-    pub fn open(config: Config, records: Vec<Record>, applied: u64) -> Result<Self, Error> {
+    pub fn open(config: Config, records: Vec<StoredRecord>, applied: u64) -> Result<Self, Error> {
         config.validate()?;
         let me = config.me;
         let seed = config.seed.unwrap_or_else(|| RandomState::new().hash_one(()));
@@ -131,7 +131,7 @@ impl<C> RawNode<C> {
         let could_have_applied =
             log.roster.is_founded && (core.has_peers() || core.acceptor().entry(slot).is_some());
         let mut node = Self {
-            paxos: protocol::RawNode::new(me, core, log.durable),
+            paxos: protocol::DurableCore::new(me, core, log.durable),
             log,
             sync_monitor: SyncMonitor::default(),
             founding: Some(Founding::default()),
@@ -188,7 +188,7 @@ impl<C> RawNode<C> {
     /// # Errors
     ///
     /// If the group refuses this node. All later calls fail too.
-    pub fn poll(&mut self, now: Time) -> Result<Option<Action<C>>, Error> {
+    pub fn poll(&mut self, now: Time) -> Result<Option<Work<C>>, Error> {
         let turn_start = *self.turn_start.get_or_insert(now);
         if self.failure.is_none() {
             self.handle_input(now, turn_start);
@@ -199,7 +199,7 @@ impl<C> RawNode<C> {
             return Err(error.duplicate());
         }
         let event = self.next_event(now, turn_start);
-        let action = event.map(Action::Event).or_else(|| self.log.next_job().map(Action::Disk));
+        let action = event.map(Work::Event).or_else(|| self.log.next_job().map(Work::Disk));
         self.is_idle = action.is_none();
         if self.is_idle {
             self.turn_start = None;
@@ -225,7 +225,7 @@ impl<C> RawNode<C> {
         timers.into_iter().flatten().min().unwrap_or(Time(u64::MAX))
     }
 
-    /// Reports that the job from [`Action::Disk`] has finished.
+    /// Reports that the job from [`Work::Disk`] has finished.
     ///
     /// # Panics
     ///

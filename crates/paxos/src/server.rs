@@ -48,7 +48,7 @@ use std::{
 use net::{Addr, RunningNode, limits::MAX_REQUEST_BATCH};
 use protocol::mutants;
 use tokio::sync::{
-    OwnedSemaphorePermit as Permit, Semaphore,
+    OwnedSemaphorePermit, Semaphore,
     mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
     watch,
 };
@@ -303,7 +303,7 @@ impl Budget {
     }
 
     /// Reserves space for an item until the permit is dropped. Returns `None` if there is none.
-    fn reserve(&self, bytes: usize) -> Option<Permit> {
+    fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         // The upper limit lets a huge command reach the node, which answers `TooLarge`.
         let bytes = bytes.clamp(MAX_PENDING_BYTES / MAX_PENDING_REQUESTS, MAX_PENDING_BYTES / 2);
         Arc::clone(&self.0).try_acquire_many_owned(bytes as u32).ok()
@@ -311,12 +311,12 @@ impl Budget {
 }
 
 /// A client, with its request's share of the [`Budget`].
-type Pending<C> = (C, Permit);
+type Pending<C> = (C, OwnedSemaphorePermit);
 
 /// An input of the node's thread. Budgets limit messages and requests; the other inputs are few and
 /// must not be lost.
 enum Input<C> {
-    Peer(Message, Permit),
+    Peer(Message, OwnedSemaphorePermit),
     /// A command, or a read if there is none.
     Request(Option<Vec<u8>>, Pending<C>),
     Compact(u64),

@@ -4,7 +4,7 @@ use std::io;
 
 /// One entry of a [`Storage`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct StoredRecord {
     /// The record's number. Numbers are consecutive, start at 1, and continue after a restart. They
     /// are unrelated to the indexes of commands.
     pub number: u64,
@@ -25,7 +25,7 @@ pub trait Storage {
     /// # Errors
     ///
     /// If the storage cannot be read, or a record of a finished write is damaged.
-    fn load(&mut self) -> io::Result<Vec<Record>>;
+    fn load(&mut self) -> io::Result<Vec<StoredRecord>>;
 
     /// Appends at least one record, and returns when all of them are durable.
     ///
@@ -35,7 +35,7 @@ pub trait Storage {
     /// # Errors
     ///
     /// If the records may not be durable. The node then stops.
-    fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()>;
+    fn write(&mut self, records: &[StoredRecord], first_needed: u64) -> io::Result<()>;
 
     /// Checks that a restart would still find the records. A [`Node`](crate::Node) calls this four
     /// times a second, also while it is idle.
@@ -49,11 +49,11 @@ pub trait Storage {
 }
 
 impl<S: Storage + ?Sized> Storage for &mut S {
-    fn load(&mut self) -> io::Result<Vec<Record>> {
+    fn load(&mut self) -> io::Result<Vec<StoredRecord>> {
         (**self).load()
     }
 
-    fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
+    fn write(&mut self, records: &[StoredRecord], first_needed: u64) -> io::Result<()> {
         (**self).write(records, first_needed)
     }
 
@@ -63,11 +63,11 @@ impl<S: Storage + ?Sized> Storage for &mut S {
 }
 
 impl<S: Storage + ?Sized> Storage for Box<S> {
-    fn load(&mut self) -> io::Result<Vec<Record>> {
+    fn load(&mut self) -> io::Result<Vec<StoredRecord>> {
         (**self).load()
     }
 
-    fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
+    fn write(&mut self, records: &[StoredRecord], first_needed: u64) -> io::Result<()> {
         (**self).write(records, first_needed)
     }
 
@@ -81,14 +81,14 @@ impl<S: Storage + ?Sized> Storage for Box<S> {
 /// A node that restarts with a new `MemoryStorage` gets [`StorageLost`](crate::Error::StorageLost).
 /// To test a restart, keep the old one with [`Node::into_storage`](crate::Node::into_storage).
 #[derive(Clone, Debug, Default)]
-pub struct MemoryStorage(Vec<Record>);
+pub struct MemoryStorage(Vec<StoredRecord>);
 
 impl Storage for MemoryStorage {
-    fn load(&mut self) -> io::Result<Vec<Record>> {
+    fn load(&mut self) -> io::Result<Vec<StoredRecord>> {
         Ok(self.0.clone())
     }
 
-    fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
+    fn write(&mut self, records: &[StoredRecord], first_needed: u64) -> io::Result<()> {
         self.0.extend_from_slice(records);
         self.0.drain(..self.0.partition_point(|record| record.number < first_needed));
         Ok(())

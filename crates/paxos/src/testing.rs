@@ -62,7 +62,7 @@ use protocol::Rng;
 /// How often each situation occurred in all runs of [`simulate`] together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Report {
+pub struct Coverage {
     /// The commands that were committed.
     pub commands: u64,
     /// The commands that a client proposed again, because their outcome was unknown.
@@ -98,9 +98,9 @@ pub fn simulate<M: Default + Clone + PartialEq + 'static>(
     command: fn(&mut Rng) -> Vec<u8>,
     apply: fn(&mut M, &[u8]),
     check: fn(&M),
-) -> Report {
+) -> Coverage {
     let new_state = || Box::new(UserState { machine: M::default(), apply, check }) as _;
-    let mut report = Report::default();
+    let mut report = Coverage::default();
     for seed in seeds {
         let run = || cluster::run(seed, command, &new_state, &mut report);
         if let Err(panic) = panic::catch_unwind(AssertUnwindSafe(run)) {

@@ -11,7 +11,7 @@ use std::{
 use protocol::{Log, Lsn, NodeId, mutants};
 use wal::OpenError;
 
-use crate::{Record, Storage};
+use crate::{Storage, StoredRecord};
 
 /// A [`Storage`] on the write-ahead log of the `wal` crate, which has a writer thread.
 ///
@@ -19,7 +19,7 @@ use crate::{Record, Storage};
 /// [`FileStorage`](crate::FileStorage), it does not have to grow a file for each write.
 ///
 /// For other options, or for several groups that share one log and its syncs, open a
-/// [`wal::Storage`] and convert it with `into`.
+/// [`wal::NodeStorage`] and convert it with `into`.
 pub struct WalStorage {
     log: Box<dyn Log + Send>,
     /// The number of the first recovered record, and the records. `None` after `load`.
@@ -37,10 +37,10 @@ impl WalStorage {
     /// If the directory is in use, corrupt, or owned by another node.
     pub fn open(dir: impl AsRef<Path>, id: NodeId) -> io::Result<Self> {
         let (dir, config) = (dir.as_ref(), wal::Config::default());
-        let opened = match wal::Storage::open(dir, id, config) {
+        let opened = match wal::NodeStorage::open(dir, id, config) {
             // If the node has lost its disk, its peers refuse the new one.
-            Err(OpenError::Empty { .. }) => wal::Storage::init(dir, id, &config)
-                .and_then(|()| wal::Storage::open(dir, id, config)),
+            Err(OpenError::Empty { .. }) => wal::NodeStorage::init(dir, id, &config)
+                .and_then(|()| wal::NodeStorage::open(dir, id, config)),
             opened => opened,
         };
         opened.map(Self::from).map_err(io::Error::other)
@@ -59,8 +59,8 @@ impl WalStorage {
     }
 }
 
-impl From<wal::Storage> for WalStorage {
-    fn from(storage: wal::Storage) -> Self {
+impl From<wal::NodeStorage> for WalStorage {
+    fn from(storage: wal::NodeStorage) -> Self {
         let (first, records) = storage.recovered;
         let last = first.0 + records.len() as u64 - 1;
         Self { log: storage.log, recovered: Some((first, records)), last, first_needed: first.0 }
@@ -68,14 +68,14 @@ impl From<wal::Storage> for WalStorage {
 }
 
 impl Storage for WalStorage {
-    fn load(&mut self) -> io::Result<Vec<Record>> {
+    fn load(&mut self) -> io::Result<Vec<StoredRecord>> {
         let Some((first, records)) = self.recovered.take() else {
             return Err(io::Error::other("a `WalStorage` loads only once: open it again"));
         };
-        Ok((first.0..).zip(records).map(|(number, data)| Record { number, data }).collect())
+        Ok((first.0..).zip(records).map(|(number, data)| StoredRecord { number, data }).collect())
     }
 
-    fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
+    fn write(&mut self, records: &[StoredRecord], first_needed: u64) -> io::Result<()> {
         for record in records {
             self.last += 1;
             assert_eq!(record.number, self.last, "records are numbered consecutively");

@@ -6,14 +6,14 @@
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Config, Index, Replica, SeqNum, Sessions, SingleNode, StateMachine,
+    ClientId, Config, Replica, SeqNum, Sessions, SingleNode, Slot, StateMachine,
     conformance::CommandRecorder,
     core::Restored,
     message::{Output, Request},
     sessions::{Command, Response},
     snapshot::{Job, to_file},
 };
-use protocol::{Action, Lsn, NodeId, RawNode, Time};
+use protocol::{Action, DurableCore, Lsn, NodeId, Time};
 
 pub(crate) fn main() {
     // `Sessions` wraps a state machine so that a retried request is applied once.
@@ -34,19 +34,19 @@ pub(crate) fn main() {
 
     // A single replica. It replies to a command only after the command is durable.
     let me = NodeId(1);
-    let single_node = SingleNode::recover(me, Index(0), []).expect("an empty log is valid");
+    let single_node = SingleNode::recover(me, Slot(0), []).expect("an empty log is valid");
     let config = Config { me, snapshot_bytes: 20 };
     let replica = Replica::new(config, single_node, Restored::initial(CommandRecorder::default()));
-    let mut raw_node = RawNode::new(me, replica, Lsn(0));
-    raw_node.wake(Time::ZERO);
+    let mut durable_core = DurableCore::new(me, replica, Lsn(0));
+    durable_core.wake(Time::ZERO);
     let mut snapshot = None;
     for (request_id, item) in (1..).zip(["bread", "milk", "apples", "honey"]) {
-        raw_node.on_request(Time::ZERO, request_id, None, Request::command(Bytes::from(item)));
-        println!("{item}: logged as {:?}", raw_node.drain_records().collect::<Vec<_>>());
-        assert!(raw_node.next_action().is_none(), "no reply before the record is durable");
+        durable_core.on_request(Time::ZERO, request_id, None, Request::command(Bytes::from(item)));
+        println!("{item}: logged as {:?}", durable_core.drain_records().collect::<Vec<_>>());
+        assert!(durable_core.next_action().is_none(), "no reply before the record is durable");
         // Each request logs one record, so the record's LSN equals the request id.
-        raw_node.on_durable(Time::ZERO, Lsn(request_id));
-        while let Some(action) = raw_node.next_action() {
+        durable_core.on_durable(Time::ZERO, Lsn(request_id));
+        while let Some(action) = durable_core.next_action() {
             match action {
                 Action::Reply { reply, .. } => println!("  reply: {reply:?}"),
                 Action::Output(Output::Job(Job::Save { upto, payload, .. })) => {

@@ -6,12 +6,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use protocol::{NodeId, Rng, mutants};
+use protocol::{NodeId, Rng, SeqNum, mutants};
 
 use crate::{
     consensus::RequestError,
     message::{ClientRequest, Reply},
-    sessions::{ClientId, Command, Response, SeqNum},
+    sessions::{ClientId, Command, Response},
     state_machine::Codec,
 };
 

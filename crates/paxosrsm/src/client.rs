@@ -12,9 +12,9 @@ use protocol::{Gid, NodeId};
 use crate::{
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
     client_service::RequestValidator,
-    consensus::{Index, RequestError},
+    consensus::{RequestError, Slot},
     message::{
-        ChunkRequest, ClientRequest, Digest, Never, NodeStatus, Reply, Request, SnapshotChunk,
+        ChunkRequest, ClientRequest, Digest, Never, NodeStatus, Reply, Request, SnapshotFileChunk,
     },
     state_machine::Codec,
 };
@@ -239,14 +239,14 @@ impl<V> Connections<V> {
     pub async fn snapshot(
         &self,
         server: NodeId,
-        covering: Index,
-    ) -> Result<Option<Index>, CallError> {
+        covering: Slot,
+    ) -> Result<Option<Slot>, CallError> {
         let extract = |reply| if let Reply::Snapshot(body) = reply { Some(body.0) } else { None };
         self.request(server, Request::Snapshot { covering }, extract).await
     }
 
     /// Tells `server` that its snapshot at `upto` is corrupt, so that it writes a new one.
-    pub async fn report_damaged(&self, server: NodeId, upto: Index) -> Result<(), CallError> {
+    pub async fn report_damaged(&self, server: NodeId, upto: Slot) -> Result<(), CallError> {
         self.request(server, Request::SnapshotDamaged(upto), |_| Some(())).await
     }
 
@@ -255,7 +255,7 @@ impl<V> Connections<V> {
         &self,
         server: NodeId,
         request: ChunkRequest,
-    ) -> Result<SnapshotChunk, CallError> {
+    ) -> Result<SnapshotFileChunk, CallError> {
         let extract = |reply| if let Reply::Chunk(body) = reply { Some(body) } else { None };
         self.request(server, Request::Chunk(request), extract).await
     }

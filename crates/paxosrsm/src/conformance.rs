@@ -8,7 +8,7 @@ use bytes::Bytes;
 use protocol::{Lsn, NodeId};
 
 use crate::{
-    consensus::{Consensus, Index},
+    consensus::{Consensus, Slot},
     state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde},
 };
 use harness::Harness;
@@ -29,7 +29,7 @@ pub const MAX_TRAILING_SLOTS: u64 = 8;
 /// If the implementation violates the contract.
 pub fn consensus<C: Consensus>(
     members: &[NodeId],
-    recover: impl Fn(NodeId, u64, Index, Vec<(Lsn, C::Record)>) -> Result<C, String>,
+    recover: impl Fn(NodeId, u64, Slot, Vec<(Lsn, C::Record)>) -> Result<C, String>,
 ) {
     let harness = || Harness::new(members, &recover);
     consensus_checks::commands_are_applied_once_in_order(harness());

@@ -17,7 +17,7 @@ use crate::{
 };
 
 pub use paxos::{
-    RequestError, Slot as Index, Status,
+    RequestError, Slot, Status,
     core::{Output, Request},
 };
 
@@ -82,9 +82,6 @@ impl Consensus for Paxos {
     }
 }
 
-/// The options of Multi-Paxos, which also serve as its [`ConsensusEngine`].
-pub use paxos::Config as MultiPaxos;
-
 /// The records read back from the log of an engine's consensus core, with their LSNs.
 pub type RecoveredRecords<E> = Vec<(Lsn, <<E as ConsensusEngine>::Consensus as Core>::Record)>;
 
@@ -107,7 +104,7 @@ pub trait ConsensusEngine: Sized + Send + 'static {
     fn recover(
         &self,
         seed: u64,
-        applied: Index,
+        applied: Slot,
         records: RecoveredRecords<Self>,
     ) -> Result<Self::Consensus, String>;
 
@@ -161,7 +158,7 @@ impl ConsensusEngine for paxos::Config {
     fn recover(
         &self,
         seed: u64,
-        applied: Index,
+        applied: Slot,
         records: RecoveredRecords<Self>,
     ) -> Result<Paxos, String> {
         Paxos::recover(self.clone(), seed, applied, records).map_err(|error| error.to_string())
@@ -202,7 +199,7 @@ impl ConsensusEngine for SingleNodeEngine {
     fn recover(
         &self,
         _seed: u64,
-        applied: Index,
+        applied: Slot,
         records: RecoveredRecords<Self>,
     ) -> Result<SingleNode, String> {
         SingleNode::recover(self.0, applied, records)

@@ -21,7 +21,7 @@ use paxos::core::Value;
 use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time, mutants};
 
 use crate::{
-    consensus::{self, Consensus, Index, RequestError},
+    consensus::{self, Consensus, RequestError, Slot},
     message::{ClientReply, ClientRequest, NodeStatus, Output, ReplicaStatus, Reply, Request},
     scheduler::Scheduled,
     state_machine::{StateMachine, fingerprint},
@@ -73,12 +73,12 @@ pub struct ReplicaCore<C, S: ?Sized> {
     consensus: C,
     application: Box<S>,
     /// The next index to apply.
-    applied: Index,
+    applied: Slot,
     applied_hash: u64,
     applied_commands: u64,
     snapshots: SnapshotState,
     downloader: Downloader,
-    recent_hashes: VecDeque<(Index, u64)>,
+    recent_hashes: VecDeque<(Slot, u64)>,
     /// Requests forwarded to the leader that have no reply yet.
     forwarded: BTreeMap<CallId, Forwarded>,
     forwarded_bytes: usize,
@@ -105,7 +105,7 @@ pub struct Restored<M> {
     /// The state machine.
     pub machine: M,
     /// The next index to apply.
-    pub applied: Index,
+    pub applied: Slot,
     /// The hash chain over all applied entries and their responses.
     pub applied_hash: u64,
     /// The size of the snapshot's payload, in bytes.
@@ -115,7 +115,7 @@ pub struct Restored<M> {
 impl<M> Restored<M> {
     /// Returns `machine` as the state before the first log entry.
     pub fn initial(machine: M) -> Self {
-        Self { machine, applied: Index(0), applied_hash: 0, size: 0 }
+        Self { machine, applied: Slot(0), applied_hash: 0, size: 0 }
     }
 
     pub(crate) fn map<T>(self, wrap: impl FnOnce(M) -> T) -> Restored<T> {
@@ -172,7 +172,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Returns the next index to apply. All lower indexes have been applied.
     #[must_use]
-    pub fn applied(&self) -> Index {
+    pub fn applied(&self) -> Slot {
         self.applied
     }
 
@@ -243,7 +243,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     /// replica.
     fn apply(
         &mut self,
-        index: Index,
+        index: Slot,
         value: Value,
         responders: Vec<Option<Responder>>,
         fx: &mut Effects<Self>,
@@ -253,7 +253,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             "consensus left a gap: it committed {index:?}, but {:?} is next",
             self.applied
         );
-        self.applied = Index(index.0 + 1);
+        self.applied = Slot(index.0 + 1);
         let (batch, commands) = (value.as_bytes(), value.commands().unwrap_or_default());
         self.applied_hash = fingerprint(self.applied_hash, batch);
         self.applied_commands += commands.len() as u64;

@@ -42,7 +42,7 @@
 //!   command that was acknowledged before the query was sent.
 //! - **At most once.** With [`Sessions`], a retry returns the cached response, also after restarts
 //!   and snapshots. A failed request is reported as *not applied* or as *outcome unknown*.
-//! - **Identical replicas.** Replicas at the same [`Index`] have the same state and snapshot bytes.
+//! - **Identical replicas.** Replicas at the same [`Slot`] have the same state and snapshot bytes.
 //! - **Durable.** The log is truncated only up to a durable snapshot.
 //! - **Bounded.** Sessions, forwarded requests, queued reads and snapshot transfers have limits.
 //!
@@ -85,12 +85,14 @@ pub mod state_machine;
 
 pub use clerk::Clerk;
 pub use client::{Connections, RetryingClient};
-pub use consensus::{Consensus, Index, RequestError};
+pub use consensus::{Consensus, RequestError, Slot};
 pub use core::{Config, Replica, Restored};
 pub use message::ClientRequest;
 pub use paged_map::PagedMap;
+pub use paxos;
+pub use protocol::SeqNum;
 pub use scheduler::{Scheduled, Scheduler};
-pub use sessions::{ClientId, SeqNum, Sessions};
+pub use sessions::{ClientId, Sessions};
 pub use single_node::SingleNode;
 pub use state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde};
-pub use wal::storage;
+pub use wal::{self, storage};

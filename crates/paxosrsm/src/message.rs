@@ -5,10 +5,9 @@
 use bytes::Bytes;
 use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
-pub use wal::Stats as LogStatus;
 
 use crate::{
-    consensus::{Index, RequestError, Status},
+    consensus::{RequestError, Slot, Status},
     snapshot::{Job, JobResult},
 };
 
@@ -30,14 +29,14 @@ pub enum Request<Q> {
     /// Asks for a durable snapshot, and starts one if necessary.
     Snapshot {
         /// The snapshot must include all entries below this index.
-        covering: Index,
+        covering: Slot,
     },
     /// Asks for the replica's status.
     Status,
     /// Asks for a hash of the entire state.
     Digest,
     /// Reports that the downloaded snapshot with this index was corrupt. The replica replaces it.
-    SnapshotDamaged(Index),
+    SnapshotDamaged(Slot),
     /// Tells the leader how much space a follower has left.
     PeerHeadroom(PeerHeadroom),
     /// Local: this many bytes are left before the replica's disk reserve or quota. Sent once per
@@ -88,7 +87,7 @@ impl Immediate for PeerHeadroom {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkRequest {
     /// The index of the snapshot.
-    pub upto: Index,
+    pub upto: Slot,
     /// The byte offset of the chunk.
     pub offset: u64,
 }
@@ -106,7 +105,7 @@ pub enum Reply<R> {
     /// The request failed. The error tells whether it may have been applied.
     Error(RequestError),
     /// The reply to [`Request::Chunk`].
-    Chunk(SnapshotChunk),
+    Chunk(SnapshotFileChunk),
     /// The reply to [`Request::Snapshot`].
     Snapshot(SnapshotReply),
     /// The reply to [`Request::Status`].
@@ -137,9 +136,9 @@ impl Immediate for ClientReply {
 
 /// A byte range of a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotChunk {
+pub struct SnapshotFileChunk {
     /// The index of the snapshot.
-    pub upto: Index,
+    pub upto: Slot,
     /// The byte offset of the chunk.
     pub offset: u64,
     /// The size of the whole snapshot in bytes, or 0 if the replica does not have it.
@@ -147,7 +146,7 @@ pub struct SnapshotChunk {
     /// The contents of the chunk.
     pub bytes: Bytes,
 }
-impl Immediate for SnapshotChunk {
+impl Immediate for SnapshotFileChunk {
     const SAFE_BECAUSE: &'static str = "only durable snapshots are served";
 }
 
@@ -155,7 +154,7 @@ impl Immediate for SnapshotChunk {
 ///
 /// `None` means that the snapshot is being written or the entries are not yet applied: ask again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotReply(pub Option<Index>);
+pub struct SnapshotReply(pub Option<Slot>);
 impl Immediate for SnapshotReply {
     const SAFE_BECAUSE: &'static str = "only durable snapshots are reported";
 }
@@ -168,13 +167,13 @@ pub struct ReplicaStatus {
     /// The status of the consensus core.
     pub consensus: Status,
     /// The next index to apply.
-    pub applied: Index,
+    pub applied: Slot,
     /// The hash chain over all applied entries and their responses.
     pub applied_hash: u64,
     /// Earlier values of `applied` and `applied_hash`, at indexes that all replicas record.
-    pub recent_hashes: Vec<(Index, u64)>,
+    pub recent_hashes: Vec<(Slot, u64)>,
     /// The index of the latest durable snapshot, which includes all lower entries.
-    pub snapshot: Index,
+    pub snapshot: Slot,
     /// The number of commands applied since the process started.
     pub commands: u64,
     /// The estimated size of the state, which counts toward the quota.
@@ -192,7 +191,7 @@ impl ReplicaStatus {
         self.hashes().any(|(index, hash)| other.hashes().any(|(i, h)| i == index && h != hash))
     }
 
-    fn hashes(&self) -> impl Iterator<Item = (Index, u64)> {
+    fn hashes(&self) -> impl Iterator<Item = (Slot, u64)> {
         self.recent_hashes.iter().copied().chain([(self.applied, self.applied_hash)])
     }
 }
@@ -203,7 +202,7 @@ pub struct NodeStatus {
     /// The status of the addressed replica.
     pub replica: ReplicaStatus,
     /// Statistics of the write-ahead log, or `None` if the log is in memory.
-    pub log: Option<LogStatus>,
+    pub log: Option<wal::Stats>,
     /// The number of accepted connections, and the number of requests that failed validation.
     pub connections: (u64, u64),
 }
@@ -215,7 +214,7 @@ impl Immediate for Box<NodeStatus> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
     /// The next index to apply.
-    pub applied: Index,
+    pub applied: Slot,
     /// The hash of the entire state, including sessions.
     pub state_hash: u64,
 }
@@ -231,16 +230,16 @@ pub enum Output {
     /// A log entry was applied. Tests use this to compare replicas.
     Applied {
         /// The index of the entry.
-        index: Index,
+        index: Slot,
         /// The hash chain up to and including the entry.
         applied_hash: u64,
     },
     /// A snapshot downloaded from a peer has replaced this replica's state.
-    SnapshotInstalled(Index),
+    SnapshotInstalled(Slot),
     /// The replica's log is an older copy, so it has stopped voting. The process should exit.
     VotesLost,
     /// A peer has another entry at this index, so the replicas may have diverged.
-    Contradiction(Index),
+    Contradiction(Slot),
     /// An encoded message from the leader's scheduler to another task in this process. It may be
     /// dropped, so the scheduler must repeat it.
     Notification(Bytes),
@@ -271,7 +270,7 @@ impl_from!(
     Request::PeerHeadroom(PeerHeadroom),
     Reply::Done(ClientReply),
     Reply::Error(RequestError),
-    Reply::Chunk(SnapshotChunk),
+    Reply::Chunk(SnapshotFileChunk),
     Reply::Snapshot(SnapshotReply),
     Reply::Status(Box<NodeStatus>),
     Reply::Digest(Digest),

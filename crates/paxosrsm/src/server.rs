@@ -12,7 +12,7 @@ use net::{
 use protocol::{Core, Gid, NodeId, mutants, record};
 use tokio::sync::mpsc;
 pub use wal::OpenError;
-use wal::{SnapshotStore, Storage, StreamId};
+use wal::{NodeStorage, SnapshotStore, StreamId};
 
 use crate::{
     consensus::{ConsensusEngine, NetworkConfig, RequestError},
@@ -122,7 +122,7 @@ pub struct RunningReplica<E: ConsensusEngine> {
 pub async fn open<E: ConsensusEngine, M: StateMachine + Send + 'static>(
     engine: E,
     config: Config,
-    storage: Storage,
+    storage: NodeStorage,
     network_config: NetworkConfig,
     initial: M,
     mount_services: impl FnOnce(Server, &ReplicaHandles<E>) -> Server + Send,
@@ -139,7 +139,7 @@ pub async fn open<E: ConsensusEngine, M: StateMachine + Send + 'static>(
 /// If a replica cannot be recovered, or the listen address is not available. No replica is started
 /// in that case.
 pub async fn open_all<E: ConsensusEngine, M: StateMachine + Send + 'static>(
-    groups: Vec<(E, Storage, M)>,
+    groups: Vec<(E, NodeStorage, M)>,
     config: Config,
     network_config: NetworkConfig,
     mount_services: impl FnOnce(Server, &ReplicaHandles<E>) -> Server + Send,
@@ -162,7 +162,7 @@ pub(crate) type StartFuture<'a, E> =
 
 /// The input of [`ConsensusEngine::start`]: a node's options and restored state machines.
 pub struct NodeSetup<E> {
-    groups: Vec<(E, Storage, Restored<BoxedApplication>)>,
+    groups: Vec<(E, NodeStorage, Restored<BoxedApplication>)>,
     config: Config,
     network_config: NetworkConfig,
 }
@@ -192,7 +192,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let mut monitored = Vec::new();
     let (stop_tx, mut stop_rx) = mpsc::channel(1);
     for (engine, storage, restored) in groups {
-        let Storage { group, log, recovered, snapshots, snapshot_executor, seed, .. } = storage;
+        let NodeStorage { group, log, recovered, snapshots, snapshot_executor, seed, .. } = storage;
         let stream = StreamId(group.0);
         let (records, saved) = record::replay(recovered, |records| records.collect())?;
         let consensus =

@@ -11,7 +11,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use hashlink::LruCache;
-use protocol::mutants;
+use protocol::{SeqNum, mutants};
 use serde::{Deserialize, Serialize};
 
 use crate::state_machine::{
@@ -66,12 +66,6 @@ impl fmt::Display for ClientId {
         }
     }
 }
-
-/// The sequence number of a client's command, starting at 1.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct SeqNum(pub u64);
 
 /// A command of [`Sessions`]. `C` is the command type of the wrapped state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]

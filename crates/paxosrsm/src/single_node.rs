@@ -1,6 +1,6 @@
 //! Consensus for a group of one node: the smallest implementation of [`Consensus`].
 //!
-//! The node logs a command and sends itself a message. `RawNode` holds that message until the
+//! The node logs a command and sends itself a message. `DurableCore` holds that message until the
 //! record is durable, so its arrival means that the command is committed.
 
 use std::collections::VecDeque;
@@ -10,7 +10,7 @@ use paxos::core::{LocalReply, Output, Paxos, Reply, Request, Value};
 use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 use serde::{Deserialize, Serialize};
 
-use crate::consensus::{Consensus, Index, RequestError, Status};
+use crate::consensus::{Consensus, RequestError, Slot, Status};
 
 /// The maximum size of a command in bytes. It matches Multi-Paxos, so the two are interchangeable.
 pub const MAX_COMMAND: usize = paxos::config::MAX_VALUE;
@@ -22,13 +22,13 @@ pub struct SingleNode {
     /// Commands that are logged but not yet output. The first has the index `committed`.
     pending: VecDeque<(Bytes, Option<Responder>)>,
     /// The first index that is not yet committed.
-    committed: Index,
+    committed: Slot,
     /// The index that the next proposal receives.
-    next: Index,
+    next: Slot,
     /// The first index that has not been truncated.
-    floor: Index,
+    floor: Slot,
     /// The LSN of each command from `floor` on.
-    records: VecDeque<(Index, Lsn)>,
+    records: VecDeque<(Slot, Lsn)>,
     /// Whether the first wake-up has output the commands recovered from the log.
     has_started: bool,
 }
@@ -41,7 +41,7 @@ pub enum SingleNodeRequest {
     Local(Request),
     /// A loopback message, which arrives once all commands below this index are durable.
     #[serde(skip)]
-    Durable(Index),
+    Durable(Slot),
 }
 
 impl From<Request> for SingleNodeRequest {
@@ -54,9 +54,9 @@ impl From<Request> for SingleNodeRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SingleNodeRecord {
     /// The command at this index.
-    Command(Index, Bytes),
+    Command(Slot, Bytes),
     /// All commands below this index are in a snapshot.
-    Floor(Index),
+    Floor(Slot),
 }
 
 impl SingleNode {
@@ -67,7 +67,7 @@ impl SingleNode {
     /// If a command from `applied` on is missing, which would otherwise be silent data loss.
     pub fn recover(
         me: NodeId,
-        applied: Index,
+        applied: Slot,
         records: impl IntoIterator<Item = (Lsn, SingleNodeRecord)>,
     ) -> Result<Self, String> {
         let mut node = Self {
@@ -75,7 +75,7 @@ impl SingleNode {
             pending: VecDeque::new(),
             committed: applied,
             next: applied,
-            floor: Index(0),
+            floor: Slot(0),
             records: VecDeque::new(),
             has_started: false,
         };
@@ -108,7 +108,7 @@ impl SingleNode {
         Ok(node)
     }
 
-    fn advance_floor(&mut self, floor: Index) {
+    fn advance_floor(&mut self, floor: Slot) {
         self.floor = self.floor.max(floor);
         while self.records.front().is_some_and(|(index, _)| *index < self.floor) {
             self.records.pop_front();
@@ -141,7 +141,7 @@ impl SingleNode {
         }
     }
 
-    fn commit(&mut self, upto: Index, fx: &mut Effects<Self>) {
+    fn commit(&mut self, upto: Slot, fx: &mut Effects<Self>) {
         while self.committed < upto {
             let Some((command, responder)) = self.pending.pop_front() else { return };
             let value = Value::Command(command.into());

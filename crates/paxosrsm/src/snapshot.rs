@@ -13,11 +13,11 @@ use bytes::Bytes;
 use protocol::mutants;
 use wal::{
     SnapshotId, StreamId,
-    snapshots::{Header, ReadPayload},
+    snapshots::{ReadPayload, SnapshotHeader},
 };
 
 use crate::{
-    Index, LazySnapshot, Restored, SnapshotReader, StateMachine,
+    LazySnapshot, Restored, Slot, SnapshotReader, StateMachine,
     message::{ChunkRequest, Digest},
     read_serde,
 };
@@ -37,7 +37,7 @@ pub(crate) fn payload(applied_hash: u64, machine: LazySnapshot) -> LazySnapshot 
 
 /// Builds the file of a [`Job::Save`] in memory, for tests and simulations.
 #[must_use]
-pub fn to_file(upto: Index, payload: LazySnapshot) -> Bytes {
+pub fn to_file(upto: Slot, payload: LazySnapshot) -> Bytes {
     let (mut file, id) = (Vec::new(), SnapshotId { stream: StreamId(0), index: upto.0 });
     id.header().write(&mut file, payload.into_payload()).expect("writing to memory succeeds");
     file.into()
@@ -50,8 +50,8 @@ impl<M: StateMachine> Restored<M> {
     }
 
     /// Decodes a snapshot's payload. Returns `None` if it is of another version or state machine.
-    pub fn read(header: Header, input: &mut SnapshotReader<'_>) -> Option<Self> {
-        let applied = Index(header.index + u64::from(mutants::is_enabled("snapshot-off-by-one")));
+    pub fn read(header: SnapshotHeader, input: &mut SnapshotReader<'_>) -> Option<Self> {
+        let applied = Slot(header.index + u64::from(mutants::is_enabled("snapshot-off-by-one")));
         let size = input.limit();
         let applied_hash = read_serde(FORMAT_VERSION, input)?;
         let machine = M::read_snapshot(input)?;
@@ -61,7 +61,7 @@ impl<M: StateMachine> Restored<M> {
     /// Verifies and decodes a snapshot file in memory.
     #[must_use]
     pub fn from_snapshot(file: &Bytes) -> Option<Self> {
-        Header::read(&mut &file[..], file.len() as u64, Self::read).ok()?.1
+        SnapshotHeader::read(&mut &file[..], file.len() as u64, Self::read).ok()?.1
     }
 
     /// Erases the type of the state machine.
@@ -76,9 +76,9 @@ pub enum Job {
     /// Writes a snapshot durably and removes older ones. Ends with `Saved` or `Failed`.
     Save {
         /// The index of the snapshot, which includes all lower entries.
-        upto: Index,
+        upto: Slot,
         /// The one older snapshot to keep.
-        keep: Index,
+        keep: Slot,
         /// The contents of the snapshot.
         payload: LazySnapshot,
     },
@@ -87,35 +87,35 @@ pub enum Job {
     /// Writes a downloaded chunk to an unfinished file. Ends with `ChunkWritten`.
     WriteChunk(ChunkRequest, Bytes),
     /// Removes the unfinished file of the download with this index.
-    Discard(Index),
+    Discard(Slot),
     /// Verifies a complete download, makes it durable and removes older snapshots. Ends with
     /// `Verified`, `Damaged` or `Failed`.
     Verify {
         /// The index of the snapshot.
-        upto: Index,
+        upto: Slot,
         /// The one older snapshot to keep.
-        keep: Index,
+        keep: Slot,
     },
     /// Hashes the state at this index. Ends with `Hashed`.
-    Hash(Index, LazySnapshot),
+    Hash(Slot, LazySnapshot),
     /// Frees the old state machine, and then decodes the verified snapshot with this index. Ends
     /// with `Restored`. A failure stops the node, because the replica has no state left.
-    Decode(Index, AnyMachine),
+    Decode(Slot, AnyMachine),
 }
 
 /// The result of a [`Job`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobResult {
     /// The snapshot with this index and this size in bytes is durable.
-    Saved(Index, u64),
+    Saved(Slot, u64),
     /// The downloaded snapshot with this index and this size in bytes is intact and durable.
-    Verified(Index, u64),
+    Verified(Slot, u64),
     /// The downloaded snapshot with this index is durable and decoded.
-    Restored(Index, RestoredState),
+    Restored(Slot, RestoredState),
     /// The downloaded snapshot with this index was corrupt, and was removed.
-    Damaged(Index),
+    Damaged(Slot),
     /// The snapshot with this index could not be saved or verified.
-    Failed(Index),
+    Failed(Slot),
     /// The id from the job and, unless the read failed, the size of the snapshot and the chunk.
     ChunkLoaded(u64, Option<(u64, Bytes)>),
     /// A chunk was written (`true`), or the write failed.

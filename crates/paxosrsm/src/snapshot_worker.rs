@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use wal::{SnapshotId, SnapshotStore, StreamId, storage::SnapshotExecutor};
 
 use crate::{
-    consensus::Index,
+    consensus::Slot,
     message::{ChunkRequest, Digest, MAX_CHUNK_BYTES, Request},
     snapshot::{Decoder, Job, JobResult, RestoredState},
 };
@@ -76,13 +76,13 @@ impl SnapshotWorker {
 
     fn run(&self, job: Job) -> io::Result<Option<JobResult>> {
         let (store, group) = (&self.snapshots, self.stream.0);
-        let id = |upto: Index| SnapshotId { stream: self.stream, index: upto.0 };
-        let log = |action: &'static str, upto: Index| {
+        let id = |upto: Slot| SnapshotId { stream: self.stream, index: upto.0 };
+        let log = |action: &'static str, upto: Slot| {
             move |error: &io::Error| {
                 tracing::error!(group, upto = upto.0, %error, "failed to {action} a snapshot");
             }
         };
-        let finish = |event: &str, upto: Index, keep: Index, bytes: u64| {
+        let finish = |event: &str, upto: Slot, keep: Slot, bytes: u64| {
             tracing::info!(group, upto = upto.0, bytes, "{event} a snapshot");
             let removed = store.retain(self.stream, &|index| index >= upto.0 || index == keep.0);
             drop(removed.inspect_err(log("clean up after", upto)));

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{Addr, MemoryNetwork, Network};
-use pbservice::{Client, Config, Connections, Node, NodeOptions, Storage};
+use pbservice::{Client, Config, Connections, NodeOptions, NodeStorage, ServerNode};
 use protocol::NodeId;
 use viewservice::{SERVICE_NODE, server};
 
@@ -18,8 +18,8 @@ async fn start_server(
     network: Arc<dyn Network>,
     view_addr: Addr,
     me: NodeId,
-) -> Result<Node, Box<dyn Error>> {
-    let storage = Storage::in_memory(u64::from(me.0));
+) -> Result<ServerNode, Box<dyn Error>> {
+    let storage = NodeStorage::in_memory(u64::from(me.0));
     let options = NodeOptions { network, addr: Addr::any(), view_addr, storage };
     // An empty address makes the server advertise its listen address.
     Ok(pbservice::server::open(Config::new(me, ""), options).await?)
@@ -32,7 +32,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         network: Arc::clone(&network),
         me: SERVICE_NODE,
         addr: Addr::any(),
-        storage: Storage::in_memory(0),
+        storage: NodeStorage::in_memory(0),
     })
     .await?;
     let mut servers = BTreeMap::new();

@@ -6,12 +6,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use protocol::{Rng, mutants};
-use viewservice::{Server, View};
+use protocol::{Rng, SeqNum, mutants};
+use viewservice::{MemberAddr, View};
 
 use crate::message::{
-    ClientReply, Command, Get, OpenSession, Request, RequestError, Response, SeqNum, SessionId,
-    Submit,
+    ClientReply, Command, Get, OpenSession, Request, RequestError, Response, SessionId, Submit,
 };
 
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
@@ -32,7 +31,7 @@ pub enum Target {
     /// Fetch the current view.
     ViewService,
     /// Send this request to this server.
-    Server(Server, Request),
+    Server(MemberAddr, Request),
 }
 
 /// The result of an attempt.

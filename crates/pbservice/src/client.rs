@@ -14,7 +14,7 @@ use net::{
     Retries,
 };
 use protocol::NodeId;
-use viewservice::{SERVICE_NODE, Server, View};
+use viewservice::{MemberAddr, SERVICE_NODE, View};
 
 use crate::{
     clerk::{Attempt, AttemptResult, Clerk, NextStep, Target},
@@ -127,7 +127,7 @@ impl Connections {
     }
 
     /// Registers the address of a server that is not in the view.
-    pub fn add_server(&self, server: &Server) {
+    pub fn add_server(&self, server: &MemberAddr) {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner).update(&self.servers, server);
     }
 
@@ -285,7 +285,7 @@ impl Client {
 
     async fn call_server(
         &self,
-        server: &Server,
+        server: &MemberAddr,
         request: Request,
         retries: &mut Retries,
     ) -> AttemptResult {

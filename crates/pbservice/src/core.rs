@@ -12,7 +12,7 @@ pub(crate) mod stream;
 mod timing;
 
 use protocol::{CallId, Core, Effects, Fork, ForkToken, Input, Responder, Time};
-use viewservice::{Member, Pinger, PingerEvent, Role, View, ViewNum};
+use viewservice::{Member, Pinger, PingerEvent, View, ViewNum, ViewRole};
 use wal::space::WriteBudget;
 
 use crate::{
@@ -227,20 +227,20 @@ impl Replica {
             }
             return;
         }
-        let role = self.member().map_or(Role::Idle, |member| view.role(member));
+        let role = self.member().map_or(ViewRole::Idle, |member| view.role(member));
         fx.output_immediately(Output::ViewAdopted(view.clone()));
         self.view = view;
         let old_role = std::mem::replace(&mut self.role, RoleState::Idle);
         match role {
-            Role::Primary => self.become_primary(now, old_role, fx),
-            Role::Backup => {
+            ViewRole::Primary => self.become_primary(now, old_role, fx),
+            ViewRole::Backup => {
                 step_down(old_role, fx);
                 // The local state is from an older view. The primary will send its own.
                 self.persister.retire(&mut self.state);
                 self.persister.log_wipe(fx);
                 self.role = RoleState::Backup(Position(0));
             }
-            Role::Idle => {
+            ViewRole::Idle => {
                 if old_role != RoleState::Idle {
                     // The state becomes stale from now on and must never be served again.
                     self.persister.retire(&mut self.state);
@@ -248,7 +248,7 @@ impl Replica {
                 step_down(old_role, fx);
             }
         }
-        if role != Role::Idle {
+        if role != ViewRole::Idle {
             self.persister.log_view(self.view.number, fx);
         }
         self.pinger.ping_soon();

@@ -76,9 +76,10 @@ pub use client::{Client, Connections, Error};
 pub use config::Config;
 pub use core::Replica;
 pub use message::{
-    ClientReply, Command, Digest, ForwardError, Item, MAX_KEY, MAX_VALUE, Output, Position, Record,
-    Reply, Request, RequestError, Response, SeqNum, ServerRole, SessionId, Status,
+    ClientReply, Command, Digest, ForwardError, MAX_KEY, MAX_VALUE, Output, Position, Record,
+    Reply, Request, RequestError, Response, ServerRole, SessionId, Status, StreamItem,
 };
-pub use server::{Node, NodeOptions, Superseded};
+pub use protocol::SeqNum;
+pub use server::{NodeOptions, ServerNode, Superseded};
 pub use state::State;
-pub use wal::{OpenError, Storage};
+pub use wal::{NodeStorage, OpenError};

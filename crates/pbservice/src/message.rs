@@ -1,11 +1,9 @@
 //! Commands, stream items, requests, replies, outputs and log records.
 
 use bytes::Bytes;
-use protocol::{Immediate, NodeId};
+use protocol::{Immediate, NodeId, SeqNum};
 use serde::{Deserialize, Serialize};
 use viewservice::{Incarnation, Member, View, ViewNum};
-
-pub use wal::Stats as LogStatus;
 
 /// The maximum key length, in bytes.
 pub const MAX_KEY: usize = 1 << 10;
@@ -32,12 +30,6 @@ impl SessionId {
         Self { number, nonce: 0 }
     }
 }
-
-/// A request's sequence number within its session, starting at 1. A retry keeps the number.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct SeqNum(pub u64);
 
 /// A write to the store.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -115,7 +107,7 @@ pub struct Position(pub u64);
 /// A chunk reflects all operations before it in the stream. A receiver that applies the items in
 /// order therefore matches the sender on the range that the chunks have covered so far.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Item {
+pub enum StreamItem {
     /// A no-op. Its acknowledgment proves that the backup was still in the view.
     Probe,
     /// Opens the next session.
@@ -170,7 +162,7 @@ pub struct SessionRow {
     pub last_used: u64,
 }
 
-impl Item {
+impl StreamItem {
     /// Returns the approximate size in bytes, encoded or in memory.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -247,7 +239,7 @@ pub struct Get {
 
 /// A batch of the replication stream, sent by the primary to its backup.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Forward {
+pub struct ForwardBatch {
     /// The view that the stream belongs to.
     pub view: ViewNum,
     /// The primary of that view.
@@ -255,17 +247,17 @@ pub struct Forward {
     /// The position of the first item.
     pub first: Position,
     /// The items, at consecutive positions.
-    pub items: Vec<Item>,
+    pub items: Vec<StreamItem>,
 }
 
-impl Immediate for Forward {
+impl Immediate for ForwardBatch {
     const SAFE_BECAUSE: &'static str = "the backup may be ahead of the primary's disk: replies wait for both, and a restarted \
          primary transfers its state again";
 }
 
 /// The backup's cumulative acknowledgment. A durable backup sends it after syncing its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct ForwardReply {
+pub struct ForwardAck {
     /// The view that the stream belongs to.
     pub view: ViewNum,
     /// The last position that the backup has.
@@ -289,7 +281,7 @@ pub enum ForwardError {
     /// The sender is not the view's primary, or does not match the connection's handshake.
     #[error("the sender is not the primary of that view")]
     NotFromPrimary,
-    /// The forward exceeds a limit, starts a stream without [`Item::Begin`], or has chunks out of
+    /// The forward exceeds a limit, starts a stream without [`StreamItem::Begin`], or has chunks out of
     /// order.
     #[error("the forward is malformed or too large")]
     Malformed,
@@ -406,7 +398,7 @@ pub struct NodeStatus {
     /// The status of the core.
     pub server: Status,
     /// Log statistics; `None` for an in-memory server.
-    pub log: Option<LogStatus>,
+    pub log: Option<wal::Stats>,
     /// The number of connections accepted since startup.
     pub connections: u64,
 }
@@ -448,7 +440,7 @@ pub enum Request {
     /// Hashes the entire state. Meant for tests.
     Digest,
     /// Replicates a batch to the backup. Safe to duplicate, drop and reorder.
-    Forward(Forward),
+    Forward(ForwardBatch),
     /// An outgoing request to the view service.
     #[serde(skip)]
     View(viewservice::Request),
@@ -458,8 +450,8 @@ pub enum Request {
     Space(u64),
 }
 
-impl From<Forward> for Request {
-    fn from(forward: Forward) -> Self {
+impl From<ForwardBatch> for Request {
+    fn from(forward: ForwardBatch) -> Self {
         Self::Forward(forward)
     }
 }
@@ -474,7 +466,7 @@ pub enum Reply {
     /// The reply to [`Request::Digest`].
     Digest(Digest),
     /// The reply to [`Request::Forward`].
-    Forward(Result<ForwardReply, ForwardError>),
+    Forward(Result<ForwardAck, ForwardError>),
     /// An incoming reply from the view service.
     #[serde(skip)]
     View(viewservice::Reply),
@@ -532,7 +524,7 @@ pub enum Record {
     /// state it includes.
     Checkpoint(Vec<Incarnation>),
     /// These items were applied, in order.
-    Items(Vec<Item>),
+    Items(Vec<StreamItem>),
     /// The server was primary or backup of this view. It reports the number after a restart, so
     /// that a view service with an outdated log notices.
     ViewAdopted(ViewNum),

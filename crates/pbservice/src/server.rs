@@ -15,13 +15,13 @@ use net::{
 };
 use protocol::{NodeId, record};
 use tokio::sync::mpsc;
-use viewservice::{MAX_ADDR_LEN, Member, Server};
-use wal::{OpenError, Storage, Wal};
+use viewservice::{MAX_ADDR_LEN, Member, MemberAddr};
+use wal::{NodeStorage, OpenError, Wal};
 
 use crate::{
     config::{Config, forward_timeout},
     core::Replica,
-    message::{Item, NodeStatus, Output, Reply, Request, RequestError},
+    message::{NodeStatus, Output, Reply, Request, RequestError, StreamItem},
 };
 
 /// The service name that clients connect to.
@@ -42,7 +42,7 @@ pub struct NodeOptions {
     /// The address of the view service.
     pub view_addr: Addr,
     /// The log and its recovered records. The server is durable if the log is on disk.
-    pub storage: Storage,
+    pub storage: NodeStorage,
 }
 
 /// Another process has taken over this server's node id. [`RunningNode::wait`] returns this inside
@@ -52,7 +52,7 @@ pub struct NodeOptions {
 pub struct Superseded(pub Member);
 
 /// A running server.
-pub type Node = RunningNode<ReplicaHandle>;
+pub type ServerNode = RunningNode<ReplicaHandle>;
 
 /// Recovers a server from its log and starts it.
 ///
@@ -62,9 +62,9 @@ pub type Node = RunningNode<ReplicaHandle>;
 /// # Errors
 ///
 /// Fails if the log cannot be decoded, or the node id or address is unusable.
-pub async fn open(mut config: Config, options: NodeOptions) -> Result<Node, OpenError> {
+pub async fn open(mut config: Config, options: NodeOptions) -> Result<ServerNode, OpenError> {
     let NodeOptions { network, addr, view_addr, storage } = options;
-    let Storage { log, recovered, seed, wal, roster, .. } = storage.check_log().await?;
+    let NodeStorage { log, recovered, seed, wal, roster, .. } = storage.check_log().await?;
     let me = config.me;
     if me == config.view_service {
         let reason = format!("{me} is reserved for the view service; servers are numbered from 1");
@@ -203,7 +203,9 @@ fn output_handler(
 #[must_use]
 pub fn call_timeout(request: &Request) -> Duration {
     match request {
-        Request::Forward(forward) => forward_timeout(forward.items.iter().map(Item::size).sum()),
+        Request::Forward(forward) => {
+            forward_timeout(forward.items.iter().map(StreamItem::size).sum())
+        }
         _ => viewservice::client::CALL_TIMEOUT,
     }
 }
@@ -252,12 +254,12 @@ impl PeerTransport<Request, Reply> for ReplicaTransport {
 
 /// The incarnation and address behind each node's connection.
 #[derive(Default)]
-pub(crate) struct AddressBook(BTreeMap<NodeId, Server>);
+pub(crate) struct AddressBook(BTreeMap<NodeId, MemberAddr>);
 
 impl AddressBook {
     /// Points `peers` at `server`. Drops the connection and reconnect backoff of any previous
     /// incarnation.
-    pub(crate) fn update(&mut self, peers: &ConnectionPool, server: &Server) {
+    pub(crate) fn update(&mut self, peers: &ConnectionPool, server: &MemberAddr) {
         let node = server.member.node;
         if self.0.get(&node) != Some(server) {
             peers.remove(node);

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
-use crate::message::{Response, SeqNum, SessionId, SessionRow};
+use crate::message::{Response, SessionId, SessionRow};
+use protocol::SeqNum;
 
 /// The maximum number of sessions. Opening another evicts the least recently used.
 pub const MAX_SESSIONS: usize = 131_072;
@@ -31,7 +32,7 @@ struct Session {
 
 /// The session table. Deterministic: the same items produce the same table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Sessions {
+pub struct SessionTable {
     rows: BTreeMap<SessionId, Session>,
     /// The sessions by `last_used`.
     lru: BTreeMap<u64, SessionId>,
@@ -47,7 +48,7 @@ impl Session {
     }
 }
 
-impl Sessions {
+impl SessionTable {
     /// Creates an empty table that continues from the given counters.
     pub(crate) fn with_counters(sessions_opened: u64, clock: u64) -> Self {
         Self { sessions_opened, clock, ..Self::default() }

@@ -7,14 +7,14 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use protocol::mutants;
+use protocol::{SeqNum, mutants};
 
 use crate::{
     message::{
-        Command, ITEM_OVERHEAD, Item, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, MAX_VALUE, PAIR_OVERHEAD,
-        Response, SeqNum, SessionId,
+        Command, ITEM_OVERHEAD, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, MAX_VALUE, PAIR_OVERHEAD,
+        Response, SessionId, StreamItem,
     },
-    sessions::{RequestStatus, Sessions},
+    sessions::{RequestStatus, SessionTable},
 };
 
 /// The part of the state that a transfer has covered. Keys are sent first, then sessions, each in
@@ -39,19 +39,21 @@ impl TransferProgress {
     /// Returns the progress after `item`, or `None` if it is a chunk that does not continue the
     /// transfer.
     #[must_use]
-    pub fn advance(self, item: &Item) -> Option<Self> {
+    pub fn advance(self, item: &StreamItem) -> Option<Self> {
         match item {
-            Item::Probe | Item::OpenSession { .. } | Item::Apply { .. } => Some(self),
+            StreamItem::Probe | StreamItem::OpenSession { .. } | StreamItem::Apply { .. } => {
+                Some(self)
+            }
             // Valid only as the first item of a stream.
-            Item::Begin { .. } => None,
-            Item::Keys { pairs, up_to } => {
+            StreamItem::Begin { .. } => None,
+            StreamItem::Keys { pairs, up_to } => {
                 let Self::Keys(from) = self else { return None };
                 let is_valid =
                     is_ascending_within(&from, pairs.iter().map(|(key, _)| key), up_to.as_ref());
                 let next = up_to.clone().map_or(Self::Sessions(SessionId::lowest(0)), Self::Keys);
                 is_valid.then_some(next)
             }
-            Item::Sessions { rows, up_to } => {
+            StreamItem::Sessions { rows, up_to } => {
                 let Self::Sessions(from) = self else { return None };
                 let is_valid =
                     is_ascending_within(&from, rows.iter().map(|row| &row.session), up_to.as_ref());
@@ -92,7 +94,7 @@ fn is_ascending_within<'a, T: Ord + 'a>(
 
 /// The result of [`State::apply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ApplyOutcome {
     /// A session was opened.
     SessionOpened(SessionId),
     /// A command was applied.
@@ -105,7 +107,7 @@ pub enum Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     values: BTreeMap<Bytes, Bytes>,
-    sessions: Sessions,
+    sessions: SessionTable,
     progress: TransferProgress,
     /// The total size of keys and values.
     bytes: usize,
@@ -117,7 +119,7 @@ impl State {
     pub fn missing() -> Self {
         Self {
             values: BTreeMap::new(),
-            sessions: Sessions::default(),
+            sessions: SessionTable::default(),
             progress: TransferProgress::start(),
             bytes: 0,
         }
@@ -184,7 +186,7 @@ impl State {
 
     /// Returns the session table.
     #[must_use]
-    pub fn sessions(&self) -> &Sessions {
+    pub fn sessions(&self) -> &SessionTable {
         &self.sessions
     }
 
@@ -197,7 +199,7 @@ impl State {
         hasher.finish()
     }
 
-    /// See [`Sessions::classify`].
+    /// See [`SessionTable::classify`].
     #[must_use]
     pub fn classify(&self, session: SessionId, seq: SeqNum) -> RequestStatus {
         self.sessions.classify(session, seq)
@@ -207,40 +209,40 @@ impl State {
     ///
     /// During a transfer, an operation affects only the keys and sessions that the chunks have
     /// covered so far. Its other effects arrive in a later chunk.
-    pub fn apply(&mut self, item: &Item) -> Outcome {
+    pub fn apply(&mut self, item: &StreamItem) -> ApplyOutcome {
         match item {
-            Item::Probe => Outcome::NoResponse,
-            Item::OpenSession { nonce, evict } => {
+            StreamItem::Probe => ApplyOutcome::NoResponse,
+            StreamItem::OpenSession { nonce, evict } => {
                 let progress = &self.progress;
                 let session =
                     self.sessions.open(*nonce, *evict, |session| progress.covers_session(session));
-                Outcome::SessionOpened(session)
+                ApplyOutcome::SessionOpened(session)
             }
-            Item::Apply { session, seq, command } => {
+            StreamItem::Apply { session, seq, command } => {
                 let last_used = self.sessions.tick();
                 if !self.progress.covers_key(command.key()) {
-                    return Outcome::NoResponse;
+                    return ApplyOutcome::NoResponse;
                 }
                 let response = self.execute(command);
                 if self.progress.covers_session(*session) {
                     self.sessions.record(*session, *seq, response, last_used);
                 }
-                Outcome::Applied(response)
+                ApplyOutcome::Applied(response)
             }
             // Log replay encounters checkpoint chunks, which a complete state does not need.
-            Item::Begin { .. } | Item::Keys { .. } | Item::Sessions { .. }
+            StreamItem::Begin { .. } | StreamItem::Keys { .. } | StreamItem::Sessions { .. }
                 if self.is_complete() =>
             {
-                Outcome::NoResponse
+                ApplyOutcome::NoResponse
             }
-            Item::Begin { sessions_opened, clock } => {
+            StreamItem::Begin { sessions_opened, clock } => {
                 *self = Self {
-                    sessions: Sessions::with_counters(*sessions_opened, *clock),
+                    sessions: SessionTable::with_counters(*sessions_opened, *clock),
                     ..Self::missing()
                 };
-                Outcome::NoResponse
+                ApplyOutcome::NoResponse
             }
-            Item::Keys { pairs, up_to } => {
+            StreamItem::Keys { pairs, up_to } => {
                 for (key, value) in pairs {
                     self.set(key, value);
                 }
@@ -248,24 +250,24 @@ impl State {
                     Some(key) => TransferProgress::Keys(key.clone()),
                     None => TransferProgress::Sessions(SessionId::lowest(0)),
                 };
-                Outcome::NoResponse
+                ApplyOutcome::NoResponse
             }
-            Item::Sessions { rows, up_to } => {
+            StreamItem::Sessions { rows, up_to } => {
                 for row in rows {
                     self.sessions.insert(*row);
                 }
                 self.progress =
                     up_to.map_or(TransferProgress::Complete, TransferProgress::Sessions);
-                Outcome::NoResponse
+                ApplyOutcome::NoResponse
             }
         }
     }
 
     /// Returns the first item of a transfer or checkpoint.
     #[must_use]
-    pub fn begin_transfer(&self) -> Item {
+    pub fn begin_transfer(&self) -> StreamItem {
         let (sessions_opened, clock) = self.sessions.counters();
-        Item::Begin { sessions_opened, clock }
+        StreamItem::Begin { sessions_opened, clock }
     }
 
     /// Returns the chunk that follows `progress`, and the new progress.
@@ -273,7 +275,7 @@ impl State {
     /// The receiver must apply it after all operations applied here so far, and before any later
     /// one.
     #[must_use]
-    pub fn next_chunk(&self, progress: &TransferProgress) -> (Item, TransferProgress) {
+    pub fn next_chunk(&self, progress: &TransferProgress) -> (StreamItem, TransferProgress) {
         self.next_chunk_with_limits(progress, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS)
     }
 
@@ -283,7 +285,7 @@ impl State {
         progress: &TransferProgress,
         max_bytes: usize,
         max_rows: usize,
-    ) -> (Item, TransferProgress) {
+    ) -> (StreamItem, TransferProgress) {
         match progress {
             TransferProgress::Keys(from) => {
                 let (pairs, up_to) = self.pairs_from(from, max_bytes);
@@ -291,19 +293,19 @@ impl State {
                     Some(key) => TransferProgress::Keys(key.clone()),
                     None => TransferProgress::Sessions(SessionId::lowest(0)),
                 };
-                (Item::Keys { pairs, up_to }, next)
+                (StreamItem::Keys { pairs, up_to }, next)
             }
             TransferProgress::Sessions(_)
                 if mutants::is_enabled("forgets-the-table-on-transfer") =>
             {
-                (Item::Sessions { rows: Vec::new(), up_to: None }, TransferProgress::Complete)
+                (StreamItem::Sessions { rows: Vec::new(), up_to: None }, TransferProgress::Complete)
             }
             TransferProgress::Sessions(from) => {
                 let (rows, up_to) = self.sessions.rows_from(*from, max_rows);
                 let next = up_to.map_or(TransferProgress::Complete, TransferProgress::Sessions);
-                (Item::Sessions { rows, up_to }, next)
+                (StreamItem::Sessions { rows, up_to }, next)
             }
-            TransferProgress::Complete => (Item::Probe, TransferProgress::Complete),
+            TransferProgress::Complete => (StreamItem::Probe, TransferProgress::Complete),
         }
     }
 

@@ -1,10 +1,10 @@
-//! A minimal core in a `RawNode`. Shows which replies wait for the log and which do not.
+//! A minimal core in a `DurableCore`. Shows which replies wait for the log and which do not.
 //!
 //! ```text
 //! cargo run -p protocol --example quickstart
 //! ```
 
-use protocol::{Action, Core, Effects, Immediate, Input, Lsn, NodeId, RawNode, Time};
+use protocol::{Action, Core, DurableCore, Effects, Immediate, Input, Lsn, NodeId, Time};
 
 /// Allocates ids, and logs each one so that it is not reused after a restart.
 #[derive(Default)]
@@ -56,7 +56,7 @@ impl Core for IdAllocator {
 }
 
 pub(crate) fn main() {
-    let mut node = RawNode::new(NodeId(1), IdAllocator::default(), Lsn(0));
+    let mut node = DurableCore::new(NodeId(1), IdAllocator::default(), Lsn(0));
     for (request_id, request) in
         [(1, Request::Allocate), (2, Request::Allocate), (3, Request::Count)]
     {

@@ -3,9 +3,9 @@
 //! A core does no I/O. It asks for [`Action`]s, which are *held* until the records saved so far are
 //! durable. They are then *released* to the *driver*, the code that does the I/O.
 
-use std::fmt::Debug;
+use std::{collections::VecDeque, fmt::Debug};
 
-use crate::{CallId, Lsn, NodeId, Time, queue::Queue};
+use crate::{CallId, Lsn, NodeId, Time};
 
 /// The deterministic, I/O-free logic of one participant in a protocol.
 ///
@@ -30,7 +30,6 @@ pub trait Core: Sized {
 }
 
 /// An input to [`Core::step`].
-#[repr(u64)]
 pub enum Input<C: Core> {
     /// A request arrived. The core may reply now, later or never.
     Request {
@@ -56,13 +55,12 @@ pub enum Input<C: Core> {
     Wake,
 }
 
-/// A single-use handle for replying to a request. Only a [`RawNode`](crate::RawNode) creates one.
+/// A single-use handle for replying to a request. Only a [`DurableCore`](crate::DurableCore) creates one.
 #[must_use = "dropping a responder leaves its request unanswered"]
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Responder(pub(crate) Origin);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[repr(u32)]
 pub(crate) enum Origin {
     Loopback { me: NodeId, call: CallId },
     External { peer: Option<NodeId>, request_id: u64 },
@@ -91,10 +89,9 @@ impl Responder {
 
 /// A reply together with its sender.
 ///
-/// Only a [`RawNode`](crate::RawNode) creates one, and a node's reply to itself waits for its log.
+/// Only a [`DurableCore`](crate::DurableCore) creates one, and a node's reply to itself waits for its log.
 /// A quorum count that requires a `&PeerReply<_>` therefore sees only durable votes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[repr(C)] // Puts the reply at the same offset in an `Input` as a request, which speeds up moves.
 pub struct PeerReply<R> {
     pub(crate) from: NodeId,
     pub(crate) call: CallId,
@@ -116,7 +113,6 @@ impl<R> PeerReply<R> {
 
     /// Returns the payload.
     #[must_use]
-    #[inline(always)]
     pub fn reply(&self) -> &R {
         &self.reply
     }
@@ -147,16 +143,16 @@ pub trait Immediate {
 /// A core can only append effects; it cannot inspect, reorder or remove them.
 pub struct Effects<C: Core> {
     pub(crate) me: NodeId,
-    pub(crate) records: Queue<C::Record>,
+    pub(crate) records: VecDeque<C::Record>,
     /// Actions that wait for the log, oldest first.
-    pub(crate) held: Queue<HeldAction<C>>,
+    pub(crate) held: VecDeque<HeldAction<C>>,
     /// The number of actions that the current step added to `held`. The LSN that they wait for is
     /// known only when the step ends, because the step may still save more records.
     pub(crate) held_in_step: usize,
     /// Released actions, for the driver.
-    pub(crate) ready: Queue<Action<C>>,
+    pub(crate) ready: VecDeque<Action<C>>,
     /// Released messages from this node to itself.
-    pub(crate) loopback: Queue<Loopback<C>>,
+    pub(crate) loopback: VecDeque<Loopback<C>>,
     pub(crate) saved: Lsn,
     pub(crate) next_call: CallId,
 }
@@ -177,11 +173,11 @@ impl<C: Core> Effects<C> {
     pub(crate) fn new(me: NodeId, saved: Lsn) -> Self {
         Self {
             me,
-            records: Queue::new(),
-            held: Queue::new(),
+            records: VecDeque::new(),
+            held: VecDeque::new(),
             held_in_step: 0,
-            ready: Queue::new(),
-            loopback: Queue::new(),
+            ready: VecDeque::new(),
+            loopback: VecDeque::new(),
             saved,
             next_call: CallId(1),
         }
@@ -189,9 +185,8 @@ impl<C: Core> Effects<C> {
 
     /// Appends a record to the log and returns its LSN, for a later
     /// [`truncate_log`](Self::truncate_log).
-    #[inline(always)]
     pub fn save(&mut self, record: C::Record) -> Lsn {
-        self.records.push(record);
+        self.records.push_back(record);
         self.saved.0 += 1;
         self.saved
     }
@@ -203,14 +198,12 @@ impl<C: Core> Effects<C> {
     }
 
     /// Replies once every record saved in this step and in all earlier ones is durable.
-    #[inline(always)]
     pub fn reply(&mut self, responder: Responder, reply: C::Reply) {
         self.hold(HeldAction::Reply { request_id: responder, reply });
     }
 
     /// Replies to this core as if it had called itself, and returns the id of that call. The reply
     /// waits for the log like any other.
-    #[inline(always)]
     pub fn reply_to_self(&mut self, reply: C::Reply) -> CallId {
         self.reply(Responder(Origin::Loopback { me: self.me, call: self.next_call }), reply);
         self.take_call_id()
@@ -227,7 +220,6 @@ impl<C: Core> Effects<C> {
     }
 
     /// Calls `to` without waiting for the log.
-    #[inline(always)]
     pub fn send_immediately<M: Immediate + Into<C::Request>>(
         &mut self,
         to: NodeId,
@@ -238,7 +230,6 @@ impl<C: Core> Effects<C> {
     }
 
     /// Replies without waiting for the log.
-    #[inline(always)]
     pub fn reply_immediately<M: Immediate + Into<C::Reply>>(
         &mut self,
         responder: Responder,
@@ -248,9 +239,8 @@ impl<C: Core> Effects<C> {
     }
 
     /// Emits `output` without waiting for the log.
-    #[inline(always)]
     pub fn output_immediately<M: Immediate + Into<C::Output>>(&mut self, output: M) {
-        self.ready.push(Action::Output(output.into()));
+        self.ready.push_back(Action::Output(output.into()));
     }
 
     /// Runs a step of a core that is embedded in this one, and adds its effects to `self`. Its held
@@ -268,61 +258,57 @@ impl<C: Core> Effects<C> {
         step(&mut inner);
         self.saved = inner.saved;
         self.next_call = inner.next_call;
-        while let Some(record) = inner.records.pop() {
-            self.records.push((map.record)(record));
+        while let Some(record) = inner.records.pop_front() {
+            self.records.push_back((map.record)(record));
         }
-        while let Some(action) = inner.held.pop() {
+        while let Some(action) = inner.held.pop_front() {
             self.hold(action.wrap(&map));
         }
-        while let Some(message) = inner.loopback.pop() {
-            self.loopback.push(message.wrap(&map));
+        while let Some(message) = inner.loopback.pop_front() {
+            self.loopback.push_back(message.wrap(&map));
         }
         let mut outputs = Vec::new();
-        while let Some(action) = inner.ready.pop() {
+        while let Some(action) = inner.ready.pop_front() {
             match action {
                 Action::Output(output) => outputs.push(output),
-                action => self.ready.push(action.wrap(&map)),
+                action => self.ready.push_back(action.wrap(&map)),
             }
         }
         outputs
     }
 
-    #[inline(always)]
     fn hold(&mut self, action: HeldAction<C>) {
-        self.held.push(action);
+        self.held.push_back(action);
         self.held_in_step += 1;
     }
 
     /// Queues an action for the driver, or for loopback delivery if it is addressed to this node.
-    #[inline]
     pub(crate) fn release(&mut self, action: HeldAction<C>) {
         match action {
             HeldAction::Send { to, call, request } => self.release_send(to, call, request),
             HeldAction::Reply { request_id, reply } => self.release_reply(request_id, reply),
-            HeldAction::Output(output) => self.ready.push(Action::Output(output)),
+            HeldAction::Output(output) => self.ready.push_back(Action::Output(output)),
             HeldAction::TruncateLog(first_needed) => {
-                self.ready.push(Action::TruncateLog(first_needed))
+                self.ready.push_back(Action::TruncateLog(first_needed))
             }
         }
     }
 
-    #[inline(always)]
     fn release_send(&mut self, to: NodeId, call: CallId, request: impl Into<C::Request>) {
         if to == self.me {
-            self.loopback.push(Loopback::Request { call, request: request.into() });
+            self.loopback.push_back(Loopback::Request { call, request: request.into() });
         } else {
-            self.ready.push(Action::Send { to, call, request: request.into() });
+            self.ready.push_back(Action::Send { to, call, request: request.into() });
         }
     }
 
-    #[inline(always)]
     fn release_reply(&mut self, responder: Responder, reply: impl Into<C::Reply>) {
         match responder.0 {
             Origin::Loopback { call, .. } => {
-                self.loopback.push(Loopback::Reply { call, reply: reply.into() })
+                self.loopback.push_back(Loopback::Reply { call, reply: reply.into() })
             }
             Origin::External { request_id, .. } => {
-                self.ready.push(Action::Reply { request_id, reply: reply.into() })
+                self.ready.push_back(Action::Reply { request_id, reply: reply.into() })
             }
         }
     }
@@ -340,12 +326,9 @@ pub(crate) type HeldAction<C> = Action<C, Responder>;
 
 /// Work that the driver must carry out. `T` identifies the recipient of a reply.
 #[derive(Debug)]
-// A shorter tag makes the compiler copy the fields from odd offsets, which stalls the processor.
-// For the same reason, each variant starts with its message.
-#[repr(u64)]
 pub enum Action<C: Core, T = u64> {
-    /// Call a peer, and pass the result to [`RawNode::on_reply`](crate::RawNode::on_reply)
-    /// or [`RawNode::on_call_failed`](crate::RawNode::on_call_failed).
+    /// Call a peer, and pass the result to [`DurableCore::on_reply`](crate::DurableCore::on_reply)
+    /// or [`DurableCore::on_call_failed`](crate::DurableCore::on_call_failed).
     Send {
         /// The request to send.
         request: C::Request,
@@ -358,7 +341,7 @@ pub enum Action<C: Core, T = u64> {
     Reply {
         /// The reply to send.
         reply: C::Reply,
-        /// The id that was passed to [`RawNode::on_request`](crate::RawNode::on_request).
+        /// The id that was passed to [`DurableCore::on_request`](crate::DurableCore::on_request).
         request_id: T,
     },
     /// Deliver this output to the layer above.
@@ -383,7 +366,6 @@ impl<I: Core, T> Action<I, T> {
 }
 
 /// A message from a node to itself. Bypasses the network, but waits for the log like any other.
-#[repr(u64)]
 pub(crate) enum Loopback<C: Core> {
     Request { request: C::Request, call: CallId },
     Reply { reply: C::Reply, call: CallId },

@@ -43,7 +43,6 @@ impl Time {
 
     /// Adds `duration`, saturating on overflow.
     #[must_use]
-    #[inline]
     pub fn plus(self, duration: Duration) -> Self {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(nanos))
@@ -51,7 +50,6 @@ impl Time {
 
     /// Returns the time elapsed since `earlier`, saturating at zero.
     #[must_use]
-    #[inline]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -73,6 +71,12 @@ pub struct Lsn(pub u64);
 /// [`Input::CallFailed`](crate::Input::CallFailed).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
+
+/// The sequence number of a request within its session, starting at 1. A retry keeps the number.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct SeqNum(pub u64);
 
 /// Implements `Display` for a tuple struct by formatting its first field.
 #[macro_export]

@@ -1,11 +1,11 @@
 //! A framework for I/O-free protocol cores that log their state before they send messages.
 //!
 //! A [`Core`] turns each [`Input`] into [`Effects`]: log records, requests, replies and outputs. A
-//! [`RawNode`] holds the messages back until the records are durable, then hands them to a driver
+//! [`DurableCore`] holds the messages back until the records are durable, then hands them to a driver
 //! as [`Action`]s. The same core runs in a server, in the simulator and in a model checker.
 //!
 //! ```
-//! use protocol::{Action, Core, Effects, Input, Lsn, NodeId, RawNode, Time};
+//! use protocol::{Action, Core, Effects, Input, Lsn, NodeId, DurableCore, Time};
 //!
 //! struct Journal;
 //!
@@ -27,7 +27,7 @@
 //!     }
 //! }
 //!
-//! let mut node = RawNode::new(NodeId(1), Journal, Lsn(0));
+//! let mut node = DurableCore::new(NodeId(1), Journal, Lsn(0));
 //! node.on_request(Time::ZERO, 1, None, 42);
 //! assert!(node.drain_records().eq([42]));
 //! assert!(node.next_action().is_none()); // The reply waits for the log.
@@ -58,18 +58,17 @@
 //!
 //! # Where to start reading
 //!
-//! [`core`] for the trait and its effects, then [`raw_node`] for the write-ahead rule.
+//! [`core`] for the trait and its effects, then [`durable_core`] for the write-ahead rule.
 //! The production driver is `net::driver`.
 
 #![deny(clippy::disallowed_methods)]
 
 pub mod codec;
 pub mod core;
+pub mod durable_core;
 pub mod ids;
 pub mod log;
 pub mod mutants;
-mod queue;
-pub mod raw_node;
 pub mod record;
 pub mod rng;
 pub mod roster;
@@ -83,9 +82,9 @@ extern crate self as protocol;
 mod it;
 
 pub use core::{Action, Core, Effects, Immediate, Input, MessageMap, PeerReply, Responder};
-pub use ids::{CallId, Gid, Lsn, NodeId, Time};
+pub use durable_core::{DurableCore, Fork, ForkToken};
+pub use ids::{CallId, Gid, Lsn, NodeId, SeqNum, Time};
 pub use log::Log;
-pub use raw_node::{Fork, ForkToken, RawNode};
 pub use rng::Rng;
 pub use roster::{ClusterId, DiskId, Roster, RosterStore};
 pub use suspend::SuspendedTime;

@@ -54,7 +54,6 @@ pub struct SyncMonitor {
 impl SyncMonitor {
     /// Returns `Some(is_healthy)` when the disk's health changes. A stalled disk is healthy again
     /// once it has caught up or has synced a record in time.
-    #[inline]
     pub fn update(&mut self, now: Time, saved: Lsn, durable: Lsn) -> Option<bool> {
         let was_stalled = self.is_stalled;
         let is_overdue = self.timed_record.is_some_and(|(_, due)| due <= now);
@@ -70,7 +69,6 @@ impl SyncMonitor {
     }
 
     /// Returns the latest time at which to call [`update`](Self::update).
-    #[inline]
     pub fn deadline(&self) -> Option<Time> {
         self.timed_record.filter(|_| !self.is_stalled).map(|(_, due)| due)
     }

@@ -9,11 +9,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{
-    Config,
-    consensus::{MultiPaxos, NetworkConfig},
-    storage::Storage,
-};
+use paxosrsm::{Config, consensus::NetworkConfig, paxos, storage::NodeStorage};
 use protocol::{Gid, NodeId};
 use shardkv::{Client, Connections, server::NodeOptions};
 use shardmaster::{Scheme, ShardMaster};
@@ -28,14 +24,14 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let address = |node: u16| BTreeMap::from([(NodeId(node), Addr::from(format!("node {node}")))]);
     let network_config = |node: u16| NetworkConfig::new(&network, NodeId(node), address(node));
-    let single_node = |node: u16| MultiPaxos::new(NodeId(node), vec![NodeId(node)]);
+    let single_node = |node: u16| paxos::Config::new(NodeId(node), vec![NodeId(node)]);
     // Node 1 runs the shardmaster, and nodes 10 and 20 run groups 1 and 2.
     let config = Config::new(NodeId(1));
     let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
     let master = shardmaster::server::open(
         single_node(1),
         config,
-        Storage::in_memory(SEED),
+        NodeStorage::in_memory(SEED),
         network_config(1),
         initial,
     )
@@ -43,7 +39,8 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let connections = Connections::new(Arc::clone(&network), address(1), SEED);
     let mut nodes = BTreeMap::new();
     for gid in [1_u16, 2] {
-        let storage = Storage { group: Gid(u32::from(gid)), ..Storage::in_memory(u64::from(gid)) };
+        let storage =
+            NodeStorage { group: Gid(u32::from(gid)), ..NodeStorage::in_memory(u64::from(gid)) };
         let (network_config, master) = (network_config(10 * gid), address(1));
         let options = NodeOptions {
             network_config,

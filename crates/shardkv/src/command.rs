@@ -5,12 +5,12 @@ use kvpaxos::Version;
 use lockmgr::StartTimestamp;
 use paxosrsm::{SeqNum, impl_codec};
 use serde::{Deserialize, Serialize};
-use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupIdentity, Members, ShardId, ShardMap};
+use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupMembers, ShardId, ShardMap};
 
 use crate::{
     MiniTransaction, ReadResult, TxnId, TxnStart,
     session::RequestOutcome,
-    transfer::{Cursor, TransferChunk},
+    transfer::{TransferChunk, TransferCursor},
     txn::MAX_PARTICIPANTS,
     votes::{TxnStatus, Vote},
 };
@@ -85,7 +85,7 @@ pub enum Command {
         /// The configuration that reassigned the shard.
         config: ConfigNum,
         /// The start of the chunk, which must equal the copy's current cursor.
-        from: Cursor,
+        from: TransferCursor,
         /// The data to add.
         chunk: TransferChunk,
     },
@@ -231,7 +231,7 @@ pub enum Query {
         /// The configuration that reassigned the shard.
         config: ConfigNum,
         /// The position that the copy has reached.
-        from: Cursor,
+        from: TransferCursor,
     },
     /// Returns the work that the group's migrator has to do.
     PendingMigrations,
@@ -283,7 +283,7 @@ pub enum QueryResult {
     /// The migrator's outstanding work.
     PendingMigrations(Box<PendingMigrations>),
     /// The served shards.
-    Overview(Overview),
+    Overview(GroupOverview),
     /// Validation succeeded. A failed validation returns the current values as
     /// [`Read`](Self::Read).
     Unchanged,
@@ -346,14 +346,14 @@ pub struct IncomingShard {
     /// An old owner that may have the shard.
     pub from: Gid,
     /// The old owner's replicas, known even if it has left the cluster.
-    pub members: Members,
+    pub members: GroupMembers,
     /// The position that the copy has reached.
-    pub cursor: Cursor,
+    pub cursor: TransferCursor,
 }
 
 /// A group's configuration and served shards, for operators and tests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Overview {
+pub struct GroupOverview {
     /// The group's current configuration.
     pub config: ConfigNum,
     /// The served shards with their key counts.

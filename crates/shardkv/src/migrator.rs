@@ -24,13 +24,13 @@ use bytes::Bytes;
 use paxosrsm::Codec;
 use protocol::{Time, mutants};
 use shardmaster::{
-    ConfigNum, ExpiredClients, Gid, GroupIdentity, Members, Report, ShardId, ShardMap,
+    ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupMembers, GroupReport, ShardId, ShardMap,
 };
 
 use crate::{
     Map,
     command::{Command, IncomingShard, PendingMigrations, Query, QueryResult, Response},
-    transfer::{Cursor, TransferChunk},
+    transfer::{TransferChunk, TransferCursor},
 };
 
 /// How often an idle migrator polls its group.
@@ -54,9 +54,9 @@ pub enum MigratorRequest {
     /// A command to the migrator's own group.
     LocalCommand(Command),
     /// A query to another group.
-    RemoteQuery(Gid, Members, Query),
+    RemoteQuery(Gid, GroupMembers, Query),
     /// A command to another group.
-    RemoteCommand(Gid, Members, Command),
+    RemoteCommand(Gid, GroupMembers, Command),
     /// Asks the shardmaster for this group's next configuration after the given one.
     NextConfig(Gid, ConfigNum, Option<GroupIdentity>),
     /// Asks the shardmaster whether each group has installed the given configuration.
@@ -64,7 +64,7 @@ pub enum MigratorRequest {
     /// Asks the shardmaster for the latest configuration, to refresh addresses.
     LatestConfig,
     /// Reports the group's progress and load to the shardmaster.
-    Report(Report),
+    Report(GroupReport),
 }
 
 /// The result of a [`MigratorRequest`].
@@ -86,10 +86,10 @@ pub enum MigratorReply {
 
 /// Matches a [`MigratorReply`] to its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct RequestId(pub u64);
+pub struct MigratorRequestId(pub u64);
 
 /// The requests to send now.
-pub type Requests = Vec<(RequestId, MigratorRequest)>;
+pub type Requests = Vec<(MigratorRequestId, MigratorRequest)>;
 
 /// A shard and the configuration that reassigned it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -120,9 +120,9 @@ struct PullId {
 #[derive(Clone, Debug)]
 struct ShardPull {
     attempt: u64,
-    members: Members,
+    members: GroupMembers,
     /// The start of the most recently requested chunk.
-    cursor: Cursor,
+    cursor: TransferCursor,
     /// A chunk that arrived while the previous one was still being installed.
     prefetched: Option<TransferChunk>,
     is_installing: bool,
@@ -134,7 +134,7 @@ struct ShardPull {
 enum PullStep {
     Fetch,
     /// Carries the cursor after the chunk, and whether to freeze the old owner next.
-    Install(Cursor, bool),
+    Install(TransferCursor, bool),
     Freeze,
 }
 
@@ -159,7 +159,7 @@ enum Purpose {
 pub struct Migrator {
     gid: Gid,
     last_id: u64,
-    in_flight: Map<RequestId, Purpose>,
+    in_flight: Map<MigratorRequestId, Purpose>,
     next_poll: Time,
     pulls: Map<Source, ShardPull>,
     /// The configuration that was the latest when a pull last timed out. It has the old owner's new
@@ -213,7 +213,7 @@ impl Migrator {
     }
 
     /// Handles a reply and returns the next requests to send.
-    pub fn on_reply(&mut self, now: Time, id: RequestId, reply: MigratorReply) -> Requests {
+    pub fn on_reply(&mut self, now: Time, id: MigratorRequestId, reply: MigratorReply) -> Requests {
         let mut requests = Requests::new();
         let Some(purpose) = self.in_flight.swap_remove(&id) else { return requests };
         match (purpose, reply) {
@@ -266,7 +266,7 @@ impl Migrator {
 
     /// Decodes the reply to request `id`. An undecodable reply counts as a timeout.
     #[must_use]
-    pub fn decode_reply(&self, id: RequestId, bytes: &Bytes) -> MigratorReply {
+    pub fn decode_reply(&self, id: MigratorRequestId, bytes: &Bytes) -> MigratorReply {
         use shardmaster::QueryResult as MasterResult;
         let reply = match self.in_flight.get(&id) {
             Some(Purpose::Poll | Purpose::Pull(_, PullStep::Fetch)) => {
@@ -298,7 +298,7 @@ impl Migrator {
 
     fn send(&mut self, purpose: Purpose, request: MigratorRequest, requests: &mut Requests) {
         self.last_id += 1;
-        let id = RequestId(self.last_id);
+        let id = MigratorRequestId(self.last_id);
         self.in_flight.insert(id, purpose);
         requests.push((id, request));
     }
@@ -356,7 +356,7 @@ impl Migrator {
             let load = self.update_rates(now, migrations.op_counts);
             let (identity, expired) = (migrations.identity, migrations.expired);
             let (gid, adopted) = (self.gid, migrations.config);
-            let report = Report { gid, identity, adopted, installed, expired, load };
+            let report = GroupReport { gid, identity, adopted, installed, expired, load };
             self.send(Purpose::Report, MigratorRequest::Report(report), requests);
         }
     }
@@ -431,7 +431,7 @@ impl Migrator {
             (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Superseded)) => {
                 let abandon = Command::Abandon { shard: source.shard, config: source.config };
                 // Handle the reply like that to the last `Install`, which also ends the pull.
-                let purpose = Purpose::Pull(pull_id, PullStep::Install(Cursor::End, false));
+                let purpose = Purpose::Pull(pull_id, PullStep::Install(TransferCursor::End, false));
                 self.send(purpose, MigratorRequest::LocalCommand(abandon), requests);
             }
             (PullStep::Install(next, should_freeze), MigratorReply::Response(Response::Ok)) => {
@@ -474,7 +474,7 @@ impl Migrator {
         if chunk.items.is_empty() && next == from {
             return self.freeze_old_owner(source, requests);
         }
-        pull.catch_up_rounds += u32::from(matches!(next, Cursor::Changes(_)));
+        pull.catch_up_rounds += u32::from(matches!(next, TransferCursor::Changes(_)));
         let should_freeze = chunk.is_caught_up || pull.catch_up_rounds == MAX_CATCH_UP_ROUNDS;
         (pull.cursor, pull.is_installing) = (next, true);
         let pull_id = PullId { source, attempt: pull.attempt };
@@ -484,7 +484,7 @@ impl Migrator {
             MigratorRequest::LocalCommand(install),
             requests,
         );
-        if !should_freeze && next != Cursor::End {
+        if !should_freeze && next != TransferCursor::End {
             self.fetch(source, requests);
         }
     }
@@ -493,13 +493,13 @@ impl Migrator {
         &mut self,
         now: Time,
         source: Source,
-        next: Cursor,
+        next: TransferCursor,
         should_freeze: bool,
         requests: &mut Requests,
     ) {
         let Some(pull) = self.pulls.get_mut(&source) else { return };
         pull.is_installing = false;
-        if next == Cursor::End {
+        if next == TransferCursor::End {
             self.pulls.swap_remove(&source);
             self.poll_now(now);
         } else if should_freeze {

@@ -21,10 +21,10 @@ use paxosrsm::{
     core::Config,
     message::{Reply, Request},
     server::{OpenError, ReplicaHandle, ReplicaHandles, RunningReplica, into_result, open_all},
-    storage::Storage,
+    storage::NodeStorage,
 };
 use protocol::{Gid, NodeId, Rng, Time};
-use shardmaster::Members;
+use shardmaster::GroupMembers;
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until},
@@ -32,7 +32,7 @@ use tokio::{
 
 use crate::{
     Command, Connections, Group, Query,
-    migrator::{Migrator, MigratorReply, MigratorRequest, RequestId},
+    migrator::{Migrator, MigratorReply, MigratorRequest, MigratorRequestId},
     txn::MAX_OPERATIONS,
     txn_scheduler::StuckTxn,
 };
@@ -63,12 +63,12 @@ pub struct NodeOptions {
 /// If a replica cannot be recovered or the address cannot be bound.
 pub async fn open<E: ConsensusEngine>(
     options: NodeOptions,
-    groups: Vec<(E, Storage)>,
+    groups: Vec<(E, NodeStorage)>,
 ) -> Result<RunningNode, OpenError> {
     let NodeOptions { mut network_config, master, snapshot_bytes, resolver } = options;
     let log = groups.first().and_then(|(_, storage)| storage.wal.clone());
     let (me, seed) = (network_config.me, network_config.seed);
-    let with_state = |(engine, storage): (E, Storage)| {
+    let with_state = |(engine, storage): (E, NodeStorage)| {
         let initial = Group::new(storage.group);
         (engine, storage, initial)
     };
@@ -273,10 +273,10 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
 
     async fn send(
         &self,
-        id: RequestId,
+        id: MigratorRequestId,
         request: MigratorRequest,
         seed: u64,
-    ) -> (RequestId, Option<Bytes>) {
+    ) -> (MigratorRequestId, Option<Bytes>) {
         let result = match request {
             MigratorRequest::LocalQuery(query) => {
                 self.call_local(Request::query(query.to_bytes())).await
@@ -328,6 +328,6 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
 }
 
 /// Returns the addresses of a group's members.
-pub(crate) fn addrs(members: &Members) -> BTreeMap<NodeId, Addr> {
+pub(crate) fn addrs(members: &GroupMembers) -> BTreeMap<NodeId, Addr> {
     members.iter().map(|(node, addr)| (*node, Addr::from(addr.as_str()))).collect()
 }

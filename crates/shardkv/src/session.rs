@@ -59,7 +59,7 @@ pub enum RequestRecord {
 }
 
 impl RequestRecord {
-    /// Creates the record of a finished request. [`Sessions::set`] assigns its `read_order`.
+    /// Creates the record of a finished request. [`ShardSessions::set`] assigns its `read_order`.
     #[must_use]
     pub fn finished(outcome: RequestOutcome, participants: Vec<ShardId>) -> Self {
         Self::Finished { outcome, participants, read_order: 0 }
@@ -108,14 +108,14 @@ impl KeptReads {
 
 /// One client's records in one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Session {
+pub struct SessionState {
     /// The lowest sequence number that the client may still retry.
     pub first_incomplete: SeqNum,
     /// The records, sorted by sequence number. Usually only a few.
     pub records: Vec<(SeqNum, RequestRecord)>,
 }
 
-impl Session {
+impl SessionState {
     fn find(&self, seq: SeqNum) -> Result<usize, usize> {
         self.records.binary_search_by_key(&seq, |(seq, _)| *seq)
     }
@@ -123,13 +123,13 @@ impl Session {
 
 /// The sessions of all clients of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sessions {
+pub struct ShardSessions {
     /// A snapshot shares each session until that session changes.
-    clients: BTreeMap<ClientId, Arc<Session>>,
+    clients: BTreeMap<ClientId, Arc<SessionState>>,
     kept_reads: KeptReads,
 }
 
-impl Sessions {
+impl ShardSessions {
     /// Returns the record of a request.
     #[must_use]
     pub fn record(&self, id: TxnId) -> Option<&RequestRecord> {
@@ -255,7 +255,7 @@ impl Sessions {
     }
 
     /// Returns the sessions of the clients with ids from `first` on, in order.
-    pub fn iter_from(&self, first: ClientId) -> impl Iterator<Item = (ClientId, &Session)> {
+    pub fn iter_from(&self, first: ClientId) -> impl Iterator<Item = (ClientId, &SessionState)> {
         self.clients.range(first..).map(|(client, session)| (*client, &**session))
     }
 

@@ -22,7 +22,7 @@ use shardmaster::ShardId;
 
 use crate::{
     OpResult, TxnId,
-    session::Sessions,
+    session::ShardSessions,
     txn::{StoredValue, Write, append_bytes},
 };
 
@@ -139,7 +139,7 @@ pub struct Shard {
     /// validation notice a key that was created and deleted between two reads.
     pub(crate) last_deletion: Version,
     /// The records that deduplicate requests and store votes.
-    pub sessions: Sessions,
+    pub sessions: ShardSessions,
     pub(crate) intents: BTreeMap<TxnId, Intent>,
     locks: BTreeMap<Bytes, KeyLock>,
     /// `Some` once the shard has begun to migrate away.

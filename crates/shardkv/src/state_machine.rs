@@ -23,12 +23,12 @@ use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupIdentity, Scheme, ShardId
 use crate::{
     Map, MiniTransaction, ReadResult, TxnId,
     command::{
-        Command, Decision, IncomingShard, Overview, PendingMigrations, PreparedTxn, Query,
+        Command, Decision, GroupOverview, IncomingShard, PendingMigrations, PreparedTxn, Query,
         QueryResult, Response, WrongGroup,
     },
     session::RequestRecord,
     shard::{Intent, Shard},
-    transfer::Cursor,
+    transfer::TransferCursor,
     txn::{MAX_OPERATIONS, Op},
     txn_scheduler::TxnScheduler,
 };
@@ -62,7 +62,7 @@ pub enum Phase {
         /// The configuration that reassigned the shard.
         config: ConfigNum,
         /// The position that the copy has reached.
-        cursor: Cursor,
+        cursor: TransferCursor,
         /// The shard's latest version at the old owner when the last installed chunk was read.
         as_of: Version,
     },
@@ -256,7 +256,9 @@ impl StateMachine for Group {
             // Refusing these chunks blocks no key, because the old owner still serves the shard.
             // Later chunks may follow the freeze, and must be accepted. In the rare case that a copy
             // starts over after the freeze, the shard waits for space: it may exceed the reserve.
-            Command::Install { from, .. } => matches!(from, Cursor::Start | Cursor::Keys(..)),
+            Command::Install { from, .. } => {
+                matches!(from, TransferCursor::Start | TransferCursor::Keys(..))
+            }
             _ => false,
         }
     }
@@ -494,7 +496,12 @@ impl Group {
     }
 
     /// Reads a chunk of an outgoing or frozen shard for its new owner.
-    fn transfer_chunk(&self, shard: ShardId, config: ConfigNum, from: Cursor) -> QueryResult {
+    fn transfer_chunk(
+        &self,
+        shard: ShardId,
+        config: ConfigNum,
+        from: TransferCursor,
+    ) -> QueryResult {
         if config > self.map.num {
             return QueryResult::ConfigNotReached;
         }
@@ -548,8 +555,8 @@ impl Group {
         }
     }
 
-    fn overview(&self) -> Overview {
+    fn overview(&self) -> GroupOverview {
         let serving = self.served_shards().map(|(shard_id, shard)| (shard_id, shard.len() as u64));
-        Overview { config: self.map.num, serving: serving.collect() }
+        GroupOverview { config: self.map.num, serving: serving.collect() }
     }
 }

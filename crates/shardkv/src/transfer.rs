@@ -35,7 +35,7 @@ const ITEM_OVERHEAD: usize = 24;
 
 /// The position that a copy has reached. Each variant implies that the earlier stages are complete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Cursor {
+pub enum TransferCursor {
     /// Nothing has been copied.
     #[default]
     Start,
@@ -53,7 +53,7 @@ pub enum Cursor {
 
 /// One entry of a [`TransferChunk`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Item {
+pub enum TransferItem {
     /// A key, its value and version.
     Key(Bytes, Bytes, Version),
     /// A key that was deleted during the copy.
@@ -70,9 +70,9 @@ pub enum Item {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferChunk {
     /// The entries to install.
-    pub items: Vec<Item>,
-    /// The cursor after this chunk. [`Cursor::Start`] tells the receiver to discard its copy.
-    pub next: Cursor,
+    pub items: Vec<TransferItem>,
+    /// The cursor after this chunk. [`TransferCursor::Start`] tells the receiver to discard its copy.
+    pub next: TransferCursor,
     /// The shard's latest version when the chunk was read. Chunks with the same start cursor and
     /// `as_of` hold the same keys.
     pub as_of: Version,
@@ -85,9 +85,14 @@ pub struct TransferChunk {
 
 impl Shard {
     /// Returns the chunk that starts at `from`. Only a frozen shard can be copied beyond
-    /// [`Cursor::Changes`].
+    /// [`TransferCursor::Changes`].
     #[must_use]
-    pub fn chunk(&self, from: Cursor, is_frozen: bool, expired: ExpiredClients) -> TransferChunk {
+    pub fn chunk(
+        &self,
+        from: TransferCursor,
+        is_frozen: bool,
+        expired: ExpiredClients,
+    ) -> TransferChunk {
         let mut writer = ChunkWriter {
             items: Vec::new(),
             bytes_left: MAX_CHUNK_BYTES,
@@ -97,28 +102,32 @@ impl Shard {
         // Without a change tracker, there are no changes to send after the keys.
         let tracked_since = self.changes.as_ref().map_or(self.clock, |changes| changes.since);
         let is_outdated = match from {
-            Cursor::Keys(_, since) => since != tracked_since,
-            Cursor::Changes(since) => since < tracked_since,
+            TransferCursor::Keys(_, since) => since != tracked_since,
+            TransferCursor::Changes(since) => since < tracked_since,
             _ => false,
         };
         if is_outdated {
             // The tracker overflowed and was reset, so the copy must restart.
             return TransferChunk {
-                next: Cursor::Start,
+                next: TransferCursor::Start,
                 as_of: self.clock,
                 ..TransferChunk::default()
             };
         }
         let mut next = from;
-        while !writer.is_full && !writer.is_caught_up && next != Cursor::End {
+        while !writer.is_full && !writer.is_caught_up && next != TransferCursor::End {
             next = match next {
-                Cursor::Start => Cursor::Keys(self.entries.len() as u64, tracked_since),
-                Cursor::Keys(position, since) => self.copy_keys(position, since, &mut writer),
-                Cursor::Changes(since) => self.copy_changes(since, is_frozen, &mut writer),
+                TransferCursor::Start => {
+                    TransferCursor::Keys(self.entries.len() as u64, tracked_since)
+                }
+                TransferCursor::Keys(position, since) => {
+                    self.copy_keys(position, since, &mut writer)
+                }
+                TransferCursor::Changes(since) => self.copy_changes(since, is_frozen, &mut writer),
                 _ if !is_frozen => break,
-                Cursor::Sessions(after, seq) => self.copy_sessions(after, seq, &mut writer),
-                Cursor::Intents(after) => self.copy_intents(after, &mut writer),
-                Cursor::End => Cursor::End,
+                TransferCursor::Sessions(after, seq) => self.copy_sessions(after, seq, &mut writer),
+                TransferCursor::Intents(after) => self.copy_intents(after, &mut writer),
+                TransferCursor::End => TransferCursor::End,
             };
         }
         TransferChunk {
@@ -130,81 +139,98 @@ impl Shard {
         }
     }
 
-    fn copy_keys(&self, position: u64, since: Version, writer: &mut ChunkWriter) -> Cursor {
+    fn copy_keys(&self, position: u64, since: Version, writer: &mut ChunkWriter) -> TransferCursor {
         let mut index = usize::try_from(position).unwrap_or(usize::MAX).min(self.entries.len());
         while let Some((key, (value, version))) =
             index.checked_sub(1).and_then(|index| self.entries.get_index(index))
         {
-            let item = || Item::Key(key.clone(), value.clone(), *version);
+            let item = || TransferItem::Key(key.clone(), value.clone(), *version);
             if !writer.try_push(key.len() + value.len(), item) {
-                return Cursor::Keys(index as u64, since);
+                return TransferCursor::Keys(index as u64, since);
             }
             index -= 1;
         }
-        Cursor::Changes(since)
+        TransferCursor::Changes(since)
     }
 
-    fn copy_changes(&self, since: Version, is_frozen: bool, writer: &mut ChunkWriter) -> Cursor {
+    fn copy_changes(
+        &self,
+        since: Version,
+        is_frozen: bool,
+        writer: &mut ChunkWriter,
+    ) -> TransferCursor {
         let mut last_copied = since;
         let changes = self.changes.iter().flat_map(|changes| changes.after(since));
         for (version, key) in changes {
             let added = match self.get(key) {
                 (Some(value), current) => writer.try_push(key.len() + value.len(), || {
-                    Item::Key(key.clone(), value.clone(), current)
+                    TransferItem::Key(key.clone(), value.clone(), current)
                 }),
-                (None, _) => writer.try_push(key.len(), || Item::Deleted(key.clone())),
+                (None, _) => writer.try_push(key.len(), || TransferItem::Deleted(key.clone())),
             };
             if !added {
-                return Cursor::Changes(last_copied);
+                return TransferCursor::Changes(last_copied);
             }
             last_copied = *version;
         }
         if is_frozen {
-            return Cursor::Sessions(ClientId::lowest(0), SeqNum(0));
+            return TransferCursor::Sessions(ClientId::lowest(0), SeqNum(0));
         }
         writer.is_caught_up = true;
-        Cursor::Changes(last_copied)
+        TransferCursor::Changes(last_copied)
     }
 
-    fn copy_sessions(&self, after: ClientId, seq: SeqNum, writer: &mut ChunkWriter) -> Cursor {
+    fn copy_sessions(
+        &self,
+        after: ClientId,
+        seq: SeqNum,
+        writer: &mut ChunkWriter,
+    ) -> TransferCursor {
         if mutants::is_enabled("migrates-without-sessions") {
-            return Cursor::Intents(None);
+            return TransferCursor::Intents(None);
         }
         let mut last_copied = (after, seq);
         // The last client of the previous chunk may have more records.
         for (client, session) in self.sessions.iter_from(after) {
             if client > after {
-                if !writer.try_push(0, || Item::Session(client, session.first_incomplete, None)) {
-                    return Cursor::Sessions(last_copied.0, last_copied.1);
+                if !writer
+                    .try_push(0, || TransferItem::Session(client, session.first_incomplete, None))
+                {
+                    return TransferCursor::Sessions(last_copied.0, last_copied.1);
                 }
                 last_copied = (client, SeqNum(0));
             }
             let last_seq = last_copied.1;
             for (seq, record) in session.records.iter().filter(|(seq, _)| *seq > last_seq) {
                 let item = || {
-                    Item::Session(client, session.first_incomplete, Some((*seq, record.clone())))
+                    TransferItem::Session(
+                        client,
+                        session.first_incomplete,
+                        Some((*seq, record.clone())),
+                    )
                 };
                 if !writer.try_push(encoded_size(record), item) {
-                    return Cursor::Sessions(client, last_copied.1);
+                    return TransferCursor::Sessions(client, last_copied.1);
                 }
                 last_copied.1 = *seq;
             }
         }
-        Cursor::Intents(None)
+        TransferCursor::Intents(None)
     }
 
-    fn copy_intents(&self, after: Option<TxnId>, writer: &mut ChunkWriter) -> Cursor {
+    fn copy_intents(&self, after: Option<TxnId>, writer: &mut ChunkWriter) -> TransferCursor {
         let mut last_copied = after;
         for (id, intent) in self.intents.iter().filter(|(id, _)| Some(**id) > after) {
-            if !writer.try_push(encoded_size(intent), || Item::Intent(*id, intent.clone())) {
-                return Cursor::Intents(last_copied);
+            if !writer.try_push(encoded_size(intent), || TransferItem::Intent(*id, intent.clone()))
+            {
+                return TransferCursor::Intents(last_copied);
             }
             last_copied = Some(*id);
         }
-        if !writer.try_push(0, || Item::Clocks(self.clock, self.last_deletion)) {
-            return Cursor::Intents(last_copied);
+        if !writer.try_push(0, || TransferItem::Clocks(self.clock, self.last_deletion)) {
+            return TransferCursor::Intents(last_copied);
         }
-        Cursor::End
+        TransferCursor::End
     }
 
     /// Applies a chunk. Returns `false` and changes nothing if any item is invalid.
@@ -214,23 +240,23 @@ impl Shard {
         owns_key: impl Fn(&Bytes) -> bool,
     ) -> bool {
         let versions = chunk.items.iter().filter_map(|item| match item {
-            Item::Key(.., version) => Some(*version),
+            TransferItem::Key(.., version) => Some(*version),
             _ => None,
         });
         let latest = versions.max().unwrap_or_default().max(self.clock);
-        let is_valid = |item: &Item| match item {
-            Item::Key(key, value, version) => {
+        let is_valid = |item: &TransferItem| match item {
+            TransferItem::Key(key, value, version) => {
                 let is_within_limits = key.len() <= MAX_KEY && value.len() <= MAX_VALUE;
                 is_within_limits && (1..=MAX_VERSION).contains(&version.0) && owns_key(key)
             }
-            Item::Deleted(key) => owns_key(key),
-            Item::Session(..) => true,
-            Item::Intent(_, intent) => {
+            TransferItem::Deleted(key) => owns_key(key),
+            TransferItem::Session(..) => true,
+            TransferItem::Intent(_, intent) => {
                 !intent.participants.is_empty()
                     && intent.writes.iter().all(|(key, _)| owns_key(key))
                     && intent.reads.iter().all(&owns_key)
             }
-            Item::Clocks(clock, deleted) => {
+            TransferItem::Clocks(clock, deleted) => {
                 deleted <= clock && latest <= *clock && clock.0 <= MAX_VERSION
             }
         };
@@ -239,17 +265,19 @@ impl Shard {
         }
         for item in &chunk.items {
             match item.clone() {
-                Item::Key(key, value, version) => {
+                TransferItem::Key(key, value, version) => {
                     self.entries.insert(key, (value, version));
                     self.clock = self.clock.max(version);
                 }
-                Item::Deleted(key) => drop(self.entries.swap_remove(&key)),
-                Item::Session(client, first_incomplete, record) => {
+                TransferItem::Deleted(key) => drop(self.entries.swap_remove(&key)),
+                TransferItem::Session(client, first_incomplete, record) => {
                     self.sessions.install(client, first_incomplete, record);
                 }
-                Item::Intent(..) if mutants::is_enabled("migrates-without-intents") => {}
-                Item::Intent(id, intent) => self.prepare(id, intent),
-                Item::Clocks(clock, deleted) => (self.clock, self.last_deletion) = (clock, deleted),
+                TransferItem::Intent(..) if mutants::is_enabled("migrates-without-intents") => {}
+                TransferItem::Intent(id, intent) => self.prepare(id, intent),
+                TransferItem::Clocks(clock, deleted) => {
+                    (self.clock, self.last_deletion) = (clock, deleted)
+                }
             }
         }
         true
@@ -262,7 +290,7 @@ fn encoded_size<T: Serialize>(value: &T) -> usize {
 
 /// Collects items up to [`MAX_CHUNK_BYTES`].
 struct ChunkWriter {
-    items: Vec<Item>,
+    items: Vec<TransferItem>,
     bytes_left: usize,
     is_full: bool,
     is_caught_up: bool,
@@ -270,7 +298,7 @@ struct ChunkWriter {
 
 impl ChunkWriter {
     /// Adds an item if it fits, and returns whether it did. The first item always fits.
-    fn try_push(&mut self, size: usize, item: impl FnOnce() -> Item) -> bool {
+    fn try_push(&mut self, size: usize, item: impl FnOnce() -> TransferItem) -> bool {
         let size = size + ITEM_OVERHEAD;
         self.is_full = size > self.bytes_left && !self.items.is_empty();
         if !self.is_full {

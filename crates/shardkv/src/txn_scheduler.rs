@@ -41,7 +41,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use lockmgr::{LockSpec, Mode, Policy, RequestId, StartTimestamp, Table};
+use lockmgr::{LockMode, LockRequestId, LockSpec, Policy, StartTimestamp, Table};
 use paxosrsm::{Codec, Scheduled, Scheduler, StateMachine, impl_codec};
 use protocol::{Responder, Time, mutants};
 use serde::{Deserialize, Serialize};
@@ -154,9 +154,9 @@ pub struct TxnScheduler {
     epoch: Duration,
     table: Table,
     last_request: u32,
-    queued: Map<RequestId, QueuedRequest>,
+    queued: Map<LockRequestId, QueuedRequest>,
     queued_bytes: usize,
-    queued_by_txn: Map<TxnId, RequestId>,
+    queued_by_txn: Map<TxnId, LockRequestId>,
     prepared: Map<TxnId, TrackedTxn>,
     /// When to check each prepared transaction for being stuck.
     checks: BTreeSet<(Time, TxnId)>,
@@ -347,7 +347,7 @@ impl Scheduler<Group> for TxnScheduler {
         }
         match Query::decode(&query) {
             Some(Query::ReadForUpdate(id, start, keys)) if !keys.is_empty() => {
-                let specs = merge_specs(keys.iter().map(|key| (key, Mode::X)));
+                let specs = merge_specs(keys.iter().map(|key| (key, LockMode::X)));
                 self.admit_or_queue(id, start, RequestKind::ReadForUpdate, specs, responder, query)
             }
             Some(Query::ReadForUpdate(id, ..)) if !self.prepared.contains_key(&id) => {

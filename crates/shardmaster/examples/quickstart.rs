@@ -7,14 +7,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{
-    Config,
-    consensus::{MultiPaxos, NetworkConfig},
-    storage::Storage,
-};
+use paxosrsm::{Config, consensus::NetworkConfig, paxos, storage::NodeStorage};
 use protocol::{Gid, NodeId};
 use shardmaster::{
-    Client, Connections, GroupIdentity, JoiningGroup, Members, Scheme, ShardId, ShardMaster,
+    Client, Connections, GroupIdentity, GroupMembers, JoiningGroup, Scheme, ShardId, ShardMaster,
     state_machine::shards_by_group,
 };
 
@@ -30,14 +26,14 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
         ids.clone().map(|id| (id, Addr::from(format!("master {id}")))).collect();
     let mut servers = BTreeMap::new();
     for me in ids.clone() {
-        let engine = MultiPaxos {
+        let engine = paxos::Config {
             heartbeat_interval: Duration::from_millis(20),
             election_timeout: Duration::from_millis(100),
             probe_timeout: Duration::from_millis(30),
-            ..MultiPaxos::new(me, ids.clone())
+            ..paxos::Config::new(me, ids.clone())
         };
         let network_config = NetworkConfig::new(&network, me, addrs.clone());
-        let storage = Storage::in_memory(network_config.seed);
+        let storage = NodeStorage::in_memory(network_config.seed);
         let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
         let server =
             shardmaster::server::open(engine, Config::new(me), storage, network_config, initial)
@@ -48,7 +44,7 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut client = Client::new(connections, CLIENT_SEED);
 
     for gid in 1..=3 {
-        let members = Members::from([(NodeId(gid * 10), format!("127.0.0.1:70{gid}0"))]);
+        let members = GroupMembers::from([(NodeId(gid * 10), format!("127.0.0.1:70{gid}0"))]);
         // A real group is asked for its identity; see the quickstart of `shardkv`.
         let group = JoiningGroup { members, identity: GroupIdentity(gid.into()) };
         let num = client.join(Gid(u32::from(gid)), group).await?;

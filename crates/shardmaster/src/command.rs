@@ -10,7 +10,7 @@ use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ConfigNum, ExpiredClients, Gid, GroupIdentity, Members, Scheme, ShardAssignment, ShardId,
+    ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupMembers, Scheme, ShardAssignment, ShardId,
     ShardMap,
 };
 
@@ -41,7 +41,7 @@ pub enum Change {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoiningGroup {
     /// The group's replicas.
-    pub members: Members,
+    pub members: GroupMembers,
     /// The identity in the group's log. `shardkv::Connections::identify` asks the group for it.
     pub identity: GroupIdentity,
 }
@@ -54,7 +54,7 @@ pub enum Command {
     /// Turns automatic load-based rebalancing on or off.
     SetAutoRebalance(bool),
     /// Records a group's progress and load.
-    Report(Report),
+    Report(GroupReport),
     /// Issues a new client id.
     Register {
         /// A random number, which becomes part of the id.
@@ -66,7 +66,7 @@ pub enum Command {
 
 /// A group's report of its migration progress and load.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct GroupReport {
     /// The reporting group.
     pub gid: Gid,
     /// The identity in the group's log.

@@ -57,7 +57,7 @@ pub mod state_machine;
 pub use client::{Client, Connections, Error};
 pub use client_registry::ExpiredClients;
 pub use command::{
-    Change, Command, JoiningGroup, NoRebalance, Overview, Query, QueryResult, Refusal, Report,
+    Change, Command, GroupReport, JoiningGroup, NoRebalance, Overview, Query, QueryResult, Refusal,
     Response,
 };
 pub use partition::{Partitioner, Scheme};
@@ -65,8 +65,8 @@ pub use protocol::Gid;
 pub use rebalance::balance;
 pub use server::TICK_INTERVAL;
 pub use shard_map::{
-    ConfigNum, DEFAULT_SHARDS, GroupIdentity, GroupInfo, MAX_ADDRESS_LEN, MAX_GID,
-    MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Members, RemovedGroup, ShardAssignment,
-    ShardId, ShardMap,
+    ConfigNum, DEFAULT_SHARDS, GroupIdentity, GroupInfo, GroupMembers, MAX_ADDRESS_LEN, MAX_GID,
+    MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, RemovedGroup, ShardAssignment, ShardId,
+    ShardMap,
 };
 pub use state_machine::ShardMaster;

@@ -12,7 +12,7 @@ use paxosrsm::{
     message::{Reply, Request},
     server::{OpenError, ReplicaHandle},
     sessions,
-    storage::Storage,
+    storage::NodeStorage,
 };
 use protocol::NodeId;
 
@@ -30,7 +30,7 @@ pub const TICK_INTERVAL: Duration = Duration::from_secs(10);
 pub async fn open<E: ConsensusEngine>(
     engine: E,
     config: Config,
-    storage: Storage,
+    storage: NodeStorage,
     network_config: NetworkConfig,
     initial: ShardMaster,
 ) -> Result<RunningNode, OpenError> {

@@ -39,7 +39,7 @@ impl ConfigNum {
 protocol::display_newtype!(ConfigNum, "configuration {}");
 
 /// The replicas of a group and their addresses as `HOST:PORT`.
-pub type Members = BTreeMap<NodeId, String>;
+pub type GroupMembers = BTreeMap<NodeId, String>;
 
 /// A random number in a group's log. It distinguishes the group from an earlier one with the same
 /// group id and node ids.
@@ -81,7 +81,7 @@ pub struct GroupInfo {
     /// draining.
     pub joined_at: ConfigNum,
     /// The group's replicas.
-    pub members: Members,
+    pub members: GroupMembers,
     /// The group's identity.
     pub identity: GroupIdentity,
 }
@@ -193,7 +193,7 @@ impl ShardMap {
 
     /// Returns the replicas of a current or draining group.
     #[must_use]
-    pub fn members(&self, gid: Gid) -> Option<&Members> {
+    pub fn members(&self, gid: Gid) -> Option<&GroupMembers> {
         self.group_info(gid).map(|group| &group.members)
     }
 

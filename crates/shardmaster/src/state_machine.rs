@@ -13,10 +13,10 @@ use protocol::{NodeId, codec, mutants};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Change, Command, ConfigNum, Gid, GroupIdentity, GroupInfo, JoiningGroup, MAX_ADDRESS_LEN,
-    MAX_GID, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Overview, Query, QueryResult, Refusal,
-    Report, Response, Scheme, ShardId, ShardMap, balance, client_registry::ClientRegistry,
-    rebalance::LoadBalancer,
+    Change, Command, ConfigNum, Gid, GroupIdentity, GroupInfo, GroupReport, JoiningGroup,
+    MAX_ADDRESS_LEN, MAX_GID, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Overview, Query,
+    QueryResult, Refusal, Response, Scheme, ShardId, ShardMap, balance,
+    client_registry::ClientRegistry, rebalance::LoadBalancer,
 };
 
 /// The maximum number of configurations retained for a lagging group. At this limit, only
@@ -253,8 +253,8 @@ impl ShardMaster {
         }
     }
 
-    fn on_report(&mut self, report: &Report) {
-        let Report { gid, identity, adopted, installed, expired, load } = report;
+    fn on_report(&mut self, report: &GroupReport) {
+        let GroupReport { gid, identity, adopted, installed, expired, load } = report;
         self.clients.skip(*expired);
         // An old copy may not list the group either, so this check comes first.
         let highest = *adopted.max(installed);

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use protocol::{Action, Core, Effects, Input, Lsn, NodeId, Time};
-use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World, world::Record};
+use sim::{CheckResult, ClusterView, FaultPlan, Io, SystemUnderTest, World, world::Record};
 
 /// A core that increments its count for each request and replies with it.
 struct Counter {
@@ -76,11 +76,11 @@ impl SystemUnderTest for CounterSystem {
         if *reply <= saved { Ok(()) } else { Err(format!("replied {reply}, but saved {saved}")) }
     }
 
-    fn check_invariants(&mut self, _: NodeId, _: &View<'_, Counter>) -> CheckResult {
+    fn check_invariants(&mut self, _: NodeId, _: &ClusterView<'_, Counter>) -> CheckResult {
         Ok(())
     }
 
-    fn check_quiescent(&self, _: &View<'_, Counter>) -> CheckResult {
+    fn check_quiescent(&self, _: &ClusterView<'_, Counter>) -> CheckResult {
         if self.requests == 100 { Ok(()) } else { Err("requests remain".into()) }
     }
 }

@@ -1,14 +1,14 @@
 //! Steps a single core from a test, with an in-memory log.
 
-use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
+use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Time};
 
 /// An I/O-free protocol core, with the records, messages and outputs it has produced.
 ///
-/// Pass inputs to [`raw_node`](Self::raw_node), then call [`sync`](Self::sync). Call
+/// Pass inputs to [`durable_core`](Self::durable_core), then call [`sync`](Self::sync). Call
 /// [`collect`](Self::collect) instead to model a sync that has not finished.
 pub struct Driver<C: Core> {
     /// The node under test.
-    pub raw_node: RawNode<C>,
+    pub durable_core: DurableCore<C>,
     /// The current time.
     pub now: Time,
     /// The records that the core saved, oldest first.
@@ -26,9 +26,9 @@ pub struct Driver<C: Core> {
 
 impl<C: Core> Driver<C> {
     /// Returns a driver whose clock starts at zero.
-    pub fn new(raw_node: RawNode<C>) -> Self {
+    pub fn new(durable_core: DurableCore<C>) -> Self {
         Self {
-            raw_node,
+            durable_core,
             now: Time::ZERO,
             records: Vec::new(),
             first_needed: Lsn(0),
@@ -41,13 +41,13 @@ impl<C: Core> Driver<C> {
 
     /// Returns the core.
     pub fn core(&self) -> &C {
-        self.raw_node.core()
+        self.durable_core.core()
     }
 
     /// Collects new records, and the actions that do not wait for a sync. Makes nothing durable.
     pub fn collect(&mut self) {
-        self.records.extend(self.raw_node.drain_records());
-        while let Some(action) = self.raw_node.next_action() {
+        self.records.extend(self.durable_core.drain_records());
+        while let Some(action) = self.durable_core.next_action() {
             match action {
                 Action::Send { to, call, request } => self.sent.push((to, call, request)),
                 Action::Reply { request_id, reply } => self.replies.push((request_id, reply)),
@@ -59,8 +59,8 @@ impl<C: Core> Driver<C> {
 
     /// Makes every record durable, until the core saves no more.
     pub fn sync(&mut self) {
-        while self.raw_node.durable_lsn() < self.raw_node.saved_lsn() {
-            self.raw_node.on_durable(self.now, self.raw_node.saved_lsn());
+        while self.durable_core.durable_lsn() < self.durable_core.saved_lsn() {
+            self.durable_core.on_durable(self.now, self.durable_core.saved_lsn());
         }
         self.collect();
     }
@@ -69,7 +69,7 @@ impl<C: Core> Driver<C> {
     /// at 1.
     pub fn submit(&mut self, from: Option<NodeId>, request: C::Request) -> u64 {
         self.last_request_id += 1;
-        self.raw_node.on_request(self.now, self.last_request_id, from, request);
+        self.durable_core.on_request(self.now, self.last_request_id, from, request);
         self.collect();
         self.last_request_id
     }
@@ -89,9 +89,10 @@ impl<C: Core> Driver<C> {
 
     /// Advances time to `end`, waking the core and syncing at each of its deadlines.
     pub fn run_until(&mut self, end: Time) {
-        while let Some(deadline) = self.raw_node.deadline().filter(|deadline| *deadline <= end) {
+        while let Some(deadline) = self.durable_core.deadline().filter(|deadline| *deadline <= end)
+        {
             self.now = self.now.max(deadline);
-            self.raw_node.wake(self.now);
+            self.durable_core.wake(self.now);
             self.sync();
         }
         self.now = self.now.max(end);

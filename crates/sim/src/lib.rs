@@ -64,5 +64,6 @@ pub use hardware::Hardware;
 pub use runner::{in_own_process, is_replay, is_soak, is_tracing, seeds};
 pub use script_runner::{ScriptRunner, run_scripts};
 pub use world::{
-    CheckResult, FaultStats, Io, Payload, SystemUnderTest, View, Violation, WATCHDOG_TIMEOUT, World,
+    CheckResult, ClusterView, FaultStats, Io, Payload, SystemUnderTest, Violation,
+    WATCHDOG_TIMEOUT, World,
 };

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::Path, time::Duration};
 
 use goldenscript::Runner;
-use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
+use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Time};
 
 use crate::world::Record;
 
@@ -54,7 +54,7 @@ enum Message<C: Core> {
 
 struct ScriptNode<C: Core> {
     /// `None` while the node is down.
-    raw_node: Option<RawNode<C>>,
+    durable_core: Option<DurableCore<C>>,
     durable: Vec<Record<C>>,
     /// The records that are saved but not yet durable.
     pending: Vec<Record<C>>,
@@ -121,7 +121,7 @@ impl<C: Core> ScriptRunner<C> {
     /// Starts or restarts `node`. `recover` builds its core from its durable records.
     pub fn start_node(&mut self, node: NodeId, recover: impl FnOnce(Vec<Record<C>>) -> C) {
         let state = self.nodes.entry(node).or_insert_with(|| ScriptNode {
-            raw_node: None,
+            durable_core: None,
             durable: Vec::new(),
             pending: Vec::new(),
             saved: Lsn(0),
@@ -130,14 +130,14 @@ impl<C: Core> ScriptRunner<C> {
         });
         let core = recover(state.durable.clone());
         state.saved = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
-        state.raw_node = Some(RawNode::new(node, core, state.saved));
+        state.durable_core = Some(DurableCore::new(node, core, state.saved));
         self.process_actions(node);
     }
 
     /// Returns the core of `node`, if it is up.
     #[must_use]
     pub fn core(&self, node: NodeId) -> Option<&C> {
-        self.nodes.get(&node)?.raw_node.as_ref().map(RawNode::core)
+        self.nodes.get(&node)?.durable_core.as_ref().map(DurableCore::core)
     }
 
     /// Sets whether the records of `node` become durable immediately, or only on
@@ -155,8 +155,8 @@ impl<C: Core> ScriptRunner<C> {
         state.durable.append(&mut state.pending);
         let upto = state.saved;
         self.print_line(format!("{node} has synced up to {}", upto.0));
-        if let Some(raw_node) = self.raw_node_mut(node) {
-            raw_node.on_durable(now, upto);
+        if let Some(durable_core) = self.durable_core_mut(node) {
+            durable_core.on_durable(now, upto);
         }
         self.process_actions(node);
     }
@@ -166,8 +166,8 @@ impl<C: Core> ScriptRunner<C> {
         let now = self.now;
         self.last_request_id += 1;
         let request_id = self.last_request_id;
-        if let Some(raw_node) = self.raw_node_mut(node) {
-            raw_node.on_request(now, request_id, None, request);
+        if let Some(durable_core) = self.durable_core_mut(node) {
+            durable_core.on_request(now, request_id, None, request);
         }
         self.process_actions(node);
     }
@@ -178,8 +178,8 @@ impl<C: Core> ScriptRunner<C> {
         self.last_request_id += 1;
         let request_id = self.last_request_id;
         self.print_line(format!("{from} -> {node}  {request:?}"));
-        if let Some(raw_node) = self.raw_node_mut(node) {
-            raw_node.on_request(now, request_id, Some(from), request);
+        if let Some(durable_core) = self.durable_core_mut(node) {
+            durable_core.on_request(now, request_id, Some(from), request);
         }
         self.process_actions(node);
     }
@@ -188,8 +188,8 @@ impl<C: Core> ScriptRunner<C> {
     pub fn inject_reply(&mut self, from: NodeId, node: NodeId, call: CallId, reply: C::Reply) {
         let now = self.now;
         self.print_line(format!("{from} -> {node}  {reply:?}"));
-        if let Some(raw_node) = self.raw_node_mut(node) {
-            raw_node.on_reply(now, from, call, reply);
+        if let Some(durable_core) = self.durable_core_mut(node) {
+            durable_core.on_reply(now, from, call, reply);
         }
         self.process_actions(node);
     }
@@ -198,10 +198,10 @@ impl<C: Core> ScriptRunner<C> {
     pub fn wake(&mut self, node: NodeId, after: Duration) {
         self.now = self.now.plus(after);
         let now = self.now;
-        if let Some(raw_node) = self.raw_node_mut(node)
-            && raw_node.deadline().is_some_and(|deadline| deadline <= now)
+        if let Some(durable_core) = self.durable_core_mut(node)
+            && durable_core.deadline().is_some_and(|deadline| deadline <= now)
         {
-            raw_node.wake(now);
+            durable_core.wake(now);
         }
         self.process_actions(node);
     }
@@ -294,9 +294,9 @@ impl<C: Core> ScriptRunner<C> {
             if notify_caller
                 && let Some(state) = self.nodes.get_mut(&caller)
                 && state.incarnation == envelope.incarnation
-                && let Some(raw_node) = state.raw_node.as_mut()
+                && let Some(durable_core) = state.durable_core.as_mut()
             {
-                raw_node.on_call_failed(now, callee, envelope.call);
+                durable_core.on_call_failed(now, callee, envelope.call);
                 self.process_actions(caller);
             }
         }
@@ -305,7 +305,7 @@ impl<C: Core> ScriptRunner<C> {
     /// Crashes `node`. The first `keep` of its unsynced records survive.
     pub fn crash(&mut self, node: NodeId, keep: usize) {
         if let Some(state) = self.nodes.get_mut(&node) {
-            state.raw_node = None;
+            state.durable_core = None;
             let kept = keep.min(state.pending.len());
             state.durable.extend(state.pending.drain(..kept));
             state.pending.clear();
@@ -319,17 +319,17 @@ impl<C: Core> ScriptRunner<C> {
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in nodes {
             let now = self.now;
-            while let Some(raw_node) = self.raw_node_mut(node)
-                && raw_node.deadline().is_some_and(|deadline| deadline <= now)
+            while let Some(durable_core) = self.durable_core_mut(node)
+                && durable_core.deadline().is_some_and(|deadline| deadline <= now)
             {
-                raw_node.wake(now);
+                durable_core.wake(now);
                 self.process_actions(node);
             }
         }
     }
 
-    fn raw_node_mut(&mut self, node: NodeId) -> Option<&mut RawNode<C>> {
-        self.nodes.get_mut(&node)?.raw_node.as_mut()
+    fn durable_core_mut(&mut self, node: NodeId) -> Option<&mut DurableCore<C>> {
+        self.nodes.get_mut(&node)?.durable_core.as_mut()
     }
 
     fn deliver_one(&mut self, index: usize) {
@@ -341,13 +341,13 @@ impl<C: Core> ScriptRunner<C> {
             self.print_line(format!("{from} -> {to}  {description}"));
         }
         let Some(state) = self.nodes.get_mut(&to) else { return };
-        let Some(raw_node) = state.raw_node.as_mut() else { return };
+        let Some(durable_core) = state.durable_core.as_mut() else { return };
         match envelope.message {
             Message::Request(request) => {
-                raw_node.on_request(now, envelope.request_id, Some(from), request)
+                durable_core.on_request(now, envelope.request_id, Some(from), request)
             }
             Message::Reply(reply) if state.incarnation == envelope.incarnation => {
-                raw_node.on_reply(now, from, envelope.call, reply);
+                durable_core.on_reply(now, from, envelope.call, reply);
             }
             Message::Reply(_) => return,
         }
@@ -357,8 +357,8 @@ impl<C: Core> ScriptRunner<C> {
     fn process_actions(&mut self, node: NodeId) {
         loop {
             let Some(state) = self.nodes.get_mut(&node) else { return };
-            let Some(raw_node) = state.raw_node.as_mut() else { return };
-            let records: Vec<C::Record> = raw_node.drain_records().collect();
+            let Some(durable_core) = state.durable_core.as_mut() else { return };
+            let records: Vec<C::Record> = durable_core.drain_records().collect();
             let has_records = !records.is_empty();
             for record in records {
                 state.saved.0 += 1;
@@ -370,11 +370,11 @@ impl<C: Core> ScriptRunner<C> {
             }
             if state.auto_sync && has_records {
                 state.durable.append(&mut state.pending);
-                raw_node.on_durable(self.now, state.saved);
+                durable_core.on_durable(self.now, state.saved);
                 continue;
             }
             let incarnation = state.incarnation;
-            let Some(action) = raw_node.next_action() else { return };
+            let Some(action) = durable_core.next_action() else { return };
             self.execute(node, incarnation, action);
         }
     }

@@ -15,13 +15,13 @@ use std::{
     time::Duration,
 };
 
-use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Rng, Time};
+use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Rng, Time};
 
 use crate::{Fault, FaultPlan};
 
 pub use nodes::FaultStats;
 pub(crate) use nodes::SimNode;
-pub use system::{CheckResult, Io, Output, Payload, Record, Reply, SystemUnderTest, View};
+pub use system::{CheckResult, ClusterView, Io, Output, Payload, Record, Reply, SystemUnderTest};
 pub use watchdog::WATCHDOG_TIMEOUT;
 
 /// A violated invariant, or a run that stopped making progress.
@@ -190,8 +190,8 @@ impl<S: SystemUnderTest> World<S> {
 
     /// Returns a read-only view of all nodes.
     #[must_use]
-    pub fn view(&self) -> View<'_, S::Core> {
-        View { nodes: &self.nodes, now: self.now }
+    pub fn view(&self) -> ClusterView<'_, S::Core> {
+        ClusterView { nodes: &self.nodes, now: self.now }
     }
 
     /// Starts all nodes and the workload.
@@ -421,7 +421,7 @@ impl<S: SystemUnderTest> World<S> {
         let Some(state) = node.and_then(|node| self.nodes.get_mut(&node)) else {
             return Some(entry);
         };
-        if state.raw_node.is_none() || (state.slowdown == 1 && state.busy_until <= self.now) {
+        if state.durable_core.is_none() || (state.slowdown == 1 && state.busy_until <= self.now) {
             return Some(entry);
         }
         // Queue at most one wake-up, and none of an earlier incarnation.
@@ -440,7 +440,7 @@ impl<S: SystemUnderTest> World<S> {
 
     fn live_node(&mut self, node: NodeId, incarnation: u64) -> Option<&mut SimNode<S::Core>> {
         let state = self.nodes.get_mut(&node)?;
-        (state.incarnation == incarnation && state.raw_node.is_some()).then_some(state)
+        (state.incarnation == incarnation && state.durable_core.is_some()).then_some(state)
     }
 
     fn on_request(
@@ -452,7 +452,7 @@ impl<S: SystemUnderTest> World<S> {
         request: <S::Core as Core>::Request,
     ) -> Result<Option<NodeId>, Violation> {
         let now = self.now;
-        if self.nodes.get(&to).is_none_or(|state| state.raw_node.is_none()) {
+        if self.nodes.get(&to).is_none_or(|state| state.durable_core.is_none()) {
             // The node is down, so the connection is refused after one network delay.
             let delay = self.rng.between(self.plan.profile.delay.0, self.plan.profile.delay.1);
             let is_silent =
@@ -495,10 +495,10 @@ impl<S: SystemUnderTest> World<S> {
     ) -> Result<(), Violation> {
         let now = self.now;
         let Some(state) = self.nodes.get_mut(&to) else { return Ok(()) };
-        let (Some(raw_node), Some(mut twin)) = (&state.raw_node, state.twin.take()) else {
+        let (Some(durable_core), Some(mut twin)) = (&state.durable_core, state.twin.take()) else {
             return Ok(());
         };
-        let before = self.system.idempotent_state(raw_node.core());
+        let before = self.system.idempotent_state(durable_core.core());
         let saved = twin.saved_lsn();
         let description = format!("{request:?}");
         twin.on_request(state.clock.local_time(now), REPEATED_REQUEST_ID, Some(from), request);
@@ -514,14 +514,16 @@ impl<S: SystemUnderTest> World<S> {
     /// Occasionally compares the full state of `node` with its twin's.
     fn compare_with_twin(&mut self, node: NodeId) -> Result<(), Violation> {
         let Some(state) = self.nodes.get(&node) else { return Ok(()) };
-        let (Some(raw_node), Some(twin)) = (&state.raw_node, &state.twin) else { return Ok(()) };
+        let (Some(durable_core), Some(twin)) = (&state.durable_core, &state.twin) else {
+            return Ok(());
+        };
         self.stats.twin_events += 1;
         if !self.twin_rng.chance(COMPARE_PER_MILLE) {
             return Ok(());
         }
         self.stats.twin_comparisons += 1;
         let (original, twin_state) =
-            (self.system.full_state(raw_node.core()), self.system.full_state(twin.core()));
+            (self.system.full_state(durable_core.core()), self.system.full_state(twin.core()));
         if original == twin_state {
             return Ok(());
         }
@@ -544,7 +546,7 @@ impl<S: SystemUnderTest> World<S> {
             state.is_disk_stalled = false;
             state.on_disk_health(now, true);
         }
-        state.raw_node.is_some().then_some(node)
+        state.durable_core.is_some().then_some(node)
     }
 
     fn on_disk_stalled(&mut self, node: NodeId, incarnation: u64) -> Option<NodeId> {
@@ -581,7 +583,7 @@ impl<S: SystemUnderTest> World<S> {
         self.schedule_wake(node, force);
         self.compare_with_twin(node)?;
         self.check_memory(node)?;
-        let view = View { nodes: &self.nodes, now: self.now };
+        let view = ClusterView { nodes: &self.nodes, now: self.now };
         self.system.check_invariants(node, &view).map_err(|message| Violation {
             at: self.now,
             node,
@@ -593,7 +595,7 @@ impl<S: SystemUnderTest> World<S> {
     fn check_memory(&self, node: NodeId) -> Result<(), Violation> {
         let state = &self.nodes[&node];
         let bytes = state.syncing_bytes + state.queued_bytes;
-        let actions = state.raw_node.as_ref().map_or(0, RawNode::held_count);
+        let actions = state.durable_core.as_ref().map_or(0, DurableCore::held_count);
         if bytes <= MAX_UNSYNCED_BYTES && actions <= MAX_HELD_ACTIONS {
             return Ok(());
         }

@@ -7,7 +7,7 @@
 
 use std::{error::Error, path::Path, process::ExitCode};
 
-use histcheck::{Action, check};
+use histcheck::{Invocation, check};
 use synod::{
     store::Connections,
     testbed::{Recorder, RecordingClient, cluster, processes::Processes},
@@ -36,7 +36,7 @@ pub(crate) async fn quickstart(synod: &Path) -> Result<(), Box<dyn Error>> {
         [1, 2].map(|seed| RecordingClient::new(&recorder, &connections, seed));
 
     // Two concurrent appends: either may come first.
-    let append = |suffix: &str| Action::Append { key: b"list".to_vec(), value: suffix.into() };
+    let append = |suffix: &str| Invocation::Append { key: b"list".to_vec(), value: suffix.into() };
     let ((a, _), (b, _)) = tokio::join!(first.execute(append("a")), second.execute(append("b")));
     println!("both clients append: {a:?}, {b:?}");
 

@@ -8,7 +8,9 @@ use std::{
 
 use protocol::NodeId;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
-use wal::{Disk, Identity, OpenError, RealDisk, identity::IDENTITY_FILE, roster_file::ROSTER_FILE};
+use wal::{
+    Disk, DiskIdentity, OpenError, RealDisk, identity::IDENTITY_FILE, roster_file::ROSTER_FILE,
+};
 
 use crate::error::{CliError, Exit};
 
@@ -52,7 +54,7 @@ impl DataDir {
 
     /// Returns whether the directory has no file of a node.
     pub(crate) fn is_empty(&self) -> bool {
-        matches!(Identity::peek(&*self.disk), Err(OpenError::Empty { .. }))
+        matches!(DiskIdentity::peek(&*self.disk), Err(OpenError::Empty { .. }))
     }
 
     /// Makes the files of a node that appear from now on part of what a drop removes. Does nothing

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use kvpaxos::{Cursor, Entry, Expect, Projection, Version};
+use kvpaxos::{Cursor, Expect, Projection, ScanEntry, Version};
 use net::{Addr, TcpNetwork};
 use shardkv::ShardId;
 use txn2pc::{MiniTransaction, Op, OpResult};
@@ -142,7 +142,7 @@ impl Connections {
         let mut deleted = 0;
         loop {
             let mut keys = Vec::new();
-            let mut collect = |page: Vec<Entry>| {
+            let mut collect = |page: Vec<ScanEntry>| {
                 keys.extend(page.into_iter().map(|entry| entry.key));
                 Ok(keys.len() < DELETE_BATCH_KEYS)
             };
@@ -296,7 +296,7 @@ impl Client {
         &mut self,
         prefix: Bytes,
         projection: Projection,
-        on_page: &mut dyn FnMut(Vec<Entry>) -> Result<bool, CliError>,
+        on_page: &mut dyn FnMut(Vec<ScanEntry>) -> Result<bool, CliError>,
     ) -> Result<(), CliError> {
         match self {
             Self::Kv(client) => {
@@ -309,7 +309,7 @@ impl Client {
             Self::Shard(client) => {
                 let entry = |(key, read): (Bytes, shardkv::ReadResult)| {
                     let value = read.value.filter(|_| projection == Projection::Values);
-                    Entry { key, version: read.version, value }
+                    ScanEntry { key, version: read.version, value }
                 };
                 let store = client.store();
                 let mut shard = 0;

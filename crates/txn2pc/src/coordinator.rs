@@ -23,7 +23,7 @@ use shardkv::{
 };
 
 use crate::{
-    AckAt, GlobalTxnStatus, Outcome, OutgoingRequest, RequestId, RequestResult, Resolver,
+    AckAt, GlobalTxnStatus, Outcome, OutgoingRequest, RequestResult, Resolver, TxnRequestId,
     message::{GroupByOwner, PendingRequests, RequestDriver},
 };
 
@@ -33,7 +33,7 @@ enum Purpose {
     Exec,
     Prepare(Vec<ShardId>),
     /// Carries the resolver's generation and the id that the resolver gave the request.
-    Resolve(u32, RequestId),
+    Resolve(u32, TxnRequestId),
 }
 
 /// Drives one attempt at a transaction to commit or abort.
@@ -279,7 +279,7 @@ impl Coordinator {
 
     fn on_resolver_result(
         &mut self,
-        request_id: RequestId,
+        request_id: TxnRequestId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
@@ -336,7 +336,7 @@ impl RequestDriver for Coordinator {
 
     fn on_result(
         &mut self,
-        request_id: RequestId,
+        request_id: TxnRequestId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {

@@ -58,8 +58,8 @@ pub use coordinator::Coordinator;
 pub use interactive::{OpenTxn, Txn};
 pub use lockmgr::Token;
 pub use message::{
-    AckAt, GlobalTxnStatus, GroupByOwner, Outcome, OutgoingRequest, RequestDriver, RequestId,
-    RequestResult, TxnHandle,
+    AckAt, GlobalTxnStatus, GroupByOwner, Outcome, OutgoingRequest, RequestDriver, RequestResult,
+    TxnHandle, TxnRequestId,
 };
 pub use recovery::{RecoveryManager, Resolver};
 pub use server::RecoveryRunner;

@@ -101,13 +101,13 @@ pub enum GlobalTxnStatus {
 
 /// Matches a [`RequestResult`] to its request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RequestId(pub u64);
+pub struct TxnRequestId(pub u64);
 
 /// A request that the caller of a [`RequestDriver`] must send.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OutgoingRequest {
     /// The id to pass back with the result.
-    pub request_id: RequestId,
+    pub request_id: TxnRequestId,
     /// How long to wait before sending.
     pub delay: Duration,
     /// The command or query, and its shards.
@@ -138,7 +138,7 @@ pub trait RequestDriver {
     /// Handles the result of a request and returns the next requests to send.
     fn on_result(
         &mut self,
-        request_id: RequestId,
+        request_id: TxnRequestId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest>;
@@ -151,7 +151,7 @@ pub trait RequestDriver {
 #[derive(Clone, Debug)]
 pub(crate) struct PendingRequests<P> {
     last_id: u64,
-    purposes: std::collections::BTreeMap<RequestId, P>,
+    purposes: std::collections::BTreeMap<TxnRequestId, P>,
 }
 
 impl<P> Default for PendingRequests<P> {
@@ -168,12 +168,12 @@ impl<P> PendingRequests<P> {
         request: ShardRequest,
     ) -> OutgoingRequest {
         self.last_id += 1;
-        let request_id = RequestId(self.last_id);
+        let request_id = TxnRequestId(self.last_id);
         self.purposes.insert(request_id, purpose);
         OutgoingRequest { request_id, delay, request }
     }
 
-    pub(crate) fn take(&mut self, request_id: RequestId) -> Option<P> {
+    pub(crate) fn take(&mut self, request_id: TxnRequestId) -> Option<P> {
         self.purposes.remove(&request_id)
     }
 
@@ -181,7 +181,7 @@ impl<P> PendingRequests<P> {
     pub(crate) fn nest(
         &mut self,
         requests: Vec<OutgoingRequest>,
-        purpose: impl Fn(RequestId) -> P,
+        purpose: impl Fn(TxnRequestId) -> P,
     ) -> Vec<OutgoingRequest> {
         requests
             .into_iter()

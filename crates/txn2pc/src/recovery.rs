@@ -33,7 +33,7 @@ use shardkv::{
 };
 
 use crate::{
-    GlobalTxnStatus, OutgoingRequest, RequestId, RequestResult,
+    GlobalTxnStatus, OutgoingRequest, RequestResult, TxnRequestId,
     message::{GroupByOwner, PendingRequests, RequestDriver},
 };
 
@@ -318,7 +318,7 @@ impl RequestDriver for Resolver {
 
     fn on_result(
         &mut self,
-        request_id: RequestId,
+        request_id: TxnRequestId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
@@ -339,7 +339,7 @@ impl RequestDriver for Resolver {
 enum ManagerPurpose {
     /// Carries the transaction, the resolver's generation, and the resolver's own id for the
     /// request.
-    Resolve(TxnId, u64, RequestId),
+    Resolve(TxnId, u64, TxnRequestId),
     OrphanScan,
 }
 
@@ -427,7 +427,7 @@ impl RecoveryManager {
         &mut self,
         id: TxnId,
         generation: u64,
-        request_id: RequestId,
+        request_id: TxnRequestId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
@@ -453,7 +453,7 @@ impl RecoveryManager {
     /// Handles the result of a request, and returns the next requests to send.
     pub fn on_result(
         &mut self,
-        request_id: RequestId,
+        request_id: TxnRequestId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {

@@ -7,7 +7,7 @@ use protocol::Time;
 use shardkv::{IntentResolver, server::ResolverContext};
 use tokio::time::{Instant, sleep_until};
 
-use crate::{OutgoingRequest, RecoveryManager, RequestId, RequestResult};
+use crate::{OutgoingRequest, RecoveryManager, RequestResult, TxnRequestId};
 
 /// The timeout of one recovery request. A transaction that stays stuck is reported again.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -52,7 +52,7 @@ async fn run_recovery(mut context: ResolverContext) {
 pub(crate) async fn send_request(
     store: &shardkv::Client,
     outgoing: OutgoingRequest,
-) -> (RequestId, RequestResult) {
+) -> (TxnRequestId, RequestResult) {
     let OutgoingRequest { request_id, delay, request } = outgoing;
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;

@@ -23,7 +23,7 @@ use shardkv::{
 };
 
 use crate::{
-    OutgoingRequest, RequestId, RequestResult,
+    OutgoingRequest, RequestResult, TxnRequestId,
     message::{GroupByOwner, PendingRequests, RequestDriver},
 };
 
@@ -146,7 +146,7 @@ impl RequestDriver for SnapshotRead {
 
     fn on_result(
         &mut self,
-        request_id: RequestId,
+        request_id: TxnRequestId,
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use protocol::NodeId;
 use sim::ScriptRunner;
 use viewservice::{
-    Incarnation, Join, Member, PING_INTERVAL, Ping, Request, SERVICE_NODE, Server, ViewNum,
+    Incarnation, Join, Member, MemberAddr, PING_INTERVAL, Ping, Request, SERVICE_NODE, ViewNum,
     ViewService,
 };
 
@@ -40,7 +40,7 @@ fn ping(
 ) {
     // The servers join once and in order, so each incarnation equals the node id.
     let member = Member { node, incarnation: Incarnation(node.0.into()) };
-    let server = Server { member, addr: format!("host{}:4000", node.0) };
+    let server = MemberAddr { member, addr: format!("host{}:4000", node.0) };
     let ping =
         Ping { server, view, is_backup_synced, inherited: Vec::new(), is_backup_lost: false };
     runner.inject_request(node, SERVICE_NODE, Request::Ping(ping));

@@ -11,7 +11,7 @@ use crate::{
     message::{
         Join, JoinReply, Outage, Ping, PingReply, Record, Reply, Request, RequestError, Status,
     },
-    view::{MAX_ADDR_LEN, MAX_INHERITED, Role, View},
+    view::{MAX_ADDR_LEN, MAX_INHERITED, View, ViewRole},
 };
 use failure_detector::FailureDetector;
 
@@ -135,7 +135,7 @@ impl ViewService {
         self.save(records, fx);
         if self.state.view.number != old_view.number {
             self.view_started_at = now;
-            if ping.is_backup_lost && old_view.role(ping.member()) == Role::Primary {
+            if ping.is_backup_lost && old_view.role(ping.member()) == ViewRole::Primary {
                 self.detector.on_backup_lost(now, &old_view, server.member.node);
             }
             fx.output(self.state.view.clone());

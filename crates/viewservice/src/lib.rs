@@ -6,7 +6,7 @@
 //!
 //! ```
 //! use std::sync::Arc;
-//! use viewservice::{NodeOptions, SERVICE_NODE, Storage, ViewClient, server};
+//! use viewservice::{NodeOptions, SERVICE_NODE, NodeStorage, ViewClient, server};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -15,7 +15,7 @@
 //!     network: network.clone(),
 //!     me: SERVICE_NODE,
 //!     addr: net::Addr::any(),
-//!     storage: Storage::in_memory(0),
+//!     storage: NodeStorage::in_memory(0),
 //! })
 //! .await?;
 //! let client = ViewClient::new(network, service.addr.clone());
@@ -74,7 +74,8 @@ pub use message::{
     ServerStatus, Status,
 };
 pub use pinger::{PING_INTERVAL, Pinger, PingerEvent};
-pub use server::{NodeOptions, Service, Storage};
+pub use server::{NodeOptions, NodeStorage, Service};
 pub use view::{
-    Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, Role, SERVICE_NODE, Server, View, ViewNum,
+    Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, MemberAddr, SERVICE_NODE, View, ViewNum,
+    ViewRole,
 };

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     core::ViewState,
-    view::{Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, Role, Server, View, ViewNum},
+    view::{Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, MemberAddr, View, ViewNum, ViewRole},
 };
 
 /// A starting server's request for an [`Incarnation`], the number that identifies this run of it.
@@ -30,7 +30,7 @@ pub struct JoinReply {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ping {
     /// The sender and its address.
-    pub server: Server,
+    pub server: MemberAddr,
     /// The newest view that the sender has adopted, or has found in its log; 0 if none.
     pub view: ViewNum,
     /// Set by a primary that has no backup, or whose backup has the full state and must confirm
@@ -156,14 +156,14 @@ pub struct Status {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ServerStatus {
     /// The server and its address.
-    pub server: Server,
+    pub server: MemberAddr,
     /// The time since its last ping.
     pub since_last_ping: Duration,
     /// The view number in its last ping; `None` for a view member that has not pinged since the
     /// service started.
     pub reported_view: Option<ViewNum>,
     /// Its role in the current view.
-    pub role: Role,
+    pub role: ViewRole,
 }
 
 /// The reason why no server can act as primary. Displays as advice for the operator.
@@ -176,7 +176,7 @@ pub enum Outage {
         /// The current view.
         view: ViewNum,
         /// The failed primary.
-        primary: Server,
+        primary: MemberAddr,
         /// Whether the primary has restarted without its data.
         has_lost_state: bool,
     },
@@ -185,9 +185,9 @@ pub enum Outage {
         /// The current view.
         view: ViewNum,
         /// The failed primary.
-        primary: Server,
+        primary: MemberAddr,
         /// The failed backup, if any.
-        backup: Option<Server>,
+        backup: Option<MemberAddr>,
         /// Whether the primary has restarted without its data.
         has_lost_state: bool,
     },
@@ -195,7 +195,7 @@ pub enum Outage {
     /// rejects all servers until it is restarted.
     OutdatedLog {
         /// The server that reported the view.
-        server: Server,
+        server: MemberAddr,
         /// The reported view.
         view: ViewNum,
     },

@@ -10,7 +10,7 @@ use protocol::{CallId, NodeId, Time};
 
 use crate::{
     message::{Join, Ping, Reply, Request, RequestError},
-    view::{Incarnation, Member, Role, Server, View, ViewNum},
+    view::{Incarnation, Member, MemberAddr, View, ViewNum, ViewRole},
 };
 
 /// The interval between a server's pings.
@@ -94,7 +94,7 @@ impl Pinger {
         Some(match self.member() {
             None => Request::Join(Join { node: self.node }),
             Some(member) => Request::Ping(Ping {
-                server: Server { member, addr: self.addr.clone() },
+                server: MemberAddr { member, addr: self.addr.clone() },
                 view: adopted_view,
                 is_backup_synced,
                 inherited: self.inherited.clone(),
@@ -131,7 +131,7 @@ impl Pinger {
             Reply::Ping(Ok(reply)) => {
                 // Once this server has a role, stop reporting the state of earlier incarnations.
                 // If the role is backup, the server is about to discard that state.
-                if self.member().is_some_and(|member| reply.view.role(member) != Role::Idle) {
+                if self.member().is_some_and(|member| reply.view.role(member) != ViewRole::Idle) {
                     self.inherited.clear();
                 }
                 PingerEvent::View(reply.view)

@@ -7,8 +7,8 @@ use net::{
     NoPeers, RpcService, RunningNode, Server, drive, inbox, limits,
 };
 use protocol::{NodeId, record};
+pub use wal::NodeStorage;
 use wal::OpenError;
-pub use wal::Storage;
 
 use crate::{
     core::ViewService,
@@ -32,7 +32,7 @@ pub struct NodeOptions {
     /// The address to listen on.
     pub addr: Addr,
     /// The log and its recovered records.
-    pub storage: Storage,
+    pub storage: NodeStorage,
 }
 
 /// A running view service.
@@ -45,7 +45,7 @@ pub type Service = RunningNode<Inbox<Request, Reply>>;
 /// Fails if the log is not that of a view service, or the address is not available.
 pub async fn open(options: NodeOptions) -> Result<Service, OpenError> {
     let NodeOptions { network, me, addr, storage } = options;
-    let Storage { log, recovered, roster, .. } = storage.check_log().await?;
+    let NodeStorage { log, recovered, roster, .. } = storage.check_log().await?;
     let (core, saved) = record::replay(recovered, |records| ViewService::recover(records))?;
     let core = core.map_err(|error| OpenError::Recovery(error.to_string()))?;
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;

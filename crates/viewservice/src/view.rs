@@ -68,16 +68,16 @@ impl fmt::Display for Member {
 
 /// A member and its address, displayed as `n2#7 at 127.0.0.1:4002`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Server {
+pub struct MemberAddr {
     /// The server's identity.
     pub member: Member,
     /// The address, at most [`MAX_ADDR_LEN`] bytes. Opaque to the view service.
     pub addr: String,
 }
 
-protocol::debug_as_display!(Server);
+protocol::debug_as_display!(MemberAddr);
 
-impl fmt::Display for Server {
+impl fmt::Display for MemberAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.member, self.addr)
     }
@@ -85,7 +85,7 @@ impl fmt::Display for Server {
 
 /// A member's role in a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Role {
+pub enum ViewRole {
     /// Serves clients.
     Primary,
     /// Replicates the primary's state in order to take over.
@@ -94,7 +94,7 @@ pub enum Role {
     Idle,
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for ViewRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Primary => "primary",
@@ -112,28 +112,29 @@ pub struct View {
     /// The view number. Views with the same number have the same members.
     pub number: ViewNum,
     /// The primary; `None` only in view 0.
-    pub primary: Option<Server>,
+    pub primary: Option<MemberAddr>,
     /// The backup, which may still be receiving the state.
-    pub backup: Option<Server>,
+    pub backup: Option<MemberAddr>,
 }
 
 impl View {
     /// Returns the role of `member`. Both node id and incarnation must match.
     #[must_use]
-    pub fn role(&self, member: Member) -> Role {
-        let is_member =
-            |server: &Option<Server>| server.as_ref().is_some_and(|server| server.member == member);
+    pub fn role(&self, member: Member) -> ViewRole {
+        let is_member = |server: &Option<MemberAddr>| {
+            server.as_ref().is_some_and(|server| server.member == member)
+        };
         if is_member(&self.primary) {
-            Role::Primary
+            ViewRole::Primary
         } else if is_member(&self.backup) {
-            Role::Backup
+            ViewRole::Backup
         } else {
-            Role::Idle
+            ViewRole::Idle
         }
     }
 
     /// Returns the primary and the backup, if present.
-    pub fn servers(&self) -> impl Iterator<Item = &Server> {
+    pub fn servers(&self) -> impl Iterator<Item = &MemberAddr> {
         self.primary.iter().chain(&self.backup)
     }
 
@@ -148,7 +149,7 @@ protocol::debug_as_display!(View);
 
 impl fmt::Display for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = |server: &Option<Server>| match server {
+        let name = |server: &Option<MemberAddr>| match server {
             Some(server) => server.to_string(),
             None => "-".to_owned(),
         };

@@ -30,7 +30,7 @@ pub fn random_disk_id() -> DiskId {
 
 /// The owner of a data directory and its current incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct DiskIdentity {
     /// The directory's random id.
     pub disk: DiskId,
     /// Node that owns the directory.
@@ -39,7 +39,7 @@ pub struct Identity {
     pub incarnation: u64,
 }
 
-impl Identity {
+impl DiskIdentity {
     pub(crate) fn describe_owner(&self) -> String {
         format!("node {} on disk {}", self.node, self.disk)
     }
@@ -165,10 +165,10 @@ pub fn init(
     id: DiskId,
     node: NodeId,
     config: &Config,
-) -> Result<Identity, OpenError> {
+) -> Result<DiskIdentity, OpenError> {
     config.validate()?;
     let dir = disk.location();
-    match Identity::peek(disk) {
+    match DiskIdentity::peek(disk) {
         Err(OpenError::Empty { .. }) => {}
         Err(error @ (OpenError::PartiallyInitialized { .. } | OpenError::Io { .. })) => {
             return Err(error);
@@ -177,7 +177,7 @@ pub fn init(
             return Err(OpenError::AlreadyInitialized { dir, file: IDENTITY_FILE.to_owned() });
         }
     }
-    let identity = Identity { disk: id, node, incarnation: 0 };
+    let identity = DiskIdentity { disk: id, node, incarnation: 0 };
     recovery::create_first_segment(disk, &identity, config)
         .and_then(|()| write_atomically(disk, IDENTITY_FILE, &identity.encode()))
         .map_err(OpenError::io(&dir, "create the node"))?;
@@ -190,6 +190,6 @@ pub fn init_dir(
     id: DiskId,
     node: NodeId,
     config: &Config,
-) -> Result<Identity, OpenError> {
+) -> Result<DiskIdentity, OpenError> {
     init(&RealDisk::create(dir)?, id, node, config)
 }

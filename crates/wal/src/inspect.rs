@@ -13,7 +13,7 @@ use protocol::Lsn;
 
 use crate::error::Corruption;
 use crate::scan::Scan;
-use crate::{Disk, Identity, OpenError, RealDisk, RecoveredStream, StreamId};
+use crate::{Disk, DiskIdentity, OpenError, RealDisk, RecoveredStream, StreamId};
 
 /// Maximum number of scans of a log that keeps changing.
 const MAX_ATTEMPTS: usize = 20;
@@ -23,11 +23,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The result of inspecting a log. If the log is corrupt, only `identity` and `verdict` are set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct Inspection {
     /// Owner of the log.
-    pub identity: Identity,
+    pub identity: DiskIdentity,
     /// Integrity of the log.
-    pub verdict: Verdict,
+    pub verdict: Integrity,
     /// Number of segments in use, including the current one.
     pub segments: usize,
     /// Number of segment files that are preallocated or no longer needed.
@@ -53,7 +53,7 @@ pub struct StreamReport {
     pub live_bytes: u64,
 }
 
-impl Report {
+impl Inspection {
     /// Returns the retained payload bytes of all streams, as [`Stats`](crate::Stats) does for an
     /// open log.
     #[must_use]
@@ -64,7 +64,7 @@ impl Report {
 
 /// The integrity of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Integrity {
     /// Every record is valid.
     Clean,
     /// The last batch was torn by a crash or is still being written. It was never reported durable.
@@ -80,7 +80,7 @@ pub enum Verdict {
 
 /// A valid record on disk, which its stream may already have truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entry<'a> {
+pub struct InspectedRecord<'a> {
     /// The segment's file name.
     pub file: &'a str,
     /// Byte offset in the file.
@@ -121,15 +121,18 @@ pub enum RecordBody<'a> {
 ///
 /// # Errors
 ///
-/// Fails like [`Wal::open`](crate::Wal::open), except that corruption is returned as a [`Verdict`].
-pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Report, OpenError> {
-    let identity = Identity::peek(disk)?;
+/// Fails like [`Wal::open`](crate::Wal::open), except that corruption is returned as a [`Integrity`].
+pub fn inspect(
+    disk: &dyn Disk,
+    visit: &mut dyn FnMut(&InspectedRecord<'_>),
+) -> Result<Inspection, OpenError> {
+    let identity = DiskIdentity::peek(disk)?;
     let scan = match Scan::read_with_visitor(disk, &identity, visit) {
         Ok(scan) => scan,
         Err(OpenError::Corrupt { corruption, .. }) => {
-            return Ok(Report {
+            return Ok(Inspection {
                 identity,
-                verdict: Verdict::Corrupt(corruption),
+                verdict: Integrity::Corrupt(corruption),
                 segments: 0,
                 unused_segments: 0,
                 position: 0,
@@ -139,17 +142,16 @@ pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Rep
         }
         Err(error) => return Err(error),
     };
-    let verdict = scan
-        .torn_tail
-        .clone()
-        .map_or(Verdict::Clean, |(file, offset)| Verdict::TornTail { file, offset: offset as u64 });
+    let verdict = scan.torn_tail.clone().map_or(Integrity::Clean, |(file, offset)| {
+        Integrity::TornTail { file, offset: offset as u64 }
+    });
     let streams = scan.used_streams().map(|(stream, state)| StreamReport {
         stream,
         first_lsn: Lsn(state.first_needed),
         records: state.next_lsn.saturating_sub(state.first_needed),
         live_bytes: state.records.iter().flatten().map(|record| record.len() as u64).sum(),
     });
-    Ok(Report {
+    Ok(Inspection {
         identity,
         verdict,
         segments: scan.segments.len(),
@@ -167,7 +169,10 @@ pub fn inspect(disk: &dyn Disk, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Rep
 /// # Errors
 ///
 /// Fails like [`inspect`], or if the log changes too fast for a consistent scan.
-pub fn inspect_dir(dir: &Path, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Report, OpenError> {
+pub fn inspect_dir(
+    dir: &Path,
+    visit: &mut dyn FnMut(&InspectedRecord<'_>),
+) -> Result<Inspection, OpenError> {
     let disk = RealDisk::read_only(dir);
     if !dir.is_dir() {
         return Err(OpenError::Empty { dir: disk.location() });
@@ -182,7 +187,9 @@ pub fn inspect_dir(dir: &Path, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Repo
             }
         });
         let failure = match &result {
-            Ok(Report { verdict: Verdict::Corrupt(corruption), .. }) => corruption.to_string(),
+            Ok(Inspection { verdict: Integrity::Corrupt(corruption), .. }) => {
+                corruption.to_string()
+            }
             Ok(_) => return result,
             Err(error) => error.to_string(),
         };
@@ -197,12 +204,12 @@ pub fn inspect_dir(dir: &Path, visit: &mut dyn FnMut(&Entry<'_>)) -> Result<Repo
 }
 
 /// Calls [`inspect`] without a visitor.
-pub fn verify(disk: &dyn Disk) -> Result<Report, OpenError> {
+pub fn verify(disk: &dyn Disk) -> Result<Inspection, OpenError> {
     inspect(disk, &mut |_| ())
 }
 
 /// Calls [`inspect_dir`] without a visitor.
-pub fn verify_dir(dir: &Path) -> Result<Report, OpenError> {
+pub fn verify_dir(dir: &Path) -> Result<Inspection, OpenError> {
     inspect_dir(dir, &mut |_| ())
 }
 
@@ -213,5 +220,5 @@ pub fn verify_dir(dir: &Path) -> Result<Report, OpenError> {
 /// Fails like [`Wal::open`](crate::Wal::open). Errors may be transient while the log is being
 /// written.
 pub fn read_records(disk: &dyn Disk) -> Result<Vec<RecoveredStream>, OpenError> {
-    Ok(Scan::read(disk, &Identity::peek(disk)?)?.recovered_streams())
+    Ok(Scan::read(disk, &DiskIdentity::peek(disk)?)?.recovered_streams())
 }

@@ -54,9 +54,9 @@
 //! [`log`] for the API, [`format`](mod@format) for the bytes, `writer.rs` for group commit,
 //! `scan.rs` and `recovery.rs` for restarts. `docs/wal.md` explains the design.
 //!
-//! Servers receive their log through [`Storage`]. To replace the log, implement [`protocol::Log`],
-//! test it with [`conformance::check_log`], and put it in [`Storage::log`], with the records that
-//! it recovered in [`Storage::recovered`]. `docs/swap.md` has an example.
+//! Servers receive their log through [`NodeStorage`]. To replace the log, implement [`protocol::Log`],
+//! test it with [`conformance::check_log`], and put it in [`NodeStorage::log`], with the records that
+//! it recovered in [`NodeStorage::recovered`]. `docs/swap.md` has an example.
 
 pub mod config;
 pub mod conformance;
@@ -89,12 +89,12 @@ pub use config::{Config, IDLE_MARK_DELAY_MS};
 pub use disk::{Disk, DiskFile, RealDisk};
 pub use error::OpenError;
 pub use format::{MAX_RECORD_LEN, MAX_STREAMS, StreamId};
-pub use identity::{Identity, init, init_dir, random_disk_id};
-pub use inspect::{Report, Verdict, inspect, inspect_dir, verify, verify_dir};
+pub use identity::{DiskIdentity, init, init_dir, random_disk_id};
+pub use inspect::{Inspection, Integrity, inspect, inspect_dir, verify, verify_dir};
 pub use log::{FileLog, RecoveredStream, Stats, Wal};
 pub use memory_log::MemoryLog;
 pub use protocol::ClusterId;
 pub use roster_file::RosterFile;
 pub use sim_disk::SimDisk;
 pub use snapshots::{SnapshotId, SnapshotStore};
-pub use storage::Storage;
+pub use storage::NodeStorage;

@@ -20,7 +20,7 @@ use crate::config::{IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS};
 use crate::format::{MAX_RECORD_LEN, MAX_STREAMS, RECORD_HEADER_LEN, padded_len};
 use crate::space::{SPACE_INTERVAL, Space};
 use crate::writer::Writer;
-use crate::{Config, Disk, Identity, OpenError, RealDisk, StreamId, recovery};
+use crate::{Config, Disk, DiskIdentity, OpenError, RealDisk, StreamId, recovery};
 
 /// Maximum capacity, in bytes, of a buffer that is returned to its stream for reuse.
 const MAX_RETAINED_BUFFER: usize = 1 << 20;
@@ -61,7 +61,7 @@ impl Wal {
     /// verified before anything is written.
     pub fn open(
         disk: Arc<dyn Disk>,
-        identity: &Identity,
+        identity: &DiskIdentity,
         config: Config,
     ) -> Result<(Self, Vec<RecoveredStream>), OpenError> {
         let (writer, recovered) = recovery::recover(&disk, identity, &config)?;
@@ -83,14 +83,14 @@ impl Wal {
     ///
     /// # Errors
     ///
-    /// Any error of [`RealDisk::open`], [`Identity::open`] or [`open`](Self::open).
+    /// Any error of [`RealDisk::open`], [`DiskIdentity::open`] or [`open`](Self::open).
     pub fn open_dir(
         dir: &Path,
         node: NodeId,
         config: Config,
     ) -> Result<(Self, Vec<RecoveredStream>), OpenError> {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(dir)?);
-        let identity = Identity::open(&*disk, node)?;
+        let identity = DiskIdentity::open(&*disk, node)?;
         Self::open(disk, &identity, config)
     }
 

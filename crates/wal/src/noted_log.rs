@@ -13,9 +13,9 @@ use std::{
 
 use protocol::{Gid, Log, Lsn, RosterStore};
 
-use crate::{OpenError, Storage};
+use crate::{NodeStorage, OpenError};
 
-impl Storage {
+impl NodeStorage {
     /// Checks that the log is not lost, and lets later starts check that too. A server calls this
     /// before it uses the log.
     ///

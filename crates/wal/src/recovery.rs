@@ -17,7 +17,7 @@ use crate::log::{RecoveredStream, Shared};
 use crate::scan::Scan;
 use crate::segment_pool::{FreeSegment, SegmentPool, create_segment};
 use crate::writer::{LiveSegment, StreamState, Writer};
-use crate::{Config, Disk, Identity, OpenError};
+use crate::{Config, Disk, DiskIdentity, OpenError};
 
 /// The free space needed to rewrite the small files of a data directory, such as the identity.
 const SMALL_FILES_BYTES: u64 = 1 << 20;
@@ -26,7 +26,7 @@ const SMALL_FILES_BYTES: u64 = 1 << 20;
 /// for recovery to report.
 pub(crate) fn free_space_to_start(disk: &dyn Disk) {
     if disk.usage().is_some_and(|usage| usage.free_bytes < SMALL_FILES_BYTES)
-        && let Ok(scan) = Identity::peek(disk).and_then(|identity| Scan::read(disk, &identity))
+        && let Ok(scan) = DiskIdentity::peek(disk).and_then(|identity| Scan::read(disk, &identity))
     {
         let _ = remove_unused_files(disk, &scan);
     }
@@ -53,7 +53,7 @@ fn remove_unused_files(disk: &dyn Disk, scan: &Scan) -> io::Result<()> {
 /// Creates the first segment of a new log.
 pub(crate) fn create_first_segment(
     disk: &dyn Disk,
-    identity: &Identity,
+    identity: &DiskIdentity,
     config: &Config,
 ) -> io::Result<()> {
     let FreeSegment { number, len, file } = create_segment(disk, 1, config.segment_bytes)?;
@@ -76,7 +76,7 @@ pub(crate) fn create_first_segment(
 /// Recovers the log on `disk`. Returns its writer and the records of every stream.
 pub(crate) fn recover(
     disk: &Arc<dyn Disk>,
-    identity: &Identity,
+    identity: &DiskIdentity,
     config: &Config,
 ) -> Result<(Writer, Vec<RecoveredStream>), OpenError> {
     config.validate()?;
@@ -105,7 +105,7 @@ pub(crate) fn recover(
 /// Copies the last segment into a new one and returns a writer that continues there.
 fn resume_in_new_segment(
     disk: &Arc<dyn Disk>,
-    identity: &Identity,
+    identity: &DiskIdentity,
     config: &Config,
     scan: &mut Scan,
 ) -> io::Result<Writer> {

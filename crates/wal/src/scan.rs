@@ -15,8 +15,8 @@ use crate::format::{
     DecodedHeader, MAX_STREAMS, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN,
     SegmentHeader, VERSION, peek_segment_number, segment_name, segment_number, was_written_for,
 };
-use crate::inspect::{Entry, RecordBody};
-use crate::{Disk, Identity, OpenError, RecoveredStream, StreamId};
+use crate::inspect::{InspectedRecord, RecordBody};
+use crate::{Disk, DiskIdentity, OpenError, RecoveredStream, StreamId};
 
 /// A segment that is part of the log.
 pub(crate) struct ScannedSegment {
@@ -55,7 +55,7 @@ pub(crate) struct Scan {
 }
 
 /// A callback for each valid record, in log order.
-pub(crate) type Visitor<'a> = &'a mut dyn FnMut(&Entry<'_>);
+pub(crate) type Visitor<'a> = &'a mut dyn FnMut(&InspectedRecord<'_>);
 
 /// The location of the next record to read in a segment.
 struct Cursor {
@@ -67,14 +67,14 @@ struct Cursor {
 
 impl Scan {
     /// Reads the log that belongs to `identity`.
-    pub(crate) fn read(disk: &dyn Disk, identity: &Identity) -> Result<Self, OpenError> {
+    pub(crate) fn read(disk: &dyn Disk, identity: &DiskIdentity) -> Result<Self, OpenError> {
         Self::read_with_visitor(disk, identity, &mut |_| ())
     }
 
     /// Reads the log, calling `visit` for each valid record.
     pub(crate) fn read_with_visitor(
         disk: &dyn Disk,
-        identity: &Identity,
+        identity: &DiskIdentity,
         visit: Visitor<'_>,
     ) -> Result<Self, OpenError> {
         let dir = disk.location();
@@ -240,7 +240,7 @@ impl Scan {
                 }
             };
             let (position, durable_mark) = (header.position, header.durable_mark);
-            visit(&Entry {
+            visit(&InspectedRecord {
                 file: name,
                 offset: cursor.offset as u64,
                 position,
@@ -377,7 +377,7 @@ fn corruption_at(name: &str, bytes: &[u8], cursor: &Cursor, reason: &str) -> Cor
 fn read_segment_header(
     disk: &dyn Disk,
     number: u64,
-    identity: &Identity,
+    identity: &DiskIdentity,
 ) -> Result<Option<SegmentHeader>, OpenError> {
     let (dir, file) = (disk.location(), segment_name(number));
     let handle = disk.open(&file, false).map_err(OpenError::io(&dir, format!("open {file}")))?;
@@ -395,7 +395,7 @@ fn read_segment_header(
         DecodedHeader::Valid(header) => header,
     };
     if (header.disk, header.node) != (identity.disk, identity.node) {
-        let foreign = Identity { disk: header.disk, node: header.node, incarnation: 0 };
+        let foreign = DiskIdentity { disk: header.disk, node: header.node, incarnation: 0 };
         let (found, expected) = (foreign.describe_owner(), identity.describe_owner());
         return Err(OpenError::WrongOwner { dir, file, found, expected });
     }

@@ -50,7 +50,7 @@ pub enum FaultKind {
 
 /// A fault to inject.
 #[derive(Clone, Copy, Debug)]
-pub struct Fault {
+pub struct DiskFault {
     /// Targeted operation, or `None` for all operations.
     pub op: Option<DiskOp>,
     /// Number of targeted operations that succeed before the fault fires.
@@ -65,7 +65,7 @@ pub struct Fault {
 struct Inner {
     state: DiskState,
     trace: Option<Trace>,
-    faults: Vec<Fault>,
+    faults: Vec<DiskFault>,
     quota: Option<u64>,
     has_fault_fired: bool,
     /// Number of crashes so far. File handles of earlier generations are invalid.
@@ -145,7 +145,7 @@ impl SimDisk {
     }
 
     /// Schedules a fault.
-    pub fn inject_fault(&self, fault: Fault) {
+    pub fn inject_fault(&self, fault: DiskFault) {
         self.inner().faults.push(fault);
     }
 

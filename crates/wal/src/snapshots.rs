@@ -31,7 +31,7 @@ pub type SnapshotReader<'a> = io::Take<&'a mut dyn Read>;
 pub type WritePayload<'a> = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'a>;
 /// A function that decodes a snapshot's payload. It runs before the checksum is verified, so it
 /// must tolerate any input.
-pub type ReadPayload<T> = fn(Header, &mut SnapshotReader<'_>) -> T;
+pub type ReadPayload<T> = fn(SnapshotHeader, &mut SnapshotReader<'_>) -> T;
 
 /// Where a snapshot comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,14 +45,14 @@ pub enum Origin {
 
 /// The metadata at the start of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct SnapshotHeader {
     /// The snapshot covers all slots below this one.
     pub index: u64,
     /// Where the snapshot comes from.
     pub origin: Origin,
 }
 
-impl Header {
+impl SnapshotHeader {
     /// Writes a snapshot with this header.
     pub fn write(self, output: &mut dyn Write, payload: WritePayload<'_>) -> io::Result<()> {
         let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, Checksummed::new(output));
@@ -215,8 +215,8 @@ impl SnapshotId {
 
     /// Returns the header of the file, without a cluster.
     #[must_use]
-    pub fn header(&self) -> Header {
-        Header { index: self.index, origin: Origin::Stream(self.stream, None) }
+    pub fn header(&self) -> SnapshotHeader {
+        SnapshotHeader { index: self.index, origin: Origin::Stream(self.stream, None) }
     }
 
     fn unfinished_name(&self) -> String {
@@ -267,7 +267,7 @@ impl SnapshotStore {
     pub fn save(&self, snapshot: &SnapshotId, payload: WritePayload<'_>) -> io::Result<u64> {
         self.discard(snapshot)?;
         let file = self.disk.open(&snapshot.unfinished_name(), true)?;
-        let header = Header {
+        let header = SnapshotHeader {
             index: snapshot.index,
             origin: Origin::Stream(snapshot.stream, self.cluster()),
         };
@@ -369,7 +369,8 @@ impl SnapshotStore {
     fn read_file<T>(&self, name: &str, id: &SnapshotId, decode: ReadPayload<T>) -> io::Result<T> {
         let file = self.disk.open(name, false)?;
         let len = file.size()?;
-        let (header, decoded) = Header::read(&mut FileCursor { file, offset: 0 }, len, decode)?;
+        let (header, decoded) =
+            SnapshotHeader::read(&mut FileCursor { file, offset: 0 }, len, decode)?;
         match header.origin {
             Origin::Stream(_, Some(other))
                 if self.roster.is_some() && self.cluster() != Some(other) =>

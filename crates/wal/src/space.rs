@@ -11,7 +11,7 @@ use crate::{disk::DiskUsage, format::segment_number};
 /// The interval at which the space is measured and a [`WriteBudget`] is refilled.
 pub const SPACE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The default of [`Storage::quota_bytes`](crate::Storage::quota_bytes).
+/// The default of [`NodeStorage::quota_bytes`](crate::NodeStorage::quota_bytes).
 pub const DEFAULT_QUOTA_BYTES: u64 = 8 << 30;
 
 /// The bytes of headroom needed to admit one byte within an interval. A byte is stored in the log

@@ -9,11 +9,11 @@ use std::{
 
 use protocol::{Gid, Log, Lsn, NodeId, RosterStore};
 
-pub use crate::{Config as LogConfig, Disk, Wal};
 use crate::{
-    Identity, MemoryLog, OpenError, RealDisk, RosterFile, SimDisk, SnapshotStore, StreamId,
-    random_disk_id, roster_file::ROSTER_FILE,
+    Config, DiskIdentity, MemoryLog, OpenError, RealDisk, RosterFile, SimDisk, SnapshotStore,
+    StreamId, random_disk_id, roster_file::ROSTER_FILE,
 };
+pub use crate::{Disk, Wal};
 
 /// The executor for a server's snapshot I/O.
 #[derive(Clone)]
@@ -29,7 +29,7 @@ pub enum SnapshotExecutor {
 pub const MAX_GROUP: Gid = Gid(crate::MAX_STREAMS as u32 - 1);
 
 /// The storage of one replica, and the records recovered from its previous incarnations.
-pub struct Storage {
+pub struct NodeStorage {
     /// Group that the replica belongs to.
     pub group: Gid,
     /// Log for new records.
@@ -51,13 +51,13 @@ pub struct Storage {
     pub quota_bytes: u64,
 }
 
-impl Storage {
+impl NodeStorage {
     /// Initializes the data directory of a new node.
     ///
     /// # Errors
     ///
     /// Fails if the directory already holds a node or cannot be created.
-    pub fn init(path: &Path, node: NodeId, config: &LogConfig) -> Result<(), OpenError> {
+    pub fn init(path: &Path, node: NodeId, config: &Config) -> Result<(), OpenError> {
         crate::init_dir(path, random_disk_id(), node, config).map(|_| ())
     }
 
@@ -66,17 +66,13 @@ impl Storage {
     /// # Errors
     ///
     /// Fails if the directory is uninitialized, locked, corrupt or owned by another node.
-    pub fn open(path: &Path, node: NodeId, config: LogConfig) -> Result<Self, OpenError> {
+    pub fn open(path: &Path, node: NodeId, config: Config) -> Result<Self, OpenError> {
         Self::open_on(Arc::new(RealDisk::open(path)?), node, config)
     }
 
     /// Opens the storage of a single group on an initialized `disk`. Fails like
     /// [`open`](Self::open).
-    pub fn open_on(
-        disk: Arc<dyn Disk>,
-        node: NodeId,
-        config: LogConfig,
-    ) -> Result<Self, OpenError> {
+    pub fn open_on(disk: Arc<dyn Disk>, node: NodeId, config: Config) -> Result<Self, OpenError> {
         let mut storages = Self::open_shared_on(disk, node, config, &BTreeSet::from([Gid::NONE]))?;
         Ok(storages.remove(0))
     }
@@ -86,7 +82,7 @@ impl Storage {
     pub fn open_shared(
         path: &Path,
         node: NodeId,
-        config: LogConfig,
+        config: Config,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
         Self::open_shared_on(Arc::new(RealDisk::open(path)?), node, config, groups)
@@ -106,12 +102,12 @@ impl Storage {
     pub fn open_shared_on(
         disk: Arc<dyn Disk>,
         node: NodeId,
-        config: LogConfig,
+        config: Config,
         groups: &BTreeSet<Gid>,
     ) -> Result<Vec<Self>, OpenError> {
         // Remove unfinished snapshots first, because the log may need their space.
         SnapshotStore::new(Arc::clone(&disk)).discard_unfinished().map_err(OpenError::Snapshots)?;
-        let identity = Identity::open(&*disk, node)?;
+        let identity = DiskIdentity::open(&*disk, node)?;
         let roster = Arc::new(RosterFile::open(Arc::clone(&disk), identity.disk)?);
         if roster.load().disk != identity.disk {
             return Err(OpenError::WrongOwner {

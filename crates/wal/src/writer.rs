@@ -28,7 +28,7 @@ use crate::format::{
 use crate::log::{Shared, WriterCommand};
 use crate::segment_pool::{FreeSegment, SegmentPool};
 use crate::space::Space;
-use crate::{Config, DiskFile, Identity, disk};
+use crate::{Config, DiskFile, DiskIdentity, disk};
 
 /// Maximum capacity, in bytes, that the write buffer keeps between batches.
 const MAX_RETAINED_BUFFER: usize = 4 << 20;
@@ -67,7 +67,7 @@ pub(crate) struct StreamState {
 pub(crate) struct Writer {
     pub(crate) shared: Arc<Shared>,
     pub(crate) config: Config,
-    pub(crate) identity: Identity,
+    pub(crate) identity: DiskIdentity,
     pub(crate) streams: Vec<StreamState>,
     /// Oldest first; the last one is written to. Never empty.
     pub(crate) segments: VecDeque<LiveSegment>,

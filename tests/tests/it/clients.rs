@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use histcheck::{Action, Outcome};
+use histcheck::{Completion, Invocation};
 use protocol::{Core, NodeId, Rng, Time};
 use sim::{FaultPlan, Io};
 
@@ -25,10 +25,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Translates between the actions of a history and the clerk of a store.
 pub trait Clerk<C: Core> {
-    fn begin(&mut self, action: Action) -> Step<C>;
+    fn begin(&mut self, action: Invocation) -> Step<C>;
     fn on_result(
         &mut self,
-        action: &Action,
+        action: &Invocation,
         result: RpcResult<C>,
         probes: &mut CodeProbes,
     ) -> Step<C>;
@@ -192,7 +192,7 @@ impl<C: Core> Clients<C> {
                 {
                     state.clerk.give_up();
                     probes.hit("client gave up");
-                    step = Step::End((Outcome::Unknown, None));
+                    step = Step::End((Completion::Unknown, None));
                 }
                 self.step(client, step, io);
             }

@@ -12,17 +12,17 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use histcheck::{Action, Outcome};
+use histcheck::{Completion, Invocation};
 use kvpaxos::{Client, Connections, server};
 use net::{
     Addr, MemoryNetwork, Network, TcpNetwork,
     conformance::{free_addrs, open_when_free},
 };
 use paxosrsm::{
-    consensus::{ConsensusEngine, MultiPaxos, NetworkConfig, SingleNodeEngine},
+    consensus::{ConsensusEngine, NetworkConfig, SingleNodeEngine},
     core::Config,
     server::{OpenError, ReplicaNode},
-    storage::{LogConfig, Storage},
+    storage::NodeStorage,
 };
 use protocol::{NodeId, Rng};
 use tempfile::TempDir;
@@ -70,7 +70,7 @@ fn in_files(members: &[NodeId]) -> StorageBackend {
     let root = TempDir::new().expect("a directory");
     for id in members {
         let dir = root.path().join(id.to_string());
-        Storage::init(&dir, *id, &LogConfig::small()).expect("a new directory");
+        NodeStorage::init(&dir, *id, &wal::Config::small()).expect("a new directory");
     }
     StorageBackend::Files(root)
 }
@@ -86,35 +86,35 @@ fn in_plain_logs(members: &[NodeId]) -> StorageBackend {
 fn on_simulated_disks(members: &[NodeId]) -> StorageBackend {
     let disk = |id: &NodeId| {
         let disk = SimDisk::new();
-        wal::init(&disk, wal::random_disk_id(), *id, &LogConfig::small()).expect("a new disk");
+        wal::init(&disk, wal::random_disk_id(), *id, &wal::Config::small()).expect("a new disk");
         (*id, disk)
     };
     StorageBackend::SimDisks(members.iter().map(disk).collect())
 }
 
 impl StorageBackend {
-    fn storage(&self, id: NodeId, incarnation: u64) -> Storage {
+    fn storage(&self, id: NodeId, incarnation: u64) -> NodeStorage {
         let opened = match self {
-            Self::Memory => return Storage::in_memory(u64::from(id.0)),
+            Self::Memory => return NodeStorage::in_memory(u64::from(id.0)),
             Self::Files(root) => {
                 let dir = root.path().join(id.to_string());
-                Storage::open(&dir, id, LogConfig::small())
+                NodeStorage::open(&dir, id, wal::Config::small())
             }
             Self::PlainLogs(root) => {
                 let dir = root.path().join(id.to_string());
                 let disk = Arc::new(RealDisk::open(&dir).expect("the directory is not locked"));
                 let (log, first, records) = PlainLog::open(disk.clone()).expect("a valid log");
                 let roster = wal::RosterFile::open(disk.clone(), wal::random_disk_id());
-                return Storage {
+                return NodeStorage {
                     roster: Arc::new(roster.expect("a valid roster")),
                     log: Box::new(log),
                     recovered: (first, records),
                     snapshots: Arc::new(SnapshotStore::new(disk)),
-                    ..Storage::in_memory(u64::from(id.0) << 32 | incarnation)
+                    ..NodeStorage::in_memory(u64::from(id.0) << 32 | incarnation)
                 };
             }
             Self::SimDisks(disks) => {
-                Storage::open_on(Arc::new(disks[&id].clone()), id, LogConfig::small())
+                NodeStorage::open_on(Arc::new(disks[&id].clone()), id, wal::Config::small())
             }
         };
         opened.unwrap_or_else(|error| panic!("{id}: {error}"))
@@ -142,13 +142,13 @@ fn single_node(me: NodeId, _: &[NodeId]) -> SingleNodeEngine {
 }
 
 /// Configures Multi-Paxos with short timeouts.
-fn multi_paxos(me: NodeId, members: &[NodeId]) -> MultiPaxos {
-    MultiPaxos {
+fn multi_paxos(me: NodeId, members: &[NodeId]) -> paxos::Config {
+    paxos::Config {
         heartbeat_interval: Duration::from_millis(40),
         election_timeout: Duration::from_millis(250),
         probe_timeout: Duration::from_millis(60),
         trailing_slots: 8,
-        ..MultiPaxos::new(me, members.to_vec())
+        ..paxos::Config::new(me, members.to_vec())
     }
 }
 
@@ -267,7 +267,7 @@ impl Recorder {
         &self,
         connections: Connections,
         count: u64,
-        action: &dyn Fn(usize, u64, &mut Rng) -> Action,
+        action: &dyn Fn(usize, u64, &mut Rng) -> Invocation,
     ) {
         let id = self.history.borrow_mut().add_client();
         let mut rng = Rng::new(id as u64);
@@ -278,7 +278,7 @@ impl Recorder {
             let action = action(id, number, &mut rng);
             self.history.borrow_mut().begin(id, now(), action.clone());
             let result = perform(&mut client, action).await;
-            assert!(matches!(result.0, Outcome::Ok(_)), "{result:?}");
+            assert!(matches!(result.0, Completion::Ok(_)), "{result:?}");
             self.history.borrow_mut().end(id, now(), result);
         }
     }
@@ -315,7 +315,7 @@ async fn test_combination<E: ConsensusEngine>(
         }
     }
     recorder
-        .run_client(cluster.connections(), MIX.keys, &|_, key, _| Action::Get {
+        .run_client(cluster.connections(), MIX.keys, &|_, key, _| Invocation::Get {
             key: OperationMix::key(key),
         })
         .await;

@@ -5,13 +5,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use kvpaxos::{Client, Connections};
 use net::{Addr, ClientError, MemoryNetwork, Network};
-use paxosrsm::{
-    Config,
-    consensus::{MultiPaxos, NetworkConfig},
-    server::ReplicaNode,
-};
+use paxosrsm::{Config, consensus::NetworkConfig, server::ReplicaNode};
 use protocol::NodeId;
-use wal::{SimDisk, Storage, storage::SnapshotExecutor};
+use wal::{NodeStorage, SimDisk, storage::SnapshotExecutor};
 
 const SMALL_DISK_BYTES: u64 = 600 << 10;
 const UNLIMITED_BYTES: u64 = 1 << 40;
@@ -21,16 +17,16 @@ fn log_config() -> wal::Config {
     wal::Config { segment_bytes: 64 << 10, inline: true, ..wal::Config::default() }
 }
 
-async fn start(disks: &[SimDisk], quota_bytes: u64) -> (Vec<ReplicaNode<MultiPaxos>>, Client) {
+async fn start(disks: &[SimDisk], quota_bytes: u64) -> (Vec<ReplicaNode<paxos::Config>>, Client) {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let addrs = BTreeMap::from([1, 2, 3].map(|id| (NodeId(id), Addr::from(format!("n{id}")))));
     let mut nodes = Vec::new();
     for (&me, disk) in addrs.keys().zip(disks) {
-        let mut storage = Storage::open_on(Arc::new(disk.clone()), me, log_config()).unwrap();
+        let mut storage = NodeStorage::open_on(Arc::new(disk.clone()), me, log_config()).unwrap();
         storage.quota_bytes = quota_bytes;
         storage.snapshot_executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(async {})));
         let members = addrs.keys().copied();
-        let engine = MultiPaxos { trailing_bytes: 16 << 10, ..MultiPaxos::new(me, members) };
+        let engine = paxos::Config { trailing_bytes: 16 << 10, ..paxos::Config::new(me, members) };
         let (network, addrs) = (network.clone(), addrs.clone());
         let network = NetworkConfig { network, parent: None, me, addrs, seed: storage.seed };
         nodes.push(kvpaxos::server::open(engine, Config::new(me), storage, network).await.unwrap());

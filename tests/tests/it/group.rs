@@ -18,7 +18,7 @@ use paxosrsm::{
     snapshot::{Job, JobResult},
 };
 use protocol::{Action, NodeId};
-use sim::{CheckResult, Io, View, world::Record};
+use sim::{CheckResult, ClusterView, Io, world::Record};
 
 use crate::{
     code_probes::CodeProbes,
@@ -279,7 +279,7 @@ impl ReplicaGroup {
     pub fn check<M: StateMachine>(
         &mut self,
         node: NodeId,
-        view: &View<'_, Node<M>>,
+        view: &ClusterView<'_, Node<M>>,
         probes: &mut CodeProbes,
     ) -> Result<Option<NodeId>, String> {
         let Some(core) = view.core(node) else { return Ok(None) };
@@ -294,7 +294,7 @@ impl ReplicaGroup {
     }
 
     /// Returns the leader with the highest ballot among the running replicas.
-    pub fn leader<M: StateMachine>(&self, view: &View<'_, Node<M>>) -> Option<NodeId> {
+    pub fn leader<M: StateMachine>(&self, view: &ClusterView<'_, Node<M>>) -> Option<NodeId> {
         let leaders = view
             .cores()
             .filter(|(node, core)| self.members.contains(node) && core.consensus().is_leader());
@@ -302,7 +302,7 @@ impl ReplicaGroup {
     }
 
     /// Checks that all replicas follow one leader, have its state, and have nothing queued.
-    pub fn check_quiescent<M: StateMachine>(&self, view: &View<'_, Node<M>>) -> CheckResult {
+    pub fn check_quiescent<M: StateMachine>(&self, view: &ClusterView<'_, Node<M>>) -> CheckResult {
         let id = self.leader(view);
         let leader = id.and_then(|id| view.core(id)).ok_or("a group has no leader")?;
         let state = |core: &Node<M>| {

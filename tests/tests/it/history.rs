@@ -6,14 +6,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use histcheck::{Action, OpResult, Operation, Outcome, Verdict, exactly_once::check_appends};
+use histcheck::{
+    Completion, Invocation, Operation, ReturnValue, Verdict, exactly_once::check_appends,
+};
 use protocol::Rng;
 
 /// The time limit of the linearizability check. It usually takes a few milliseconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The outcome of an operation, and the version of the key if the store reported one.
-pub type OperationResult = (Outcome, Option<u64>);
+pub type OperationResult = (Completion, Option<u64>);
 
 /// The distribution of random operations.
 #[derive(Clone, Copy, Debug)]
@@ -45,7 +47,7 @@ pub struct ClientHistory {
     /// operation stays pending forever, and the checker allows only one pending operation per id.
     id: u64,
     pub pending: Option<Operation>,
-    pub last_outcome: Option<Outcome>,
+    pub last_outcome: Option<Completion>,
     /// The value that the client last read or put under each key.
     pub last_values: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
@@ -71,38 +73,38 @@ impl History {
     /// Draws the next operation of `client`. Each value is a unique token, such as `[7]`.
     ///
     /// Keys with even numbers are never overwritten, so their final values contain every append.
-    pub fn random_action(&self, client: usize, mix: &OperationMix, rng: &mut Rng) -> Action {
+    pub fn random_action(&self, client: usize, mix: &OperationMix, rng: &mut Rng) -> Invocation {
         let key_number = rng.below(mix.keys);
         let (key, mut value) =
             (OperationMix::key(key_number), format!("[{}]", self.started + 1).into_bytes());
         if rng.chance(mix.read_rate) {
-            return Action::Get { key };
+            return Invocation::Get { key };
         }
         if mix.large_rate > 0 && rng.chance(mix.large_rate) {
             // Large values have keys of their own, because an append to such a value would exceed
             // the size limit.
             let value = [vec![b'x'; (1 << 20) - value.len()], value].concat();
-            return Action::Put { key: [&key[..], b"-large"].concat(), value };
+            return Invocation::Put { key: [&key[..], b"-large"].concat(), value };
         }
         if key_number.is_multiple_of(2) {
-            return Action::Append { key, value };
+            return Invocation::Append { key, value };
         }
         if rng.chance(mix.padding.0) {
             // Pad in front, because the checker splits values after each `]`.
             value = [vec![b'x'; rng.below(mix.padding.1) as usize], value].concat();
         }
         match rng.below(8) {
-            0 => Action::Delete { key },
-            1 => Action::Append { key, value },
+            0 => Invocation::Delete { key },
+            1 => Invocation::Append { key, value },
             2..5 if mix.has_cas => {
                 let expect = self.clients[client].last_values.get(&key).cloned().flatten();
-                Action::Cas { key, expect, value }
+                Invocation::Cas { key, expect, value }
             }
-            _ => Action::Put { key, value },
+            _ => Invocation::Put { key, value },
         }
     }
 
-    pub fn begin(&mut self, client: usize, now: u64, action: Action) {
+    pub fn begin(&mut self, client: usize, now: u64, action: Invocation) {
         self.started += 1;
         let client = &mut self.clients[client];
         client.pending = Some(Operation::invoked(self.started, client.id, now, action));
@@ -112,20 +114,20 @@ impl History {
         let client = &mut self.clients[client];
         let pending = client.pending.take().expect("a pending operation");
         match (&pending.action, &outcome) {
-            (Action::Get { key }, Outcome::Ok(OpResult::Value(value))) => {
+            (Invocation::Get { key }, Completion::Ok(ReturnValue::Value(value))) => {
                 client.last_values.insert(key.clone(), value.clone());
             }
-            (Action::Put { key, value }, Outcome::Ok(_)) => {
+            (Invocation::Put { key, value }, Completion::Ok(_)) => {
                 client.last_values.insert(key.clone(), Some(value.clone()));
             }
-            (_, Outcome::Unknown) => {
+            (_, Completion::Unknown) => {
                 self.last_client_id += 1;
                 client.id = self.last_client_id;
             }
             _ => {}
         }
         client.last_outcome = Some(outcome.clone());
-        let return_time = (outcome != Outcome::Unknown).then_some(now);
+        let return_time = (outcome != Completion::Unknown).then_some(now);
         self.completed.push(Operation { return_time, outcome, version, ..pending });
     }
 
@@ -137,7 +139,7 @@ impl History {
 }
 
 pub fn count_acknowledged(operations: &[Operation]) -> u64 {
-    operations.iter().filter(|op| matches!(op.outcome, Outcome::Ok(_))).count() as u64
+    operations.iter().filter(|op| matches!(op.outcome, Completion::Ok(_))).count() as u64
 }
 
 /// Asserts that append-only keys contain each acknowledged append exactly once, and each append
@@ -149,8 +151,8 @@ pub fn assert_appended_once(operations: &[Operation], value: &dyn Fn(&[u8]) -> O
     let mut overwritten = BTreeSet::new();
     for operation in operations {
         match &operation.action {
-            Action::Append { key, .. } => appends.entry(key).or_default().push(operation),
-            Action::Get { .. } => {}
+            Invocation::Append { key, .. } => appends.entry(key).or_default().push(operation),
+            Invocation::Get { .. } => {}
             _ => overwritten.extend(operation.key()),
         }
     }

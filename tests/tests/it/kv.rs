@@ -17,7 +17,7 @@ use paxosrsm::{
     sessions,
 };
 use protocol::{Action, NodeId, Time};
-use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World, world::Record};
+use sim::{CheckResult, ClusterView, FaultPlan, Io, SystemUnderTest, World, world::Record};
 
 use crate::{
     clients::Clients,
@@ -201,7 +201,7 @@ impl SystemUnderTest for KvStore {
     }
 
     fn call_timeout(&self, request: &Request<paxos::core::Request>) -> Option<Duration> {
-        Some(paxosrsm::server::call_timeout::<paxosrsm::consensus::MultiPaxos>(request))
+        Some(paxosrsm::server::call_timeout::<paxos::Config>(request))
     }
 
     fn describe(&self, _: NodeId, core: &Node) -> String {
@@ -245,7 +245,7 @@ impl SystemUnderTest for KvStore {
         self.group.check_action(node, action, durable, &self.hosts, &mut self.probes)
     }
 
-    fn check_invariants(&mut self, node: NodeId, view: &View<'_, Node>) -> CheckResult {
+    fn check_invariants(&mut self, node: NodeId, view: &ClusterView<'_, Node>) -> CheckResult {
         let deposed = self.group.check(node, view, &mut self.probes)?;
         if deposed
             .is_some_and(|old| view.core(old).is_some() && self.hosts.has_slow_disk(old, view.now))
@@ -255,7 +255,7 @@ impl SystemUnderTest for KvStore {
         Ok(())
     }
 
-    fn check_quiescent(&self, view: &View<'_, Node>) -> CheckResult {
+    fn check_quiescent(&self, view: &ClusterView<'_, Node>) -> CheckResult {
         self.clients.workload.check_quiescent()?;
         self.group.check_quiescent(view)
     }

@@ -1,30 +1,34 @@
 //! Performs the actions of a history with the real client of the replicated store.
 
-use histcheck::{Action, OpResult, Outcome};
+use histcheck::{Completion, Invocation, ReturnValue};
 use kvpaxos::{Client, Error, Expect, Version};
 
 use crate::history::OperationResult;
 
-pub async fn perform(client: &mut Client, action: Action) -> OperationResult {
-    let written = |version: Version| (OpResult::Done, Some(version));
+pub async fn perform(client: &mut Client, action: Invocation) -> OperationResult {
+    let written = |version: Version| (ReturnValue::Done, Some(version));
     let result = match action {
-        Action::Get { key } => client.get(key.into()).await.map(|found| {
+        Invocation::Get { key } => client.get(key.into()).await.map(|found| {
             let (value, version) = found.unzip();
-            (OpResult::Value(value.map(Vec::from)), version)
+            (ReturnValue::Value(value.map(Vec::from)), version)
         }),
-        Action::Put { key, value } => client.put(key.into(), value.into()).await.map(written),
-        Action::Append { key, value } => client.append(key.into(), value.into()).await.map(written),
-        Action::Delete { key } => client.delete(key.into()).await.map(|_| (OpResult::Done, None)),
-        Action::Cas { key, expect, value } => {
+        Invocation::Put { key, value } => client.put(key.into(), value.into()).await.map(written),
+        Invocation::Append { key, value } => {
+            client.append(key.into(), value.into()).await.map(written)
+        }
+        Invocation::Delete { key } => {
+            client.delete(key.into()).await.map(|_| (ReturnValue::Done, None))
+        }
+        Invocation::Cas { key, expect, value } => {
             let expect = expect.map_or(Expect::Absent, |value| Expect::Value(value.into()));
             let result = client.cas(key.into(), expect, value.into()).await;
-            result.map(|swapped| (OpResult::Swapped(swapped.is_ok()), swapped.ok()))
+            result.map(|swapped| (ReturnValue::Swapped(swapped.is_ok()), swapped.ok()))
         }
-        Action::Txn { .. } => unreachable!("this store has no transactions"),
+        Invocation::Txn { .. } => unreachable!("this store has no transactions"),
     };
     match result {
-        Ok((answer, version)) => (Outcome::Ok(answer), version.map(|version| version.0)),
-        Err(Error::OutcomeUnknown) => (Outcome::Unknown, None),
-        Err(_) => (Outcome::Fail, None),
+        Ok((answer, version)) => (Completion::Ok(answer), version.map(|version| version.0)),
+        Err(Error::OutcomeUnknown) => (Completion::Unknown, None),
+        Err(_) => (Completion::Fail, None),
     }
 }

@@ -1,6 +1,6 @@
 //! The simulated primary/backup store: a view service, servers, their disks and clients.
 //!
-//! The type `View` here is the simulator's read access to all nodes, not a `viewservice::View`.
+//! The type `ClusterView` here is the simulator's read access to all nodes, not a `viewservice::View`.
 
 mod clients;
 mod disks;
@@ -13,7 +13,9 @@ use std::time::Duration;
 
 use pbservice::{Replica, Reply, Request, ServerRole};
 use protocol::{Action, NodeId, Time};
-use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World, world::Record as LogEntry};
+use sim::{
+    CheckResult, ClusterView, FaultPlan, Io, SystemUnderTest, World, world::Record as LogEntry,
+};
 use viewservice::{RequestError, SERVICE_NODE, ViewService};
 
 pub use disks::ShadowDisks;
@@ -66,7 +68,7 @@ impl PbStore {
     }
 
     /// Returns whether the last copy of the data is permanently lost.
-    pub fn is_data_lost(&self, nodes: &View<'_, Node>) -> bool {
+    pub fn is_data_lost(&self, nodes: &ClusterView<'_, Node>) -> bool {
         self.checker.is_data_lost(nodes, &self.disks)
     }
 
@@ -305,12 +307,12 @@ impl SystemUnderTest for PbStore {
         }
     }
 
-    fn check_invariants(&mut self, node: NodeId, nodes: &View<'_, Node>) -> CheckResult {
+    fn check_invariants(&mut self, node: NodeId, nodes: &ClusterView<'_, Node>) -> CheckResult {
         self.disks.apply_durable(node, nodes.durable(node));
         self.checker.check(node, nodes, &self.disks, &mut self.probes)
     }
 
-    fn check_quiescent(&self, nodes: &View<'_, Node>) -> CheckResult {
+    fn check_quiescent(&self, nodes: &ClusterView<'_, Node>) -> CheckResult {
         if !nodes.are_all_up() {
             return Err("a node is down".into());
         }
@@ -329,7 +331,7 @@ impl SystemUnderTest for PbStore {
 ///
 /// All servers must know the current view. Unless there is only one server, the view must have a
 /// backup with the same state as the primary.
-fn quiescent_primary<'a>(nodes: &'a View<'_, Node>) -> Result<&'a Replica, String> {
+fn quiescent_primary<'a>(nodes: &'a ClusterView<'_, Node>) -> Result<&'a Replica, String> {
     let Some(Node::Service(service)) = nodes.core(SERVICE_NODE) else {
         return Err("the view service is down".into());
     };
@@ -344,7 +346,7 @@ fn quiescent_primary<'a>(nodes: &'a View<'_, Node>) -> Result<&'a Replica, Strin
     if !state.is_acknowledged || state.view.backup.is_none() && servers.len() > 1 {
         return Err(format!("{state:?}"));
     }
-    let find = |expected: &Option<viewservice::Server>| {
+    let find = |expected: &Option<viewservice::MemberAddr>| {
         let expected = expected.as_ref().map(|server| server.member)?;
         servers.iter().find(|server| server.member() == Some(expected)).copied()
     };

@@ -29,7 +29,7 @@ use protocol::{Action, Gid, NodeId, Rng, Time};
 use shardkv::{Group, migrator::Migrator, txn_scheduler::StuckTxn};
 use shardmaster::ShardMaster;
 use sim::{
-    CheckResult, Fault, FaultPlan, LinkProfile, SystemUnderTest, View, World, world::Record,
+    CheckResult, ClusterView, Fault, FaultPlan, LinkProfile, SystemUnderTest, World, world::Record,
 };
 use txn2pc::RecoveryManager;
 
@@ -216,7 +216,7 @@ impl SystemUnderTest for ShardedStore {
     }
 
     fn call_timeout(&self, request: &Request<paxos::core::Request>) -> Option<Duration> {
-        Some(paxosrsm::server::call_timeout::<paxosrsm::consensus::MultiPaxos>(request))
+        Some(paxosrsm::server::call_timeout::<paxos::Config>(request))
     }
 
     fn describe(&self, _: NodeId, core: &Node) -> String {
@@ -305,7 +305,7 @@ impl SystemUnderTest for ShardedStore {
         group.check_action(node, action, durable, &self.hosts, &mut self.probes)
     }
 
-    fn check_invariants(&mut self, node: NodeId, view: &View<'_, Node>) -> CheckResult {
+    fn check_invariants(&mut self, node: NodeId, view: &ClusterView<'_, Node>) -> CheckResult {
         let Some(core) = view.core(node) else { return Ok(()) };
         let gid = gid_of(node);
         let group = self.groups.get_mut(&gid).expect("a known group");
@@ -333,7 +333,7 @@ impl SystemUnderTest for ShardedStore {
         self.check_migration(node, core)
     }
 
-    fn check_quiescent(&self, view: &View<'_, Node>) -> CheckResult {
+    fn check_quiescent(&self, view: &ClusterView<'_, Node>) -> CheckResult {
         self.workload.check_quiescent()?;
         if self.txn_workload.finished_clients < self.params.txn_clients {
             return Err("transactions are still pending".into());

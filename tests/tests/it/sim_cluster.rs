@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use histcheck::{Action, OpResult, Operation, Outcome};
+use histcheck::{Completion, Invocation, Operation, ReturnValue};
 use protocol::{Core, NodeId, Rng, Time};
 use sim::{Fault, FaultPlan, SystemUnderTest, World};
 
@@ -91,7 +91,7 @@ impl<S: SimStore> SimCluster<S> {
     }
 
     /// Submits an operation for an idle client without waiting for it.
-    pub fn submit(&mut self, client: usize, action: Action) {
+    pub fn submit(&mut self, client: usize, action: Invocation) {
         assert!(!self.is_busy(client), "client {client} is busy");
         self.submitted += 1;
         self.world.system.workload_mut().scripted.insert(client, action);
@@ -101,7 +101,7 @@ impl<S: SimStore> SimCluster<S> {
     pub fn submit_if_idle(
         &mut self,
         clients: &[usize],
-        next: &mut dyn FnMut(usize, u64) -> Action,
+        next: &mut dyn FnMut(usize, u64) -> Invocation,
     ) {
         for client in clients {
             if !self.is_busy(*client) {
@@ -115,7 +115,7 @@ impl<S: SimStore> SimCluster<S> {
         &mut self,
         clients: &[usize],
         duration: Duration,
-        next: &mut dyn FnMut(usize, u64) -> Action,
+        next: &mut dyn FnMut(usize, u64) -> Invocation,
     ) {
         for _ in 0..duration.as_millis().div_ceil(20) {
             self.submit_if_idle(clients, next);
@@ -136,7 +136,7 @@ impl<S: SimStore> SimCluster<S> {
     }
 
     /// Submits an operation and waits until it completes.
-    pub fn execute(&mut self, client: usize, action: Action) {
+    pub fn execute(&mut self, client: usize, action: Invocation) {
         self.submit(client, action);
         self.wait_until_idle(&[client], REPLY_TIMEOUT);
     }
@@ -149,7 +149,7 @@ impl<S: SimStore> SimCluster<S> {
     /// Returns the value read by the latest operation of `client`, which must be a get.
     pub fn last_read(&self, client: usize) -> Option<Vec<u8>> {
         match &self.world.system.workload().history.clients[client].last_outcome {
-            Some(Outcome::Ok(OpResult::Value(value))) => value.clone(),
+            Some(Completion::Ok(ReturnValue::Value(value))) => value.clone(),
             other => panic!("a get ended with {other:?}"),
         }
     }
@@ -234,16 +234,16 @@ pub fn lossy_plan(seed: u64, loss: u64) -> FaultPlan {
     plan
 }
 
-pub fn get(key: &str) -> Action {
-    Action::Get { key: key.into() }
+pub fn get(key: &str) -> Invocation {
+    Invocation::Get { key: key.into() }
 }
 
-pub fn put(key: &str, value: impl Into<Vec<u8>>) -> Action {
-    Action::Put { key: key.into(), value: value.into() }
+pub fn put(key: &str, value: impl Into<Vec<u8>>) -> Invocation {
+    Invocation::Put { key: key.into(), value: value.into() }
 }
 
-pub fn append(key: &str, value: impl Into<Vec<u8>>) -> Action {
-    Action::Append { key: key.into(), value: value.into() }
+pub fn append(key: &str, value: impl Into<Vec<u8>>) -> Invocation {
+    Invocation::Append { key: key.into(), value: value.into() }
 }
 
 /// Counts the appended tokens, such as `[7]`, in a value.
@@ -252,7 +252,7 @@ pub fn count_tokens(value: Option<&Vec<u8>>) -> usize {
 }
 
 /// Draws a get, append or put on one of `keys` shared keys. `number` makes the value unique.
-pub fn random_action(rng: &mut Rng, keys: u64, number: u64) -> Action {
+pub fn random_action(rng: &mut Rng, keys: u64, number: u64) -> Invocation {
     let key = format!("k{}", rng.below(keys));
     match rng.below(3) {
         0 => get(&key),
@@ -262,7 +262,7 @@ pub fn random_action(rng: &mut Rng, keys: u64, number: u64) -> Action {
 }
 
 /// Draws a get or append on a key that only `client` uses.
-pub fn own_key_action(rng: &mut Rng, client: usize, number: u64) -> Action {
+pub fn own_key_action(rng: &mut Rng, client: usize, number: u64) -> Invocation {
     let key = format!("own{client}");
     if rng.chance(333) { get(&key) } else { append(&key, format!("[{number}]")) }
 }

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use histcheck::{Action, Operation};
+use histcheck::{Invocation, Operation};
 use protocol::{Rng, Time};
 use sim::CheckResult;
 
@@ -64,7 +64,7 @@ pub struct Workload {
     pub params: WorkloadParams,
     pub history: History,
     /// The operations that a script has submitted and that have not begun, by client.
-    pub scripted: BTreeMap<usize, Action>,
+    pub scripted: BTreeMap<usize, Invocation>,
     /// The clients that have random operations left. Each client's last operation is a get, after
     /// the fault phase.
     pub random_clients: BTreeSet<usize>,
@@ -85,14 +85,14 @@ impl Workload {
     }
 
     /// Records the beginning of the next operation of `client`, if it has one, and returns it.
-    pub fn begin(&mut self, client: usize, now: Time, rng: &mut Rng) -> Option<Action> {
+    pub fn begin(&mut self, client: usize, now: Time, rng: &mut Rng) -> Option<Invocation> {
         let action = if !self.random_clients.contains(&client) {
             self.scripted.remove(&client)?
         } else if now < self.fault_phase_end {
             self.history.random_action(client, &self.params.mix, rng)
         } else {
             self.random_clients.remove(&client);
-            Action::Get { key: OperationMix::key(rng.below(self.params.mix.keys)) }
+            Invocation::Get { key: OperationMix::key(rng.below(self.params.mix.keys)) }
         };
         self.history.begin(client, now.0, action.clone());
         Some(action)

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use histcheck::{Action, Outcome};
+use histcheck::{Completion, Invocation};
 use kvpaxos::{Client, Connections};
 use protocol::Rng;
 use tokio::time::sleep;
@@ -80,12 +80,12 @@ impl Clients {
     }
 
     /// Performs and records an operation, and returns whether it was acknowledged.
-    async fn execute(&self, id: usize, client: &mut Client, action: Action) -> bool {
+    async fn execute(&self, id: usize, client: &mut Client, action: Invocation) -> bool {
         record(now(), format_args!("client {id} begins {action:?}"), &[]);
         self.history.borrow_mut().begin(id, now().as_nanos() as u64, action.clone());
         let result = perform(client, action).await;
         record(now(), format_args!("client {id} ends with {result:?}"), &[]);
-        let is_acknowledged = matches!(result.0, Outcome::Ok(_));
+        let is_acknowledged = matches!(result.0, Completion::Ok(_));
         self.history.borrow_mut().end(id, now().as_nanos() as u64, result);
         is_acknowledged
     }
@@ -93,7 +93,7 @@ impl Clients {
     async fn read_all_keys(&self, connections: &Connections, mut rng: Rng) {
         let (id, mut client) = self.add_client(connections, &mut rng);
         for key in 0..MIX.keys {
-            let get = Action::Get { key: OperationMix::key(key) };
+            let get = Invocation::Get { key: OperationMix::key(key) };
             // Retry until the get is acknowledged.
             while !self.execute(id, &mut client, get.clone()).await {}
         }

@@ -4,12 +4,13 @@ use std::{collections::BTreeMap, error::Error, io, pin::Pin, sync::Arc};
 
 use net::{Addr, Network};
 use paxosrsm::{
-    consensus::{MultiPaxos, NetworkConfig},
+    consensus::NetworkConfig,
     core::Config,
-    storage::{LogConfig, SnapshotExecutor, Storage},
+    paxos,
+    storage::{NodeStorage, SnapshotExecutor},
 };
 use protocol::{DiskId, Lsn, NodeId, Roster, RosterStore};
-use wal::{Identity, RosterFile, SnapshotStore, StreamId, Wal};
+use wal::{DiskIdentity, RosterFile, SnapshotStore, StreamId, Wal};
 
 use crate::{disk::VirtualDisk, log::VirtualLog, network::VirtualNetwork};
 
@@ -39,8 +40,8 @@ pub(crate) fn addrs() -> BTreeMap<NodeId, Addr> {
 }
 
 /// Configures small segments and a writer without a thread.
-fn log_config() -> LogConfig {
-    LogConfig { inline: true, segment_bytes: 32 << 10, max_segments: 4, ..LogConfig::default() }
+fn log_config() -> wal::Config {
+    wal::Config { inline: true, segment_bytes: 32 << 10, max_segments: 4, ..wal::Config::default() }
 }
 
 /// The identity and disk of a server, which survive power cuts.
@@ -58,9 +59,9 @@ impl ServerHost {
     }
 
     /// Recovers the log and opens the snapshot store.
-    async fn open_storage(&self) -> Result<Storage, Box<dyn Error>> {
+    async fn open_storage(&self) -> Result<NodeStorage, Box<dyn Error>> {
         let disk: Arc<dyn wal::Disk> = Arc::new(self.disk.clone());
-        let identity = Identity::open(&*disk, self.me)?;
+        let identity = DiskIdentity::open(&*disk, self.me)?;
         let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, log_config())?;
         // Opening has incremented the node's incarnation, which must be durable before the node
         // sends anything.
@@ -74,7 +75,7 @@ impl ServerHost {
         let log = Box::new(VirtualLog::new(&wal, stream, &self.disk));
         let snapshot_disk = self.disk.clone();
         let file = RosterFile::open(Arc::clone(&disk), identity.disk)?;
-        Ok(Storage {
+        Ok(NodeStorage {
             roster: Arc::new(VirtualRoster { file, disk: self.disk.clone() }),
             group: protocol::Gid::NONE,
             log,
@@ -100,8 +101,10 @@ impl ServerHost {
             addrs: addrs(),
             seed: storage.seed,
         };
-        let engine =
-            MultiPaxos { trailing_slots: TRAILING_SLOTS, ..MultiPaxos::new(self.me, nodes()) };
+        let engine = paxos::Config {
+            trailing_slots: TRAILING_SLOTS,
+            ..paxos::Config::new(self.me, nodes())
+        };
         let config = Config { snapshot_bytes: SNAPSHOT_BYTES, ..Config::new(self.me) };
         let mut group = kvpaxos::server::open(engine, config, storage, network_config).await?;
         group.wait().await?;

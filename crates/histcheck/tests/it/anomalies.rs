@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use histcheck::{Action, ByteString, OpResult, Operation, Outcome, Verdict, check};
+use histcheck::{ByteString, Completion, Invocation, Operation, ReturnValue, Verdict, check};
 
 use super::generator::{Rng, Workload, generate_history};
 
@@ -45,7 +45,7 @@ fn assert_detected(workload: Workload, inject: Injector) {
 }
 
 fn is_ok(op: &Operation) -> bool {
-    matches!(op.outcome, Outcome::Ok(_))
+    matches!(op.outcome, Completion::Ok(_))
 }
 
 fn precedes(a: &Operation, b: &Operation) -> bool {
@@ -56,30 +56,30 @@ fn precedes(a: &Operation, b: &Operation) -> bool {
 
 fn value_read(op: &Operation) -> Option<&ByteString> {
     match &op.outcome {
-        Outcome::Ok(OpResult::Value(observed)) => observed.as_ref(),
+        Completion::Ok(ReturnValue::Value(observed)) => observed.as_ref(),
         _ => None,
     }
 }
 
 fn is_get(op: &Operation) -> bool {
-    is_ok(op) && matches!(op.action, Action::Get { .. })
+    is_ok(op) && matches!(op.action, Invocation::Get { .. })
 }
 
 fn is_put(op: &Operation) -> bool {
-    is_ok(op) && matches!(op.action, Action::Put { .. })
+    is_ok(op) && matches!(op.action, Invocation::Put { .. })
 }
 
 fn is_append(op: &Operation) -> bool {
-    is_ok(op) && matches!(op.action, Action::Append { .. })
+    is_ok(op) && matches!(op.action, Invocation::Append { .. })
 }
 
 fn is_delete(op: &Operation) -> bool {
-    is_ok(op) && matches!(op.action, Action::Delete { .. })
+    is_ok(op) && matches!(op.action, Invocation::Delete { .. })
 }
 
 fn value_written(op: &Operation) -> Option<&ByteString> {
     match &op.action {
-        Action::Put { value, .. } | Action::Append { value, .. } => Some(value),
+        Invocation::Put { value, .. } | Invocation::Append { value, .. } => Some(value),
         _ => None,
     }
 }
@@ -101,7 +101,7 @@ fn ordered_pairs(
 fn with_read_result(ops: &[Operation], id: u64, observed: Option<ByteString>) -> Vec<Operation> {
     let mut ops = ops.to_vec();
     for op in ops.iter_mut().filter(|op| op.id == id) {
-        op.outcome = Outcome::Ok(OpResult::Value(observed.clone()));
+        op.outcome = Completion::Ok(ReturnValue::Value(observed.clone()));
     }
     ops
 }
@@ -164,14 +164,14 @@ fn swap_of_stale_value_is_detected() {
         let overwritten = ordered_pairs(ops, is_put, is_put);
         let (old, new) = rng.pick(&overwritten)?;
         let is_later_failed_swap = |op: &&Operation| {
-            op.outcome == Outcome::Ok(OpResult::Swapped(false)) && precedes(new, op)
+            op.outcome == Completion::Ok(ReturnValue::Swapped(false)) && precedes(new, op)
         };
         let later: Vec<_> = ops.iter().filter(is_later_failed_swap).collect();
         let id = rng.pick(&later)?.id;
         let mut ops = ops.to_vec();
         for op in ops.iter_mut().filter(|op| op.id == id) {
-            op.outcome = Outcome::Ok(OpResult::Swapped(true));
-            if let Action::Cas { expect, .. } = &mut op.action {
+            op.outcome = Completion::Ok(ReturnValue::Swapped(true));
+            if let Invocation::Cas { expect, .. } = &mut op.action {
                 *expect = value_written(old).cloned();
             }
         }

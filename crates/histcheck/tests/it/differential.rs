@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use histcheck::{Action, ByteString, OpResult, Operation, Outcome, Verdict, check};
+use histcheck::{ByteString, Completion, Invocation, Operation, ReturnValue, Verdict, check};
 
 use super::{
     brute_force,
@@ -21,16 +21,16 @@ fn arbitrary_history(rng: &mut Rng) -> Vec<Operation> {
         .map(|id| {
             let key = b"k".to_vec();
             let action = match rng.below(9) {
-                0..=3 => Action::Get { key },
-                4 => Action::Put { key, value: text(rng) },
-                5 | 6 => Action::Append { key, value: text(rng) },
-                7 => Action::Delete { key },
-                _ => Action::Cas { key, expect: observed(rng), value: text(rng) },
+                0..=3 => Invocation::Get { key },
+                4 => Invocation::Put { key, value: text(rng) },
+                5 | 6 => Invocation::Append { key, value: text(rng) },
+                7 => Invocation::Delete { key },
+                _ => Invocation::Cas { key, expect: observed(rng), value: text(rng) },
             };
             let result = match &action {
-                Action::Get { .. } => OpResult::Value(observed(rng)),
-                Action::Cas { .. } => OpResult::Swapped(rng.below(2) == 0),
-                _ => OpResult::Done,
+                Invocation::Get { .. } => ReturnValue::Value(observed(rng)),
+                Invocation::Cas { .. } => ReturnValue::Swapped(rng.below(2) == 0),
+                _ => ReturnValue::Done,
             };
             let call_time = rng.below(span) as u64;
             // Each operation has its own client, so equal timestamps mean overlap.
@@ -65,11 +65,11 @@ fn perturbed_history(rng: &mut Rng) -> Vec<Operation> {
         let text: String = (0..parts).map(|_| format!("{};", rng.below(operations))).collect();
         let text = (parts > 0).then(|| text.into_bytes());
         match &mut ops[index].outcome {
-            Outcome::Ok(OpResult::Value(observed)) => *observed = text,
-            Outcome::Ok(OpResult::Swapped(swapped)) => *swapped = !*swapped,
+            Completion::Ok(ReturnValue::Value(observed)) => *observed = text,
+            Completion::Ok(ReturnValue::Swapped(swapped)) => *swapped = !*swapped,
             _ => {}
         }
-        if let Action::Cas { expect, .. } = &mut ops[index].action {
+        if let Invocation::Cas { expect, .. } = &mut ops[index].action {
             *expect = (parts > 0).then(|| format!("{};", rng.below(operations)).into_bytes());
         }
     }
@@ -116,8 +116,8 @@ fn assert_agrees_with_brute_force(generate: fn(&mut Rng) -> Vec<Operation>) {
 }
 
 fn with_unknown_outcome(operation: &Operation) -> Operation {
-    if operation.outcome == Outcome::Fail {
+    if operation.outcome == Completion::Fail {
         return operation.clone();
     }
-    Operation { outcome: Outcome::Unknown, return_time: None, ..operation.clone() }
+    Operation { outcome: Completion::Unknown, return_time: None, ..operation.clone() }
 }

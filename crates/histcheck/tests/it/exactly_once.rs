@@ -1,18 +1,18 @@
 //! Each acknowledged append is in the final value exactly once.
 
-use histcheck::{Action, OpResult, Operation, Outcome, exactly_once::check_appends};
+use histcheck::{Completion, Invocation, Operation, ReturnValue, exactly_once::check_appends};
 
-fn append(id: u64, token: &str, outcome: Outcome) -> Operation {
-    let action = Action::Append { key: b"k".to_vec(), value: token.into() };
+fn append(id: u64, token: &str, outcome: Completion) -> Operation {
+    let action = Invocation::Append { key: b"k".to_vec(), value: token.into() };
     Operation { id, client: id, call_time: id, return_time: None, action, outcome, version: None }
 }
 
 #[test]
 fn append_count_must_match_its_outcome() {
     let ops = [
-        append(1, "a]", Outcome::Ok(OpResult::Done)),
-        append(2, "b]", Outcome::Unknown),
-        append(3, "c]", Outcome::Fail),
+        append(1, "a]", Completion::Ok(ReturnValue::Done)),
+        append(2, "b]", Completion::Unknown),
+        append(3, "c]", Completion::Fail),
     ];
     let ops: Vec<&Operation> = ops.iter().collect();
     for valid in ["a]", "a]b]", "b]a]"] {

@@ -1,7 +1,8 @@
 //! The history file format: round trips and rejection of malformed input.
 
 use histcheck::{
-    Action, Error, Header, OpResult, Operation, Outcome, StepKind, TxnStep, Writer, read,
+    Completion, Error, HistoryHeader, Invocation, Operation, ReturnValue, StepKind, TxnStep,
+    Writer, read,
 };
 
 use super::generator::{Rng, Workload, generate_history};
@@ -9,7 +10,7 @@ use super::generator::{Rng, Workload, generate_history};
 /// A history with every kind of operation and byte encoding.
 const GOLDEN: &str = include_str!("../data/golden.jsonl");
 
-fn serialize(header: &Header, operations: &[Operation]) -> String {
+fn serialize(header: &HistoryHeader, operations: &[Operation]) -> String {
     let mut writer = Writer::new(Vec::new(), header).unwrap();
     for operation in operations {
         writer.record(operation).unwrap();
@@ -25,19 +26,19 @@ fn golden_file_round_trips_byte_for_byte() {
     assert_eq!(serialize(&header, &history.operations), GOLDEN);
 
     let bytes = |text: &str| text.as_bytes().to_vec();
-    let put = Action::Put { key: bytes("a"), value: bytes("x") };
-    let put = Operation::invoked(17, 3, 1_200_345, put).completed(1_310_200, OpResult::Done);
+    let put = Invocation::Put { key: bytes("a"), value: bytes("x") };
+    let put = Operation::invoked(17, 3, 1_200_345, put).completed(1_310_200, ReturnValue::Done);
     assert_eq!(history.operations[0], put.with_version(9));
-    let append = Action::Append { key: bytes("a"), value: vec![0xFF, 0x00] };
+    let append = Invocation::Append { key: bytes("a"), value: vec![0xFF, 0x00] };
     assert_eq!(history.operations[1], Operation::invoked(18, 4, 1_200_400, append));
     let steps = vec![
         TxnStep { kind: StepKind::Append, key: bytes("k1"), value: "7".into() },
         TxnStep { kind: StepKind::Read, key: bytes("k2"), value: vec!["3", "5"].into() },
     ];
-    let txn = Operation::invoked(20, 5, 1_500_000, Action::Txn { steps });
-    assert_eq!(history.operations[3], txn.completed(1_502_000, OpResult::Done));
+    let txn = Operation::invoked(20, 5, 1_500_000, Invocation::Txn { steps });
+    assert_eq!(history.operations[3], txn.completed(1_502_000, ReturnValue::Done));
     let missing = &history.operations[4];
-    assert_eq!(missing.outcome, Outcome::Ok(OpResult::Value(None)));
+    assert_eq!(missing.outcome, Completion::Ok(ReturnValue::Value(None)));
 }
 
 #[test]
@@ -47,12 +48,12 @@ fn random_histories_round_trip() {
             generate_history(Workload { has_versions: true, ..Workload::ALL }, seed);
         let mut rng = Rng::new(seed);
         for operation in &mut operations {
-            if let Action::Put { key, value } = &mut operation.action {
+            if let Invocation::Put { key, value } = &mut operation.action {
                 key.push(rng.next() as u8);
                 value.extend_from_slice(&rng.next().to_le_bytes());
             }
         }
-        let text = serialize(&Header::default(), &operations);
+        let text = serialize(&HistoryHeader::default(), &operations);
         assert_eq!(read(text.as_bytes()).unwrap().operations, operations);
     });
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use histcheck::{Action, ByteString, OpResult, Operation};
+use histcheck::{ByteString, Invocation, Operation, ReturnValue};
 
 /// A SplitMix64 generator, defined here to keep the checker independent of the crates that it
 /// checks.
@@ -64,7 +64,7 @@ impl Workload {
 /// A client's pending request, with its result and version once the store has applied it.
 struct PendingOperation {
     operation: Operation,
-    result: Option<(OpResult, Option<u64>)>,
+    result: Option<(ReturnValue, Option<u64>)>,
 }
 
 /// The state of one key.
@@ -75,28 +75,28 @@ struct Register {
 }
 
 impl Register {
-    fn apply(&mut self, action: &Action) -> (OpResult, Option<u64>) {
+    fn apply(&mut self, action: &Invocation) -> (ReturnValue, Option<u64>) {
         match action {
-            Action::Get { .. } => {
+            Invocation::Get { .. } => {
                 let version = self.value.as_ref().map(|_| self.version);
-                return (OpResult::Value(self.value.clone()), version);
+                return (ReturnValue::Value(self.value.clone()), version);
             }
-            Action::Put { value, .. } => self.value = Some(value.clone()),
-            Action::Append { value, .. } => {
+            Invocation::Put { value, .. } => self.value = Some(value.clone()),
+            Invocation::Append { value, .. } => {
                 self.value.get_or_insert_default().extend_from_slice(value);
             }
-            Action::Delete { .. } => self.value = None,
-            Action::Cas { expect, value, .. } => {
+            Invocation::Delete { .. } => self.value = None,
+            Invocation::Cas { expect, value, .. } => {
                 if self.value != *expect {
-                    return (OpResult::Swapped(false), None);
+                    return (ReturnValue::Swapped(false), None);
                 }
                 self.value = Some(value.clone());
             }
-            Action::Txn { .. } => unreachable!("the generator creates no transactions"),
+            Invocation::Txn { .. } => unreachable!("the generator creates no transactions"),
         }
         self.version += 1;
-        let swapped = matches!(action, Action::Cas { .. });
-        let result = if swapped { OpResult::Swapped(true) } else { OpResult::Done };
+        let swapped = matches!(action, Invocation::Cas { .. });
+        let result = if swapped { ReturnValue::Swapped(true) } else { ReturnValue::Done };
         (result, Some(self.version))
     }
 }
@@ -109,7 +109,7 @@ pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> 
     let mut last_read: BTreeMap<usize, Option<ByteString>> = BTreeMap::new();
     let mut clients: Vec<Option<PendingOperation>> = (0..workload.clients).map(|_| None).collect();
     // Abandoned requests that the store has not applied yet.
-    let mut delayed: Vec<Action> = Vec::new();
+    let mut delayed: Vec<Invocation> = Vec::new();
     let mut history = Vec::new();
     let (mut invoked, mut next_client_id, mut clock) = (0usize, workload.clients as u64, 0u64);
     let mut client_ids: Vec<u64> = (0..workload.clients as u64).collect();
@@ -141,7 +141,7 @@ pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> 
             Some(PendingOperation { operation, result: None }) => {
                 let key = key_of(&operation.action);
                 let result = registers.entry(key).or_default().apply(&operation.action);
-                if let OpResult::Value(observed) = &result.0 {
+                if let ReturnValue::Value(observed) = &result.0 {
                     last_read.insert(key, observed.clone());
                 }
                 clients[index] = Some(PendingOperation { operation, result: Some(result) });
@@ -159,7 +159,7 @@ pub(crate) fn generate_history(workload: Workload, seed: u64) -> Vec<Operation> 
 }
 
 /// Returns the number that the action's two-byte key encodes.
-fn key_of(action: &Action) -> usize {
+fn key_of(action: &Invocation) -> usize {
     let operation = Operation::invoked(0, 0, 0, action.clone());
     usize::from(operation.key().unwrap()[0]) << 8 | usize::from(operation.key().unwrap()[1])
 }
@@ -169,7 +169,7 @@ fn random_action(
     rng: &mut Rng,
     id: usize,
     last_read: &BTreeMap<usize, Option<ByteString>>,
-) -> Action {
+) -> Invocation {
     let number = rng.below(workload.keys);
     let key = vec![(number >> 8) as u8, number as u8];
     let value = format!("{id};").into_bytes();
@@ -180,10 +180,10 @@ fn random_action(
         is_selected
     });
     match kind {
-        Some(0) => Action::Get { key },
-        Some(1) => Action::Put { key, value },
-        Some(2) => Action::Append { key, value },
-        Some(3) => Action::Delete { key },
-        _ => Action::Cas { expect: last_read.get(&number).cloned().flatten(), key, value },
+        Some(0) => Invocation::Get { key },
+        Some(1) => Invocation::Put { key, value },
+        Some(2) => Invocation::Append { key, value },
+        Some(3) => Invocation::Delete { key },
+        _ => Invocation::Cas { expect: last_read.get(&number).cloned().flatten(), key, value },
     }
 }

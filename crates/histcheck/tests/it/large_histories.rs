@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use histcheck::{Outcome, Verdict, check};
+use histcheck::{Completion, Verdict, check};
 
 use super::generator::{Workload, generate_history};
 
@@ -51,10 +51,10 @@ fn finds_one_wrong_read_among_many_clients() {
         };
         let mut ops = generate_history(workload, 3);
         let has_read_value = |op: &&mut histcheck::Operation| {
-            matches!(&op.outcome, Outcome::Ok(histcheck::OpResult::Value(Some(_))))
+            matches!(&op.outcome, Completion::Ok(histcheck::ReturnValue::Value(Some(_))))
         };
         let wrong = ops.iter_mut().filter(has_read_value).nth(100).expect("enough reads");
-        wrong.outcome = Outcome::Ok(histcheck::OpResult::Value(None));
+        wrong.outcome = Completion::Ok(histcheck::ReturnValue::Value(None));
         let report = check(&ops, CHECK_TIMEOUT);
         // With deletes in the workload, a missing value may be legal.
         if weights[3] == 0 {

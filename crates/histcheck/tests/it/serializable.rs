@@ -3,7 +3,8 @@
 use serde_json::json;
 
 use histcheck::{
-    Action, OpResult, Operation, Outcome, StepKind, TxnStep, TxnVerdict, check_serializable,
+    Completion, Invocation, Operation, ReturnValue, StepKind, TxnStep, TxnVerdict,
+    check_serializable,
 };
 
 /// Builds a committed transaction. The step `r x 1 2` reads `x` as `[1, 2]`, and `a x 3` appends 3
@@ -17,8 +18,8 @@ fn txn(id: u64, (call_time, return_time): (u64, u64), steps: &[&str]) -> Operati
         let value = if kind == StepKind::Append { json!(elements[0]) } else { json!(elements) };
         TxnStep { kind, key, value }
     };
-    let action = Action::Txn { steps: steps.iter().map(step).collect() };
-    Operation::invoked(id, id, call_time, action).completed(return_time, OpResult::Done)
+    let action = Invocation::Txn { steps: steps.iter().map(step).collect() };
+    Operation::invoked(id, id, call_time, action).completed(return_time, ReturnValue::Done)
 }
 
 fn assert_illegal(history: &[Operation], expected: &str) {
@@ -39,7 +40,7 @@ fn serializable_history_is_accepted() {
     ];
     assert_eq!(check_serializable(&history), TxnVerdict::Ok(3));
     let mut unknown = txn(4, (11, 12), &["a x 4"]);
-    unknown.outcome = Outcome::Unknown;
+    unknown.outcome = Completion::Unknown;
     unknown.return_time = None;
     let late = txn(5, (30, 31), &["r x 2 1 4"]);
     let [a, b, c] = history;
@@ -78,7 +79,7 @@ fn lost_update_and_stale_read_are_detected() {
 #[test]
 fn aborted_intermediate_and_inconsistent_reads_are_detected() {
     let mut failed = txn(1, (0, 5), &["a x 1"]);
-    failed.outcome = Outcome::Fail;
+    failed.outcome = Completion::Fail;
     assert_illegal(&[failed, txn(2, (6, 9), &["r x 1"])], "which aborted");
     assert_illegal(
         &[txn(1, (0, 9), &["a x 1", "a x 2"]), txn(2, (0, 9), &["r x 1"])],
@@ -117,7 +118,7 @@ fn order_within_a_transaction_is_checked() {
 #[test]
 fn unsupported_steps_neither_pass_nor_fail() {
     let mut writer = txn(1, (0, 5), &["a y 1"]);
-    let Action::Txn { steps } = &mut writer.action else { unreachable!() };
+    let Invocation::Txn { steps } = &mut writer.action else { unreachable!() };
     steps.push(TxnStep { kind: StepKind::Write, key: b"x".to_vec(), value: json!(["7"]) });
     let reader = txn(2, (6, 9), &["r x 7", "r y 1"]);
     assert_eq!(check_serializable(&[writer.clone(), reader]), TxnVerdict::Incomplete(2));
@@ -130,7 +131,7 @@ fn unsupported_steps_neither_pass_nor_fail() {
 #[test]
 fn half_applied_transaction_of_unknown_outcome_is_detected() {
     let writer = txn(1, (0, 5), &["a x 1", "a y 1"]);
-    let writer = Operation { outcome: Outcome::Unknown, return_time: None, ..writer };
+    let writer = Operation { outcome: Completion::Unknown, return_time: None, ..writer };
     assert_illegal(&[writer.clone(), txn(2, (6, 9), &["r x 1", "r y"])], "did not see");
     let not_applied = [writer, txn(2, (6, 9), &["r x", "r y"])];
     assert_eq!(check_serializable(&not_applied), TxnVerdict::Ok(1));

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use histcheck::{
-    Action, Header, History, Mark, MarkKind, OpResult, Operation, Writer, check, read, timeline,
+    History, HistoryHeader, Invocation, Mark, MarkKind, Operation, ReturnValue, Writer, check,
+    read, timeline,
 };
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -12,8 +13,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 const RETURN_TIME: usize = 3;
 const HIGHLIGHT: usize = 7;
 
-fn put(key: &str, value: &str) -> Action {
-    Action::Put { key: key.into(), value: value.into() }
+fn put(key: &str, value: &str) -> Invocation {
+    Invocation::Put { key: key.into(), value: value.into() }
 }
 
 /// Extracts the JSON data from a page.
@@ -30,11 +31,11 @@ fn page_is_self_contained_and_highlights_violation() {
         Mark { mark: "</script><b>".into(), at: 50, until: Some(60), kind: MarkKind::Cut },
     ];
     let operations = vec![
-        Operation::invoked(1, 1, 0, put("<key>", "one")).completed(10, OpResult::Done),
-        Operation::invoked(2, 2, 20, put("<key>", "two")).completed(30, OpResult::Done),
+        Operation::invoked(1, 1, 0, put("<key>", "one")).completed(10, ReturnValue::Done),
+        Operation::invoked(2, 2, 20, put("<key>", "two")).completed(30, ReturnValue::Done),
         Operation::invoked(3, 3, 35, put("other", "</script>")),
-        Operation::invoked(4, 1, 70, Action::Get { key: "<key>".into() })
-            .completed(80, OpResult::Value(Some("one".into()))),
+        Operation::invoked(4, 1, 70, Invocation::Get { key: "<key>".into() })
+            .completed(80, ReturnValue::Value(Some("one".into()))),
     ];
     let mut history = History { operations, marks, ..History::default() };
     let report = check(&history.operations, CHECK_TIMEOUT);
@@ -69,7 +70,7 @@ fn page_is_self_contained_and_highlights_violation() {
 fn marks_round_trip_through_history_file() {
     let mark = Mark { mark: "killed".into(), at: 5, until: Some(9), kind: MarkKind::Kill };
     let operation = Operation::invoked(1, 1, 0, put("k", "v"));
-    let mut writer = Writer::new(Vec::new(), &Header::default()).unwrap();
+    let mut writer = Writer::new(Vec::new(), &HistoryHeader::default()).unwrap();
     writer.mark(&mark).unwrap();
     writer.record(&operation).unwrap();
     let history = read(&writer.finish().unwrap()[..]).unwrap();

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use histcheck::{Action, LimitExceeded, OpResult, Operation, StepKind, TxnStep, Verdict, check};
+use histcheck::{
+    Invocation, LimitExceeded, Operation, ReturnValue, StepKind, TxnStep, Verdict, check,
+};
 
 use super::generator::{Rng, Workload, generate_history};
 
@@ -13,16 +15,16 @@ fn put(id: u64, client: u64, call_time: u64, value: &str) -> Operation {
         id,
         client,
         call_time,
-        Action::Put { key: b"k".to_vec(), value: value.into() },
+        Invocation::Put { key: b"k".to_vec(), value: value.into() },
     )
 }
 
 fn get(id: u64, client: u64, call_time: u64) -> Operation {
-    Operation::invoked(id, client, call_time, Action::Get { key: b"k".to_vec() })
+    Operation::invoked(id, client, call_time, Invocation::Get { key: b"k".to_vec() })
 }
 
-fn returned(value: &str) -> OpResult {
-    OpResult::Value(Some(value.into()))
+fn returned(value: &str) -> ReturnValue {
+    ReturnValue::Value(Some(value.into()))
 }
 
 /// A check is vacuous if no result in the history could have revealed a violation.
@@ -38,9 +40,9 @@ fn vacuous_check_does_not_pass() {
     assert_eq!(all_unknown.counts.unknown, 9);
 
     // A history with only reads, or only writes, is vacuous too.
-    let only_reads = check(&[get(1, 1, 1).completed(2, OpResult::Value(None))], CHECK_TIMEOUT);
+    let only_reads = check(&[get(1, 1, 1).completed(2, ReturnValue::Value(None))], CHECK_TIMEOUT);
     assert!(only_reads.is_vacuous());
-    let only_writes = check(&[put(1, 1, 1, "x").completed(2, OpResult::Done)], CHECK_TIMEOUT);
+    let only_writes = check(&[put(1, 1, 1, "x").completed(2, ReturnValue::Done)], CHECK_TIMEOUT);
     assert!(only_writes.is_vacuous());
     assert!(only_writes.to_string().contains("vacuous"), "{only_writes}");
 }
@@ -53,7 +55,7 @@ fn unknown_write_applies_after_its_call_or_never() {
         check(&[put(1, 1, 41, "x"), read], CHECK_TIMEOUT).verdict,
         Verdict::Illegal(_)
     ));
-    let read_missing = get(2, 2, 30).completed(40, OpResult::Value(None));
+    let read_missing = get(2, 2, 30).completed(40, ReturnValue::Value(None));
     assert!(check(&[put(1, 1, 10, "x"), read_missing], CHECK_TIMEOUT).passed());
 }
 
@@ -65,8 +67,8 @@ fn failed_write_has_no_effect() {
 
 #[test]
 fn program_order_breaks_timestamp_ties() {
-    let write = put(1, 1, 10, "x").completed(20, OpResult::Done);
-    let missing = OpResult::Value(None);
+    let write = put(1, 1, 10, "x").completed(20, ReturnValue::Done);
+    let missing = ReturnValue::Value(None);
     let same_client = [write.clone(), get(2, 1, 20).completed(30, missing.clone())];
     assert!(matches!(check(&same_client, CHECK_TIMEOUT).verdict, Verdict::Illegal(_)));
     let other_client = [write, get(2, 2, 20).completed(30, missing)];
@@ -77,12 +79,12 @@ fn program_order_breaks_timestamp_ties() {
 fn counterexample_omits_irrelevant_operations() {
     let mut ops = generate_history(Workload { keys: 1, ..Workload::PUTS }, 5);
     let end = ops.iter().filter_map(|op| op.return_time).max().unwrap_or(0) + 10;
-    ops.push(put(1001, 91, end, "first").completed(end + 1, OpResult::Done));
-    ops.push(put(1002, 92, end + 2, "second").completed(end + 3, OpResult::Done));
+    ops.push(put(1001, 91, end, "first").completed(end + 1, ReturnValue::Done));
+    ops.push(put(1002, 92, end + 2, "second").completed(end + 3, ReturnValue::Done));
     ops.push(get(1003, 93, end + 4).completed(end + 5, returned("first")));
     // Move all operations to one key, so that shrinking has to discard the generated ones.
     for op in &mut ops {
-        if let Action::Put { key, .. } | Action::Get { key } = &mut op.action {
+        if let Invocation::Put { key, .. } | Invocation::Get { key } = &mut op.action {
             *key = b"k".to_vec();
         }
     }
@@ -100,14 +102,14 @@ fn counterexample_omits_irrelevant_operations() {
 #[test]
 fn overlapping_reads_count_as_contended() {
     let sequential = [
-        put(1, 1, 10, "x").completed(20, OpResult::Done),
+        put(1, 1, 10, "x").completed(20, ReturnValue::Done),
         get(2, 2, 30).completed(40, returned("x")),
         get(3, 2, 50).completed(60, returned("x")),
     ];
     let report = check(&sequential, CHECK_TIMEOUT);
     assert_eq!((report.counts.checked_reads, report.counts.contended_reads), (2, 0));
     let overlapping = [
-        put(1, 1, 10, "x").completed(35, OpResult::Done),
+        put(1, 1, 10, "x").completed(35, ReturnValue::Done),
         get(2, 2, 30).completed(40, returned("x")),
         get(3, 2, 41).completed(60, returned("x")),
         get(4, 3, 59).completed(61, returned("x")),
@@ -121,7 +123,7 @@ fn keys_written_by_transactions_are_skipped_and_counted() {
     let step = |kind, value: &str| TxnStep { kind, key: b"k".to_vec(), value: value.into() };
     let txn = |kind| {
         let steps = vec![step(kind, "x")];
-        Operation::invoked(9, 9, 1, Action::Txn { steps }).completed(2, OpResult::Done)
+        Operation::invoked(9, 9, 1, Invocation::Txn { steps }).completed(2, ReturnValue::Done)
     };
     let read = get(2, 2, 30).completed(40, returned("x"));
     let report = check(&[txn(StepKind::Write), read.clone()], CHECK_TIMEOUT);
@@ -139,11 +141,12 @@ fn hard_history() -> Vec<Operation> {
         .map(|id| {
             let mut text = || vec![b'a' + rng.below(4) as u8];
             let (key, expect, value) = (b"k".to_vec(), Some(text()), text());
-            let action = Action::Cas { key, expect, value };
-            Operation::invoked(id, id, 1, action).completed(1_000, OpResult::Swapped(id % 2 == 0))
+            let action = Invocation::Cas { key, expect, value };
+            Operation::invoked(id, id, 1, action)
+                .completed(1_000, ReturnValue::Swapped(id % 2 == 0))
         })
         .collect();
-    ops.push(put(100, 100, 1, "a").completed(1_000, OpResult::Done));
+    ops.push(put(100, 100, 1, "a").completed(1_000, ReturnValue::Done));
     ops.push(get(101, 101, 1_001).completed(1_002, returned("z")));
     ops
 }
@@ -170,17 +173,17 @@ fn unlimited_timeout_gives_a_verdict() {
 #[test]
 fn swap_expecting_impossible_value_does_not_hide_append() {
     let key = || b"k".to_vec();
-    let append = Action::Append { key: key(), value: "a".into() };
-    let cas = |expect: &str, value: &str| Action::Cas {
+    let append = Invocation::Append { key: key(), value: "a".into() };
+    let cas = |expect: &str, value: &str| Invocation::Cas {
         key: key(),
         expect: Some(expect.into()),
         value: value.into(),
     };
     let history = [
-        put(1, 1, 10, "p").completed(20, OpResult::Done),
-        Operation::invoked(2, 2, 10, append).completed(20, OpResult::Done),
+        put(1, 1, 10, "p").completed(20, ReturnValue::Done),
+        Operation::invoked(2, 2, 10, append).completed(20, ReturnValue::Done),
         Operation::invoked(3, 3, 30, cas("pa", "z")),
-        Operation::invoked(4, 4, 30, cas("paq", "y")).completed(40, OpResult::Swapped(false)),
+        Operation::invoked(4, 4, 30, cas("paq", "y")).completed(40, ReturnValue::Swapped(false)),
         get(5, 5, 50).completed(60, returned("z")),
     ];
     assert_eq!(check(&history, CHECK_TIMEOUT).verdict, Verdict::Ok);

@@ -7,10 +7,12 @@ use kvpaxos::{Client, Connections, Expect, server};
 use net::{Addr, MemoryNetwork, Network};
 use paxosrsm::{
     Config,
-    consensus::{MultiPaxos, NetworkConfig},
+    consensus::NetworkConfig,
     message::{NodeStatus, Request},
+    paxos,
     server::ReplicaNode,
-    storage::{LogConfig, Storage},
+    storage::NodeStorage,
+    wal,
 };
 use protocol::NodeId;
 use tempfile::TempDir;
@@ -24,7 +26,7 @@ pub(crate) struct TestCluster {
     /// The parent of the data directories, or `None` to keep the logs in memory.
     data_dir: Option<TempDir>,
     snapshot_bytes: u64,
-    pub(crate) running: BTreeMap<NodeId, ReplicaNode<MultiPaxos>>,
+    pub(crate) running: BTreeMap<NodeId, ReplicaNode<paxos::Config>>,
 }
 
 /// Starts a cluster that keeps its logs in memory and takes no snapshots.
@@ -53,18 +55,19 @@ impl TestCluster {
         cluster
     }
 
-    fn storage(&self, id: NodeId) -> Storage {
-        let Some(data_dir) = &self.data_dir else { return Storage::in_memory(u64::from(id.0)) };
+    fn storage(&self, id: NodeId) -> NodeStorage {
+        let Some(data_dir) = &self.data_dir else { return NodeStorage::in_memory(u64::from(id.0)) };
         let dir = data_dir.path().join(id.to_string());
         if !dir.exists() {
-            Storage::init(&dir, id, &LogConfig::small()).expect("a new directory");
+            NodeStorage::init(&dir, id, &wal::Config::small()).expect("a new directory");
         }
-        Storage::open(&dir, id, LogConfig::small()).expect("the directory opens")
+        NodeStorage::open(&dir, id, wal::Config::small()).expect("the directory opens")
     }
 
     async fn start(&mut self, me: NodeId) {
         let (storage, addrs) = (self.storage(me), self.addrs.clone());
-        let engine = MultiPaxos { trailing_slots: 0, ..MultiPaxos::new(me, addrs.keys().copied()) };
+        let engine =
+            paxos::Config { trailing_slots: 0, ..paxos::Config::new(me, addrs.keys().copied()) };
         let network = Arc::clone(&self.network);
         let network_config = NetworkConfig { network, parent: None, me, addrs, seed: storage.seed };
         let config = Config { me, snapshot_bytes: self.snapshot_bytes };

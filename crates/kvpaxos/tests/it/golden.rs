@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use kvpaxos::{
-    Command, Cursor, Entry, Expect, Page, Projection, Query, QueryResult, Response, Store, Version,
+    Command, Cursor, Expect, Page, Projection, Query, QueryResult, Response, ScanEntry, Store,
+    Version,
 };
 use paxosrsm::{Codec, StateMachine, conformance::assert_canonical_encoding};
 use protocol::Rng;
@@ -31,7 +32,7 @@ fn queries() -> Vec<Query> {
 }
 
 fn query_results() -> Vec<QueryResult> {
-    let entry = |value| Entry { key: b("k"), version: Version(3), value };
+    let entry = |value| ScanEntry { key: b("k"), version: Version(3), value };
     vec![
         QueryResult::One(None),
         QueryResult::One(Some((b("v"), Version(3)))),

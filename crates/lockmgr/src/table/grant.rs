@@ -8,17 +8,17 @@ use std::{mem, ops::Bound};
 
 use super::{
     lock::{Lock, QueuePosition},
-    state::{Claim, Hold, Phase, State, uncovered},
+    state::{Claim, Hold, Phase, TableState, uncovered},
 };
 use crate::{
-    Acquire, Grant, LockEvent, LockSpec, MAX_ENTRIES, Mode, Name, Owner, Policy, Refusal, Reply,
-    RequestId, TableLimit, Token, WaitPolicy,
+    Acquire, Grant, LockEvent, LockMode, LockRequestId, LockSpec, MAX_ENTRIES, Name, Owner, Policy,
+    Refusal, Reply, TableLimit, Token, WaitPolicy,
 };
 
 /// A contended lock and the conflicting owner.
 type Conflict = (Name, Owner);
 
-impl State {
+impl TableState {
     pub(super) fn acquire(
         &mut self,
         acquire: &Acquire,
@@ -206,7 +206,7 @@ impl State {
                 let grants = self.grant(owner, claims);
                 let state = self.owner_mut(owner);
                 state.reply = Reply::Granted(grants.clone());
-                events.push(LockEvent::Granted(RequestId { owner, seq: state.seq }, grants));
+                events.push(LockEvent::Granted(LockRequestId { owner, seq: state.seq }, grants));
             }
         }
     }
@@ -214,14 +214,14 @@ impl State {
     /// Returns the next request in the queue of `name` that has no blocker on any of its locks.
     fn next_unblocked(&self, name: &Name, after: Bound<QueuePosition>) -> Option<QueuePosition> {
         let lock = self.locks.by_name.get(name)?;
-        if lock.holders.values().next() == Some(&Mode::X) {
+        if lock.holders.values().next() == Some(&LockMode::X) {
             return None;
         }
         for (position, mode) in lock.queue.range((after, Bound::Unbounded)) {
             if self.blockers(&self.owners[&position.owner].claims).next().is_none() {
                 return Some(*position);
             }
-            if *mode == Mode::X {
+            if *mode == LockMode::X {
                 break;
             }
         }

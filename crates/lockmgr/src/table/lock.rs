@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use protocol::mutants;
 use serde::{Deserialize, Serialize};
 
-use crate::{Mode, Name, Owner};
+use crate::{LockMode, Name, Owner};
 
 /// A position in a queue. The smallest is served first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -21,15 +21,15 @@ pub(super) struct QueuePosition {
 /// An owner that a request has to wait for.
 pub(super) struct Blocker {
     pub(super) owner: Owner,
-    pub(super) mode: Mode,
+    pub(super) mode: LockMode,
     pub(super) is_holder: bool,
 }
 
 /// The holders and waiters of one name.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Lock {
-    pub(super) holders: BTreeMap<Owner, Mode>,
-    pub(super) queue: BTreeMap<QueuePosition, Mode>,
+    pub(super) holders: BTreeMap<Owner, LockMode>,
+    pub(super) queue: BTreeMap<QueuePosition, LockMode>,
 }
 
 impl Lock {
@@ -37,7 +37,7 @@ impl Lock {
     pub(super) fn blockers(
         &self,
         position: QueuePosition,
-        mode: Mode,
+        mode: LockMode,
     ) -> impl Iterator<Item = Blocker> {
         let ignores_holders =
             !position.is_new_holder && mutants::is_enabled("upgrade-ignores-holders");
@@ -54,10 +54,10 @@ impl Lock {
     pub(super) fn conflicts(
         &self,
         range: (Bound<QueuePosition>, Bound<QueuePosition>),
-        mode: Mode,
+        mode: LockMode,
     ) -> impl Iterator<Item = Blocker> {
         let ignores_queue =
-            mode == Mode::S && mutants::is_enabled("reader-overtakes-queued-writer");
+            mode == LockMode::S && mutants::is_enabled("reader-overtakes-queued-writer");
         self.queue
             .range(range)
             .filter(move |(_, queued)| mode.conflicts_with(**queued) && !ignores_queue)

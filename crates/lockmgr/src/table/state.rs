@@ -8,13 +8,13 @@ use std::{
     time::Duration,
 };
 
-use protocol::mutants;
+use protocol::{SeqNum, mutants};
 use serde::{Deserialize, Serialize};
 
 use super::lock::{LockIndex, QueuePosition};
 use crate::{
-    CancelReason, Command, Discipline, LockEvent, MAX_OWNERS, Mode, Name, Owner, OwnerOptions,
-    Policy, Refusal, Release, Reply, RequestId, SeqNum, StartTimestamp, TableLimit, Token,
+    CancelReason, Command, Discipline, LockEvent, LockMode, LockRequestId, MAX_OWNERS, Name, Owner,
+    OwnerOptions, Policy, Refusal, Release, Reply, StartTimestamp, TableLimit, Token,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ pub(super) enum Phase {
 /// An owner's possession of one lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hold {
-    pub(super) mode: Mode,
+    pub(super) mode: LockMode,
     pub(super) token: Option<Token>,
 }
 
@@ -42,7 +42,7 @@ pub(super) struct Hold {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Claim {
     pub(super) name: Name,
-    pub(super) mode: Mode,
+    pub(super) mode: LockMode,
     pub(super) position: QueuePosition,
     /// The owner's hold on this lock before the request.
     pub(super) prior_hold: Option<Hold>,
@@ -83,7 +83,7 @@ impl OwnerState {
 
 /// Holders, queues and tokens. The same commands in the same order produce the same state.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct State {
+pub struct TableState {
     pub(super) policy: Policy,
     /// The latest fencing token, if the table issues any.
     pub(super) last_token: Option<Token>,
@@ -100,7 +100,7 @@ pub struct State {
     pub(super) freed: BTreeSet<Name>,
 }
 
-impl State {
+impl TableState {
     pub(crate) fn without_tokens(policy: Policy) -> Self {
         Self { policy, ..Self::default() }
     }
@@ -247,7 +247,7 @@ impl State {
     /// Executes a new request and remembers its reply, or repeats the reply to the latest one.
     fn execute_once(
         &mut self,
-        request_id: RequestId,
+        request_id: LockRequestId,
         events: &mut Vec<LockEvent>,
         execute: impl FnOnce(&mut Self, &mut Vec<LockEvent>) -> Result<Reply, Refusal>,
     ) -> Result<Reply, Refusal> {
@@ -262,7 +262,7 @@ impl State {
 
     /// Makes `request_id` the owner's latest request, and cancels the previous one if it is
     /// waiting. The stored reply is `Cancelled` until the caller overwrites it.
-    fn start_request(&mut self, request_id: RequestId, events: &mut Vec<LockEvent>) {
+    fn start_request(&mut self, request_id: LockRequestId, events: &mut Vec<LockEvent>) {
         self.refuse(request_id.owner, &Refusal::Cancelled, events);
         self.grant_unblocked(events);
         let state = self.owner_mut(request_id.owner);
@@ -287,7 +287,7 @@ impl State {
 
     fn cancel(
         &mut self,
-        request_id: RequestId,
+        request_id: LockRequestId,
         reason: &CancelReason,
         events: &mut Vec<LockEvent>,
     ) {
@@ -323,7 +323,7 @@ impl State {
     fn prepare(&mut self, owner: Owner) -> Result<(), Refusal> {
         let state = self.unaborted_owner(owner)?;
         if state.is_waiting() {
-            return Err(Refusal::StillWaiting(RequestId { owner, seq: state.seq }));
+            return Err(Refusal::StillWaiting(LockRequestId { owner, seq: state.seq }));
         }
         self.owner_mut(owner).phase = Phase::Prepared;
         Ok(())
@@ -372,7 +372,7 @@ impl State {
             return;
         }
         state.reply = Reply::Refused(refusal.clone());
-        events.push(LockEvent::Refused(RequestId { owner, seq: state.seq }, refusal.clone()));
+        events.push(LockEvent::Refused(LockRequestId { owner, seq: state.seq }, refusal.clone()));
         for claim in mem::take(&mut state.claims) {
             self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.position));
             self.freed.insert(claim.name);

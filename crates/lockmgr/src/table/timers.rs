@@ -5,11 +5,11 @@ use std::{
     time::Duration,
 };
 
-use protocol::Time;
+use protocol::{SeqNum, Time};
 
-use super::state::{Phase, State};
+use super::state::{Phase, TableState};
 use crate::{
-    CancelReason, Command, LockEvent, Owner, Policy, Reply, RequestId, SeqNum,
+    CancelReason, Command, LockEvent, LockRequestId, Owner, Policy, Reply,
     policy::DEADLOCK_SEARCH_DELAY,
 };
 
@@ -48,7 +48,7 @@ impl Deadlines {
     }
 }
 
-/// The deadlines of a [`State`]. Call [`on_applied`](Self::on_applied) after every command that the
+/// The deadlines of a [`TableState`]. Call [`on_applied`](Self::on_applied) after every command that the
 /// state applies.
 #[derive(Debug, Default)]
 pub struct Timers {
@@ -60,7 +60,7 @@ pub struct Timers {
 impl Timers {
     /// Starts every lease, lock delay and wait of `state` at its full length.
     #[must_use]
-    pub fn start(state: &State, now: Time) -> Self {
+    pub fn start(state: &TableState, now: Time) -> Self {
         let mut timers = Self::default();
         state.owners.keys().for_each(|owner| timers.update(state, now, *owner, Lease::Keep));
         timers
@@ -73,7 +73,7 @@ impl Timers {
     }
 
     /// Restarts the owner's lease. Returns false, and does nothing, if its timer has fired.
-    pub fn renew(&mut self, state: &State, now: Time, owner: Owner) -> bool {
+    pub fn renew(&mut self, state: &TableState, now: Time, owner: Owner) -> bool {
         self.update(state, now, owner, Lease::Restart);
         !self.owners.get(&owner).is_some_and(|deadlines| deadlines.is_expiring)
     }
@@ -82,7 +82,7 @@ impl Timers {
     /// lease.
     pub fn on_applied(
         &mut self,
-        state: &State,
+        state: &TableState,
         now: Time,
         command: &Command,
         reply: &Reply,
@@ -107,7 +107,7 @@ impl Timers {
     }
 
     /// Returns the commands that are due. Each is harmless if it is applied late or twice.
-    pub fn fire(&mut self, state: &State, now: Time) -> Vec<Command> {
+    pub fn fire(&mut self, state: &TableState, now: Time) -> Vec<Command> {
         let (mut expired, mut commands, mut searches) = (Vec::new(), Vec::new(), 0);
         let fire_if_due = |timer: &mut Option<Time>| {
             let is_due = timer.is_some_and(|due| due <= now);
@@ -139,7 +139,7 @@ impl Timers {
             if fire_if_due(&mut deadlines.timeout)
                 && let Some(seq) = deadlines.seq
             {
-                let request_id = RequestId { owner, seq };
+                let request_id = LockRequestId { owner, seq };
                 commands.push(Command::Cancel { request_id, reason: CancelReason::TimedOut });
             }
             self.set(owner, deadlines);
@@ -153,7 +153,7 @@ impl Timers {
     }
 
     /// Makes the owner's timers match its state.
-    fn update(&mut self, state: &State, now: Time, owner: Owner, lease: Lease) {
+    fn update(&mut self, state: &TableState, now: Time, owner: Owner, lease: Lease) {
         let Some(entry) = state.owners.get(&owner) else {
             return self.set(owner, Deadlines::default());
         };

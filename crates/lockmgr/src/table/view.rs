@@ -2,8 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{lock::QueuePosition, state::State};
-use crate::{Grant, Mode, Name, Owner, Policy, Refusal, Reply, RequestId, Token, policy::Priority};
+use super::{lock::QueuePosition, state::TableState};
+use crate::{
+    Grant, LockMode, LockRequestId, Name, Owner, Policy, Refusal, Reply, Token, policy::Priority,
+};
 
 /// The maximum number of locks in a view. Chosen so that a view fits in one frame.
 pub const MAX_LOCKS_SHOWN: usize = 256;
@@ -18,7 +20,7 @@ pub struct HolderView {
     /// The holder.
     pub owner: Owner,
     /// The held mode.
-    pub mode: Mode,
+    pub mode: LockMode,
     /// The fencing token.
     pub token: Option<Token>,
     /// Whether its lease has expired, and only its lock delay still blocks others.
@@ -31,7 +33,7 @@ pub struct WaiterView {
     /// The waiter.
     pub owner: Owner,
     /// The requested mode.
-    pub mode: Mode,
+    pub mode: LockMode,
     /// The owners that the request waits for. Long lists are truncated.
     pub blockers: Vec<Owner>,
 }
@@ -49,7 +51,7 @@ pub struct LockView {
 
 /// An overview of the table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct View {
+pub struct TableView {
     /// The deadlock policy.
     pub policy: Policy,
     /// The first [`MAX_LOCKS_SHOWN`] locks, ordered by name.
@@ -60,12 +62,12 @@ pub struct View {
     pub waiting: usize,
 }
 
-impl State {
+impl TableState {
     /// Returns an overview of the table.
     #[must_use]
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> TableView {
         let names = self.locks.by_name.keys();
-        View {
+        TableView {
             policy: self.policy,
             names: names.len(),
             locks: names.take(MAX_LOCKS_SHOWN).filter_map(|name| self.inspect(name)).collect(),
@@ -77,11 +79,11 @@ impl State {
     #[must_use]
     pub fn inspect(&self, name: &Name) -> Option<LockView> {
         let lock = self.locks.by_name.get(name)?;
-        let holder = |(&owner, &mode): (&Owner, &Mode)| {
+        let holder = |(&owner, &mode): (&Owner, &LockMode)| {
             let token = self.owners[&owner].held[name].token;
             HolderView { owner, mode, token, is_expired: self.is_expired(owner) }
         };
-        let waiter = |(&position, &mode): (&QueuePosition, &Mode)| {
+        let waiter = |(&position, &mode): (&QueuePosition, &LockMode)| {
             let blockers = lock.blockers(position, mode).take(MAX_BLOCKERS_SHOWN);
             WaiterView {
                 owner: position.owner,
@@ -121,7 +123,7 @@ impl State {
     }
 
     /// Returns the current outcome of a request that the table has seen.
-    pub(crate) fn outcome_of(&self, request_id: RequestId) -> Reply {
+    pub(crate) fn outcome_of(&self, request_id: LockRequestId) -> Reply {
         match self.live_owner(request_id.owner) {
             Ok(state) if state.seq == request_id.seq => state.reply.clone(),
             Ok(_) => Reply::Refused(Refusal::StaleRequest(request_id)),

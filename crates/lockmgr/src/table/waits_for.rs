@@ -13,20 +13,21 @@ use protocol::mutants;
 
 use super::{
     lock::{Blocker, QueuePosition},
-    state::State,
+    state::TableState,
 };
 use crate::{
-    Discipline, LockEvent, MAX_REPORTED_EDGES, Mode, Name, Owner, Refusal, RequestId, WaitEdge,
+    Discipline, LockEvent, LockMode, LockRequestId, MAX_REPORTED_EDGES, Name, Owner, Refusal,
+    WaitEdge,
 };
 
 /// For each name, the highest queue position at which a search has visited an exclusive request.
 /// That request waits for all holders and all requests before it, so those need no second scan.
 type Scanned<'a> = BTreeMap<&'a Name, QueuePosition>;
 
-impl State {
+impl TableState {
     /// Returns the outgoing edges of `request_id.owner`, if it is waiting.
     #[must_use]
-    pub fn edges_of(&self, request_id: RequestId) -> Vec<WaitEdge> {
+    pub fn edges_of(&self, request_id: LockRequestId) -> Vec<WaitEdge> {
         self.unscanned_edges(request_id.owner, &mut Scanned::new())
     }
 
@@ -40,7 +41,7 @@ impl State {
                 edges.clear();
             }
             let edge = |blocker: Blocker| WaitEdge {
-                waiter: RequestId { owner, seq: state.seq },
+                waiter: LockRequestId { owner, seq: state.seq },
                 name: claim.name.clone(),
                 requested_mode: claim.mode,
                 blocker: blocker.owner,
@@ -55,7 +56,7 @@ impl State {
                 }
                 Some(_) => continue,
             }
-            if claim.mode == Mode::X {
+            if claim.mode == LockMode::X {
                 scanned.insert(&claim.name, claim.position);
             }
         }

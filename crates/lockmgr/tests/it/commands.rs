@@ -1,15 +1,16 @@
 //! Helpers that build commands.
 
 use lockmgr::{
-    Acquire, Command, LockSpec, MAX_DURATION, Mode, Owner, Release, RequestId, SeqNum, WaitPolicy,
+    Acquire, Command, LockMode, LockRequestId, LockSpec, MAX_DURATION, Owner, Release, SeqNum,
+    WaitPolicy,
 };
 
-pub(crate) fn request_id(session: u64, seq: u64) -> RequestId {
-    RequestId { owner: Owner::session(session), seq: SeqNum(seq) }
+pub(crate) fn request_id(session: u64, seq: u64) -> LockRequestId {
+    LockRequestId { owner: Owner::session(session), seq: SeqNum(seq) }
 }
 
 pub(crate) fn exclusive(name: &str) -> Vec<LockSpec> {
-    vec![LockSpec::new(name, Mode::X)]
+    vec![LockSpec::new(name, LockMode::X)]
 }
 
 pub(crate) fn acquire(session: u64, seq: u64, specs: Vec<LockSpec>) -> Command {

@@ -2,7 +2,7 @@
 
 use lockmgr::{
     CancelReason, Command, LockStateMachine, MAX_DURATION, Owner, OwnerOptions, Policy,
-    message::{Entry, Query, ServiceReply},
+    message::{LockServiceReply, LogEntry, Query},
 };
 use paxosrsm::StateMachine;
 use sim::{golden::Golden, variants};
@@ -20,20 +20,20 @@ fn golden_bytes_are_unchanged() {
         Command::EndLockDelay(Owner::session(3)),
     ];
     let entries = [
-        Entry::NewEpoch(Policy::Detect),
-        Entry::Client(open.clone()),
-        Entry::Client(open),
-        Entry::Client(acquire(1, 1, exclusive("a"))),
-        Entry::Client(acquire(2, 1, exclusive("b"))),
-        Entry::Client(acquire(1, 2, exclusive("b"))),
-        Entry::Client(acquire(2, 2, exclusive("a"))),
-        Entry::Timeouts { epoch: 1, commands: timeouts },
-        Entry::Client(release(2, 3, "a")),
-        Entry::Client(Command::Cancel {
+        LogEntry::NewEpoch(Policy::Detect),
+        LogEntry::Client(open.clone()),
+        LogEntry::Client(open),
+        LogEntry::Client(acquire(1, 1, exclusive("a"))),
+        LogEntry::Client(acquire(2, 1, exclusive("b"))),
+        LogEntry::Client(acquire(1, 2, exclusive("b"))),
+        LogEntry::Client(acquire(2, 2, exclusive("a"))),
+        LogEntry::Timeouts { epoch: 1, commands: timeouts },
+        LogEntry::Client(release(2, 3, "a")),
+        LogEntry::Client(Command::Cancel {
             request_id: request_id(2, 4),
             reason: CancelReason::Requested,
         }),
-        Entry::Client(Command::Close(Owner::session(3))),
+        LogEntry::Client(Command::Close(Owner::session(3))),
     ];
     let queries = [
         Query::Renew(older),
@@ -48,10 +48,10 @@ fn golden_bytes_are_unchanged() {
 
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/formats.txt");
     golden.section("Log entries");
-    let names = variants!(Entry:
-        "client" => Entry::Client(_),
-        "new epoch" => Entry::NewEpoch(_),
-        "timeouts" => Entry::Timeouts { .. },
+    let names = variants!(LogEntry:
+        "client" => LogEntry::Client(_),
+        "new epoch" => LogEntry::NewEpoch(_),
+        "timeouts" => LogEntry::Timeouts { .. },
     );
     golden.add_messages(&entries, names);
     golden.section("Queries");
@@ -64,13 +64,13 @@ fn golden_bytes_are_unchanged() {
     );
     golden.add_messages(&queries, names);
     golden.section("Replies to the entries and queries");
-    let names = variants!(ServiceReply:
-        "outcome reply" => ServiceReply::Outcome(_),
-        "renewed" => ServiceReply::Renewed { .. },
-        "lock" => ServiceReply::Lock(_),
-        "view reply" => ServiceReply::View(_),
-        "policy" => ServiceReply::Policy(_),
-        "victims" => ServiceReply::Victims(_),
+    let names = variants!(LockServiceReply:
+        "outcome reply" => LockServiceReply::Outcome(_),
+        "renewed" => LockServiceReply::Renewed { .. },
+        "lock" => LockServiceReply::Lock(_),
+        "view reply" => LockServiceReply::View(_),
+        "policy" => LockServiceReply::Policy(_),
+        "victims" => LockServiceReply::Victims(_),
     );
     golden.add_messages(&replies, names);
     golden.section("The resulting state");

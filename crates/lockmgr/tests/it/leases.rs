@@ -7,13 +7,13 @@ use bytes::Bytes;
 use lockmgr::{
     Command, LockStateMachine, MAX_DURATION, Owner, OwnerOptions, Policy, Refusal, Reply, Token,
     leader::LockScheduler,
-    message::{Entry, Query, ServiceReply},
+    message::{LockServiceReply, LogEntry, Query},
 };
 use paxosrsm::{
     Codec, Config, Replica, Restored, Scheduler, SingleNode, StateMachine,
     message::{self, Output, Request},
 };
-use protocol::{Core, Effects, Input, Lsn, NodeId, RawNode, Time};
+use protocol::{Core, DurableCore, Effects, Input, Lsn, NodeId, Time};
 use sim::Driver;
 
 use crate::commands::{acquire, exclusive, release, request_id};
@@ -21,9 +21,10 @@ use crate::commands::{acquire, exclusive, release, request_id};
 const LEASE: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(1);
 const SESSION: Owner = Owner::session(1);
-const OPEN: Entry =
-    Entry::Client(Command::Open { options: OwnerOptions::session(LEASE), nonce: 0 });
-const RENEWED: Option<ServiceReply> = Some(ServiceReply::Renewed { revoked_up_to: Token(0) });
+const OPEN: LogEntry =
+    LogEntry::Client(Command::Open { options: OwnerOptions::session(LEASE), nonce: 0 });
+const RENEWED: Option<LockServiceReply> =
+    Some(LockServiceReply::Renewed { revoked_up_to: Token(0) });
 
 type LockReplica = Replica<SingleNode, LockStateMachine>;
 
@@ -40,27 +41,27 @@ impl Harness {
         let consensus =
             SingleNode::recover(me, restored.applied, (1..).map(Lsn).zip(records)).expect("a log");
         let replica = Replica::new(Config::new(me), consensus, restored);
-        let mut driver = Driver::new(RawNode::new(me, replica, saved));
-        driver.raw_node.wake(driver.now);
+        let mut driver = Driver::new(DurableCore::new(me, replica, saved));
+        driver.durable_core.wake(driver.now);
         Self { driver }
     }
 
     fn with_session() -> Self {
         let mut node = Self::start(None);
         node.log_proposal();
-        assert_eq!(node.submit(&OPEN), Some(ServiceReply::Outcome(Reply::Opened(SESSION))));
+        assert_eq!(node.submit(&OPEN), Some(LockServiceReply::Outcome(Reply::Opened(SESSION))));
         node
     }
 
     /// Session 1 holds `k`, and session 2 waits for it.
     fn with_waiter() -> Self {
         let mut node = Self::with_session();
-        node.submit(&Entry::Client(Command::Open {
+        node.submit(&LogEntry::Client(Command::Open {
             options: OwnerOptions::session(MAX_DURATION),
             nonce: 0,
         }));
         for session in [1, 2] {
-            node.submit(&Entry::Client(acquire(session, 1, exclusive("k"))));
+            node.submit(&LogEntry::Client(acquire(session, 1, exclusive("k"))));
         }
         node
     }
@@ -79,10 +80,10 @@ impl Harness {
     }
 
     /// Advances the clock and returns the leader's proposals.
-    fn advance(&mut self, time: Duration) -> Vec<Entry> {
+    fn advance(&mut self, time: Duration) -> Vec<LogEntry> {
         self.driver.run_until(self.driver.now.plus(time));
         let proposal = |output| {
-            if let Output::Notification(bytes) = output { Entry::decode(&bytes) } else { None }
+            if let Output::Notification(bytes) = output { LogEntry::decode(&bytes) } else { None }
         };
         self.driver.outputs.drain(..).filter_map(proposal).collect()
     }
@@ -94,29 +95,29 @@ impl Harness {
     }
 
     /// Sends an entry or a query. Returns `None` if the client must retry.
-    fn call(&mut self, request: <LockReplica as Core>::Request) -> Option<ServiceReply> {
+    fn call(&mut self, request: <LockReplica as Core>::Request) -> Option<LockServiceReply> {
         let call = self.driver.submit(None, request);
         self.driver.sync();
         self.driver.run_until(self.driver.now);
         match self.driver.take_reply(call).expect("a reply") {
             message::Reply::Done(done) => {
-                Some(ServiceReply::decode(&done.bytes).expect("a valid reply"))
+                Some(LockServiceReply::decode(&done.bytes).expect("a valid reply"))
             }
             _ => None,
         }
     }
 
-    fn submit(&mut self, entry: &Entry) -> Option<ServiceReply> {
+    fn submit(&mut self, entry: &LogEntry) -> Option<LockServiceReply> {
         self.call(Request::command(entry.to_bytes()))
     }
 
-    fn renew(&mut self) -> Option<ServiceReply> {
+    fn renew(&mut self) -> Option<LockServiceReply> {
         self.call(Request::query(Query::Renew(SESSION).to_bytes()))
     }
 }
 
-fn expiry(epoch: u64) -> Entry {
-    Entry::Timeouts { epoch, commands: vec![Command::Expire(vec![SESSION])] }
+fn expiry(epoch: u64) -> LogEntry {
+    LogEntry::Timeouts { epoch, commands: vec![Command::Expire(vec![SESSION])] }
 }
 
 #[test]
@@ -140,7 +141,7 @@ fn renewal_is_refused_once_expiry_is_proposed() {
     node.submit(&expiry(1));
     assert_eq!(
         node.renew(),
-        Some(ServiceReply::Outcome(Reply::Refused(Refusal::UnknownOwner(SESSION))))
+        Some(LockServiceReply::Outcome(Reply::Refused(Refusal::UnknownOwner(SESSION))))
     );
     assert_eq!(node.advance(LEASE), []);
 }
@@ -184,8 +185,8 @@ fn first_leader_sets_policy_before_serving_clients() {
     assert_eq!(node.submit(&OPEN), None);
     for policy in [Policy::WaitDie, Policy::WoundWait] {
         assert_eq!(
-            node.submit(&Entry::NewEpoch(policy)),
-            Some(ServiceReply::Policy(Policy::WaitDie))
+            node.submit(&LogEntry::NewEpoch(policy)),
+            Some(LockServiceReply::Policy(Policy::WaitDie))
         );
     }
 }
@@ -203,7 +204,7 @@ fn client_with_skewed_clock_keeps_lock_or_is_fenced() {
             assert_eq!(node.renew() == RENEWED, holder == 1);
             assert_eq!(node.holder(), (holder, Some(Token(holder))));
         }
-        node.submit(&Entry::Client(release(1, 2, "k")));
+        node.submit(&LogEntry::Client(release(1, 2, "k")));
         assert_eq!(node.holder(), (2, Some(Token(2))));
     }
 }
@@ -213,7 +214,7 @@ fn restart_keeps_queue_and_reuses_no_token() {
     let mut node = Harness::start(Some(Harness::with_waiter()));
     node.log_proposal();
     assert_eq!(node.holder(), (1, Some(Token(1))));
-    node.submit(&Entry::Client(release(1, 2, "k")));
+    node.submit(&LogEntry::Client(release(1, 2, "k")));
     assert_eq!(node.holder(), (2, Some(Token(2))));
 }
 
@@ -229,7 +230,10 @@ fn long_poll_ends_on_timeout_or_next_poll() {
     let Some(message::Reply::Done(done)) = node.driver.take_reply(second) else {
         panic!("no reply")
     };
-    assert_eq!(ServiceReply::decode(&done.bytes), Some(ServiceReply::Outcome(Reply::Waiting)));
+    assert_eq!(
+        LockServiceReply::decode(&done.bytes),
+        Some(LockServiceReply::Outcome(Reply::Waiting))
+    );
 }
 
 /// A scripted core, because only a core can obtain a `Responder`. It applies its `NewEpoch` request
@@ -238,8 +242,8 @@ fn long_poll_ends_on_timeout_or_next_poll() {
 struct OverlappingLeaders(LockScheduler, LockStateMachine);
 
 impl Core for OverlappingLeaders {
-    type Request = Entry;
-    type Reply = ServiceReply;
+    type Request = LogEntry;
+    type Reply = LockServiceReply;
     type Record = ();
     type Output = ();
 
@@ -272,8 +276,9 @@ impl Core for OverlappingLeaders {
 
 #[test]
 fn leader_renews_nothing_in_another_leaders_epoch() {
-    let mut driver = Driver::new(RawNode::new(NodeId(1), OverlappingLeaders::default(), Lsn(0)));
-    assert_eq!(driver.call(None, Entry::NewEpoch(Policy::Detect)), RENEWED);
+    let mut driver =
+        Driver::new(DurableCore::new(NodeId(1), OverlappingLeaders::default(), Lsn(0)));
+    assert_eq!(driver.call(None, LogEntry::NewEpoch(Policy::Detect)), RENEWED);
     assert!(
         driver.core().0.deadline().is_some_and(|due| due < Time::ZERO.plus(TICK)),
         "the leader must start a new epoch"

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use lockmgr::{
-    Command, InvalidCommand, LockEvent, LockSpec, MAX_DURATION, MAX_ENTRIES, MAX_LOCKS_PER_REQUEST,
-    MAX_NAME_LEN, MAX_OWNERS, MAX_REPORTED_EDGES, Mode, Owner, OwnerOptions, Policy, Refusal,
-    Reply, StartTimestamp, Table, TableLimit,
+    Command, InvalidCommand, LockEvent, LockMode, LockSpec, MAX_DURATION, MAX_ENTRIES,
+    MAX_LOCKS_PER_REQUEST, MAX_NAME_LEN, MAX_OWNERS, MAX_REPORTED_EDGES, Owner, OwnerOptions,
+    Policy, Refusal, Reply, StartTimestamp, Table, TableLimit,
     policy::DEADLOCK_SEARCH_DELAY,
     table::{MAX_LOCKS_SHOWN, Timers},
 };
@@ -36,7 +36,7 @@ fn table_with_policy(policy: Policy, sessions: u64) -> Table {
 }
 
 /// Returns `count` locks whose names are numbers, padded to `width` bytes.
-fn numbered_specs(count: usize, width: usize, mode: Mode) -> Vec<LockSpec> {
+fn numbered_specs(count: usize, width: usize, mode: LockMode) -> Vec<LockSpec> {
     (0..count).map(|number| LockSpec::new(&*format!("{number:width$}"), mode)).collect()
 }
 
@@ -45,9 +45,9 @@ fn invalid_commands_are_refused() {
     let too_long = MAX_DURATION + Duration::from_nanos(1);
     for (command, error) in [
         (acquire(1, 1, exclusive("")), InvalidCommand::Name),
-        (acquire(1, 1, numbered_specs(1, MAX_NAME_LEN + 1, Mode::X)), InvalidCommand::Name),
+        (acquire(1, 1, numbered_specs(1, MAX_NAME_LEN + 1, LockMode::X)), InvalidCommand::Name),
         (
-            acquire(1, 1, numbered_specs(MAX_LOCKS_PER_REQUEST + 1, 1, Mode::X)),
+            acquire(1, 1, numbered_specs(MAX_LOCKS_PER_REQUEST + 1, 1, LockMode::X)),
             InvalidCommand::LockList,
         ),
         (release(1, 1, ""), InvalidCommand::Name),
@@ -78,7 +78,7 @@ fn invalid_commands_are_refused() {
 fn full_table_refuses_requests_until_owner_closes() {
     let mut table = table_with_sessions(MAX_OWNERS as u64);
     assert_eq!(apply(&mut table, OPEN), Reply::Refused(Refusal::TableFull(TableLimit::Owners)));
-    let specs = numbered_specs(MAX_LOCKS_PER_REQUEST, 1, Mode::S);
+    let specs = numbered_specs(MAX_LOCKS_PER_REQUEST, 1, LockMode::S);
     for session in 1..=(MAX_ENTRIES / MAX_LOCKS_PER_REQUEST) as u64 {
         apply(&mut table, acquire(session, 1, specs.clone()));
     }
@@ -112,7 +112,7 @@ fn largest_view_fits_in_one_frame() {
         let specs = numbered_specs(
             MAX_LOCKS_SHOWN + 1,
             MAX_NAME_LEN,
-            if number < 70 { Mode::S } else { Mode::X },
+            if number < 70 { LockMode::S } else { LockMode::X },
         );
         apply(&mut table, acquire(owner.client, 1, specs));
     }
@@ -173,7 +173,7 @@ fn mass_expiry_is_split_into_bounded_log_entries() {
 #[test]
 fn wounded_session_retains_no_lock_names() {
     let (mut table, specs) =
-        (table_with_policy(Policy::WoundWait, 2), numbered_specs(100, MAX_NAME_LEN, Mode::X));
+        (table_with_policy(Policy::WoundWait, 2), numbered_specs(100, MAX_NAME_LEN, LockMode::X));
     apply(&mut table, acquire(2, 1, specs.clone()));
     apply(&mut table, acquire(1, 1, specs[..1].to_vec()));
     assert!(protocol::codec::size(table.state()) < 10 * MAX_NAME_LEN as u64);
@@ -182,9 +182,11 @@ fn wounded_session_retains_no_lock_names() {
 #[test]
 fn timing_long_queue_is_not_scanned_by_each_waiter() {
     const WAITERS: u64 = 10_000;
-    for (policy, mode) in
-        [(Policy::Detect, Mode::X), (Policy::Detect, Mode::S), (Policy::WoundWait, Mode::X)]
-    {
+    for (policy, mode) in [
+        (Policy::Detect, LockMode::X),
+        (Policy::Detect, LockMode::S),
+        (Policy::WoundWait, LockMode::X),
+    ] {
         let (mut table, mut events) = (table_with_policy(policy, WAITERS + 1), Vec::new());
         apply(&mut table, acquire(1, 1, exclusive("k")));
         let started = Instant::now();
@@ -198,7 +200,7 @@ fn timing_long_queue_is_not_scanned_by_each_waiter() {
             "{:?}: {policy}, {mode}",
             started.elapsed()
         );
-        assert_eq!(events.len() as u64, if mode == Mode::S { WAITERS } else { 1 });
+        assert_eq!(events.len() as u64, if mode == LockMode::S { WAITERS } else { 1 });
         assert_eq!(table.deadline(), Some(Time::ZERO.plus(MAX_DURATION)), "no search is postponed");
     }
 }
@@ -206,14 +208,14 @@ fn timing_long_queue_is_not_scanned_by_each_waiter() {
 /// The replica waits while a snapshot is captured, but not while it is serialized.
 #[test]
 fn timing_snapshot_does_not_copy_locks() {
-    use lockmgr::{message::Entry, state_machine::LockStateMachine};
+    use lockmgr::{message::LogEntry, state_machine::LockStateMachine};
     use paxosrsm::StateMachine;
 
     let mut machine = LockStateMachine::default();
-    let specs = numbered_specs(MAX_LOCKS_PER_REQUEST, 1, Mode::S);
+    let specs = numbered_specs(MAX_LOCKS_PER_REQUEST, 1, LockMode::S);
     for session in 1..=16 {
-        machine.apply(Entry::Client(OPEN));
-        machine.apply(Entry::Client(acquire(session, 1, specs.clone())));
+        machine.apply(LogEntry::Client(OPEN));
+        machine.apply(LogEntry::Client(acquire(session, 1, specs.clone())));
     }
     let times = [(); 3].map(|()| {
         let started = Instant::now();

@@ -3,9 +3,10 @@
 use std::{collections::BTreeSet, fmt::Debug, time::Duration};
 
 use lockmgr::{
-    Acquire, CancelReason, Command, Discipline, LockEvent, LockSpec, LockStateMachine, Mode, Name,
-    Owner, OwnerOptions, Release, Reply, RequestId, SeqNum, StartTimestamp, Token, WaitPolicy,
-    message::{Entry, Query, ServiceReply},
+    Acquire, CancelReason, Command, Discipline, LockEvent, LockMode, LockRequestId, LockSpec,
+    LockStateMachine, Name, Owner, OwnerOptions, Release, Reply, SeqNum, StartTimestamp, Token,
+    WaitPolicy,
+    message::{LockServiceReply, LogEntry, Query},
     policy::{DEADLOCK_SEARCH_DELAY, POLICIES},
     table::Timers,
 };
@@ -41,7 +42,7 @@ fn corrupt_snapshot_never_panics() {
     sim::seeds(6, |seed| {
         let mut run = Run::execute(seed, 100);
         let snapshot = run.machine.snapshot().into_bytes();
-        let entries: Vec<_> = (0..30).map(|_| Entry::Client(run.random_command())).collect();
+        let entries: Vec<_> = (0..30).map(|_| LogEntry::Client(run.random_command())).collect();
         for offset in 0..snapshot.len() {
             let mut corrupt = snapshot.clone();
             corrupt[offset] ^= run.pick(&[1, 2, 3]);
@@ -60,7 +61,7 @@ struct Run {
     machine: LockStateMachine,
     timers: Timers,
     model: Model,
-    log: Vec<Entry>,
+    log: Vec<LogEntry>,
     /// Commands that may arrive late or again.
     in_flight: Vec<Command>,
     /// The source of sequence numbers and transaction numbers.
@@ -76,13 +77,13 @@ impl Run {
             machine: LockStateMachine::default(),
             timers: Timers::default(),
             model: Model::default(),
-            log: vec![Entry::NewEpoch(policy)],
+            log: vec![LogEntry::NewEpoch(policy)],
             in_flight: Vec::new(),
             counter: 0,
             refusals: BTreeSet::new(),
         };
         run.model.policy = policy;
-        run.machine.apply(Entry::NewEpoch(policy));
+        run.machine.apply(LogEntry::NewEpoch(policy));
         for _ in 0..steps {
             match run.rng.below(100) {
                 0..12 => run.advance(),
@@ -105,8 +106,8 @@ impl Run {
         if !matches!(command, Command::Open { .. } | Command::Register { .. }) {
             self.in_flight.push(command.clone());
         }
-        self.log.push(Entry::Client(command.clone()));
-        let actual = self.machine.apply(Entry::Client(command.clone())).applied.remove(0);
+        self.log.push(LogEntry::Client(command.clone()));
+        let actual = self.machine.apply(LogEntry::Client(command.clone())).applied.remove(0);
         let (reply, events) = self.model.apply(&actual);
         assert_eq!(actual.reply, reply, "{command:?}");
         assert_eq!(sorted(&actual.events), sorted(&events), "{command:?}");
@@ -128,7 +129,7 @@ impl Run {
         let mut entries = 0;
         for name in NAMES.map(Name::from) {
             let (holders, queue) = (model.holders(&name), model.queue(&name));
-            assert!(holders.len() < 2 || holders.iter().all(|(_, mode)| *mode == Mode::S));
+            assert!(holders.len() < 2 || holders.iter().all(|(_, mode)| *mode == LockMode::S));
             let count = holders.len() + queue.len();
             entries += count;
             let actual = state.inspect(&name).map(|lock| {
@@ -147,7 +148,7 @@ impl Run {
                 "the locks of {owner}"
             );
             let outcome = self.machine.query(Query::Outcome(modeled.request_id));
-            assert_eq!(outcome, ServiceReply::Outcome(modeled.reply.clone()));
+            assert_eq!(outcome, LockServiceReply::Outcome(modeled.reply.clone()));
             let edges = model.edges(owner);
             assert_eq!(state.edges_of(modeled.request_id), edges);
             assert!(edges.iter().all(|edge| model.is_allowed(edge)), "{edges:?}");
@@ -246,7 +247,7 @@ impl Run {
             return self.new_owner();
         }
         let owner = self.random_owner();
-        let request_id = RequestId { owner, seq: SeqNum(self.counter) };
+        let request_id = LockRequestId { owner, seq: SeqNum(self.counter) };
         match self.rng.below(100) {
             0..54 => self.random_acquire(request_id),
             54..70 => {
@@ -295,11 +296,11 @@ impl Run {
         ])
     }
 
-    fn random_acquire(&mut self, request_id: RequestId) -> Command {
+    fn random_acquire(&mut self, request_id: LockRequestId) -> Command {
         let (mut names, mut specs) = (NAMES.to_vec(), Vec::new());
         for _ in 0..self.pick(&[1, 1, 1, 1, 2, 2, 3]) {
             let name = names.remove(self.rng.below(names.len() as u64) as usize);
-            specs.push(LockSpec::new(name, self.pick(&[Mode::S, Mode::S, Mode::X])));
+            specs.push(LockSpec::new(name, self.pick(&[LockMode::S, LockMode::S, LockMode::X])));
         }
         let wait = WaitPolicy::Timeout(Duration::from_millis(self.rng.below(400)));
         let wait_policy = if self.rng.chance(150) { WaitPolicy::NoWait } else { wait };

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use lockmgr::{
-    Acquire, CancelReason, Command, Discipline, Grant, LockEvent, LockSpec, Mode, Name, Owner,
-    OwnerOptions, Policy, Refusal, Release, Reply, RequestId, SeqNum, StartTimestamp, Token,
-    WaitEdge, WaitPolicy, state_machine::Applied,
+    Acquire, CancelReason, Command, Discipline, Grant, LockEvent, LockMode, LockRequestId,
+    LockSpec, Name, Owner, OwnerOptions, Policy, Refusal, Release, Reply, SeqNum, StartTimestamp,
+    Token, WaitEdge, WaitPolicy, state_machine::Applied,
 };
 use protocol::Time;
 
@@ -27,7 +27,7 @@ pub(crate) struct ModelOwner {
     pub(crate) held: BTreeMap<Name, Grant>,
     /// The locks before the latest grant, which a cancellation restores.
     held_before: BTreeMap<Name, Grant>,
-    pub(crate) request_id: RequestId,
+    pub(crate) request_id: LockRequestId,
     pub(crate) reply: Reply,
     specs: Vec<LockSpec>,
     arrival: u64,
@@ -135,7 +135,7 @@ impl Model {
             timer_start: self.now,
             held: BTreeMap::new(),
             held_before: BTreeMap::new(),
-            request_id: RequestId { owner, seq: SeqNum(0) },
+            request_id: LockRequestId { owner, seq: SeqNum(0) },
             reply: Reply::Refused(Refusal::Cancelled),
             specs: Vec::new(),
             arrival: 0,
@@ -146,7 +146,7 @@ impl Model {
 
     fn request(
         &mut self,
-        request_id: RequestId,
+        request_id: LockRequestId,
         execute: impl FnOnce(&mut Self) -> Result<Reply, Refusal>,
     ) -> Result<Reply, Refusal> {
         self.live_owner(request_id.owner)?.timer_start = self.now;
@@ -233,7 +233,7 @@ impl Model {
         Ok(Reply::Done)
     }
 
-    fn cancel(&mut self, request_id: RequestId, reason: &CancelReason) {
+    fn cancel(&mut self, request_id: LockRequestId, reason: &CancelReason) {
         let Ok(state) = self.live_owner(request_id.owner) else { return };
         if *reason == CancelReason::TimedOut && request_id == state.request_id {
             self.refuse(request_id.owner, Refusal::TimedOut);
@@ -341,14 +341,14 @@ impl Model {
         }
     }
 
-    pub(crate) fn holders(&self, name: &Name) -> Vec<(Owner, Mode)> {
+    pub(crate) fn holders(&self, name: &Name) -> Vec<(Owner, LockMode)> {
         self.owners
             .iter()
             .filter_map(|(owner, state)| Some((*owner, state.held.get(name)?.mode)))
             .collect()
     }
 
-    pub(crate) fn queue(&self, name: &Name) -> Vec<(Owner, Mode)> {
+    pub(crate) fn queue(&self, name: &Name) -> Vec<(Owner, LockMode)> {
         let mut queue = Vec::new();
         for (owner, state) in &self.owners {
             queue.extend(
@@ -375,7 +375,7 @@ impl Model {
             for ((blocker, blocker_mode), is_holder) in
                 holders.chain(ahead.map(|queued| (queued, false)))
             {
-                if blocker != owner && (*mode, blocker_mode) != (Mode::S, Mode::S) {
+                if blocker != owner && (*mode, blocker_mode) != (LockMode::S, LockMode::S) {
                     let (name, requested_mode) = (name.clone(), *mode);
                     edges.push(WaitEdge {
                         waiter,

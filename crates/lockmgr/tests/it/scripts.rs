@@ -7,8 +7,9 @@ use std::{error::Error, time::Duration};
 
 use goldenscript::{Command as Line, Context, Runner};
 use lockmgr::{
-    Acquire, CancelReason, Command, Grant, LockEvent, LockSpec, MAX_DURATION, Owner, OwnerOptions,
-    Policy, Refusal, Release, Reply, RequestId, SeqNum, StartTimestamp, Table, Token, WaitPolicy,
+    Acquire, CancelReason, Command, Grant, LockEvent, LockRequestId, LockSpec, MAX_DURATION, Owner,
+    OwnerOptions, Policy, Refusal, Release, Reply, SeqNum, StartTimestamp, Table, Token,
+    WaitPolicy,
 };
 use protocol::Time;
 
@@ -43,7 +44,7 @@ impl Script {
         let owner = args.next_pos().ok_or("missing owner")?;
         let (client, transaction) = owner.split_once('.').unwrap_or((owner, "0"));
         let owner = Owner { client: client.parse()?, nonce: 0, number: transaction.parse()? };
-        let request_id = RequestId { owner, seq: SeqNum(seq.unwrap_or(self.last_seq)) };
+        let request_id = LockRequestId { owner, seq: SeqNum(seq.unwrap_or(self.last_seq)) };
         let command = match &*line.name {
             "register" => {
                 let start_ts =

@@ -10,16 +10,17 @@ use std::{
 use futures_util::future::join_all;
 use lockmgr::{
     Command, Connections, Error, LockLoss, LockStateMachine, MAX_DURATION, Name, Owner,
-    OwnerOptions, Policy, Refusal, Session, StartTimestamp, Token, message::Entry,
+    OwnerOptions, Policy, Refusal, Session, StartTimestamp, Token, message::LogEntry,
 };
 use net::{Addr, FaultInjector, MemoryNetwork, Network};
 use paxosrsm::{
     Codec, Config,
     client_service::RequestValidator,
-    consensus::{MultiPaxos, NetworkConfig},
+    consensus::NetworkConfig,
     message::{ReplicaStatus, Reply, Request},
+    paxos,
     server::ReplicaNode,
-    storage::Storage,
+    storage::NodeStorage,
 };
 use protocol::{NodeId, Rng};
 use tokio::time::{Instant, sleep, timeout};
@@ -35,7 +36,7 @@ struct TestCluster {
     network: Arc<dyn Network>,
     faults: FaultInjector,
     addrs: BTreeMap<NodeId, Addr>,
-    nodes: Vec<ReplicaNode<MultiPaxos>>,
+    nodes: Vec<ReplicaNode<paxos::Config>>,
 }
 
 impl TestCluster {
@@ -46,13 +47,13 @@ impl TestCluster {
         let mut nodes = Vec::new();
         for me in NODES {
             let network = Arc::new(faults.wrap(Arc::clone(&network), &me.to_string()));
-            let (engine, seed) = (MultiPaxos::new(me, NODES.to_vec()), me.0.into());
+            let (engine, seed) = (paxos::Config::new(me, NODES.to_vec()), me.0.into());
             let network_config =
                 NetworkConfig { network, parent: None, me, addrs: addrs.clone(), seed };
             let node = lockmgr::server::open(
                 engine,
                 Config::new(me),
-                Storage::in_memory(seed),
+                NodeStorage::in_memory(seed),
                 network_config,
                 policy,
             );
@@ -378,8 +379,8 @@ fn clients_cannot_submit_leader_entries_or_invalid_commands() {
         acquire(1, 1, Vec::new()),
     ];
     let leader_entries =
-        [Entry::NewEpoch(Policy::Detect), Entry::Timeouts { epoch: 1, commands: vec![] }];
-    for entry in commands.map(Entry::Client).iter().chain(&leader_entries) {
+        [LogEntry::NewEpoch(Policy::Detect), LogEntry::Timeouts { epoch: 1, commands: vec![] }];
+    for entry in commands.map(LogEntry::Client).iter().chain(&leader_entries) {
         assert!(LockStateMachine::validate_command(None, &entry.to_bytes()).is_err(), "{entry:?}");
     }
     assert!(LockStateMachine::validate_query(None, &"garbage".into()).is_err());

@@ -48,7 +48,6 @@ impl Calls {
         self.outgoing.insert(call, outgoing);
     }
 
-    #[inline]
     pub(super) fn deadline(&self) -> Option<Time> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }

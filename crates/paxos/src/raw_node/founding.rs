@@ -26,7 +26,6 @@ impl Founding {
 }
 
 /// Returns the roster of a node whose storage is empty.
-#[inline]
 pub(super) fn new_roster(config: &Config, rng: &mut Rng) -> Roster {
     let origin = match config.mode {
         Mode::Append => "log",

@@ -9,9 +9,9 @@ use protocol::{DiskId, Lsn, Roster, record};
 use serde::{Deserialize, Serialize};
 
 use super::RawNode;
-use crate::{Error, Record, Storage, core, error::invalid_data};
+use crate::{Error, Storage, StoredRecord, core, error::invalid_data};
 
-/// The content of a [`Record`].
+/// The content of a [`StoredRecord`].
 #[derive(Serialize, Deserialize)]
 enum Content {
     Core(core::Record),
@@ -22,7 +22,7 @@ enum Content {
 #[derive(Debug)]
 #[must_use = "the node cannot vote until the job has run"]
 pub struct DiskJob {
-    records: Vec<Record>,
+    records: Vec<StoredRecord>,
     first_needed: u64,
     done: DiskDone,
 }
@@ -64,7 +64,7 @@ pub(super) struct Log {
     /// The bytes loaded or appended since the last `CompactionDue`.
     pub(super) growth: u64,
     /// The records of the next job.
-    unwritten: Vec<Record>,
+    unwritten: Vec<StoredRecord>,
     is_writing: bool,
 }
 
@@ -74,10 +74,10 @@ impl Log {
     #[inline] // Only programs that use `RawNode` compile the decoder.
     pub(super) fn recover(
         new: Roster,
-        records: Vec<Record>,
+        records: Vec<StoredRecord>,
     ) -> Result<(Self, Vec<(Lsn, core::Record)>), Error> {
         let (mut identity, mut core_records, mut loaded) = (None, Vec::new(), Vec::new());
-        for Record { number, data } in records {
+        for StoredRecord { number, data } in records {
             let damaged = |error| invalid_data(format!("record {number} is unreadable: {error}"));
             match record::decode(&data).map_err(damaged)? {
                 Content::Core(record) => core_records.push((Lsn(number), record)),
@@ -129,7 +129,7 @@ impl Log {
         self.sizes.push_back(size);
         self.bytes += size;
         self.growth += size;
-        self.unwritten.push(Record { number, data });
+        self.unwritten.push(StoredRecord { number, data });
     }
 
     /// Returns a job with all unwritten records, unless one is still running.

@@ -13,7 +13,7 @@ use net::{
 use protocol::{ClusterId, codec};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use super::{Budget, Permit, StartError};
+use super::{Budget, OwnedSemaphorePermit, StartError};
 use crate::{Message, NodeId};
 
 /// The service name in the handshake.
@@ -30,7 +30,7 @@ const CONNECT_WAIT: Duration = Duration::from_millis(1500);
 
 /// The queue of outgoing messages.
 pub(super) struct Outbox {
-    queue: UnboundedSender<(Message, Permit)>,
+    queue: UnboundedSender<(Message, OwnedSemaphorePermit)>,
     /// One budget for each peer and urgency, so that a stuck connection affects no other.
     budgets: BTreeMap<(NodeId, bool), Budget>,
 }
@@ -49,7 +49,7 @@ impl Outbox {
 pub(super) async fn start(
     me: NodeId,
     addrs: BTreeMap<NodeId, Addr>,
-    deliver: Box<dyn Fn(Message, Permit) + Send + Sync>,
+    deliver: Box<dyn Fn(Message, OwnedSemaphorePermit) + Send + Sync>,
 ) -> Result<(RunningNode, Outbox), StartError> {
     let network: Arc<dyn Network> = Arc::new(TcpNetwork);
     let listener = network.listen(&addrs[&me]).await;
@@ -70,7 +70,7 @@ pub(super) async fn start(
     let (service, seed) = (SERVICE.to_owned(), me.0.into());
     let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
     let peers = PerClassTransport::<Message, ()>::new(&network, config, connection_class);
-    let (queue, mut outgoing) = unbounded_channel::<(Message, Permit)>();
+    let (queue, mut outgoing) = unbounded_channel::<(Message, OwnedSemaphorePermit)>();
     let outgoing = stream::poll_fn(move |cx| outgoing.poll_recv(cx));
     running.tasks.spawn(outgoing.for_each_concurrent(None, move |(message, permit)| {
         send(peers.clone(), message).map(|_| drop(permit))

@@ -8,7 +8,7 @@ use std::{
 use protocol::{NodeId, Rng, Time};
 
 use super::{
-    Report, State,
+    Coverage, State,
     history::{History, ProposalId},
     replica::{Input, Replica},
 };
@@ -68,7 +68,7 @@ pub(super) struct World<'a> {
     pub(super) rng: Rng,
     pub(super) rates: FaultRates,
     pub(super) history: History,
-    pub(super) report: &'a mut Report,
+    pub(super) report: &'a mut Coverage,
     pub(super) new_state: &'a dyn Fn() -> Box<dyn State>,
     /// The proposals with an unknown outcome that their clients have yet to repeat.
     pub(super) to_repeat: Vec<ProposalId>,
@@ -115,7 +115,7 @@ pub(super) fn run(
     seed: u64,
     command: fn(&mut Rng) -> Vec<u8>,
     new_state: &dyn Fn() -> Box<dyn State>,
-    report: &mut Report,
+    report: &mut Coverage,
 ) {
     let mut rng = Rng::new(seed);
     let replicas = random_configs(&mut rng).into_iter().map(Replica::new).collect();

@@ -17,8 +17,8 @@ use super::{
     history::ProposalId,
 };
 use crate::{
-    Action, Ballot, Config, DiskJob, Error, Event, Message, RawNode, Record, RequestError,
-    SnapshotChunk, Storage, core::MAX_CLOCK_DRIFT_PERCENT,
+    Ballot, Config, DiskJob, Error, Event, Message, RawNode, RequestError, SnapshotChunk, Storage,
+    StoredRecord, Work, core::MAX_CLOCK_DRIFT_PERCENT,
 };
 
 /// The size of a snapshot that takes several chunks, in bytes.
@@ -49,7 +49,7 @@ enum Request {
 /// What survives a crash.
 #[derive(Default)]
 struct Disk {
-    records: Vec<Record>,
+    records: Vec<StoredRecord>,
     /// The index of the saved state. The state itself is in the history.
     saved_index: u64,
     /// Whether some records that are no longer needed stay, which [`Storage`] allows.
@@ -59,11 +59,11 @@ struct Disk {
 }
 
 impl Storage for Disk {
-    fn load(&mut self) -> io::Result<Vec<Record>> {
+    fn load(&mut self) -> io::Result<Vec<StoredRecord>> {
         Ok(self.records.clone())
     }
 
-    fn write(&mut self, records: &[Record], first_needed: u64) -> io::Result<()> {
+    fn write(&mut self, records: &[StoredRecord], first_needed: u64) -> io::Result<()> {
         let next = self.records.last().map_or(1, |record| record.number + 1);
         let is_consecutive = records.iter().zip(next..).all(|(record, n)| record.number == n);
         assert!(is_consecutive, "write order: the records do not continue at number {next}");
@@ -257,8 +257,8 @@ impl Process {
                 return Err(Stop::Crash);
             }
             match action {
-                Some(Action::Event(event)) => self.on_event(event, disk, world),
-                Some(Action::Disk(job)) => {
+                Some(Work::Event(event)) => self.on_event(event, disk, world),
+                Some(Work::Disk(job)) => {
                     assert!(self.job.replace(job).is_none(), "write order: {id} runs two jobs");
                     let millis = if world.rng.chance(world.rates.disk_stall) { 2000 } else { 4 };
                     self.inbox.insert(world.within(millis), Input::FinishWrite);

@@ -14,7 +14,7 @@ use paxos::{
     Config, Mode, Slot,
     core::{LocalReply, Output, Paxos, Reply, Request, Role},
 };
-use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
+use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
 
 const NODES: usize = 3;
 /// The maximum number of states in one search.
@@ -45,7 +45,7 @@ enum Choice {
 
 /// Three nodes and the messages in flight between them. Nodes are identified by index, from 0.
 struct World {
-    raw_nodes: Vec<RawNode<Paxos>>,
+    durable_cores: Vec<DurableCore<Paxos>>,
     now: Time,
     in_flight: Vec<Envelope>,
     /// The caller and call id of each unanswered peer request, by request id.
@@ -72,14 +72,14 @@ const OTHER: u64 = 3;
 impl World {
     fn new(mode: Mode) -> Self {
         let members: Vec<NodeId> = (1..=NODES as u16).map(NodeId).collect();
-        let raw_node = |me: &NodeId| {
+        let durable_core = |me: &NodeId| {
             let config = Config { mode, trailing_slots: 0, ..Config::new(*me, members.clone()) };
             let core =
                 Paxos::recover(config, u64::from(me.0), Slot(0), []).expect("valid configuration");
-            RawNode::new(*me, core, Lsn(0))
+            DurableCore::new(*me, core, Lsn(0))
         };
         let mut world = Self {
-            raw_nodes: members.iter().map(raw_node).collect(),
+            durable_cores: members.iter().map(durable_core).collect(),
             now: Time::ZERO,
             in_flight: Vec::new(),
             pending_calls: BTreeMap::new(),
@@ -102,20 +102,21 @@ impl World {
     /// Executes the actions of `node` until it is idle. Its records become durable immediately.
     fn process_actions(&mut self, node: usize) {
         loop {
-            let records = self.raw_nodes[node].drain_records().count();
+            let records = self.durable_cores[node].drain_records().count();
             if records > 0 {
-                let saved = self.raw_nodes[node].saved_lsn();
-                self.raw_nodes[node].on_durable(self.now, saved);
+                let saved = self.durable_cores[node].saved_lsn();
+                self.durable_cores[node].on_durable(self.now, saved);
             }
-            let Some(action) = self.raw_nodes[node].next_action() else {
+            let Some(action) = self.durable_cores[node].next_action() else {
                 let is_own_call = |(caller, ..): &(usize, NodeId, CallId)| *caller == node;
                 if let Some(index) = self.failed_calls.iter().position(is_own_call) {
                     let (_, to, call) = self.failed_calls.remove(index);
-                    self.raw_nodes[node].on_call_failed(self.now, to, call);
+                    self.durable_cores[node].on_call_failed(self.now, to, call);
                     continue;
                 }
-                if self.raw_nodes[node].deadline().is_some_and(|deadline| deadline <= self.now) {
-                    self.raw_nodes[node].wake(self.now);
+                if self.durable_cores[node].deadline().is_some_and(|deadline| deadline <= self.now)
+                {
+                    self.durable_cores[node].wake(self.now);
                     continue;
                 }
                 if records == 0 {
@@ -159,9 +160,14 @@ impl World {
             Payload::Request(request) => {
                 self.last_request_id += 1;
                 self.pending_calls.insert(self.last_request_id, (from, call));
-                self.raw_nodes[to].on_request(self.now, self.last_request_id, Some(peer), request);
+                self.durable_cores[to].on_request(
+                    self.now,
+                    self.last_request_id,
+                    Some(peer),
+                    request,
+                );
             }
-            Payload::Reply(reply) => self.raw_nodes[to].on_reply(self.now, peer, call, reply),
+            Payload::Reply(reply) => self.durable_cores[to].on_reply(self.now, peer, call, reply),
         }
         self.process_actions(to);
     }
@@ -173,10 +179,10 @@ impl World {
     }
 
     fn wake(&mut self, node: usize) {
-        let Some(deadline) = self.raw_nodes[node].deadline() else { return };
+        let Some(deadline) = self.durable_cores[node].deadline() else { return };
         self.wake_counts[node] += 1;
         self.now = self.now.max(deadline);
-        self.raw_nodes[node].wake(self.now);
+        self.durable_cores[node].wake(self.now);
         self.process_actions(node);
     }
 
@@ -186,7 +192,7 @@ impl World {
     }
 
     fn submit(&mut self, node: usize, request_id: u64, request: Request) {
-        self.raw_nodes[node].on_request(self.now, request_id, None, request);
+        self.durable_cores[node].on_request(self.now, request_id, None, request);
         self.process_actions(node);
     }
 
@@ -216,10 +222,10 @@ impl World {
 
     fn key(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
-        for raw_node in &self.raw_nodes {
-            raw_node.core().acceptor().hash(&mut hasher);
-            raw_node.core().role().hash(&mut hasher);
-            raw_node
+        for durable_core in &self.durable_cores {
+            durable_core.core().acceptor().hash(&mut hasher);
+            durable_core.core().role().hash(&mut hasher);
+            durable_core
                 .deadline()
                 .map(|deadline| deadline.0.saturating_sub(self.now.0))
                 .hash(&mut hasher);
@@ -240,8 +246,8 @@ impl World {
     /// the log.
     fn check(&self) -> Result<(), String> {
         let mut chosen = BTreeMap::new();
-        for raw_node in &self.raw_nodes {
-            for (slot, entry) in raw_node.core().acceptor().entries_from(Slot(0)) {
+        for durable_core in &self.durable_cores {
+            for (slot, entry) in durable_core.core().acceptor().entries_from(Slot(0)) {
                 if entry.is_chosen && *chosen.entry(slot).or_insert(&entry.value) != &entry.value {
                     return Err(format!("agreement: two values in slot {slot}"));
                 }
@@ -270,7 +276,7 @@ impl World {
 }
 
 fn is_leader(world: &World, node: usize) -> bool {
-    matches!(world.raw_nodes[node].core().role(), Role::Leader(_))
+    matches!(world.durable_cores[node].core().role(), Role::Leader(_))
 }
 
 /// The initial state, the possible steps and the goal of a search.
@@ -393,7 +399,7 @@ fn isolate_leader_when_idle(mut world: World) -> World {
 
 /// Returns all deliveries or, if there is none, the earliest timer among `nodes`.
 fn deliveries_then_timer(world: &World, nodes: &[usize]) -> Vec<Choice> {
-    let next = nodes.iter().min_by_key(|node| world.raw_nodes[**node].deadline());
+    let next = nodes.iter().min_by_key(|node| world.durable_cores[**node].deadline());
     match next {
         Some(node) if world.in_flight.is_empty() => vec![Choice::Wake(*node)],
         _ => deliveries(world),

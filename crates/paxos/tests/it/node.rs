@@ -9,8 +9,8 @@ mod turns;
 use std::{mem, time::Duration};
 
 use paxos::{
-    Action, Bytes, Config, DiskJob, Error, Event, MemoryStorage, Message, NodeId, RawNode,
-    RequestError, Storage, Time,
+    Bytes, Config, DiskJob, Error, Event, MemoryStorage, Message, NodeId, RawNode, RequestError,
+    Storage, Time, Work,
 };
 
 /// Three nodes in virtual time. Messages and writes take no time, unless a test holds them back.
@@ -82,9 +82,9 @@ impl Member {
                 self.writes += 1;
             }
             match self.node.poll(now) {
-                Ok(Some(Action::Event(Event::Send(message)))) => sent.push(message),
-                Ok(Some(Action::Event(event))) => self.events.push(event),
-                Ok(Some(Action::Disk(job))) => assert!(self.job.replace(job).is_none(), "two jobs"),
+                Ok(Some(Work::Event(Event::Send(message)))) => sent.push(message),
+                Ok(Some(Work::Event(event))) => self.events.push(event),
+                Ok(Some(Work::Disk(job))) => assert!(self.job.replace(job).is_none(), "two jobs"),
                 Ok(None) => break,
                 Err(error) => self.error = Some(error),
             }

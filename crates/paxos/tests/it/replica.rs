@@ -18,7 +18,7 @@ mod transfers;
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use protocol::{CallId, Lsn, NodeId, RawNode};
+use protocol::{CallId, DurableCore, Lsn, NodeId};
 
 use paxos::{
     Ballot, Config, Mode, RequestError, Slot,
@@ -145,14 +145,14 @@ impl Harness {
         let saved = Lsn(records.len() as u64);
         let seed = 7;
         let core = Paxos::recover(config, seed, applied, (1..).map(Lsn).zip(records));
-        let driver = Driver::new(RawNode::new(N1, core.expect("a valid configuration"), saved));
+        let driver = Driver::new(DurableCore::new(N1, core.expect("a valid configuration"), saved));
         let mut node = Self { driver, last_request_id: 0, auto_sync: true };
         node.wake(Duration::ZERO);
         node
     }
 
     fn core(&self) -> &Paxos {
-        self.driver.raw_node.core()
+        self.driver.durable_core.core()
     }
 
     /// Collects the records and messages of the last step, and syncs if `auto_sync` is set.
@@ -163,8 +163,8 @@ impl Harness {
     /// Advances the clock by `after`, and wakes the node if its deadline has passed.
     fn wake(&mut self, after: Duration) {
         self.driver.now = self.driver.now.plus(after);
-        if self.driver.raw_node.deadline().is_some_and(|deadline| deadline <= self.driver.now) {
-            self.driver.raw_node.wake(self.driver.now);
+        if self.driver.durable_core.deadline().is_some_and(|deadline| deadline <= self.driver.now) {
+            self.driver.durable_core.wake(self.driver.now);
         }
         self.drain();
     }
@@ -193,7 +193,7 @@ impl Harness {
         let call =
             self.driver.sent.iter().rev().find(|(to, _, request)| *to == from && filter(request));
         let call = call.expect("a matching call was sent").1;
-        self.driver.raw_node.on_reply(self.driver.now, from, call, reply.into());
+        self.driver.durable_core.on_reply(self.driver.now, from, call, reply.into());
         self.drain();
     }
 
@@ -202,7 +202,7 @@ impl Harness {
         let call =
             self.driver.sent.iter().rev().find(|(node, _, request)| *node == to && filter(request));
         let call = call.expect("a matching call was sent").1;
-        self.driver.raw_node.on_call_failed(self.driver.now, to, call);
+        self.driver.durable_core.on_call_failed(self.driver.now, to, call);
         self.drain();
     }
 

@@ -12,7 +12,7 @@ use paxos::{
     Config, Fate, Mode, Slot,
     core::{Paxos, Request, Value},
 };
-use protocol::{Lsn, NodeId, RawNode, Rng, Time};
+use protocol::{DurableCore, Lsn, NodeId, Rng, Time};
 use sim::{Fault, FaultPlan, LinkProfile, World};
 
 use crate::{
@@ -386,20 +386,20 @@ fn timing_start_returns_immediately() {
     let members = (1..=5).map(NodeId);
     let config = Config::explicit(NodeId(1), members);
     let core = Paxos::recover(config, 1, Slot(0), []).expect("valid configuration");
-    let mut raw_node = RawNode::new(NodeId(1), core, Lsn(0));
-    raw_node.wake(Time(0));
-    while raw_node.next_action().is_some() {} // The first probes.
+    let mut durable_core = DurableCore::new(NodeId(1), core, Lsn(0));
+    durable_core.wake(Time(0));
+    while durable_core.next_action().is_some() {} // The first probes.
     let mut latencies: Vec<Duration> = (0..1000)
         .map(|slot| {
             let value = Bytes::from_static(b"a value that stays pending");
             let before = Instant::now();
-            raw_node.on_request(Time(slot), slot, None, Request::Start(Slot(slot), value));
-            assert_eq!(raw_node.core().fate(Slot(slot)), Fate::Pending);
+            durable_core.on_request(Time(slot), slot, None, Request::Start(Slot(slot), value));
+            assert_eq!(durable_core.core().fate(Slot(slot)), Fate::Pending);
             before.elapsed()
         })
         .collect();
     latencies.sort_unstable();
-    let replies = std::iter::from_fn(|| raw_node.next_action()).count() as u64;
+    let replies = std::iter::from_fn(|| durable_core.next_action()).count() as u64;
     assert_eq!(replies, 1000, "every request is answered without contacting a peer");
     assert!(latencies[990] < Duration::from_millis(1), "99th percentile: {:?}", latencies[990]);
 }

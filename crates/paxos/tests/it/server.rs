@@ -11,7 +11,7 @@ use std::{
 };
 
 use paxos::{
-    Config, Error, Event, MemoryStorage, NodeId, Record, RequestError, Storage, WalStorage,
+    Config, Error, Event, MemoryStorage, NodeId, RequestError, Storage, StoredRecord, WalStorage,
     server::{self, Events, Handle, MAX_PENDING_REQUESTS, Refused, StartError},
 };
 use tempfile::TempDir;
@@ -185,9 +185,9 @@ fn snapshot_arrives_no_faster_than_it_is_read() {
         let storage = |id: NodeId| -> Box<dyn Storage + Send> {
             let (dir, config) = (dir.path().join(id.to_string()), wal::Config::small());
             if !dir.exists() {
-                wal::Storage::init(&dir, id, &config).unwrap();
+                wal::NodeStorage::init(&dir, id, &config).unwrap();
             }
-            Box::new(WalStorage::from(wal::Storage::open(&dir, id, config).unwrap()))
+            Box::new(WalStorage::from(wal::NodeStorage::open(&dir, id, config).unwrap()))
         };
         let [mut leader, mut second, mut third] = start_group(&addrs, &storage).await;
         third.stop().await;
@@ -232,11 +232,11 @@ fn snapshot_arrives_no_faster_than_it_is_read() {
 struct FailingStorage;
 
 impl Storage for FailingStorage {
-    fn load(&mut self) -> io::Result<Vec<Record>> {
+    fn load(&mut self) -> io::Result<Vec<StoredRecord>> {
         Err(io::ErrorKind::Other.into())
     }
 
-    fn write(&mut self, _: &[Record], _: u64) -> io::Result<()> {
+    fn write(&mut self, _: &[StoredRecord], _: u64) -> io::Result<()> {
         unreachable!("the storage did not load")
     }
 }

@@ -14,7 +14,7 @@ use paxos::{
     },
 };
 use protocol::{Action, Lsn, NodeId};
-use sim::{CheckResult, FaultPlan, Io, SystemUnderTest, View, World};
+use sim::{CheckResult, ClusterView, FaultPlan, Io, SystemUnderTest, World};
 
 /// The number of commands in a random run.
 pub const WORKLOAD_COMMANDS: u64 = 300;
@@ -246,7 +246,7 @@ impl SystemUnderTest for SimCluster {
         }
     }
 
-    fn check_invariants(&mut self, node: NodeId, view: &View<'_, Paxos>) -> CheckResult {
+    fn check_invariants(&mut self, node: NodeId, view: &ClusterView<'_, Paxos>) -> CheckResult {
         if let Some(violation) = self.violation.take() {
             return Err(violation);
         }
@@ -269,7 +269,7 @@ impl SystemUnderTest for SimCluster {
         Ok(())
     }
 
-    fn check_quiescent(&self, view: &View<'_, Paxos>) -> CheckResult {
+    fn check_quiescent(&self, view: &ClusterView<'_, Paxos>) -> CheckResult {
         if self.remaining_commands > 0 {
             return Err("the workload is not done".into());
         }

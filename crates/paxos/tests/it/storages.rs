@@ -10,7 +10,7 @@ use std::{
 };
 
 use paxos::{
-    Config, Error, FileStorage, Node, NodeId, Record, SnapshotChunk, SnapshotFile, Storage,
+    Config, Error, FileStorage, Node, NodeId, SnapshotChunk, SnapshotFile, Storage, StoredRecord,
 };
 use tempfile::TempDir;
 
@@ -20,16 +20,16 @@ fn temporary_file() -> (TempDir, PathBuf) {
     (dir, path)
 }
 
-fn records(numbers: RangeInclusive<u64>, len: usize) -> Vec<Record> {
-    numbers.map(|number| Record { number, data: vec![number as u8; len] }).collect()
+fn records(numbers: RangeInclusive<u64>, len: usize) -> Vec<StoredRecord> {
+    numbers.map(|number| StoredRecord { number, data: vec![number as u8; len] }).collect()
 }
 
-fn load(path: &Path) -> io::Result<Vec<Record>> {
+fn load(path: &Path) -> io::Result<Vec<StoredRecord>> {
     FileStorage::open(path)?.load()
 }
 
 /// Appends `records` in a run of their own, and returns the bytes of the file.
-fn append(path: &Path, records: &[Record]) -> Vec<u8> {
+fn append(path: &Path, records: &[StoredRecord]) -> Vec<u8> {
     let mut storage = FileStorage::open(path).unwrap();
     storage.load().unwrap();
     storage.write(records, 1).unwrap();
@@ -82,7 +82,7 @@ fn file_storage_drops_a_torn_tail() {
         fs::write(&path, [&synced[..], &tail].concat()).unwrap();
         let intact = 1 + u64::from(tail.starts_with(&unfinished[..record_len]));
         // An intact record behind the torn one must not return when the gap is filled.
-        let next = vec![Record { number: intact + 1, data: vec![99] }];
+        let next = vec![StoredRecord { number: intact + 1, data: vec![99] }];
         append(&path, &next);
         assert_eq!(load(&path).unwrap(), [records(1..=intact, 1), next].concat());
     }
@@ -192,8 +192,8 @@ mod wal_storage {
     #[test]
     fn keeps_needed_records() {
         let (_dir, path) = temporary_file();
-        wal::Storage::init(&path, NodeId(1), &wal::Config::small()).unwrap();
-        let open = || wal::Storage::open(&path, NodeId(1), wal::Config::small()).unwrap();
+        wal::NodeStorage::init(&path, NodeId(1), &wal::Config::small()).unwrap();
+        let open = || wal::NodeStorage::open(&path, NodeId(1), wal::Config::small()).unwrap();
         check_storage(&|| Box::new(WalStorage::from(open())));
     }
 
@@ -207,8 +207,8 @@ mod wal_storage {
     #[test]
     fn idle_node_stops_when_its_directory_is_moved() {
         let (_dir, path) = temporary_file();
-        wal::Storage::init(&path, NodeId(1), &wal::Config::small()).unwrap();
-        let storage = wal::Storage::open(&path, NodeId(1), wal::Config::small()).unwrap();
+        wal::NodeStorage::init(&path, NodeId(1), &wal::Config::small()).unwrap();
+        let storage = wal::NodeStorage::open(&path, NodeId(1), wal::Config::small()).unwrap();
         assert_idle_node_stops(WalStorage::from(storage), &path);
     }
 
@@ -232,7 +232,8 @@ mod wal_storage {
     #[test]
     fn write_fails_unless_its_last_record_is_durable() {
         let log = Box::new(ScriptedLog(vec![Err(ErrorKind::StorageFull.into()), Ok(Lsn(1))]));
-        let mut storage = WalStorage::from(wal::Storage { log, ..wal::Storage::in_memory(0) });
+        let mut storage =
+            WalStorage::from(wal::NodeStorage { log, ..wal::NodeStorage::in_memory(0) });
         let error = storage.write(&records(1..=2, 1), 2).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::StorageFull);
     }

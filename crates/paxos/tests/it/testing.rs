@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use paxos::{
     Rng,
-    testing::{Report, simulate},
+    testing::{Coverage, simulate},
 };
 use sim::runner::panic_message;
 
@@ -20,7 +20,7 @@ fn number(command: &[u8]) -> u64 {
 }
 
 /// Replicates a hash of all commands.
-fn run(seed: u64) -> Report {
+fn run(seed: u64) -> Coverage {
     let apply = |hash: &mut u64, command: &[u8]| *hash = hash.rotate_left(7) ^ number(command);
     simulate([seed], random_command, apply, |_| {})
 }
@@ -28,7 +28,7 @@ fn run(seed: u64) -> Report {
 #[test]
 fn node_keeps_its_guarantees_under_random_faults() {
     let reports = sim::seeds(SEEDS, run);
-    let assert_common = |situation: &str, occurs: fn(&Report) -> bool| {
+    let assert_common = |situation: &str, occurs: fn(&Coverage) -> bool| {
         let runs = reports.iter().filter(|report| occurs(report)).count();
         println!("{runs} of {} runs had {situation}", reports.len());
         assert!(sim::is_replay() || 4 * runs >= reports.len(), "too few runs had {situation}");

@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
+use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Time};
 
 use super::{CommandRecorder, MemoryWorker};
 use crate::{
-    Codec, Config, Consensus, Index, Replica, RequestError, Restored,
+    Codec, Config, Consensus, Replica, RequestError, Restored, Slot,
     message::{Output, Reply, Request},
 };
 
@@ -20,12 +20,12 @@ pub(super) const FREQUENT_SNAPSHOTS: u64 = 64;
 pub(super) const NO_SNAPSHOTS: u64 = u64::MAX;
 
 type Records<C> = Vec<(Lsn, <C as Core>::Record)>;
-type Recover<'a, C> = &'a dyn Fn(NodeId, u64, Index, Records<C>) -> Result<C, String>;
+type Recover<'a, C> = &'a dyn Fn(NodeId, u64, Slot, Records<C>) -> Result<C, String>;
 
 pub(super) struct Harness<'a, C: Consensus> {
     recover: Recover<'a, C>,
     pub(super) ids: Vec<NodeId>,
-    raw_nodes: BTreeMap<NodeId, RawNode<Replica<C, CommandRecorder>>>,
+    durable_cores: BTreeMap<NodeId, DurableCore<Replica<C, CommandRecorder>>>,
     /// The durable records of each member.
     pub(super) logs: BTreeMap<NodeId, Records<C>>,
     pub(super) snapshots: BTreeMap<NodeId, MemoryWorker>,
@@ -47,7 +47,7 @@ impl<'a, C: Consensus> Harness<'a, C> {
         let mut harness = Self {
             recover,
             ids: ids.to_vec(),
-            raw_nodes: BTreeMap::new(),
+            durable_cores: BTreeMap::new(),
             logs: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             now: Time::ZERO,
@@ -73,9 +73,9 @@ impl<'a, C: Consensus> Harness<'a, C> {
         let seed = u64::from(me.0) << 32 | self.last_request_id;
         let consensus = (self.recover)(me, seed, restored.applied, records)?;
         let replica = Replica::new(Config { me, snapshot_bytes }, consensus, restored);
-        let mut raw_node = RawNode::new(me, replica, saved);
-        raw_node.wake(self.now);
-        self.raw_nodes.insert(me, raw_node);
+        let mut durable_core = DurableCore::new(me, replica, saved);
+        durable_core.wake(self.now);
+        self.durable_cores.insert(me, durable_core);
         self.calls.retain(|_, (caller, _)| *caller != me);
         Ok(())
     }
@@ -86,26 +86,26 @@ impl<'a, C: Consensus> Harness<'a, C> {
         }
     }
 
-    fn raw_node(&mut self, id: NodeId) -> &mut RawNode<Replica<C, CommandRecorder>> {
-        self.raw_nodes.get_mut(&id).expect("a member")
+    fn durable_core(&mut self, id: NodeId) -> &mut DurableCore<Replica<C, CommandRecorder>> {
+        self.durable_cores.get_mut(&id).expect("a member")
     }
 
     pub(super) fn replica(&self, id: NodeId) -> &Replica<C, CommandRecorder> {
-        self.raw_nodes[&id].core()
+        self.durable_cores[&id].core()
     }
 
     pub(super) fn applied_commands(&self, id: NodeId) -> &[Bytes] {
         self.replica(id).machine().map_or(&[], |recorder| &recorder.0)
     }
 
-    pub(super) fn newest_snapshot(&self, id: NodeId) -> Option<Index> {
+    pub(super) fn newest_snapshot(&self, id: NodeId) -> Option<Slot> {
         self.snapshots[&id].files.keys().next_back().copied()
     }
 
     fn deliver(&mut self, from: Option<NodeId>, to: NodeId, request: Request<C::Request>) -> u64 {
         self.last_request_id += 1;
         let (request_id, now) = (self.last_request_id, self.now);
-        self.raw_node(to).on_request(now, request_id, from, request);
+        self.durable_core(to).on_request(now, request_id, from, request);
         request_id
     }
 
@@ -154,19 +154,19 @@ impl<'a, C: Consensus> Harness<'a, C> {
     fn step(&mut self) {
         self.now = self.now.plus(Duration::from_micros(50));
         let mut actions = Vec::new();
-        for (id, raw_node) in &mut self.raw_nodes {
-            if raw_node.deadline().is_some_and(|deadline| deadline <= self.now) {
-                raw_node.wake(self.now);
+        for (id, durable_core) in &mut self.durable_cores {
+            if durable_core.deadline().is_some_and(|deadline| deadline <= self.now) {
+                durable_core.wake(self.now);
             }
-            while !self.is_disk_stalled && raw_node.durable_lsn() < raw_node.saved_lsn() {
-                let lsns = (raw_node.durable_lsn().0 + 1..).map(Lsn);
-                self.logs.entry(*id).or_default().extend(lsns.zip(raw_node.drain_records()));
-                raw_node.on_durable(self.now, raw_node.saved_lsn());
+            while !self.is_disk_stalled && durable_core.durable_lsn() < durable_core.saved_lsn() {
+                let lsns = (durable_core.durable_lsn().0 + 1..).map(Lsn);
+                self.logs.entry(*id).or_default().extend(lsns.zip(durable_core.drain_records()));
+                durable_core.on_durable(self.now, durable_core.saved_lsn());
             }
-            actions.extend(std::iter::from_fn(|| Some((*id, raw_node.next_action()?))));
+            actions.extend(std::iter::from_fn(|| Some((*id, durable_core.next_action()?))));
         }
         if actions.is_empty() {
-            let due = self.raw_nodes.values().filter_map(RawNode::deadline).min();
+            let due = self.durable_cores.values().filter_map(DurableCore::deadline).min();
             self.now = due.map_or(self.now, |due| due.max(self.now));
         }
         actions.into_iter().for_each(|(id, action)| self.perform(id, action));
@@ -176,14 +176,14 @@ impl<'a, C: Consensus> Harness<'a, C> {
         let (now, snapshots) = (self.now, self.snapshots.entry(id).or_default());
         match action {
             Action::Send { to, call, .. } if [Some(id), Some(to)].contains(&self.isolated) => {
-                self.raw_node(id).on_call_failed(now, to, call);
+                self.durable_core(id).on_call_failed(now, to, call);
             }
             Action::Send { to, call, request } => {
                 let request_id = self.deliver(Some(id), to, request);
                 self.calls.insert(request_id, (id, call));
             }
             Action::Reply { request_id, reply } => match self.calls.remove(&request_id) {
-                Some((caller, call)) => self.raw_node(caller).on_reply(now, id, call, reply),
+                Some((caller, call)) => self.durable_core(caller).on_reply(now, id, call, reply),
                 None => drop(self.replies.insert(request_id, reply)),
             },
             Action::TruncateLog(first_needed) => {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 
 use crate::{
-    Index, Restored, StateMachine,
+    Restored, Slot, StateMachine,
     message::Digest,
     snapshot::{Job, JobResult, RestoredState, to_file},
 };
@@ -14,7 +14,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct MemoryWorker {
     /// The durable snapshots, by index.
-    pub files: BTreeMap<Index, Bytes>,
+    pub files: BTreeMap<Slot, Bytes>,
     download: Vec<u8>,
 }
 
@@ -59,7 +59,7 @@ impl MemoryWorker {
         })
     }
 
-    fn store(&mut self, upto: Index, keep: Index, file: Bytes) {
+    fn store(&mut self, upto: Slot, keep: Slot, file: Bytes) {
         self.files.insert(upto, file);
         self.files.retain(|index, _| *index >= upto || *index == keep);
     }

@@ -15,8 +15,8 @@ use protocol::{CallId, Effects, NodeId, Responder, Time, mutants};
 
 use super::{Application, ReplicaCore};
 use crate::{
-    consensus::{self, Consensus, Index},
-    message::{ChunkRequest, MAX_CHUNK_BYTES, Output, Request, SnapshotChunk},
+    consensus::{self, Consensus, Slot},
+    message::{ChunkRequest, MAX_CHUNK_BYTES, Output, Request, SnapshotFileChunk},
     snapshot::{Job, RestoredState},
 };
 
@@ -38,14 +38,14 @@ pub(super) struct Downloader {
     /// The number of chunks that the snapshot worker has yet to write.
     unwritten: usize,
     /// For each peer, the snapshot to avoid and until when.
-    rejected: BTreeMap<NodeId, (Index, Time)>,
+    rejected: BTreeMap<NodeId, (Slot, Time)>,
 }
 
 #[derive(Debug, Default)]
 struct Download {
     source: NodeId,
     /// The index of the snapshot, which includes all lower entries.
-    upto: Index,
+    upto: Slot,
     phase: Phase,
     /// The sizes of the snapshot and of a full chunk in bytes, or 0 until the first chunk arrives.
     total: u64,
@@ -99,7 +99,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         &mut self,
         now: Time,
         from: NodeId,
-        upto: Index,
+        upto: Slot,
         fx: &mut Effects<Self>,
     ) {
         let rejected = self.downloader.rejected.get(&from);
@@ -160,7 +160,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         &mut self,
         now: Time,
         call: CallId,
-        chunk: SnapshotChunk,
+        chunk: SnapshotFileChunk,
         fx: &mut Effects<Self>,
     ) {
         let Some(download) = &mut self.downloader.download else { return };
@@ -249,7 +249,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         &mut self,
         now: Time,
         responder: Responder,
-        upto: Index,
+        upto: Slot,
         size: u64,
         fx: &mut Effects<Self>,
     ) {

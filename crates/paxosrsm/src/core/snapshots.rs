@@ -9,8 +9,8 @@ use protocol::{Effects, Responder, Time, mutants};
 
 use super::{Application, ReplicaCore};
 use crate::{
-    consensus::{self, Consensus, Index, RequestError},
-    message::{ChunkRequest, Output, Request, SnapshotChunk, SnapshotReply},
+    consensus::{self, Consensus, RequestError, Slot},
+    message::{ChunkRequest, Output, Request, SnapshotFileChunk, SnapshotReply},
     snapshot::{self, Job, JobResult},
 };
 
@@ -34,16 +34,16 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct SnapshotState {
     /// The index of the latest durable snapshot.
-    durable: Index,
+    durable: Slot,
     /// The index of the second latest snapshot, which peers may still be downloading.
-    previous: Index,
+    previous: Slot,
     /// Whether the latest snapshot turned out to be corrupt or unreadable.
     is_damaged: bool,
     /// The size of the latest durable snapshot, minus the bytes that commands have freed since; see
     /// [`StateMachine::take_freed_bytes`](crate::StateMachine::take_freed_bytes).
     pub(super) size: u64,
     /// The index of the snapshot being written.
-    writing: Option<Index>,
+    writing: Option<Slot>,
     /// Bytes applied or freed since the latest snapshot started.
     changed_bytes: u64,
     /// Bytes freed since the latest snapshot started, which that snapshot may still contain.
@@ -65,20 +65,20 @@ pub(super) struct SnapshotState {
 }
 
 impl SnapshotState {
-    pub(super) fn new(durable: Index, size: u64) -> Self {
+    pub(super) fn new(durable: Slot, size: u64) -> Self {
         Self { durable, previous: durable, size, ..Self::default() }
     }
 
-    pub(super) fn durable(&self) -> Index {
+    pub(super) fn durable(&self) -> Slot {
         self.durable
     }
 
     /// Returns the index of the newest snapshot that is not known to be damaged.
-    pub(super) fn intact(&self) -> Index {
+    pub(super) fn intact(&self) -> Slot {
         if self.is_damaged { self.previous } else { self.durable }
     }
 
-    pub(super) fn on_durable(&mut self, upto: Index, size: u64) {
+    pub(super) fn on_durable(&mut self, upto: Slot, size: u64) {
         self.previous = self.intact();
         (self.durable, self.size, self.is_damaged) = (upto, size, false);
         (self.paused_until, self.next_pause) = (None, Duration::ZERO);
@@ -127,7 +127,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     pub(super) fn on_snapshot_request(
         &mut self,
         responder: Responder,
-        covering: Index,
+        covering: Slot,
         fx: &mut Effects<Self>,
     ) {
         if covering <= self.snapshots.durable && !self.snapshots.is_damaged {
@@ -148,7 +148,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             return;
         }
         let upto =
-            Index(self.applied.0 - u64::from(mutants::is_enabled("snapshot-sees-later-writes")));
+            Slot(self.applied.0 - u64::from(mutants::is_enabled("snapshot-sees-later-writes")));
         self.snapshots.changed_bytes = 0;
         self.snapshots.freed_bytes = 0;
         self.snapshots.writing = Some(upto);
@@ -208,7 +208,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         &mut self,
         now: Time,
         responder: Responder,
-        upto: Index,
+        upto: Slot,
         size: u64,
         fx: &mut Effects<Self>,
     ) {
@@ -241,9 +241,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 
     /// Stops offering a corrupt or unreadable snapshot, and replaces it from the state in memory.
-    pub(super) fn on_snapshot_damaged(&mut self, upto: Index, fx: &mut Effects<Self>) {
+    pub(super) fn on_snapshot_damaged(&mut self, upto: Slot, fx: &mut Effects<Self>) {
         self.snapshots.retain_log_until = Time::ZERO;
-        if upto == self.snapshots.durable && upto > Index(0) {
+        if upto == self.snapshots.durable && upto > Slot(0) {
             self.snapshots.is_damaged = true;
             self.start_snapshot(fx);
         }
@@ -293,7 +293,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             let retention = Duration::from_micros(total).min(MAX_LOG_RETENTION);
             self.snapshots.retain_log_until = now.plus(retention);
         }
-        fx.reply_immediately(responder, SnapshotChunk { upto, offset, total, bytes });
+        fx.reply_immediately(responder, SnapshotFileChunk { upto, offset, total, bytes });
     }
 
     /// Asks the snapshot worker to hash the state. Concurrent requests share one result.
@@ -311,6 +311,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 }
 
-fn unavailable(request: ChunkRequest) -> SnapshotChunk {
-    SnapshotChunk { upto: request.upto, offset: request.offset, total: 0, bytes: Bytes::new() }
+fn unavailable(request: ChunkRequest) -> SnapshotFileChunk {
+    SnapshotFileChunk { upto: request.upto, offset: request.offset, total: 0, bytes: Bytes::new() }
 }

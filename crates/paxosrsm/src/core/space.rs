@@ -16,7 +16,7 @@ use wal::space::{GRACE_INTERVALS, WriteBudget};
 
 use super::{Application, ReplicaCore};
 use crate::{
-    consensus::{Consensus, Index, RequestError},
+    consensus::{Consensus, RequestError, Slot},
     message::PeerHeadroom,
 };
 
@@ -47,7 +47,7 @@ pub(super) struct SpaceState {
     freed_bytes: u64,
     /// The index of the latest snapshot that was started, and the bytes of commands between the
     /// durable snapshot and that one.
-    started: (Index, u64),
+    started: (Slot, u64),
     /// The consecutive measurements that found no headroom, and changes that are in no snapshot.
     stuck_intervals: u64,
 }
@@ -63,7 +63,7 @@ impl SpaceState {
         self.freed_bytes += freed;
     }
 
-    pub(super) fn on_snapshot_started(&mut self, upto: Index, durable: Index) {
+    pub(super) fn on_snapshot_started(&mut self, upto: Slot, durable: Slot) {
         self.started = (upto, self.bytes_after(durable));
         (self.applied_bytes, self.freed_bytes, self.stuck_intervals) = (0, 0, 0);
     }
@@ -74,7 +74,7 @@ impl SpaceState {
     }
 
     /// Returns the bytes of the commands that the durable snapshot lacks.
-    fn bytes_after(&self, durable: Index) -> u64 {
+    fn bytes_after(&self, durable: Slot) -> u64 {
         let (upto, bytes) = self.started;
         self.applied_bytes + if durable < upto { bytes } else { 0 }
     }

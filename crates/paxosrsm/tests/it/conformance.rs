@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use paxos::Config;
 use paxosrsm::{
-    ClientId, Index, SeqNum, Sessions, SingleNode,
+    ClientId, SeqNum, Sessions, SingleNode, Slot,
     conformance::{self, CommandRecorder, MAX_TRAILING_SLOTS},
     consensus::{ConsensusEngine, SingleNodeEngine},
     sessions::Command,
@@ -19,7 +19,7 @@ pub(crate) fn members(count: u16) -> Vec<NodeId> {
 pub(crate) fn paxos_factory(
     members: &[NodeId],
     max_batch_commands: usize,
-) -> impl Fn(NodeId, u64, Index, Vec<(Lsn, paxos::core::Record)>) -> Result<paxos::core::Paxos, String>
+) -> impl Fn(NodeId, u64, Slot, Vec<(Lsn, paxos::core::Record)>) -> Result<paxos::core::Paxos, String>
 {
     move |me, seed, applied, records| {
         let config = Config {

@@ -1,17 +1,17 @@
 //! The encoding of every record and message, and the decoding of arbitrary bytes.
 
 use bytes::Bytes;
-use protocol::{NodeId, Rng};
+use protocol::{NodeId, Rng, SeqNum};
 use sim::golden::Golden;
 
 use paxosrsm::{
     conformance::CommandRecorder,
-    consensus::{Index, RequestError, Status},
+    consensus::{RequestError, Slot, Status},
     message::{
-        ChunkRequest, ClientReply, Digest, LogStatus, NodeStatus, ReplicaStatus, Reply, Request,
-        SnapshotChunk, SnapshotReply,
+        ChunkRequest, ClientReply, Digest, NodeStatus, ReplicaStatus, Reply, Request,
+        SnapshotFileChunk, SnapshotReply,
     },
-    sessions::{ClientId, Command, Response, SeqNum, Sessions},
+    sessions::{ClientId, Command, Response, Sessions},
     single_node::SingleNodeRecord,
     state_machine::{Codec, Reader, StateMachine, fingerprint, put_bytes},
 };
@@ -58,8 +58,8 @@ fn stored_formats_match_golden_bytes() {
         "floor" => SingleNodeRecord::Floor(_),
     );
     let records = [
-        SingleNodeRecord::Command(Index(5), Bytes::from_static(b"hi")),
-        SingleNodeRecord::Floor(Index(300)),
+        SingleNodeRecord::Command(Slot(5), Bytes::from_static(b"hi")),
+        SingleNodeRecord::Floor(Slot(300)),
     ];
     let encode_record = |record: &SingleNodeRecord| {
         let mut bytes = Vec::new();
@@ -89,9 +89,9 @@ fn status() -> NodeStatus {
     let consensus = Status {
         role: "leader".to_owned(),
         leader: Some(NodeId(1)),
-        committed: Index(9),
-        floor: Index(2),
-        peers: vec![(NodeId(2), Index(8))],
+        committed: Slot(9),
+        floor: Slot(2),
+        peers: vec![(NodeId(2), Slot(8))],
         batches: (4, 5),
         campaigns: 6,
         lease_reads: 9,
@@ -100,16 +100,16 @@ fn status() -> NodeStatus {
     let replica = ReplicaStatus {
         me: NodeId(1),
         consensus,
-        applied: Index(9),
+        applied: Slot(9),
         applied_hash: 300,
-        recent_hashes: vec![(Index(8), 7)],
-        snapshot: Index(2),
+        recent_hashes: vec![(Slot(8), 7)],
+        snapshot: Slot(2),
         commands: 7,
         state_bytes: 900,
         is_disk_stalled: false,
         is_full: true,
     };
-    let log = LogStatus {
+    let log = wal::Stats {
         syncs: 1,
         records: 2,
         segments: 3,
@@ -123,7 +123,7 @@ fn status() -> NodeStatus {
 #[test]
 fn replica_messages_match_golden_bytes() {
     let mut golden = golden_file("calls");
-    let (upto, bytes) = (Index(300), Bytes::from_static(b"xyz"));
+    let (upto, bytes) = (Slot(300), Bytes::from_static(b"xyz"));
     golden.section("requests");
     let requests = [
         Request::Consensus(7),
@@ -159,10 +159,10 @@ fn replica_messages_match_golden_bytes() {
         Reply::Error(RequestError::TooLarge),
         Reply::Error(RequestError::Malformed),
         Reply::Error(RequestError::NoSpace(NodeId(1))),
-        Reply::Chunk(SnapshotChunk { upto, offset: 5, total: 8, bytes }),
+        Reply::Chunk(SnapshotFileChunk { upto, offset: 5, total: 8, bytes }),
         Reply::Snapshot(SnapshotReply(Some(upto))),
         Reply::Status(Box::new(status())),
-        Reply::Digest(Digest { applied: Index(9), state_hash: 300 }),
+        Reply::Digest(Digest { applied: Slot(9), state_hash: 300 }),
     ];
     let variants = sim::variants!(Reply<u8>:
         "consensus reply" => Reply::Consensus(_),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use paxos::{Slot, core::Paxos};
-use protocol::{Lsn, NodeId, RawNode, Time};
+use protocol::{DurableCore, Lsn, NodeId, Time};
 
 use paxosrsm::{
     core::{Config, Replica, Restored},
@@ -25,14 +25,14 @@ fn large_query_results_are_spread_over_steps() {
     let mut words = WordList::<NO_FLAW>::default();
     words.apply(Bytes::from(vec![b'.'; MIB]));
     let replica = Replica::new(Config::new(ME), paxos, Restored::initial(words));
-    let mut node = sim::Driver::new(RawNode::new(ME, replica, Lsn(0)));
+    let mut node = sim::Driver::new(DurableCore::new(ME, replica, Lsn(0)));
     node.run_until(Time::ZERO.plus(std::time::Duration::from_secs(5)));
     for _ in 0..QUERIES {
         node.submit(None, Request::query(Bytes::new()));
     }
     let mut answered = Vec::new();
     for _ in 0..QUERIES {
-        node.run_until(node.now.max(node.raw_node.deadline().expect("a leader has a timer")));
+        node.run_until(node.now.max(node.durable_core.deadline().expect("a leader has a timer")));
         assert!(node.replies.len() <= 4, "{} MiB were answered in one step", node.replies.len());
         for (request_id, reply) in node.replies.drain(..) {
             assert!(matches!(reply, Reply::Done(done) if done.bytes.len() == MIB));

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Codec, Config, Consensus, Index, Replica, RequestError, Restored, SeqNum, Sessions,
-    SingleNode, StateMachine,
+    ClientId, Codec, Config, Consensus, Replica, RequestError, Restored, SeqNum, Sessions,
+    SingleNode, Slot, StateMachine,
     conformance::CommandRecorder,
     message::{ChunkRequest, Output, Reply, Request, SnapshotReply},
     sessions::Command,
     single_node::SingleNodeRequest,
     snapshot::{Job, JobResult, to_file},
 };
-use protocol::{Lsn, NodeId, RawNode, Time};
+use protocol::{DurableCore, Lsn, NodeId, Time};
 use sim::Driver;
 
 const ME: NodeId = NodeId(1);
@@ -24,10 +24,10 @@ const SNAPSHOT_AT_ONCE: u64 = 1;
 type Node<M = CommandRecorder> = Driver<Replica<SingleNode, M>>;
 
 fn start<M: StateMachine>(machine: M, snapshot_bytes: u64) -> Node<M> {
-    let single_node = SingleNode::recover(ME, Index(0), []).expect("an empty log");
+    let single_node = SingleNode::recover(ME, Slot(0), []).expect("an empty log");
     let config = Config { me: ME, snapshot_bytes };
     let replica = Replica::new(config, single_node, Restored::initial(machine));
-    let mut node = Driver::new(RawNode::new(ME, replica, Lsn(0)));
+    let mut node = Driver::new(DurableCore::new(ME, replica, Lsn(0)));
     node.run_until(Time::ZERO);
     node
 }
@@ -44,7 +44,7 @@ fn submit(node: &mut Node, command: &'static str) {
 }
 
 /// Removes the replica's last output, and returns its snapshot if it is a `Job::Save`.
-fn take_pending_snapshot(node: &mut Node) -> Option<(Index, Bytes)> {
+fn take_pending_snapshot(node: &mut Node) -> Option<(Slot, Bytes)> {
     let Output::Job(Job::Save { upto, payload, .. }) = node.outputs.pop()? else { return None };
     Some((upto, to_file(upto, payload)))
 }
@@ -73,7 +73,7 @@ pub(super) fn sample_snapshot() -> Bytes {
 fn corrupted_or_truncated_snapshot_is_rejected() {
     let snapshot = sample_snapshot();
     let restored = Restored::<CommandRecorder>::from_snapshot(&snapshot).expect("a valid snapshot");
-    assert_eq!((restored.applied, restored.machine.0.len()), (Index(1), 1));
+    assert_eq!((restored.applied, restored.machine.0.len()), (Slot(1), 1));
     assert_eq!(restored.size, restored.to_payload().into_bytes().len() as u64);
     for bit in 0..snapshot.len() * 8 {
         let mut corrupted = snapshot.to_vec();
@@ -108,15 +108,15 @@ fn failed_snapshot_is_retried_soon() {
         })
     };
     let interval = commands_until_snapshot(&mut node).unwrap();
-    call(&mut node, Request::JobDone(JobResult::Failed(Index(interval))));
-    assert_eq!(node.core().consensus().status().floor, Index(0), "the log is not truncated");
+    call(&mut node, Request::JobDone(JobResult::Failed(Slot(interval))));
+    assert_eq!(node.core().consensus().status().floor, Slot(0), "the log is not truncated");
     let retry = commands_until_snapshot(&mut node).unwrap();
     assert!(
         (interval / 9..interval / 7).contains(&retry),
         "retried after {retry} commands; the usual interval is {interval}"
     );
     assert_eq!(commands_until_snapshot(&mut node), None, "a write is in progress");
-    call(&mut node, Request::JobDone(JobResult::Failed(Index(interval + retry))));
+    call(&mut node, Request::JobDone(JobResult::Failed(Slot(interval + retry))));
     assert_eq!(commands_until_snapshot(&mut node), Some(1), "the log has outgrown the pause");
 }
 
@@ -124,7 +124,7 @@ fn failed_snapshot_is_retried_soon() {
 fn snapshot_that_keeps_failing_is_retried_with_growing_bounded_pauses() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
     // Asks as often as `synod snapshot save` does, and returns the time until a snapshot starts.
-    let millis_until = |node: &mut Node, result: fn(Index) -> JobResult| {
+    let millis_until = |node: &mut Node, result: fn(Slot) -> JobResult| {
         submit(node, "a");
         (0..100_000).step_by(100).find(|_| {
             call(node, Request::Snapshot { covering: node.core().applied() });
@@ -151,7 +151,7 @@ fn single_node_keeps_log_since_previous_snapshot() {
         submit(&mut node, "a");
         let Some(Output::Job(Job::Save { upto, keep, .. })) = node.outputs.pop() else { panic!() };
         call(&mut node, Request::JobDone(JobResult::Saved(upto, 1)));
-        assert_eq!([keep, node.core().consensus().status().floor], [Index(index - 1); 2]);
+        assert_eq!([keep, node.core().consensus().status().floor], [Slot(index - 1); 2]);
     }
 }
 
@@ -175,7 +175,7 @@ fn concurrent_digest_requests_share_one_job() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
     (0..3).for_each(|_| assert_eq!(call(&mut node, Request::Digest), None));
     assert!(matches!(node.outputs[..], [Output::Job(Job::Hash(..))]));
-    let digest = paxosrsm::message::Digest { applied: Index(0), state_hash: 7 };
+    let digest = paxosrsm::message::Digest { applied: Slot(0), state_hash: 7 };
     call(&mut node, Request::JobDone(JobResult::Hashed(digest)));
     assert_eq!(node.replies, [1, 2, 3].map(|id| (id, Reply::Digest(digest))));
 }
@@ -185,12 +185,12 @@ fn stale_snapshot_ack_is_ignored() {
     let mut node = start(CommandRecorder::default(), SNAPSHOT_AT_ONCE);
     submit(&mut node, "a");
     submit(&mut node, "b");
-    call(&mut node, Request::JobDone(JobResult::Saved(Index(1), 1)));
-    let reply = call(&mut node, Request::JobDone(JobResult::Saved(Index(1), 1)));
+    call(&mut node, Request::JobDone(JobResult::Saved(Slot(1), 1)));
+    let reply = call(&mut node, Request::JobDone(JobResult::Saved(Slot(1), 1)));
     assert_eq!(reply, Some(Reply::Error(RequestError::Busy)));
     assert_eq!(
         node.core().consensus().status().floor,
-        Index(0),
+        Slot(0),
         "the repeated report truncated the log"
     );
 }
@@ -200,13 +200,13 @@ fn stale_snapshot_ack_is_ignored() {
 fn snapshot_is_taken_on_request() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
     let request_snapshot = |node: &mut Node, covering| {
-        let reply = call(node, Request::Snapshot { covering: Index(covering) });
+        let reply = call(node, Request::Snapshot { covering: Slot(covering) });
         match reply {
             Some(Reply::Snapshot(SnapshotReply(upto))) => upto,
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(request_snapshot(&mut node, 0), Some(Index(0)), "index 0 needs no snapshot");
+    assert_eq!(request_snapshot(&mut node, 0), Some(Slot(0)), "index 0 needs no snapshot");
     submit(&mut node, "a");
     submit(&mut node, "b");
     assert_eq!(request_snapshot(&mut node, 3), None);
@@ -216,13 +216,13 @@ fn snapshot_is_taken_on_request() {
     assert_eq!(node.outputs.len(), 1, "only one snapshot starts");
     let (upto, snapshot) = take_pending_snapshot(&mut node).expect("a snapshot was requested");
     let restored = Restored::<CommandRecorder>::from_snapshot(&snapshot).expect("a valid snapshot");
-    assert_eq!((upto, restored.applied), (Index(2), Index(2)), "all applied entries are included");
+    assert_eq!((upto, restored.applied), (Slot(2), Slot(2)), "all applied entries are included");
     call(&mut node, Request::JobDone(JobResult::Failed(upto)));
     assert_eq!(request_snapshot(&mut node, 2), None);
     let (upto, _) = take_pending_snapshot(&mut node).expect("a failed write is retried");
     call(&mut node, Request::JobDone(JobResult::Saved(upto, 1)));
-    assert_eq!(request_snapshot(&mut node, 2), Some(Index(2)));
-    assert_eq!(request_snapshot(&mut node, 1), Some(Index(2)));
+    assert_eq!(request_snapshot(&mut node, 2), Some(Slot(2)));
+    assert_eq!(request_snapshot(&mut node, 1), Some(Slot(2)));
     assert!(node.outputs.is_empty(), "the existing snapshot is reused");
 }
 
@@ -231,18 +231,18 @@ fn snapshot_is_taken_on_request() {
 fn concurrent_chunk_loads_are_bounded() {
     let mut node = start(CommandRecorder::default(), SNAPSHOT_AT_ONCE);
     submit(&mut node, "a");
-    call(&mut node, Request::JobDone(JobResult::Saved(Index(1), 1)));
+    call(&mut node, Request::JobDone(JobResult::Saved(Slot(1), 1)));
     node.outputs.clear();
     let is_unavailable = |node: &mut Node, upto| {
         let reply = call(node, Request::Chunk(ChunkRequest { upto, offset: 0 }));
         matches!(reply, Some(Reply::Chunk(chunk)) if chunk.total == 0)
     };
-    assert!(is_unavailable(&mut node, Index(7)));
+    assert!(is_unavailable(&mut node, Slot(7)));
     assert!(node.outputs.is_empty());
     for request in 0..16 {
-        assert!(!is_unavailable(&mut node, Index(1)), "request {request} waits for the disk");
+        assert!(!is_unavailable(&mut node, Slot(1)), "request {request} waits for the disk");
     }
-    let request = Request::Chunk(ChunkRequest { upto: Index(1), offset: 0 });
+    let request = Request::Chunk(ChunkRequest { upto: Slot(1), offset: 0 });
     assert_eq!(call(&mut node, request.clone()), Some(Reply::Error(RequestError::Busy)));
     let Some(Output::Job(Job::LoadChunk(load_id, _))) = node.outputs.pop() else {
         panic!("expected a chunk load")
@@ -284,7 +284,7 @@ fn snapshots_become_rarer_as_state_grows() {
 fn status_reports_stalled_disk() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
     for is_healthy in [false, true] {
-        node.raw_node.on_disk_health(node.now, is_healthy);
+        node.durable_core.on_disk_health(node.now, is_healthy);
         let Some(Reply::Status(status)) = node.call(None, Request::Status) else { panic!() };
         assert_eq!(status.replica.is_disk_stalled, !is_healthy);
     }
@@ -300,7 +300,7 @@ fn restarted_group_of_one_truncates_at_first_snapshot() {
         let log = (1..).map(Lsn).zip(records.clone());
         let paxos = paxos::core::Paxos::recover(config.clone(), 1, previous, log).unwrap();
         let replica = Replica::new(Config::new(ME), paxos, restored);
-        let mut node = Driver::new(RawNode::new(ME, replica, saved));
+        let mut node = Driver::new(DurableCore::new(ME, replica, saved));
         node.run_until(Time::ZERO.plus(Duration::from_secs(5)));
         node.call(None, Request::command("a".into()));
         node.run_until(node.now.plus(Duration::from_secs(1)));
@@ -330,9 +330,9 @@ fn full_replica_compacts_without_further_commands() {
     };
     submit(&mut node, "a");
     assert_eq!(intervals_until_snapshot(&mut node), Some(1));
-    call(&mut node, Request::JobDone(JobResult::Failed(Index(1))));
+    call(&mut node, Request::JobDone(JobResult::Failed(Slot(1))));
     assert_eq!(intervals_until_snapshot(&mut node), Some(100), "the failed snapshot is retried");
-    call(&mut node, Request::JobDone(JobResult::Saved(Index(1), 50 << 20)));
+    call(&mut node, Request::JobDone(JobResult::Saved(Slot(1), 50 << 20)));
     assert_eq!(intervals_until_snapshot(&mut node), None, "the state has not changed");
     submit(&mut node, "b");
     assert_eq!(intervals_until_snapshot(&mut node), Some(150), "the state may have shrunk");

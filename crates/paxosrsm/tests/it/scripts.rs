@@ -12,7 +12,7 @@ use paxosrsm::{
     single_node::SingleNodeRecord,
     snapshot::{Job, JobResult, to_file},
 };
-use protocol::{Lsn, NodeId, RawNode, Time};
+use protocol::{DurableCore, Lsn, NodeId, Time};
 use sim::Driver;
 
 const ME: NodeId = NodeId(1);
@@ -31,7 +31,7 @@ impl Harness {
     fn start(restored: Restored<Machine>) -> Self {
         let consensus = SingleNode::recover(ME, restored.applied, []).expect("an empty log");
         let replica = Replica::new(Config::new(ME), consensus, restored);
-        let mut node = Driver::new(RawNode::new(ME, replica, Lsn(0)));
+        let mut node = Driver::new(DurableCore::new(ME, replica, Lsn(0)));
         node.run_until(Time::ZERO);
         Self { node, snapshot: Bytes::new() }
     }

@@ -12,15 +12,15 @@ use paxos::{
     core::{Fetch, Heartbeat, Watermark},
 };
 use paxosrsm::{
-    Config, Index, RequestError, Restored,
+    Config, RequestError, Restored, Slot,
     client::ServiceReply,
     client_service::{self, RequestValidator},
     conformance::CommandRecorder,
-    consensus::{MultiPaxos, NetworkConfig},
+    consensus::NetworkConfig,
     message::{Reply, Request},
     server::{self, GroupRequest, ReplicaNode},
     single_node,
-    storage::Storage,
+    storage::NodeStorage,
 };
 use protocol::{Gid, NodeId, codec};
 use tokio::{sync::mpsc, time::timeout};
@@ -48,9 +48,9 @@ impl RequestValidator for AcceptAll {
 async fn open(
     network: Arc<dyn Network>,
     leader: Addr,
-    storage: Storage,
-) -> ReplicaNode<MultiPaxos> {
-    let engine = MultiPaxos::new(ME, vec![ME, LEADER, NodeId(3)]);
+    storage: NodeStorage,
+) -> ReplicaNode<paxos::Config> {
+    let engine = paxos::Config::new(ME, vec![ME, LEADER, NodeId(3)]);
     let addrs = BTreeMap::from([(LEADER, leader)]);
     let network_config = NetworkConfig { network, parent: None, me: ME, addrs, seed: 1 };
     let config = Config::new(ME);
@@ -68,7 +68,7 @@ async fn open(
         storage,
         network_config,
         CommandRecorder::default(),
-        |server, handles| client_service::mount::<MultiPaxos, AcceptAll>(server, handles, None),
+        |server, handles| client_service::mount::<paxos::Config, AcceptAll>(server, handles, None),
     );
     opened.await.expect("the node starts")
 }
@@ -76,10 +76,10 @@ async fn open(
 #[tokio::test(start_paused = true)]
 async fn client_service_refuses_consensus_requests() {
     let network = Arc::new(MemoryNetwork::new());
-    let node = open(network.clone(), Addr::any(), Storage::in_memory(1)).await;
+    let node = open(network.clone(), Addr::any(), NodeStorage::in_memory(1)).await;
     let identity = net::Identity::caller(Some(LEADER));
     let addrs = [(ME, node.addr.clone())].into();
-    let call_timeout = |_: &GroupRequest<MultiPaxos>| Duration::from_secs(30);
+    let call_timeout = |_: &GroupRequest<paxos::Config>| Duration::from_secs(30);
     let config = PeersConfig {
         identity,
         service: AcceptAll::SERVICE.into(),
@@ -89,7 +89,7 @@ async fn client_service_refuses_consensus_requests() {
         seed: 1,
     };
     let client: Peers<_, ServiceReply> = Peers::new(network, config);
-    let fetch = Request::Consensus(Fetch { from: Index(0), failures: 0 }.into());
+    let fetch = Request::Consensus(Fetch { from: Slot(0), failures: 0 }.into());
     let reply = client.call(ME, (Gid::NONE, fetch)).await.expect("a reply");
     assert_eq!(reply, Reply::Error(RequestError::Malformed));
 }
@@ -112,7 +112,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let (request_tx, mut request_rx) = mpsc::unbounded_channel();
     let answers_only_probes = RpcService::from_fn(
         ConnectionLimits::PEER,
-        move |_, (_, request): GroupRequest<MultiPaxos>| {
+        move |_, (_, request): GroupRequest<paxos::Config>| {
             let is_probe = matches!(request, Request::Consensus(paxos::core::Request::Probe(_)));
             let _ = request_tx.send(request);
             let reply = paxos::core::Reply::from(paxos::core::ProbeReply::default());
@@ -122,7 +122,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let leader = Server::new(net::Identity::fixed(protocol::ClusterId(CLUSTER), LEADER))
         .mount_per_class(server::SERVICE, answers_only_probes)
         .start(listener);
-    let node = open(network, leader.addr.clone(), Storage::in_memory(1)).await;
+    let node = open(network, leader.addr.clone(), NodeStorage::in_memory(1)).await;
     let send_heartbeat = async |end| {
         let watermark = Watermark { end, ..Watermark::default() };
         let ballot = Ballot { round: 1, node: LEADER };
@@ -136,17 +136,17 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     };
     // The leader answers a probe, and the replica stops waiting for the answer of node 3.
     for _ in 0..2 {
-        send_heartbeat(Index(0)).await;
+        send_heartbeat(Slot(0)).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     // Fill one connection with forwarded queries, then make the replica fetch a slot.
     let fetched = async {
-        assert!(send_heartbeat(Index(0)).await, "the replica follows the leader");
+        assert!(send_heartbeat(Slot(0)).await, "the replica follows the leader");
         for _ in 0..ConnectionLimits::PEER.max_in_flight {
             node.handle.send(Request::query(Bytes::new())).await;
             while !matches!(request_rx.recv().await, Some(Request::Client(_))) {}
         }
-        send_heartbeat(Index(1)).await;
+        send_heartbeat(Slot(1)).await;
         while !matches!(
             request_rx.recv().await,
             Some(Request::Consensus(paxos::core::Request::Fetch(_)))
@@ -158,7 +158,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
 /// The node crashed after it had finished a snapshot, and before it removed the oldest one.
 #[tokio::test(start_paused = true)]
 async fn start_frees_space_of_third_snapshot() {
-    let storage = Storage::in_memory(1);
+    let storage = NodeStorage::in_memory(1);
     let store = Arc::clone(&storage.snapshots);
     let id = |index| SnapshotId { stream: StreamId(0), index };
     for index in 1..=3 {

@@ -1,10 +1,11 @@
 //! Deduplication, eviction and snapshots of the session table.
 
 use bytes::Bytes;
+use protocol::SeqNum;
 
 use paxosrsm::{
     conformance::CommandRecorder,
-    sessions::{ClientId, Command, Response, SeqNum, Sessions},
+    sessions::{ClientId, Command, Response, Sessions},
     state_machine::{Codec, StateMachine},
 };
 

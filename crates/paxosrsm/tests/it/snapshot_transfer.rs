@@ -8,19 +8,19 @@ use paxos::{
     core::{FetchReply, Heartbeat, Paxos, Value, Watermark},
 };
 use paxosrsm::{
-    Config, Index, Replica, RequestError, Restored,
+    Config, Replica, RequestError, Restored, Slot,
     conformance::CommandRecorder,
-    message::{ChunkRequest, Output, Reply, Request, SnapshotChunk},
+    message::{ChunkRequest, Output, Reply, Request, SnapshotFileChunk},
     snapshot::{Job, JobResult, RestoredState},
 };
-use protocol::{CallId, Lsn, NodeId, RawNode};
+use protocol::{CallId, DurableCore, Lsn, NodeId};
 use sim::Driver;
 
 const ME: NodeId = NodeId(1);
 const LEADER: NodeId = NodeId(2);
 const OTHER: NodeId = NodeId(3);
 /// The index of the peers' snapshot.
-const UPTO: Index = Index(10);
+const UPTO: Slot = Slot(10);
 /// The size of that snapshot in bytes. Each chunk has one byte.
 const TOTAL: u64 = 100;
 
@@ -32,10 +32,10 @@ impl Follower {
     fn new() -> Self {
         let mut config = paxos::Config::new(ME, vec![ME, LEADER, OTHER]);
         config.trailing_slots = 0;
-        let paxos = Paxos::recover(config, 1, Index(0), []).unwrap();
+        let paxos = Paxos::recover(config, 1, Slot(0), []).unwrap();
         let state = Restored::initial(CommandRecorder::default());
         let replica = Replica::new(Config::new(ME), paxos, state);
-        let mut follower = Self(Driver::new(RawNode::new(ME, replica, Lsn(0))));
+        let mut follower = Self(Driver::new(DurableCore::new(ME, replica, Lsn(0))));
         follower.wait(0);
         // A replica follows no leader until its peers have answered its first probes.
         for (peer, call, _) in std::mem::take(&mut follower.0.sent) {
@@ -49,7 +49,7 @@ impl Follower {
     }
 
     fn reply(&mut self, from: NodeId, call: CallId, reply: Reply<paxos::core::Reply>) {
-        self.0.raw_node.on_reply(self.0.now, from, call, reply);
+        self.0.durable_core.on_reply(self.0.now, from, call, reply);
         self.0.sync();
     }
 
@@ -59,7 +59,7 @@ impl Follower {
 
     /// Makes the replica send a `Fetch`, and answers as a peer whose log holds the slots
     /// `floor..end`.
-    fn answer_fetch(&mut self, floor: Index, end: Index) {
+    fn answer_fetch(&mut self, floor: Slot, end: Slot) {
         let (peer, call, reply) = self.await_fetch(floor, end);
         self.reply(peer, call, reply);
     }
@@ -67,8 +67,8 @@ impl Follower {
     /// Like `answer_fetch`, but returns the answer instead of delivering it.
     fn await_fetch(
         &mut self,
-        floor: Index,
-        end: Index,
+        floor: Slot,
+        end: Slot,
     ) -> (NodeId, CallId, Reply<paxos::core::Reply>) {
         let watermark = Watermark { end, ..Watermark::default() };
         let ballot = Ballot { round: 1, node: LEADER };
@@ -80,7 +80,7 @@ impl Follower {
             requests.position(|r| matches!(r, Request::Consensus(paxos::core::Request::Fetch(_))));
         let (peer, call, _) = self.0.sent.remove(fetch.expect("the replica fetches"));
         let value = Value::data(paxos::core::batch::pack([Bytes::from("a")].iter()));
-        let chosen = (floor.0..end.0).map(|slot| (Index(slot), value.clone())).collect();
+        let chosen = (floor.0..end.0).map(|slot| (Slot(slot), value.clone())).collect();
         let reply = FetchReply { chosen, committed: end, floor, snapshot: Some(floor) };
         (peer, call, Reply::Consensus(reply.into()))
     }
@@ -103,7 +103,7 @@ impl Follower {
     fn send_chunks(&mut self) -> usize {
         let calls = self.take_chunk_calls();
         for &(peer, call, offset) in calls.iter().rev() {
-            let chunk = SnapshotChunk { upto: UPTO, offset, total: TOTAL, bytes: "x".into() };
+            let chunk = SnapshotFileChunk { upto: UPTO, offset, total: TOTAL, bytes: "x".into() };
             self.reply(peer, call, chunk.into());
         }
         calls.len()
@@ -137,10 +137,10 @@ impl Follower {
 
     /// Applies the entries below `index` and saves a snapshot. Returns the start of the log.
     fn snapshot_at(&mut self, index: u64) -> u64 {
-        self.answer_fetch(Index(0), Index(index));
-        self.0.call(None, Request::Snapshot { covering: Index(index) });
+        self.answer_fetch(Slot(0), Slot(index));
+        self.0.call(None, Request::Snapshot { covering: Slot(index) });
         assert!(matches!(self.take_last_job(), Some(Job::Save { .. })));
-        self.report(JobResult::Saved(Index(index), TOTAL));
+        self.report(JobResult::Saved(Slot(index), TOTAL));
         self.floor()
     }
 
@@ -150,7 +150,7 @@ impl Follower {
 
     /// Serves a chunk of a snapshot of 10 MB to a peer.
     fn serve_chunk(&mut self, index: u64) {
-        self.0.call(Some(OTHER), ChunkRequest { upto: Index(index), offset: 0 }.into());
+        self.0.call(Some(OTHER), ChunkRequest { upto: Slot(index), offset: 0 }.into());
         let Some(Job::LoadChunk(id, _)) = self.take_last_job() else { panic!("no chunk is read") };
         self.report(JobResult::ChunkLoaded(id, Some((10_000_000, Bytes::from("x")))));
     }
@@ -215,7 +215,7 @@ fn obsolete_download_is_discarded() {
     let mut node = Follower::new();
     node.offer_snapshot();
     node.round_trip();
-    node.answer_fetch(Index(0), UPTO);
+    node.answer_fetch(Slot(0), UPTO);
     assert!(matches!(node.take_last_job(), Some(Job::Discard(UPTO))));
 }
 
@@ -225,9 +225,9 @@ fn source_replaces_damaged_snapshot() {
     node.snapshot_at(5);
     node.snapshot_at(UPTO.0);
     node.0.call(Some(OTHER), Request::SnapshotDamaged(UPTO));
-    assert!(matches!(node.take_last_job(), Some(Job::Save { upto: UPTO, keep: Index(5), .. })));
+    assert!(matches!(node.take_last_job(), Some(Job::Save { upto: UPTO, keep: Slot(5), .. })));
     let reply = node.0.call(Some(OTHER), ChunkRequest { upto: UPTO, offset: 0 }.into());
-    assert!(matches!(reply, Some(Reply::Chunk(SnapshotChunk { total: 0, .. }))));
+    assert!(matches!(reply, Some(Reply::Chunk(SnapshotFileChunk { total: 0, .. }))));
     node.report(JobResult::Saved(UPTO, TOTAL));
     node.serve_chunk(UPTO.0);
 }
@@ -250,7 +250,7 @@ fn log_is_kept_for_downloading_peer() {
 #[test]
 fn installed_snapshot_resets_size_estimate() {
     let mut node = Follower::new();
-    node.answer_fetch(Index(0), Index(5));
+    node.answer_fetch(Slot(0), Slot(5));
     node.start_decoding();
     node.finish_decoding();
     let Some(Reply::Status(status)) = node.0.call(None, Request::Status) else { panic!() };
@@ -260,14 +260,14 @@ fn installed_snapshot_resets_size_estimate() {
 #[test]
 fn old_state_is_given_up_before_decoding() {
     let mut node = Follower::new();
-    node.answer_fetch(Index(0), Index(5));
+    node.answer_fetch(Slot(0), Slot(5));
     node.start_decoding();
     let Some(Job::Decode(UPTO, old)) = node.take_last_job() else { panic!("nothing is decoded") };
     assert_eq!(old.downcast::<CommandRecorder>().unwrap().0.len(), 5);
     assert!(node.0.core().machine().is_none());
 
     assert_eq!(node.0.call(None, Request::Digest), Some(RequestError::Busy.into()));
-    node.0.call(None, Request::Snapshot { covering: Index(5) });
+    node.0.call(None, Request::Snapshot { covering: Slot(5) });
     assert!(node.take_last_job().is_none(), "there is no state to hash or save");
     node.0.call(None, Request::command("b".into()));
     assert!(node.0.sent.iter().any(|sent| matches!(sent, (LEADER, _, Request::Client(_)))));
@@ -279,7 +279,7 @@ fn entries_committed_during_decoding_are_applied_once() {
         let mut node = Follower::new();
         node.offer_snapshot();
         while node.round_trip() > 0 {}
-        let (peer, call, page) = node.await_fetch(Index(0), Index(end));
+        let (peer, call, page) = node.await_fetch(Slot(0), Slot(end));
         node.report(JobResult::Verified(UPTO, TOTAL));
         node.reply(peer, call, page);
         node.finish_decoding();
@@ -293,7 +293,7 @@ fn replica_that_catches_up_during_verification_keeps_its_state() {
     let mut node = Follower::new();
     node.offer_snapshot();
     while node.round_trip() > 0 {}
-    node.answer_fetch(Index(0), UPTO);
+    node.answer_fetch(Slot(0), UPTO);
     node.report(JobResult::Verified(UPTO, TOTAL));
     assert!(node.0.core().machine().is_some());
     assert_eq!(node.floor(), UPTO.0);

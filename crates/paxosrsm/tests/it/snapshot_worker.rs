@@ -16,7 +16,7 @@ use paxosrsm::{
     consensus::{NetworkConfig, SingleNodeEngine},
     core::Config,
     message::{ReplicaStatus, Reply, Request},
-    storage::{SnapshotExecutor, Storage},
+    storage::{NodeStorage, SnapshotExecutor},
 };
 use protocol::NodeId;
 use tokio::time::Instant;
@@ -35,7 +35,7 @@ async fn snapshot_is_reported_only_when_durable() {
         }))
     };
     let me = NodeId(1);
-    let storage = Storage { snapshot_executor: executor, ..Storage::in_memory(1) };
+    let storage = NodeStorage { snapshot_executor: executor, ..NodeStorage::in_memory(1) };
     let network_config = NetworkConfig {
         network: Arc::new(MemoryNetwork::new()),
         parent: None,

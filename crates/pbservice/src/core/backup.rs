@@ -4,12 +4,12 @@
 //! called *forwards*.
 
 use protocol::{Effects, Responder, mutants};
-use viewservice::Server;
+use viewservice::MemberAddr;
 
 use super::{Replica, RoleState, ignore};
 use crate::{
     config::{MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
-    message::{Forward, ForwardError, ForwardReply, Ignored, Item, Position, Reply},
+    message::{ForwardAck, ForwardBatch, ForwardError, Ignored, Position, Reply, StreamItem},
     state::TransferProgress,
 };
 
@@ -18,7 +18,7 @@ impl Replica {
     pub(super) fn on_forward(
         &mut self,
         responder: Responder,
-        forward: Forward,
+        forward: ForwardBatch,
         fx: &mut Effects<Self>,
     ) {
         let view = forward.view;
@@ -30,11 +30,11 @@ impl Replica {
                     self.state.apply(item);
                 }
                 let up_to = Position(forward.first.0 + forward.items.len() as u64 - 1);
-                Ok(ForwardReply { view, up_to })
+                Ok(ForwardAck { view, up_to })
             }
             Err(error) => Err(error),
             Ok(up_to) => {
-                self.apply_forward(up_to, forward, fx).map(|up_to| ForwardReply { view, up_to })
+                self.apply_forward(up_to, forward, fx).map(|up_to| ForwardAck { view, up_to })
             }
         };
         fx.reply(responder, Reply::Forward(result));
@@ -45,7 +45,7 @@ impl Replica {
     fn check_sender(
         &mut self,
         responder: &Responder,
-        forward: &Forward,
+        forward: &ForwardBatch,
     ) -> Result<Position, ForwardError> {
         if responder.peer() != Some(forward.from.node) {
             return Err(ForwardError::NotFromPrimary);
@@ -59,7 +59,7 @@ impl Replica {
             self.pinger.ping_soon();
             return Err(ForwardError::NotBackup);
         }
-        let primary = self.view.primary.as_ref().map(|Server { member, .. }| *member);
+        let primary = self.view.primary.as_ref().map(|MemberAddr { member, .. }| *member);
         match self.role {
             RoleState::Backup(_) if primary != Some(forward.from) => {
                 Err(ForwardError::NotFromPrimary)
@@ -73,10 +73,10 @@ impl Replica {
     fn apply_forward(
         &mut self,
         up_to: Position,
-        forward: Forward,
+        forward: ForwardBatch,
         fx: &mut Effects<Self>,
     ) -> Result<Position, ForwardError> {
-        let Forward { first, mut items, .. } = forward;
+        let ForwardBatch { first, mut items, .. } = forward;
         if !is_well_formed(first, &items) {
             return Err(ForwardError::Malformed);
         }
@@ -110,7 +110,7 @@ impl Replica {
     /// Returns whether the chunks in `items` continue the transfer without gaps or overlaps.
     ///
     /// A gap would otherwise go unnoticed, because the last chunk marks the state as complete.
-    fn are_chunks_in_order(&self, up_to: Position, items: &[Item]) -> bool {
+    fn are_chunks_in_order(&self, up_to: Position, items: &[StreamItem]) -> bool {
         // Skip the stream's initial `Begin`, which `is_well_formed` has checked.
         let skip = usize::from(up_to == Position(0));
         let progress = self.state.progress().clone();
@@ -118,15 +118,16 @@ impl Replica {
     }
 }
 
-/// Returns whether a batch is within all limits and, at position 1, starts with [`Item::Begin`].
-fn is_well_formed(first: Position, items: &[Item]) -> bool {
-    let bytes: usize = items.iter().map(Item::size).sum();
-    let last_bytes = items.last().map_or(0, Item::size);
-    let starts_with_begin = items.first().is_some_and(|item| matches!(item, Item::Begin { .. }));
+/// Returns whether a batch is within all limits and, at position 1, starts with [`StreamItem::Begin`].
+fn is_well_formed(first: Position, items: &[StreamItem]) -> bool {
+    let bytes: usize = items.iter().map(StreamItem::size).sum();
+    let last_bytes = items.last().map_or(0, StreamItem::size);
+    let starts_with_begin =
+        items.first().is_some_and(|item| matches!(item, StreamItem::Begin { .. }));
     first > Position(0)
         && items.len() <= MAX_BATCH_ITEMS
         && bytes - last_bytes < MAX_BATCH_BYTES
-        && items.iter().all(Item::is_within_limits)
+        && items.iter().all(StreamItem::is_within_limits)
         && (first > Position(1) || starts_with_begin)
         && u64::MAX - first.0 > items.len() as u64
 }

@@ -13,7 +13,7 @@ use wal::space::WriteBudget;
 use super::{Replica, RoleState};
 use crate::{
     config::Config,
-    message::{ITEM_OVERHEAD, Item, MAX_CHUNK_BYTES, Record},
+    message::{ITEM_OVERHEAD, MAX_CHUNK_BYTES, Record, StreamItem},
     state::{State, TransferProgress},
 };
 
@@ -191,11 +191,17 @@ impl Persister {
     ///
     /// One chunk is written per [`CHUNK_INTERVAL`]. This keeps disk writes within a small multiple
     /// of client writes, so pings that wait for the log stay on time.
-    pub(super) fn log_items(&mut self, items: &[Item], state: &State, fx: &mut Effects<Replica>) {
+    pub(super) fn log_items(
+        &mut self,
+        items: &[StreamItem],
+        state: &State,
+        fx: &mut Effects<Replica>,
+    ) {
         if !self.is_durable {
             return;
         }
-        let items: Vec<Item> = items.iter().filter(|item| !item.is_probe()).cloned().collect();
+        let items: Vec<StreamItem> =
+            items.iter().filter(|item| !item.is_probe()).cloned().collect();
         if items.is_empty() {
             return;
         }
@@ -243,8 +249,8 @@ impl Persister {
     /// to `state`.
     ///
     /// An interrupted checkpoint is resumed, because the disk may have no space for a second one.
-    fn replay_item(&mut self, lsn: Lsn, item: &Item, state: &State) {
-        if matches!(item, Item::Begin { .. }) && state.is_complete() {
+    fn replay_item(&mut self, lsn: Lsn, item: &StreamItem, state: &State) {
+        if matches!(item, StreamItem::Begin { .. }) && state.is_complete() {
             // The checkpoint starts at the preceding record, a `Record::Checkpoint`.
             self.checkpoint = Some((TransferProgress::start(), Lsn(lsn.0 - 1)));
             self.bytes_since_checkpoint = 0;
@@ -255,8 +261,8 @@ impl Persister {
     }
 
     /// Logs `items` as one record and returns their size in bytes.
-    fn save(&mut self, items: Vec<Item>, fx: &mut Effects<Replica>) -> usize {
-        let bytes = items.iter().map(Item::size).sum::<usize>();
+    fn save(&mut self, items: Vec<StreamItem>, fx: &mut Effects<Replica>) -> usize {
+        let bytes = items.iter().map(StreamItem::size).sum::<usize>();
         self.bytes_since_checkpoint += bytes;
         self.is_init_logged = false;
         fx.save(Record::Items(items));

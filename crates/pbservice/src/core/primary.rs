@@ -15,11 +15,11 @@ use super::{
 use crate::{
     config::{FORWARD_BACKOFF, MAX_PENDING_BYTES, MAX_PENDING_REPLIES},
     message::{
-        ClientReply, Command, EarlyRejection, ForwardError, ForwardReply, ITEM_OVERHEAD, Ignored,
-        Item, OpenSession, Position, Reply, Request, RequestError, ServerRole,
+        ClientReply, Command, EarlyRejection, ForwardAck, ForwardError, ITEM_OVERHEAD, Ignored,
+        OpenSession, Position, Reply, Request, RequestError, ServerRole, StreamItem,
     },
     sessions::RequestStatus,
-    state::{Outcome, TransferProgress},
+    state::{ApplyOutcome, TransferProgress},
 };
 
 /// The state of replication to the backup.
@@ -125,7 +125,7 @@ impl Primary {
     }
 
     /// Returns whether a queue is full. Gets ignore the stream's limit, since they add at most an
-    /// empty [`Item::Probe`].
+    /// empty [`StreamItem::Probe`].
     fn is_busy(&self, is_write: bool) -> bool {
         self.pending.len() >= MAX_PENDING_REPLIES
             || self.pending_bytes >= MAX_PENDING_BYTES
@@ -133,7 +133,7 @@ impl Primary {
     }
 
     /// Queues `item` for the backup, if there is one.
-    fn push(&mut self, now: Time, item: Item) {
+    fn push(&mut self, now: Time, item: StreamItem) {
         if !matches!(self.phase, Phase::Alone | Phase::Fenced(_)) {
             self.stream.push(now, item);
         }
@@ -145,7 +145,7 @@ impl Primary {
     /// promoted.
     fn probe_backup(&mut self, now: Time) {
         if self.must_wait_for_backup() && !self.stream.has_unsent() {
-            self.stream.push(now, Item::Probe);
+            self.stream.push(now, StreamItem::Probe);
         }
     }
 
@@ -209,7 +209,7 @@ impl Replica {
         let reply = match request {
             Request::OpenSession(OpenSession { nonce }) => {
                 let evict = self.state.sessions().eviction_candidate();
-                let item = Item::OpenSession { nonce, evict };
+                let item = StreamItem::OpenSession { nonce, evict };
                 return self.apply_and_forward(now, responder, item, fx);
             }
             Request::Submit(submit) if !submit.command.is_within_limits() => {
@@ -220,7 +220,7 @@ impl Replica {
                     let is_admitted = self.budget.try_spend(ITEM_OVERHEAD + submit.command.size());
                     if is_admitted || matches!(submit.command, Command::Delete(_)) {
                         let (session, seq, command) = (submit.session, submit.seq, submit.command);
-                        let item = Item::Apply { session, seq, command };
+                        let item = StreamItem::Apply { session, seq, command };
                         return self.apply_and_forward(now, responder, item, fx);
                     }
                     if !self.budget.is_full() {
@@ -247,14 +247,14 @@ impl Replica {
         &mut self,
         now: Time,
         responder: Responder,
-        item: Item,
+        item: StreamItem,
         fx: &mut Effects<Self>,
     ) {
         let RoleState::Primary(primary) = &mut self.role else { return };
         let reply = match self.state.apply(&item) {
-            Outcome::SessionOpened(session) => ClientReply::SessionOpened(session),
-            Outcome::Applied(response) => ClientReply::Applied(response),
-            Outcome::NoResponse => unreachable!("a primary has the complete state"),
+            ApplyOutcome::SessionOpened(session) => ClientReply::SessionOpened(session),
+            ApplyOutcome::Applied(response) => ClientReply::Applied(response),
+            ApplyOutcome::NoResponse => unreachable!("a primary has the complete state"),
         };
         self.persister.log_items(std::slice::from_ref(&item), &self.state, fx);
         primary.push(now, item);
@@ -266,7 +266,7 @@ impl Replica {
         &mut self,
         now: Time,
         call: CallId,
-        result: Result<ForwardReply, ForwardError>,
+        result: Result<ForwardAck, ForwardError>,
         fx: &mut Effects<Self>,
     ) {
         let RoleState::Primary(primary) = &mut self.role else {
@@ -276,7 +276,7 @@ impl Replica {
             return ignore(Ignored::StaleReply, fx);
         }
         match result {
-            Ok(ForwardReply { view, up_to }) if view == self.view.number => {
+            Ok(ForwardAck { view, up_to }) if view == self.view.number => {
                 if primary.stream.on_ack(now, up_to) == AckResult::Invalid {
                     primary.stream.retry_at = now.plus(FORWARD_BACKOFF);
                     return ignore(Ignored::InvalidAck, fx);

@@ -9,7 +9,7 @@ use crate::{
         MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_QUEUE_BYTES, MAX_QUEUE_CHUNKS, MAX_QUEUE_ITEMS,
         forward_timeout,
     },
-    message::{Item, Position},
+    message::{Position, StreamItem},
 };
 
 /// The result of [`Stream::on_ack`].
@@ -28,7 +28,7 @@ pub(crate) enum AckResult {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Stream {
     /// The unacknowledged items.
-    queue: VecDeque<Item>,
+    queue: VecDeque<StreamItem>,
     bytes: usize,
     /// The last position that the backup has acknowledged.
     acked: Position,
@@ -95,7 +95,7 @@ impl Stream {
     }
 
     /// Appends `item` at the next position.
-    pub(crate) fn push(&mut self, now: Time, item: Item) {
+    pub(crate) fn push(&mut self, now: Time, item: StreamItem) {
         if self.queue.is_empty() {
             self.last_progress = now;
         }
@@ -115,7 +115,7 @@ impl Stream {
 
     /// Returns the first position and the items of the next forward, or `None` if the queue is
     /// empty.
-    pub(crate) fn next_batch(&mut self) -> Option<(Position, Vec<Item>)> {
+    pub(crate) fn next_batch(&mut self) -> Option<(Position, Vec<StreamItem>)> {
         self.batch_bytes = 0;
         let mut items = Vec::new();
         for item in self.queue.iter().take(MAX_BATCH_ITEMS) {

@@ -6,7 +6,7 @@ use protocol::{CallId, Effects, NodeId, Time};
 use super::{Replica, RoleState, primary::Phase};
 use crate::{
     config::FORWARD_BACKOFF,
-    message::{Forward, Request},
+    message::{ForwardBatch, Request},
 };
 
 impl Replica {
@@ -55,7 +55,7 @@ impl Replica {
         let RoleState::Primary(primary) = &mut self.role else { return };
         let Some(backup) = &self.view.backup else { return };
         let Some((first, items)) = primary.stream.next_batch() else { return };
-        let forward = Forward { view: self.view.number, from, first, items };
+        let forward = ForwardBatch { view: self.view.number, from, first, items };
         let call = fx.send_immediately(backup.member.node, forward);
         primary.stream.on_sent(call);
     }

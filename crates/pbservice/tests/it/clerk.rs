@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use protocol::NodeId;
-use viewservice::{Incarnation, Member, Server, View, ViewNum};
+use protocol::{NodeId, SeqNum};
+use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
 
 use super::test_cluster::b;
 use crate::{
     Clerk,
     clerk::{Attempt, AttemptResult, NextStep, Target},
-    message::{ClientReply, Command, Request, RequestError, Response, SeqNum, SessionId, Submit},
+    message::{ClientReply, Command, Request, RequestError, Response, SessionId, Submit},
 };
 
 /// The target of an attempt that fetches the view: no server and no request.
@@ -253,9 +253,9 @@ fn backoff_grows_and_is_capped() {
     }
 }
 
-fn server(node: u16) -> Server {
+fn server(node: u16) -> MemberAddr {
     let member = Member { node: NodeId(node), incarnation: Incarnation(u64::from(node)) };
-    Server { member, addr: format!("h{node}") }
+    MemberAddr { member, addr: format!("h{node}") }
 }
 
 fn view_with_backup(number: u64, primary: u16, backup: Option<u16>) -> View {

@@ -5,12 +5,12 @@ use std::{path::Path, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use net::{MemoryNetwork, Network, TcpNetwork};
-use pbservice::{Record, ServerRole, Storage};
+use pbservice::{NodeStorage, Record, ServerRole};
 use protocol::{NodeId, Rng};
 use tempfile::TempDir;
 use tokio::{task::JoinSet, time::Instant};
 use viewservice::{SERVICE_NODE, View};
-use wal::{Config as LogConfig, Disk, RealDisk, SimDisk};
+use wal::{Disk, RealDisk, SimDisk};
 
 use super::{
     recorder::{Recorder, RecordingClient},
@@ -24,15 +24,15 @@ type RestartOrder = &'static [u16];
 const RESTART_ORDERS: [RestartOrder; 4] = [&[1, 2], &[2, 1], &[1], &[2]];
 
 fn init(disk: &dyn Disk, node: NodeId) {
-    wal::init(disk, wal::random_disk_id(), node, &LogConfig::small()).expect("an empty disk");
+    wal::init(disk, wal::random_disk_id(), node, &wal::Config::small()).expect("an empty disk");
 }
 
-fn view_storage(disk: Arc<dyn Disk>) -> Storage {
-    Storage::open_on(disk, SERVICE_NODE, LogConfig::small()).expect("open storage")
+fn view_storage(disk: Arc<dyn Disk>) -> NodeStorage {
+    NodeStorage::open_on(disk, SERVICE_NODE, wal::Config::small()).expect("open storage")
 }
 
-fn server_storage(disk: Arc<dyn Disk>, id: u16) -> Storage {
-    Storage::open_on(disk, NodeId(id), LogConfig::small()).expect("open storage")
+fn server_storage(disk: Arc<dyn Disk>, id: u16) -> NodeStorage {
+    NodeStorage::open_on(disk, NodeId(id), wal::Config::small()).expect("open storage")
 }
 
 /// A view service and servers 1 and 2, each on a simulated disk, on one network.
@@ -154,7 +154,7 @@ async fn pair_recovers_from_directories_in_either_order() {
         let root = TempDir::new().expect("a directory");
         for id in 0..3 {
             let path = root.path().join(id.to_string());
-            wal::init_dir(&path, wal::random_disk_id(), NodeId(id), &LogConfig::small())
+            wal::init_dir(&path, wal::random_disk_id(), NodeId(id), &wal::Config::small())
                 .expect("a new directory");
         }
         let storage = view_storage(directory(root.path(), 0));
@@ -220,7 +220,7 @@ async fn server_and_view_service_that_lost_only_their_log_do_not_start() {
     let mut pair = DurablePair::new(network.clone()).await;
     pair.cluster.wait_for_members(1, Some(2)).await;
     pair.cluster.shutdown().await;
-    let without_log = |id: u16| Storage {
+    let without_log = |id: u16| NodeStorage {
         log: Box::new(wal::MemoryLog::default()),
         recovered: (protocol::Lsn(1), Vec::new()),
         ..server_storage(Arc::new(pair.disks[usize::from(id)].crash_image(0)), id)

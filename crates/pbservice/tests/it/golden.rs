@@ -1,13 +1,13 @@
 //! Golden bytes of items, records and messages, which must stay compatible across versions.
 
 use pbservice::{
-    ClientReply, Command, Digest, ForwardError, Item, Position, Record, Reply, Request,
-    RequestError, Response, SeqNum, ServerRole, SessionId, Status,
-    message::{Forward, ForwardReply, Get, LogStatus, NodeStatus, OpenSession, SessionRow, Submit},
+    ClientReply, Command, Digest, ForwardError, Position, Record, Reply, Request, RequestError,
+    Response, SeqNum, ServerRole, SessionId, Status, StreamItem,
+    message::{ForwardAck, ForwardBatch, Get, NodeStatus, OpenSession, SessionRow, Submit},
 };
 use protocol::{NodeId, codec};
 use sim::golden::Golden;
-use viewservice::{Incarnation, Member, Server, View, ViewNum};
+use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
 
 use super::test_cluster::b;
 
@@ -26,24 +26,24 @@ fn commands() -> Vec<Command> {
     vec![Command::Put(b("k"), b("v")), Command::Append(b("k"), b("tail")), Command::Delete(b("k"))]
 }
 
-fn items() -> Vec<Item> {
+fn items() -> Vec<StreamItem> {
     let row =
         |session, response| SessionRow { session, seq: SeqNum(7), response, last_used: 70_000 };
-    let apply_item = |command| Item::Apply { session: SESSION, seq: SeqNum(7), command };
+    let apply_item = |command| StreamItem::Apply { session: SESSION, seq: SeqNum(7), command };
     let rows = vec![
         row(SessionId::lowest(1), Response::Written),
         row(SessionId::lowest(2), Response::Deleted(true)),
         row(SESSION, Response::TooLarge),
     ];
     let mut items = vec![
-        Item::Probe,
-        Item::OpenSession { nonce: 0, evict: None },
-        Item::OpenSession { nonce: 0, evict: Some(SESSION) },
-        Item::Begin { sessions_opened: 300, clock: 70_000 },
-        Item::Keys { pairs: vec![(b("k"), b("v")), (b("l"), b(""))], up_to: Some(b("m")) },
-        Item::Keys { pairs: vec![], up_to: None },
-        Item::Sessions { rows, up_to: Some(SessionId::lowest(301)) },
-        Item::Sessions { rows: vec![], up_to: None },
+        StreamItem::Probe,
+        StreamItem::OpenSession { nonce: 0, evict: None },
+        StreamItem::OpenSession { nonce: 0, evict: Some(SESSION) },
+        StreamItem::Begin { sessions_opened: 300, clock: 70_000 },
+        StreamItem::Keys { pairs: vec![(b("k"), b("v")), (b("l"), b(""))], up_to: Some(b("m")) },
+        StreamItem::Keys { pairs: vec![], up_to: None },
+        StreamItem::Sessions { rows, up_to: Some(SessionId::lowest(301)) },
+        StreamItem::Sessions { rows: vec![], up_to: None },
     ];
     items.extend(commands().into_iter().map(apply_item));
     items
@@ -53,17 +53,17 @@ fn items() -> Vec<Item> {
 fn golden_bytes_of_every_item_and_record() {
     let mut golden = file("records");
     golden.section("items of the replication stream and the log");
-    let variants = sim::variants!(Item:
-        "probe" => Item::Probe,
-        "open session" => Item::OpenSession { .. },
-        "put" => Item::Apply { command: Command::Put(..), .. },
-        "append" => Item::Apply { command: Command::Append(..), .. },
-        "delete" => Item::Apply { command: Command::Delete(_), .. },
-        "begin" => Item::Begin { .. },
-        "keys" => Item::Keys { .. },
-        "sessions" => Item::Sessions { .. },
+    let variants = sim::variants!(StreamItem:
+        "probe" => StreamItem::Probe,
+        "open session" => StreamItem::OpenSession { .. },
+        "put" => StreamItem::Apply { command: Command::Put(..), .. },
+        "append" => StreamItem::Apply { command: Command::Append(..), .. },
+        "delete" => StreamItem::Apply { command: Command::Delete(_), .. },
+        "begin" => StreamItem::Begin { .. },
+        "keys" => StreamItem::Keys { .. },
+        "sessions" => StreamItem::Sessions { .. },
     );
-    let encode = |item: &Item| codec::encode(item, u64::MAX).expect("encode");
+    let encode = |item: &StreamItem| codec::encode(item, u64::MAX).expect("encode");
     let decode = |bytes: &[u8]| codec::decode(bytes, u64::MAX).expect("an item");
     golden.add_all(&items(), variants, encode, decode);
     golden.section("records: a version byte, then the record");
@@ -81,7 +81,7 @@ fn golden_bytes_of_every_item_and_record() {
         Record::Wiped(incarnation),
         Record::Checkpoint(vec![incarnation, Incarnation(70_000)]),
         Record::Joined(incarnation),
-        Record::Items(vec![Item::OpenSession { nonce: 0, evict: None }, Item::Probe]),
+        Record::Items(vec![StreamItem::OpenSession { nonce: 0, evict: None }, StreamItem::Probe]),
         Record::ViewAdopted(ViewNum(300)),
     ];
     let encode = |record: &Record| {
@@ -111,7 +111,7 @@ fn status() -> NodeStatus {
         member: Some(member()),
         view: View {
             number: ViewNum(5),
-            primary: Some(Server { member: member(), addr: "host:1".to_owned() }),
+            primary: Some(MemberAddr { member: member(), addr: "host:1".to_owned() }),
             backup: None,
         },
         role: ServerRole::Alone,
@@ -124,7 +124,7 @@ fn status() -> NodeStatus {
         is_disk_stalled: false,
         is_full: true,
     };
-    let log = LogStatus {
+    let log = wal::Stats {
         syncs: 1,
         records: 2,
         segments: 3,
@@ -140,8 +140,9 @@ fn golden_bytes_of_every_message() {
     let mut golden = file("calls");
     golden.section("requests");
     let submit = |command| Request::Submit(Submit { session: SESSION, seq: SeqNum(7), command });
-    let items = vec![Item::Probe, Item::Begin { sessions_opened: 1, clock: 2 }];
-    let forward = Forward { view: ViewNum(300), from: member(), first: Position(70_000), items };
+    let items = vec![StreamItem::Probe, StreamItem::Begin { sessions_opened: 1, clock: 2 }];
+    let forward =
+        ForwardBatch { view: ViewNum(300), from: member(), first: Position(70_000), items };
     let mut requests =
         vec![Request::OpenSession(OpenSession { nonce: 0 }), Request::Get(Get { key: b("k") })];
     requests.extend(commands().into_iter().map(submit));
@@ -176,7 +177,7 @@ fn golden_bytes_of_every_message() {
         Reply::Client(Err(RequestError::NoSpace(NodeId(1)))),
         Reply::Status(Box::new(status())),
         Reply::Digest(digest),
-        Reply::Forward(Ok(ForwardReply { view: ViewNum(300), up_to: Position(70_001) })),
+        Reply::Forward(Ok(ForwardAck { view: ViewNum(300), up_to: Position(70_001) })),
         Reply::Forward(Err(stale)),
         Reply::Forward(Err(ForwardError::NotBackup)),
         Reply::Forward(Err(ForwardError::NotFromPrimary)),

@@ -9,10 +9,10 @@ use net::{
     limits::{MAX_CLIENT_FRAME, MAX_PEER_FRAME},
 };
 use pbservice::{
-    Command, ForwardError, Item, MAX_KEY, MAX_VALUE, Position, Reply, Request, RequestError,
-    SeqNum, ServerRole, SessionId,
+    Command, ForwardError, MAX_KEY, MAX_VALUE, Position, Reply, Request, RequestError, SeqNum,
+    ServerRole, SessionId, StreamItem,
     config::MAX_BATCH_ITEMS,
-    message::{Forward, ForwardReply, Submit},
+    message::{ForwardAck, ForwardBatch, Submit},
     server::{PEER_SERVICE, SERVICE},
 };
 use protocol::NodeId;
@@ -104,8 +104,8 @@ impl FakePrimary {
     async fn call(
         &self,
         to: NodeId,
-        forward: Forward,
-    ) -> Result<Result<ForwardReply, ForwardError>, CallError> {
+        forward: ForwardBatch,
+    ) -> Result<Result<ForwardAck, ForwardError>, CallError> {
         match self.0.call(to, Request::Forward(forward)).await? {
             Reply::Forward(reply) => Ok(reply),
             other => panic!("{other:?}"),
@@ -201,12 +201,12 @@ async fn forged_forward_is_rejected() {
     let view = fixture.cluster.view_status().await.view;
     let primary = view.primary.as_ref().expect("a primary").member;
     let position = fixture.cluster.status(2).await.last;
-    let put = Item::Apply {
+    let put = StreamItem::Apply {
         session: SessionId::lowest(1),
         seq: SeqNum(1_000),
         command: Command::Put(b("k"), b("forged")),
     };
-    let forged = Forward {
+    let forged = ForwardBatch {
         view: view.number,
         from: primary,
         first: Position(position.0 + 1),
@@ -228,48 +228,48 @@ async fn forged_forward_is_rejected() {
     let result = as_n3.call(n2, forged.clone()).await.expect("call");
     assert_eq!(result, Err(ForwardError::NotFromPrimary));
     let other_member = Member { node: NodeId(3), incarnation: Incarnation(9) };
-    let forward = Forward { from: other_member, ..forged.clone() };
+    let forward = ForwardBatch { from: other_member, ..forged.clone() };
     assert_eq!(as_n3.call(n2, forward).await.expect("call"), Err(ForwardError::NotFromPrimary));
     // The primary's node id with the wrong incarnation or view.
     let as_primary = fixture.connect_as_peer(Some(1));
     let other_incarnation = Member { incarnation: Incarnation(99), ..primary };
-    let forward = Forward { from: other_incarnation, ..forged.clone() };
+    let forward = ForwardBatch { from: other_incarnation, ..forged.clone() };
     assert_eq!(
         as_primary.call(n2, forward).await.expect("call"),
         Err(ForwardError::NotFromPrimary)
     );
     let (stale, known) = (ViewNum(view.number.0 - 1), view.number);
-    let forward = Forward { view: stale, ..forged.clone() };
+    let forward = ForwardBatch { view: stale, ..forged.clone() };
     let result = as_primary.call(n2, forward).await.expect("call");
     assert_eq!(result, Err(ForwardError::StaleView { stale, known }));
-    let forward = Forward { view: known.next(), ..forged.clone() };
+    let forward = ForwardBatch { view: known.next(), ..forged.clone() };
     assert_eq!(as_primary.call(n2, forward).await.expect("call"), Err(ForwardError::NotBackup));
     // From the backup to the primary.
     let backup = view.backup.as_ref().expect("a backup").member;
-    let forward = Forward { from: backup, ..forged.clone() };
+    let forward = ForwardBatch { from: backup, ..forged.clone() };
     let result = fixture.connect_as_peer(Some(2)).call(NodeId(1), forward).await;
     assert_eq!(result.expect("call"), Err(ForwardError::NotBackup));
 
     // The right sender and position, but over a limit.
     let large =
-        |command| Item::Apply { session: SessionId::lowest(1), seq: SeqNum(1_000), command };
+        |command| StreamItem::Apply { session: SessionId::lowest(1), seq: SeqNum(1_000), command };
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
     for items in [
         vec![put.clone(); MAX_BATCH_ITEMS + 1],
         vec![large(Command::Put(b("k"), bytes_of_len(MAX_VALUE + 1)))],
         vec![large(Command::Put(bytes_of_len(MAX_KEY + 1), b("v")))],
         vec![large(Command::Put(b("k"), bytes_of_len(MAX_VALUE))); 3],
-        vec![Item::Keys { pairs: vec![(b("k"), bytes_of_len(MAX_VALUE + 1))], up_to: None }],
+        vec![StreamItem::Keys { pairs: vec![(b("k"), bytes_of_len(MAX_VALUE + 1))], up_to: None }],
     ] {
-        let forward = Forward { items, ..forged.clone() };
+        let forward = ForwardBatch { items, ..forged.clone() };
         assert_eq!(as_primary.call(n2, forward).await.expect("call"), Err(ForwardError::Malformed));
     }
-    let forward = Forward { first: Position(0), ..forged.clone() };
+    let forward = ForwardBatch { first: Position(0), ..forged.clone() };
     assert_eq!(as_primary.call(n2, forward).await.expect("call"), Err(ForwardError::Malformed));
     // A forward after a gap has no effect and returns the last position.
-    let forward = Forward { first: Position(position.0 + 9), ..forged };
+    let forward = ForwardBatch { first: Position(position.0 + 9), ..forged };
     let result = as_primary.call(n2, forward).await.expect("call").expect("accepted");
-    assert_eq!(result, ForwardReply { view: known, up_to: fixture.cluster.status(2).await.last });
+    assert_eq!(result, ForwardAck { view: known, up_to: fixture.cluster.status(2).await.last });
     fixture.assert_healthy().await;
     fixture.cluster.shutdown().await;
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use histcheck::{Action, OpResult, Operation, check};
+use histcheck::{Invocation, Operation, ReturnValue, check};
 use pbservice::{Client, Error};
 use tokio::time::Instant;
 
@@ -75,40 +75,40 @@ impl Recorder {
 
 impl RecordingClient {
     pub async fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, Error> {
-        let operation = self.begin(Action::Get { key: key.to_vec() });
+        let operation = self.begin(Invocation::Get { key: key.to_vec() });
         let result = self.client.get(key.clone()).await;
         let outcome =
-            result.clone().map(|value| OpResult::Value(value.map(|bytes| bytes.to_vec())));
+            result.clone().map(|value| ReturnValue::Value(value.map(|bytes| bytes.to_vec())));
         self.finish(operation, outcome);
         result
     }
 
     pub async fn put(&mut self, key: &Bytes, value: &Bytes) -> Result<(), Error> {
-        let operation = self.begin(Action::Put { key: key.to_vec(), value: value.to_vec() });
+        let operation = self.begin(Invocation::Put { key: key.to_vec(), value: value.to_vec() });
         let result = self.client.put(key.clone(), value.clone()).await;
-        self.finish(operation, result.clone().map(|()| OpResult::Done));
+        self.finish(operation, result.clone().map(|()| ReturnValue::Done));
         result
     }
 
     pub async fn append(&mut self, key: &Bytes, value: &Bytes) -> Result<(), Error> {
-        let operation = self.begin(Action::Append { key: key.to_vec(), value: value.to_vec() });
+        let operation = self.begin(Invocation::Append { key: key.to_vec(), value: value.to_vec() });
         let result = self.client.append(key.clone(), value.clone()).await;
-        self.finish(operation, result.clone().map(|()| OpResult::Done));
+        self.finish(operation, result.clone().map(|()| ReturnValue::Done));
         result
     }
 
     pub async fn delete(&mut self, key: &Bytes) -> Result<bool, Error> {
-        let operation = self.begin(Action::Delete { key: key.to_vec() });
+        let operation = self.begin(Invocation::Delete { key: key.to_vec() });
         let result = self.client.delete(key.clone()).await;
-        self.finish(operation, result.clone().map(|_| OpResult::Done));
+        self.finish(operation, result.clone().map(|_| ReturnValue::Done));
         result
     }
 
-    fn begin(&self, action: Action) -> Operation {
+    fn begin(&self, action: Invocation) -> Operation {
         Operation::invoked(self.recorder.next_id(), self.client_id, self.recorder.now(), action)
     }
 
-    fn finish(&mut self, operation: Operation, result: Result<OpResult, Error>) {
+    fn finish(&mut self, operation: Operation, result: Result<ReturnValue, Error>) {
         let now = self.recorder.now();
         self.recorder.record(match result {
             Ok(reply) => operation.completed(now, reply),

@@ -7,17 +7,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
+use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
 use sim::Driver;
 use viewservice::{
-    Incarnation, JoinReply, Member, Ping, PingReply, SERVICE_NODE, Server, View, ViewNum,
+    Incarnation, JoinReply, Member, MemberAddr, Ping, PingReply, SERVICE_NODE, View, ViewNum,
 };
 
 use super::test_cluster::b;
 use crate::{
     ClientReply, Command, Config, ForwardError, Output, Position, Record, Replica, Reply, Request,
     RequestError, SeqNum, SessionId,
-    message::{Forward, ForwardReply, Get, Ignored, Item, OpenSession, Submit},
+    message::{ForwardAck, ForwardBatch, Get, Ignored, OpenSession, StreamItem, Submit},
 };
 
 mod backup;
@@ -34,7 +34,8 @@ fn member(node: u16) -> Member {
 
 /// Builds a view. The first member is the primary.
 fn view(number: u64, members: &[Member]) -> View {
-    let server = |member: &Member| Server { member: *member, addr: format!("h{}", member.node.0) };
+    let server =
+        |member: &Member| MemberAddr { member: *member, addr: format!("h{}", member.node.0) };
     let mut servers = members.iter().map(server);
     View { number: ViewNum(number), primary: servers.next(), backup: servers.next() }
 }
@@ -67,7 +68,7 @@ struct Harness {
     /// For each truncation: the LSN that must be durable first, and the first LSN to keep.
     truncations: Vec<(Lsn, Lsn)>,
     pings: Vec<(CallId, viewservice::Request)>,
-    forwards: Vec<(NodeId, CallId, Forward)>,
+    forwards: Vec<(NodeId, CallId, ForwardBatch)>,
 }
 
 impl Harness {
@@ -77,7 +78,7 @@ impl Harness {
         let core = Replica::recover(config.clone(), disk.clone());
         let mut harness = Self {
             config,
-            driver: Driver::new(RawNode::new(me.node, core, saved)),
+            driver: Driver::new(DurableCore::new(me.node, core, saved)),
             me,
             disk,
             truncations: Vec::new(),
@@ -113,7 +114,7 @@ impl Harness {
     }
 
     fn deliver_view_reply(&mut self, call: CallId, reply: viewservice::Reply) {
-        self.driver.raw_node.on_reply(self.driver.now, SERVICE_NODE, call, Reply::View(reply));
+        self.driver.durable_core.on_reply(self.driver.now, SERVICE_NODE, call, Reply::View(reply));
         self.run_until_idle();
     }
 
@@ -155,7 +156,7 @@ impl Harness {
     fn deliver_forward(
         &mut self,
         peer: Option<NodeId>,
-        forward: Forward,
+        forward: ForwardBatch,
     ) -> Result<Position, ForwardError> {
         let view = forward.view;
         let sent_id = self.driver.submit(peer, Request::Forward(forward));
@@ -172,21 +173,26 @@ impl Harness {
     }
 
     /// Delivers `items`, starting at position `first`, from n1 as the primary of view 2.
-    fn deliver_items(&mut self, first: u64, items: Vec<Item>) -> Result<Position, ForwardError> {
-        let forward = Forward { view: ViewNum(2), from: member(1), first: Position(first), items };
+    fn deliver_items(
+        &mut self,
+        first: u64,
+        items: Vec<StreamItem>,
+    ) -> Result<Position, ForwardError> {
+        let forward =
+            ForwardBatch { view: ViewNum(2), from: member(1), first: Position(first), items };
         self.deliver_forward(Some(NodeId(1)), forward)
     }
 
     /// Removes and returns the forward in flight.
-    fn take_forward(&mut self) -> (CallId, Forward) {
+    fn take_forward(&mut self) -> (CallId, ForwardBatch) {
         let (_, call, forward) = self.forwards.pop().expect("a forward was sent");
         assert!(self.forwards.is_empty(), "more than one forward is in flight");
         (call, forward)
     }
 
     /// Delivers the reply of the backup n2.
-    fn deliver_forward_reply(&mut self, call: CallId, reply: Result<ForwardReply, ForwardError>) {
-        self.driver.raw_node.on_reply(self.driver.now, NodeId(2), call, Reply::Forward(reply));
+    fn deliver_forward_reply(&mut self, call: CallId, reply: Result<ForwardAck, ForwardError>) {
+        self.driver.durable_core.on_reply(self.driver.now, NodeId(2), call, Reply::Forward(reply));
         self.run_until_idle();
     }
 
@@ -195,7 +201,7 @@ impl Harness {
         while !self.forwards.is_empty() {
             let (call, forward) = self.take_forward();
             let up_to = Position(forward.first.0 + forward.items.len() as u64 - 1);
-            self.deliver_forward_reply(call, Ok(ForwardReply { view: forward.view, up_to }));
+            self.deliver_forward_reply(call, Ok(ForwardAck { view: forward.view, up_to }));
         }
     }
 
@@ -218,7 +224,8 @@ impl Harness {
             self.disk.extend((next..).map(Lsn).zip(self.driver.records.drain(..)));
             let first_needed = std::mem::replace(&mut self.driver.first_needed, Lsn(0));
             self.truncations.extend(
-                (first_needed > Lsn(0)).then_some((self.driver.raw_node.saved_lsn(), first_needed)),
+                (first_needed > Lsn(0))
+                    .then_some((self.driver.durable_core.saved_lsn(), first_needed)),
             );
             for (to, call, request) in self.driver.sent.drain(..) {
                 match request {
@@ -227,15 +234,16 @@ impl Harness {
                     other => panic!("a server does not send {other:?}"),
                 }
             }
-            if self.driver.raw_node.deadline().is_none_or(|deadline| deadline > self.driver.now) {
+            if self.driver.durable_core.deadline().is_none_or(|deadline| deadline > self.driver.now)
+            {
                 return;
             }
-            self.driver.raw_node.wake(self.driver.now);
+            self.driver.durable_core.wake(self.driver.now);
         }
     }
 
     fn core(&self) -> &Replica {
-        self.driver.raw_node.core()
+        self.driver.durable_core.core()
     }
 }
 
@@ -269,10 +277,10 @@ fn add_backup(mut harness: Harness) -> Harness {
 fn synced_backup() -> Harness {
     let mut harness = Harness::new(member(2));
     harness.deliver_view(view(2, &[member(1), member(2)]));
-    let begin = Item::Begin { sessions_opened: 0, clock: 0 };
-    let keys = Item::Keys { pairs: Vec::new(), up_to: None };
-    let sessions = Item::Sessions { rows: Vec::new(), up_to: None };
-    let items = vec![begin, keys, sessions, Item::OpenSession { nonce: 0, evict: None }];
+    let begin = StreamItem::Begin { sessions_opened: 0, clock: 0 };
+    let keys = StreamItem::Keys { pairs: Vec::new(), up_to: None };
+    let sessions = StreamItem::Sessions { rows: Vec::new(), up_to: None };
+    let items = vec![begin, keys, sessions, StreamItem::OpenSession { nonce: 0, evict: None }];
     assert_eq!(harness.deliver_items(1, items), Ok(Position(4)));
     assert!(harness.core().state().is_complete());
     harness

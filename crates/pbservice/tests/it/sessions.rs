@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 
 use super::{state::apply_item, test_cluster::b};
 use crate::{
-    message::{Command, Item, Response, SeqNum, SessionId},
+    message::{Command, Response, SessionId, StreamItem},
     sessions::{MAX_SESSIONS, RequestStatus},
-    state::{Outcome, State},
+    state::{ApplyOutcome, State},
 };
+use protocol::SeqNum;
 
 fn open(state: &mut State) -> SessionId {
     let evict = state.sessions().eviction_candidate();
-    match state.apply(&Item::OpenSession { nonce: 0, evict }) {
-        Outcome::SessionOpened(session) => session,
+    match state.apply(&StreamItem::OpenSession { nonce: 0, evict }) {
+        ApplyOutcome::SessionOpened(session) => session,
         other => panic!("{other:?}"),
     }
 }
@@ -73,17 +74,17 @@ fn stream_item_determines_evicted_session() {
     }
     state.apply(&apply_item(2, 1, Command::Put(b("k"), b("v"))));
     assert_eq!(
-        state.apply(&Item::OpenSession { nonce: 0, evict: Some(SessionId::lowest(2)) }),
-        Outcome::SessionOpened(SessionId::lowest(4))
+        state.apply(&StreamItem::OpenSession { nonce: 0, evict: Some(SessionId::lowest(2)) }),
+        ApplyOutcome::SessionOpened(SessionId::lowest(4))
     );
     assert_eq!(classify(&state, 2, 1), RequestStatus::SessionExpired);
     assert_eq!(
-        state.apply(&Item::OpenSession { nonce: 0, evict: None }),
-        Outcome::SessionOpened(SessionId::lowest(5))
+        state.apply(&StreamItem::OpenSession { nonce: 0, evict: None }),
+        ApplyOutcome::SessionOpened(SessionId::lowest(5))
     );
     assert_eq!(
-        state.apply(&Item::OpenSession { nonce: 0, evict: Some(SessionId::lowest(2)) }),
-        Outcome::SessionOpened(SessionId::lowest(6))
+        state.apply(&StreamItem::OpenSession { nonce: 0, evict: Some(SessionId::lowest(2)) }),
+        ApplyOutcome::SessionOpened(SessionId::lowest(6))
     );
     for known in [1, 3, 4, 5, 6] {
         assert_eq!(classify(&state, known, 1), RequestStatus::New, "{known}");

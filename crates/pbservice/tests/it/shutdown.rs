@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use net::{Addr, MemoryNetwork, Network, TcpNetwork};
-use pbservice::{Client, Config, Error, NodeOptions, OpenError, Request, Storage, Superseded};
+use pbservice::{Client, Config, Error, NodeOptions, NodeStorage, OpenError, Request, Superseded};
 use protocol::NodeId;
 use tokio::runtime::Handle;
-use viewservice::Role;
+use viewservice::ViewRole;
 
 use super::test_cluster::{TestCluster, b, label, wait_until};
 
@@ -63,7 +63,7 @@ async fn newer_incarnation_supersedes_silent_older_one() {
     let mut client = cluster.client(1);
     client.put(b("k"), b("v")).await.expect("put");
     let before = cluster.view_status().await.view;
-    let second = cluster.open(2, "second", Storage::in_memory(9)).await;
+    let second = cluster.open(2, "second", NodeStorage::in_memory(9)).await;
     for _ in 0..20 {
         tokio::time::sleep(Duration::from_millis(100)).await;
         client.append(b("k"), b("+")).await.expect("append");
@@ -104,7 +104,7 @@ async fn newer_incarnation_supersedes_silent_older_one() {
     cluster.running.remove(&2).expect("n2 was started").shutdown().await.expect("shutdown");
 
     let view = cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
-    assert_eq!(view.role(view.member_of(NodeId(1)).expect("n1")), Role::Primary);
+    assert_eq!(view.role(view.member_of(NodeId(1)).expect("n1")), ViewRole::Primary);
     assert_eq!(client.get(b("k")).await, Ok(Some(b(&format!("v{}", "+".repeat(20))))));
     second.shutdown().await.expect("shutdown");
     cluster.shutdown().await;
@@ -117,7 +117,7 @@ async fn invalid_config_fails_to_open() {
         network: cluster.network("n"),
         addr: addr.clone(),
         view_addr: cluster.view_addr.clone(),
-        storage: Storage::in_memory(1),
+        storage: NodeStorage::in_memory(1),
     };
     let open_error =
         async |config: Config, addr: &Addr| match pbservice::server::open(config, options(addr))

@@ -1,27 +1,27 @@
 //! The state and its transfer: any interleaving of operations and chunks yields an exact copy.
 
 use bytes::Bytes;
-use protocol::Rng;
+use protocol::{Rng, SeqNum};
 
 use super::test_cluster::b;
 use crate::{
-    message::{Command, Item, MAX_CHUNK_BYTES, MAX_VALUE, Response, SeqNum, SessionId},
-    state::{Outcome, State, TransferProgress},
+    message::{Command, MAX_CHUNK_BYTES, MAX_VALUE, Response, SessionId, StreamItem},
+    state::{ApplyOutcome, State, TransferProgress},
 };
 
 /// Builds the stream item for a command.
-pub(super) fn apply_item(session: u64, seq: u64, command: Command) -> Item {
-    Item::Apply { session: SessionId::lowest(session), seq: SeqNum(seq), command }
+pub(super) fn apply_item(session: u64, seq: u64, command: Command) -> StreamItem {
+    StreamItem::Apply { session: SessionId::lowest(session), seq: SeqNum(seq), command }
 }
 
 /// Returns a random operation. Uses few keys and sessions, so that operations collide.
-fn random_item(rng: &mut Rng, state: &State) -> Item {
+fn random_item(rng: &mut Rng, state: &State) -> StreamItem {
     let (opened, _) = state.sessions().counters();
     if opened == 0 || rng.chance(100) {
         // Evict a random session to keep the table small.
         let should_evict = state.sessions().len() > 3;
         let evict = should_evict.then(|| SessionId::lowest(1 + rng.below(opened)));
-        return Item::OpenSession { nonce: 0, evict };
+        return StreamItem::OpenSession { nonce: 0, evict };
     }
     let key = Bytes::from(vec![b'a' + rng.below(6) as u8; rng.below(3) as usize]);
     let value = Bytes::from(vec![b'A' + rng.below(26) as u8; rng.below(9) as usize]);
@@ -51,7 +51,7 @@ fn run_transfer(seed: u64) -> usize {
         for _ in 0..rng.below(4) {
             let item = random_item(&mut rng, &source);
             let (at_source, at_target) = (source.apply(&item), target.apply(&item));
-            let is_consistent = at_target == at_source || at_target == Outcome::NoResponse;
+            let is_consistent = at_target == at_source || at_target == ApplyOutcome::NoResponse;
             assert!(is_consistent, "{item:?} gave {at_source:?} and {at_target:?}");
         }
         let (chunk, next) = source.next_chunk_with_limits(&progress, max_bytes, max_rows);
@@ -92,7 +92,7 @@ fn operations_between_chunks_take_effect_once() {
 #[test]
 fn write_to_uncovered_key_arrives_in_later_chunk() {
     let mut source = State::empty();
-    source.apply(&Item::OpenSession { nonce: 0, evict: None });
+    source.apply(&StreamItem::OpenSession { nonce: 0, evict: None });
     for (seq, key) in ["b", "m", "y"].into_iter().enumerate() {
         source.apply(&apply_item(1, seq as u64 + 1, Command::Put(b(key), b("1"))));
     }
@@ -104,8 +104,11 @@ fn write_to_uncovered_key_arrives_in_later_chunk() {
     // Keys below, above and exactly at the transfer's bound.
     for (seq, key) in ["b", "y", "m"].into_iter().enumerate() {
         let item = apply_item(1, seq as u64 + 4, Command::Append(b(key), b("2")));
-        let expected =
-            if key == "b" { Outcome::Applied(Response::Written) } else { Outcome::NoResponse };
+        let expected = if key == "b" {
+            ApplyOutcome::Applied(Response::Written)
+        } else {
+            ApplyOutcome::NoResponse
+        };
         source.apply(&item);
         assert_eq!(target.apply(&item), expected, "{key}");
     }
@@ -123,7 +126,7 @@ fn write_to_uncovered_key_arrives_in_later_chunk() {
 #[test]
 fn chunk_exceeds_limit_by_at_most_one_pair() {
     let mut state = State::empty();
-    state.apply(&Item::OpenSession { nonce: 0, evict: None });
+    state.apply(&StreamItem::OpenSession { nonce: 0, evict: None });
     for key in 0..400_u32 {
         let key = Bytes::from(format!("{key:04}"));
         state.apply(&apply_item(1, 1, Command::Put(key, Bytes::from(vec![0; 1_000]))));
@@ -133,7 +136,7 @@ fn chunk_exceeds_limit_by_at_most_one_pair() {
     let (mut progress, mut keys) = (TransferProgress::start(), 0);
     while matches!(progress, TransferProgress::Keys(_)) {
         let (chunk, next) = state.next_chunk(&progress);
-        let Item::Keys { pairs, .. } = &chunk else { panic!("{chunk:?}") };
+        let StreamItem::Keys { pairs, .. } = &chunk else { panic!("{chunk:?}") };
         let last = pairs.last().map_or(0, |(key, value)| key.len() + value.len());
         assert!(chunk.size() - last < MAX_CHUNK_BYTES + 100 && chunk.is_within_limits());
         keys += pairs.len();
@@ -157,7 +160,7 @@ fn byte_count_matches_contents() {
 #[test]
 fn append_beyond_value_limit_has_no_effect() {
     let mut state = State::empty();
-    state.apply(&Item::OpenSession { nonce: 0, evict: None });
+    state.apply(&StreamItem::OpenSession { nonce: 0, evict: None });
     let almost_full = Bytes::from(vec![b'v'; MAX_VALUE - 1]);
     state.apply(&apply_item(1, 1, Command::Put(b("k"), almost_full)));
     for (seq, suffix, expected, length) in [
@@ -167,7 +170,7 @@ fn append_beyond_value_limit_has_no_effect() {
         (5, "", Response::Written, MAX_VALUE),
     ] {
         let outcome = state.apply(&apply_item(1, seq, Command::Append(b("k"), b(suffix))));
-        assert_eq!(outcome, Outcome::Applied(expected), "{suffix}");
+        assert_eq!(outcome, ApplyOutcome::Applied(expected), "{suffix}");
         assert_eq!(state.get(b"k").map(Bytes::len), Some(length));
     }
 }
@@ -175,16 +178,16 @@ fn append_beyond_value_limit_has_no_effect() {
 #[test]
 fn complete_state_ignores_chunks() {
     let mut state = State::empty();
-    state.apply(&Item::OpenSession { nonce: 0, evict: None });
+    state.apply(&StreamItem::OpenSession { nonce: 0, evict: None });
     state.apply(&apply_item(1, 1, Command::Put(b("k"), b("v"))));
     let before = state.clone();
     for item in [
-        Item::Begin { sessions_opened: 9, clock: 9 },
-        Item::Keys { pairs: vec![(b("k"), b("other"))], up_to: None },
-        Item::Sessions { rows: Vec::new(), up_to: None },
-        Item::Probe,
+        StreamItem::Begin { sessions_opened: 9, clock: 9 },
+        StreamItem::Keys { pairs: vec![(b("k"), b("other"))], up_to: None },
+        StreamItem::Sessions { rows: Vec::new(), up_to: None },
+        StreamItem::Probe,
     ] {
-        assert_eq!(state.apply(&item), Outcome::NoResponse);
+        assert_eq!(state.apply(&item), ApplyOutcome::NoResponse);
         assert_eq!(state, before, "{item:?}");
     }
 }

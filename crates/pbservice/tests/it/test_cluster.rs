@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use net::{Addr, FaultInjector, Network};
 use pbservice::{
-    Client, Config, Connections, Node, NodeOptions, Reply, Request, Status, Storage,
+    Client, Config, Connections, NodeOptions, NodeStorage, Reply, Request, ServerNode, Status,
     config::CHECKPOINT_BYTES,
 };
 use protocol::NodeId;
@@ -31,7 +31,7 @@ pub struct TestCluster {
     /// `None` while the view service is down.
     pub service: Option<views::Service>,
     pub view_addr: Addr,
-    pub running: BTreeMap<u16, Node>,
+    pub running: BTreeMap<u16, ServerNode>,
     /// The checkpoint threshold for servers started from now on.
     pub checkpoint_bytes: usize,
 }
@@ -39,10 +39,10 @@ pub struct TestCluster {
 impl TestCluster {
     /// Starts an in-memory view service without servers.
     pub async fn new(network: Arc<dyn Network>) -> Self {
-        Self::with_storage(network, Storage::in_memory(0)).await
+        Self::with_storage(network, NodeStorage::in_memory(0)).await
     }
 
-    pub async fn with_storage(network: Arc<dyn Network>, storage: Storage) -> Self {
+    pub async fn with_storage(network: Arc<dyn Network>, storage: NodeStorage) -> Self {
         let mut cluster = Self {
             network,
             faults: FaultInjector::new(),
@@ -61,7 +61,7 @@ impl TestCluster {
     }
 
     /// Starts the view service, on its previous address after a restart.
-    pub async fn start_service(&mut self, storage: Storage) {
+    pub async fn start_service(&mut self, storage: NodeStorage) {
         let (network, addr) = (self.network(VIEW_LABEL), self.view_addr.clone());
         let options = views::NodeOptions { network, me: SERVICE_NODE, addr, storage };
         let service = views::open(options).await.expect("the view service");
@@ -71,16 +71,16 @@ impl TestCluster {
 
     /// Starts an in-memory server.
     pub async fn start(&mut self, id: u16) {
-        self.start_on(id, Storage::in_memory(u64::from(id))).await;
+        self.start_on(id, NodeStorage::in_memory(u64::from(id))).await;
     }
 
-    pub async fn start_on(&mut self, id: u16, storage: Storage) {
+    pub async fn start_on(&mut self, id: u16, storage: NodeStorage) {
         let node = self.open(id, &label(id), storage).await;
         self.running.insert(id, node);
     }
 
     /// Starts a server under the fault label `label`, without adding it to `running`.
-    pub async fn open(&self, id: u16, label: &str, storage: Storage) -> Node {
+    pub async fn open(&self, id: u16, label: &str, storage: NodeStorage) -> ServerNode {
         let config =
             Config { checkpoint_bytes: self.checkpoint_bytes, ..Config::new(NodeId(id), "") };
         let (network, view_addr, addr) = (self.network(label), self.view_addr.clone(), Addr::any());
@@ -170,7 +170,7 @@ impl TestCluster {
     }
 }
 
-fn node_id(server: Option<&viewservice::Server>) -> Option<u16> {
+fn node_id(server: Option<&viewservice::MemberAddr>) -> Option<u16> {
     server.map(|server| server.member.node.0)
 }
 

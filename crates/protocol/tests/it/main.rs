@@ -1,8 +1,8 @@
-//! Tests of the write-ahead rule of `RawNode`, nested cores, forking and record replay.
+//! Tests of the write-ahead rule of `DurableCore`, nested cores, forking and record replay.
 
 use protocol::{
-    Action, Core, Effects, Fork, ForkToken, Immediate, Input, Lsn, MessageMap, NodeId, PeerReply,
-    RawNode, Responder, Rng, Time,
+    Action, Core, DurableCore, Effects, Fork, ForkToken, Immediate, Input, Lsn, MessageMap, NodeId,
+    PeerReply, Responder, Rng, Time,
 };
 
 /// Saves numbers. When a client sends `Vote`, the core sends `Vote` to itself and counts the reply.
@@ -78,11 +78,11 @@ impl Core for TestCore {
     }
 }
 
-fn new_node() -> RawNode<TestCore> {
-    RawNode::new(NodeId(1), TestCore::default(), Lsn(0))
+fn new_node() -> DurableCore<TestCore> {
+    DurableCore::new(NodeId(1), TestCore::default(), Lsn(0))
 }
 
-fn drain_actions(node: &mut RawNode<TestCore>) -> Vec<String> {
+fn drain_actions(node: &mut DurableCore<TestCore>) -> Vec<String> {
     std::iter::from_fn(|| node.next_action())
         .map(|action| match action {
             Action::Send { to, request, .. } => format!("send {to} {request:?}"),
@@ -165,7 +165,7 @@ impl Core for OuterCore {
 
 #[test]
 fn nested_core_replies_wait_for_durability() {
-    let mut node = RawNode::new(NodeId(1), OuterCore(TestCore::default()), Lsn(0));
+    let mut node = DurableCore::new(NodeId(1), OuterCore(TestCore::default()), Lsn(0));
     node.on_request(Time(0), 1, None, Request::Save(5));
     node.on_request(Time(0), 2, None, Request::Redirect);
     assert_eq!(node.drain_records().collect::<Vec<_>>(), [105]);
@@ -199,12 +199,12 @@ impl Fork for TestCore {
 
 #[test]
 fn forked_node_behaves_like_original() {
-    let mut original = RawNode::new(NodeId(1), TestCore::default(), Lsn(0));
+    let mut original = DurableCore::new(NodeId(1), TestCore::default(), Lsn(0));
     original.on_request(Time::ZERO, 9, None, Request::Vote);
     original.drain_records().for_each(drop);
     original.on_durable(Time::ZERO, original.saved_lsn());
     while original.next_action().is_some() {}
-    let run_request = |node: &mut RawNode<TestCore>| {
+    let run_request = |node: &mut DurableCore<TestCore>| {
         node.on_request(Time::ZERO, 11, None, Request::Save(3));
         let records: Vec<u32> = node.drain_records().collect();
         node.on_durable(Time::ZERO, node.saved_lsn());
@@ -219,7 +219,7 @@ fn forked_node_behaves_like_original() {
 #[test]
 #[should_panic(expected = "cannot fork a node with pending records or actions")]
 fn forking_undrained_node_panics() {
-    let mut node = RawNode::new(NodeId(1), TestCore::default(), Lsn(0));
+    let mut node = DurableCore::new(NodeId(1), TestCore::default(), Lsn(0));
     node.on_request(Time::ZERO, 9, None, Request::Save(1));
     let _ = node.fork();
 }

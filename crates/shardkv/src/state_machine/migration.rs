@@ -15,7 +15,7 @@ use super::{Group, OwnedShard, Phase, RetiredShard};
 use crate::{
     command::Response,
     shard::Shard,
-    transfer::{Cursor, TransferChunk},
+    transfer::{TransferChunk, TransferCursor},
 };
 
 /// The number of keys that one `FreeDropped` command frees.
@@ -79,7 +79,9 @@ impl Group {
             }
         } else if to == self.gid {
             let phase = match previous_owner.is_some() {
-                true => Phase::Incoming { config, cursor: Cursor::Start, as_of: Version(0) },
+                true => {
+                    Phase::Incoming { config, cursor: TransferCursor::Start, as_of: Version(0) }
+                }
                 false => Phase::Serving,
             };
             self.owned.insert(shard, OwnedShard { phase, shard: Shard::default() });
@@ -150,7 +152,7 @@ impl Group {
         &mut self,
         shard: ShardId,
         config: ConfigNum,
-        from: Cursor,
+        from: TransferCursor,
         chunk: &TransferChunk,
     ) -> Response {
         let map = &self.map;
@@ -169,7 +171,7 @@ impl Group {
             let is_duplicate = cursor == chunk.next && as_of == chunk.as_of;
             return if is_duplicate { Response::Ok } else { Response::Refused };
         }
-        if chunk.next == Cursor::Start {
+        if chunk.next == TransferCursor::Start {
             // The old owner's change tracking overflowed, so the copy restarts from scratch.
             if !chunk.items.is_empty() {
                 return Response::Refused;
@@ -181,11 +183,11 @@ impl Group {
         }
         owned.phase = Phase::Incoming { config, cursor: chunk.next, as_of: chunk.as_of };
         let mutant_serves_early = mutants::is_enabled("serves-before-last-chunk")
-            && matches!(chunk.next, Cursor::Changes(_) | Cursor::Sessions(..));
+            && matches!(chunk.next, TransferCursor::Changes(_) | TransferCursor::Sessions(..));
         // The old owner has forgotten the responses to expired clients. Without refusing the same
         // clients, this group would apply a late retry a second time.
         self.expire_clients(chunk.expired);
-        if (chunk.next == Cursor::End || mutant_serves_early)
+        if (chunk.next == TransferCursor::End || mutant_serves_early)
             && let Some(owned) = self.owned.get_mut(&shard)
         {
             owned.phase = Phase::Serving;

@@ -5,8 +5,9 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use lockmgr::{
-    Acquire, CancelReason, Command as LockCommand, Discipline, LockEvent, LockSpec, Mode, Name,
-    Owner, OwnerOptions, Refusal, Reply, RequestId, StartTimestamp, WaitPolicy, policy::Priority,
+    Acquire, CancelReason, Command as LockCommand, Discipline, LockEvent, LockMode, LockRequestId,
+    LockSpec, Name, Owner, OwnerOptions, Refusal, Reply, StartTimestamp, WaitPolicy,
+    policy::Priority,
 };
 use paxosrsm::{ClientId, Scheduled, SeqNum};
 use protocol::{Responder, Rng, Time, mutants};
@@ -31,16 +32,19 @@ fn lock_name(key: &Bytes) -> Name {
 /// Returns the locks that `body` needs.
 pub(super) fn lock_specs(body: &MiniTransaction) -> Vec<LockSpec> {
     merge_specs(
-        body.accesses().map(|(key, is_write)| (key, if is_write { Mode::X } else { Mode::S })),
+        body.accesses()
+            .map(|(key, is_write)| (key, if is_write { LockMode::X } else { LockMode::S })),
     )
 }
 
 /// Returns one lock per key, in the strongest mode requested for it.
-pub(super) fn merge_specs<'a>(accesses: impl Iterator<Item = (&'a Bytes, Mode)>) -> Vec<LockSpec> {
+pub(super) fn merge_specs<'a>(
+    accesses: impl Iterator<Item = (&'a Bytes, LockMode)>,
+) -> Vec<LockSpec> {
     let mut specs = crate::Map::default();
     for (key, mode) in accesses {
         let strongest = specs.entry(lock_name(key)).or_insert(mode);
-        if mode == Mode::X {
+        if mode == LockMode::X {
             *strongest = mode;
         }
     }
@@ -95,7 +99,7 @@ impl TxnScheduler {
         reply.unwrap_or(Reply::Done)
     }
 
-    fn dequeue(&mut self, request_id: RequestId) -> Option<QueuedRequest> {
+    fn dequeue(&mut self, request_id: LockRequestId) -> Option<QueuedRequest> {
         let request = self.queued.swap_remove(&request_id)?;
         self.queued_by_txn.swap_remove(&request.id);
         self.queued_bytes -= request.bytes.len();
@@ -162,10 +166,10 @@ impl TxnScheduler {
         id: TxnId,
         start_ts: StartTimestamp,
         specs: Vec<LockSpec>,
-    ) -> (RequestId, Reply) {
+    ) -> (LockRequestId, Reply) {
         self.last_request = self.last_request.wrapping_add(1).max(1);
         let request_id =
-            RequestId { owner: lock_owner(id), seq: lockmgr::SeqNum(u64::from(self.last_request)) };
+            LockRequestId { owner: lock_owner(id), seq: SeqNum(u64::from(self.last_request)) };
         let (discipline, lease) = (Discipline::TwoPhase, Some(LOCK_LEASE));
         let options = OwnerOptions { discipline, lease, lock_delay: Duration::ZERO };
         self.step_table(Some(LockCommand::Register { owner: lock_owner(id), start_ts, options }));
@@ -269,8 +273,8 @@ impl TxnScheduler {
         let Some(first) = intents.first() else { return };
         let (participants, start_ts) = (first.participants.clone(), first.start_ts);
         let writes =
-            intents.iter().flat_map(|intent| &intent.writes).map(|(key, _)| (key, Mode::X));
-        let reads = intents.iter().flat_map(|intent| &intent.reads).map(|key| (key, Mode::S));
+            intents.iter().flat_map(|intent| &intent.writes).map(|(key, _)| (key, LockMode::X));
+        let reads = intents.iter().flat_map(|intent| &intent.reads).map(|key| (key, LockMode::S));
         let specs = merge_specs(writes.chain(reads));
         if let (_, Reply::Granted(_)) = self.acquire(id, start_ts, specs) {
             self.step_table(Some(LockCommand::Prepare(lock_owner(id))));

@@ -11,7 +11,7 @@ use shardkv::{
     migrator::{Migrator, MigratorReply, MigratorRequest},
     session::RequestOutcome,
     shard::Shard,
-    transfer::{Cursor, TransferChunk},
+    transfer::{TransferChunk, TransferCursor},
 };
 
 use crate::harness::{Harness, drive};
@@ -152,7 +152,7 @@ impl Harness {
             let response = self.group(from.0).apply(Command::Freeze { shard, config });
             assert_eq!(response, Response::Ok);
         }
-        if chunk.next == Cursor::End {
+        if chunk.next == TransferCursor::End {
             let (old, new) = self.old_and_new_copy(to, &incoming);
             assert_eq!(new.debug_dump(), old.debug_dump(), "the copy of {shard} differs");
         }

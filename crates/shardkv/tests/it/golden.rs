@@ -11,10 +11,10 @@ use sim::golden::Golden;
 use shardkv::{
     AbortReason, Command, Compare, ConfigNum, Gid, Group, MiniTransaction, Op, OpResult, Query,
     QueryResult, ReadResult, Response, ShardId, Version,
-    command::{Decision, IncomingShard, Overview, PendingMigrations, PreparedTxn, WrongGroup},
+    command::{Decision, GroupOverview, IncomingShard, PendingMigrations, PreparedTxn, WrongGroup},
     session::{RequestOutcome, RequestRecord},
     shard::Intent,
-    transfer::{Cursor, Item, TransferChunk},
+    transfer::{TransferChunk, TransferCursor, TransferItem},
     txn::Write,
     votes::{TxnStatus, Vote},
 };
@@ -88,22 +88,22 @@ fn statuses() -> Vec<TxnStatus> {
     ]
 }
 
-fn cursors() -> Vec<Cursor> {
+fn cursors() -> Vec<TransferCursor> {
     vec![
-        Cursor::Start,
-        Cursor::Keys(5, Version(300)),
-        Cursor::Changes(Version(300)),
-        Cursor::Sessions(ClientId::lowest(300), SeqNum(5)),
-        Cursor::Intents(None),
-        Cursor::Intents(Some(id(300, 5))),
-        Cursor::End,
+        TransferCursor::Start,
+        TransferCursor::Keys(5, Version(300)),
+        TransferCursor::Changes(Version(300)),
+        TransferCursor::Sessions(ClientId::lowest(300), SeqNum(5)),
+        TransferCursor::Intents(None),
+        TransferCursor::Intents(Some(id(300, 5))),
+        TransferCursor::End,
     ]
 }
 
-fn items() -> Vec<Item> {
+fn items() -> Vec<TransferItem> {
     let participants = vec![ShardId(1), ShardId(300)];
     let finished = |outcome| RequestRecord::finished(outcome, participants.clone());
-    let client = |record| Item::Session(ClientId::lowest(300), SeqNum(2), record);
+    let client = |record| TransferItem::Session(ClientId::lowest(300), SeqNum(2), record);
     let intent = Intent {
         participants: participants.clone(),
         start_ts: StartTimestamp(300),
@@ -112,21 +112,21 @@ fn items() -> Vec<Item> {
         results: op_results(),
     };
     vec![
-        Item::Key(b("k"), b("v"), Version(300)),
-        Item::Deleted(b("k")),
+        TransferItem::Key(b("k"), b("v"), Version(300)),
+        TransferItem::Deleted(b("k")),
         client(None),
         client(Some((SeqNum(5), RequestRecord::Prepared))),
         client(Some((SeqNum(5), finished(RequestOutcome::Committed(op_results()))))),
         client(Some((SeqNum(5), finished(RequestOutcome::Aborted(AbortReason::Preempted))))),
-        Item::Intent(id(300, 5), intent),
-        Item::Clocks(Version(300), Version(5)),
+        TransferItem::Intent(id(300, 5), intent),
+        TransferItem::Clocks(Version(300), Version(5)),
     ]
 }
 
 fn chunk() -> TransferChunk {
     TransferChunk {
         items: items(),
-        next: Cursor::End,
+        next: TransferCursor::End,
         as_of: Version(300),
         is_caught_up: false,
         expired: expired(7),
@@ -149,7 +149,7 @@ fn commands() -> Vec<Command> {
         Command::Reconfigure(Box::new(map)),
         Command::ExpireClients(expired(7)),
         Command::Freeze { shard, config },
-        Command::Install { shard, config, from: Cursor::Start, chunk: chunk() },
+        Command::Install { shard, config, from: TransferCursor::Start, chunk: chunk() },
         Command::Drop { shard, config },
         Command::FreeDropped { shard, config },
         Command::Abandon { shard, config },
@@ -188,7 +188,7 @@ fn all_queries() -> Vec<Query> {
         Query::Scan(shard, b("p"), None),
         Query::Scan(shard, b("p"), Some(300)),
         Query::TxnStatus(id(300, 5), shard),
-        Query::Chunk { shard, config, from: Cursor::Start },
+        Query::Chunk { shard, config, from: TransferCursor::Start },
         Query::PendingMigrations,
         Query::Overview,
         Query::ReadForUpdate(id(300, 5), StartTimestamp(300).into(), vec![b("k")]),
@@ -207,12 +207,18 @@ fn query_results() -> Vec<QueryResult> {
         config,
         expired: expired(7),
         can_reconfigure: true,
-        incoming: vec![IncomingShard { shard, config, from, members, cursor: Cursor::Start }],
+        incoming: vec![IncomingShard {
+            shard,
+            config,
+            from,
+            members,
+            cursor: TransferCursor::Start,
+        }],
         frozen: vec![(shard, config, from)],
         dropped: vec![(shard, config)],
         op_counts: vec![(shard, 300)],
     };
-    let overview = Overview { config, serving: vec![(shard, 300)] };
+    let overview = GroupOverview { config, serving: vec![(shard, 300)] };
     let (id, participants) = (id(300, 5), vec![shard, ShardId(300)]);
     let decision = Decision { id, shard, commit: true, participants: participants.clone() };
     let (start_ts, writes, reads) = (StartTimestamp(300), vec![b("k")], vec![b("r")]);
@@ -371,8 +377,10 @@ fn group_passes_state_machine_conformance_suite() {
     let mut queries = all_queries();
     // This query's operation counts are not replicated.
     queries.retain(|query| *query != Query::PendingMigrations);
-    queries
-        .extend([Query::Read(vec![b("2l")]), Query::Chunk { shard, config, from: Cursor::Start }]);
+    queries.extend([
+        Query::Read(vec![b("2l")]),
+        Query::Chunk { shard, config, from: TransferCursor::Start },
+    ]);
     for group in mid_migration().groups.values() {
         conformance::state_machine(|| group.clone(), &script, &queries);
     }

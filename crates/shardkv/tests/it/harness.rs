@@ -9,7 +9,8 @@ use shardkv::{
     migrator::{Migrator, MigratorReply, MigratorRequest},
 };
 use shardmaster::{
-    Change, Command, GroupIdentity, JoiningGroup, Members, Query, QueryResult, Scheme, ShardMaster,
+    Change, Command, GroupIdentity, GroupMembers, JoiningGroup, Query, QueryResult, Scheme,
+    ShardMaster,
 };
 
 /// The identity of every group, unless a test replaces one.
@@ -23,7 +24,7 @@ pub struct Harness {
 }
 
 /// Returns the replicas of a group, for example nodes 11, 12 and 13 for group 1.
-pub fn members(gid: u32) -> Members {
+pub fn members(gid: u32) -> GroupMembers {
     (1..=3).map(|index| (NodeId(gid as u16 * 10 + index), format!("host-{gid}:{index}"))).collect()
 }
 

@@ -56,7 +56,7 @@ fn closed_and_expired_requests_free_their_share() {
 
 #[test]
 fn snapshot_shares_unchanged_sessions() {
-    let mut sessions = shardkv::session::Sessions::default();
+    let mut sessions = shardkv::session::ShardSessions::default();
     let [none, idle, active] = [0, 1, 2].map(paxosrsm::ClientId::lowest);
     for client in [idle, active] {
         sessions.close_below(client, paxosrsm::SeqNum(1));

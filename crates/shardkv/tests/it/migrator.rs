@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use protocol::Time;
-use shardmaster::{GroupInfo, Report};
+use shardmaster::{GroupInfo, GroupReport};
 
 use shardkv::{
     Command, ConfigNum, Gid, Query, QueryResult, Response, ShardId, ShardMap, Version,
     command::{IncomingShard, PendingMigrations},
     migrator::{
-        MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest, POLL_INTERVAL, RequestId,
-        Requests,
+        MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest, MigratorRequestId,
+        POLL_INTERVAL, Requests,
     },
-    transfer::{Cursor, Item, TransferChunk},
+    transfer::{TransferChunk, TransferCursor, TransferItem},
 };
 
 use crate::{
@@ -26,7 +26,7 @@ const NOW: Time = Time(1);
 /// Returns a shard reassigned by configuration 2, of which nothing is copied yet.
 fn incoming(shard: u16, from: u32) -> IncomingShard {
     let (shard, config, from, members) = (ShardId(shard), ConfigNum(2), Gid(from), members(from));
-    IncomingShard { shard, config, from, members, cursor: Cursor::Start }
+    IncomingShard { shard, config, from, members, cursor: TransferCursor::Start }
 }
 
 fn waiting_for(incoming: Vec<IncomingShard>) -> PendingMigrations {
@@ -46,7 +46,7 @@ fn poll(migrator: &mut Migrator, migrations: &PendingMigrations) -> Requests {
 }
 
 /// Asserts that there is exactly one request, and returns it.
-fn only(mut requests: Requests) -> (RequestId, MigratorRequest) {
+fn only(mut requests: Requests) -> (MigratorRequestId, MigratorRequest) {
     assert_eq!(requests.len(), 1, "{requests:?}");
     requests.remove(0)
 }
@@ -65,12 +65,12 @@ fn ok() -> MigratorReply {
     MigratorReply::Response(Response::Ok)
 }
 
-fn fetch(from: Cursor) -> MigratorRequest {
+fn fetch(from: TransferCursor) -> MigratorRequest {
     let query = Query::Chunk { shard: ShardId(0), config: ConfigNum(2), from };
     MigratorRequest::RemoteQuery(Gid(1), members(1), query)
 }
 
-fn install(from: Cursor, chunk: &TransferChunk) -> MigratorRequest {
+fn install(from: TransferCursor, chunk: &TransferChunk) -> MigratorRequest {
     let (shard, config, chunk) = (ShardId(0), ConfigNum(2), chunk.clone());
     MigratorRequest::LocalCommand(Command::Install { shard, config, from, chunk })
 }
@@ -82,10 +82,10 @@ fn freeze() -> MigratorRequest {
 
 /// Returns a chunk that holds all keys of the shard.
 fn caught_up_chunk() -> TransferChunk {
-    let items = vec![Item::Key(b("0a"), b("v"), Version(3))];
+    let items = vec![TransferItem::Key(b("0a"), b("v"), Version(3))];
     TransferChunk {
         items,
-        next: Cursor::Changes(Version(3)),
+        next: TransferCursor::Changes(Version(3)),
         is_caught_up: true,
         ..TransferChunk::default()
     }
@@ -120,7 +120,7 @@ fn migrator_polls_group_then_requests_next_configuration() {
         ..PendingMigrations::default()
     };
     let (ids, requests): (Vec<_>, Vec<_>) = poll(&mut migrator, &migrations).into_iter().unzip();
-    let report = Report {
+    let report = GroupReport {
         gid: Gid(2),
         identity: None,
         adopted: ConfigNum(3),
@@ -162,16 +162,20 @@ fn old_owner_is_frozen_once_copy_catches_up() {
     let mut migrator = Migrator::new(Gid(2));
     let requests = poll(&mut migrator, &waiting_for(vec![incoming(0, 1)]));
     let (id, request) = only(fetches(requests));
-    assert_eq!(request, fetch(Cursor::Start));
+    assert_eq!(request, fetch(TransferCursor::Start));
     let (id, request) = only(migrator.on_reply(NOW, id, chunk_reply(caught_up_chunk())));
-    assert_eq!(request, install(Cursor::Start, &caught_up_chunk()));
+    assert_eq!(request, install(TransferCursor::Start, &caught_up_chunk()));
     let (id, request) = only(migrator.on_reply(NOW, id, ok()));
     assert_eq!(request, freeze());
     let (id, request) = only(migrator.on_reply(NOW, id, ok()));
     assert_eq!(request, fetch(caught_up_chunk().next));
-    let items = vec![Item::Clocks(Version(3), Version(0))];
-    let last =
-        TransferChunk { items, next: Cursor::End, is_caught_up: false, ..TransferChunk::default() };
+    let items = vec![TransferItem::Clocks(Version(3), Version(0))];
+    let last = TransferChunk {
+        items,
+        next: TransferCursor::End,
+        is_caught_up: false,
+        ..TransferChunk::default()
+    };
     let (id, request) = only(migrator.on_reply(NOW, id, chunk_reply(last.clone())));
     assert_eq!(request, install(caught_up_chunk().next, &last));
     assert!(migrator.on_reply(NOW, id, ok()).is_empty());
@@ -182,11 +186,11 @@ fn old_owner_is_frozen_once_copy_catches_up() {
 fn next_chunk_is_prefetched_during_install() {
     let mut migrator = Migrator::new(Gid(2));
     let (id, _) = only(fetches(poll(&mut migrator, &waiting_for(vec![incoming(0, 1)]))));
-    let midway = Cursor::Keys(1, Version(3));
+    let midway = TransferCursor::Keys(1, Version(3));
     let first = TransferChunk { next: midway, is_caught_up: false, ..caught_up_chunk() };
     let requests = migrator.on_reply(NOW, id, chunk_reply(first.clone()));
     let (ids, requests): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
-    assert_eq!(requests, [install(Cursor::Start, &first), fetch(midway)]);
+    assert_eq!(requests, [install(TransferCursor::Start, &first), fetch(midway)]);
     let early = migrator.on_reply(NOW, ids[1], chunk_reply(caught_up_chunk()));
     assert!(early.is_empty(), "installs are sequential: {early:?}");
     let (last, request) = only(migrator.on_reply(NOW, ids[0], ok()));
@@ -199,7 +203,7 @@ fn chunk_of_failed_pull_is_ignored() {
     let mut migrator = Migrator::new(Gid(2));
     let migrations = waiting_for(vec![incoming(0, 1)]);
     let (id, _) = only(fetches(poll(&mut migrator, &migrations)));
-    let midway = Cursor::Keys(1, Version(3));
+    let midway = TransferCursor::Keys(1, Version(3));
     let first = TransferChunk { next: midway, is_caught_up: false, ..caught_up_chunk() };
     let in_flight = migrator.on_reply(NOW, id, chunk_reply(first.clone()));
     assert!(
@@ -208,13 +212,13 @@ fn chunk_of_failed_pull_is_ignored() {
             .is_empty()
     );
     let (again, request) = only(fetches(poll(&mut migrator, &migrations)));
-    assert_eq!(request, fetch(Cursor::Start));
+    assert_eq!(request, fetch(TransferCursor::Start));
     // Both pulls fetch a chunk from `midway`. The old pull's chunk must not be used: a cursor is an
     // index into the keys, which may have been reordered since.
     let restarted = migrator.on_reply(NOW, again, chunk_reply(first.clone()));
     let requests: Vec<_> = restarted.iter().map(|(_, request)| request.clone()).collect();
-    assert_eq!(requests, [install(Cursor::Start, &first), fetch(midway)]);
-    let late = TransferChunk { items: vec![Item::Deleted(b("0b"))], ..caught_up_chunk() };
+    assert_eq!(requests, [install(TransferCursor::Start, &first), fetch(midway)]);
+    let late = TransferChunk { items: vec![TransferItem::Deleted(b("0b"))], ..caught_up_chunk() };
     assert!(migrator.on_reply(NOW, in_flight[1].0, chunk_reply(late)).is_empty());
     assert!(
         migrator.on_reply(NOW, restarted[0].0, ok()).is_empty(),
@@ -251,7 +255,7 @@ fn failed_pull_restarts_at_next_poll() {
             (id, _) = only(migrator.on_reply(NOW, id, reply));
         }
         assert!(migrator.on_reply(NOW, id, failure).is_empty());
-        assert_eq!(only(fetches(poll(&mut migrator, &migrations))).1, fetch(Cursor::Start));
+        assert_eq!(only(fetches(poll(&mut migrator, &migrations))).1, fetch(TransferCursor::Start));
     }
 }
 
@@ -293,7 +297,8 @@ fn newer_configuration_overrides_refreshed_addresses() {
     migrator.on_reply(NOW, id, MigratorReply::LatestConfig(map));
     let later = IncomingShard { config: ConfigNum(5), members: members(9), ..incoming(1, 1) };
     let (_, request) = only(fetches(poll(&mut migrator, &waiting_for(vec![later]))));
-    let query = Query::Chunk { shard: ShardId(1), config: ConfigNum(5), from: Cursor::Start };
+    let query =
+        Query::Chunk { shard: ShardId(1), config: ConfigNum(5), from: TransferCursor::Start };
     assert_eq!(request, MigratorRequest::RemoteQuery(Gid(1), members(9), query));
 }
 

@@ -8,14 +8,10 @@ use std::{
 
 use bytes::Bytes;
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{
-    Config,
-    consensus::{MultiPaxos, NetworkConfig},
-    storage::{LogConfig, Storage},
-};
+use paxosrsm::{Config, consensus::NetworkConfig, paxos, storage::NodeStorage, wal};
 use protocol::{Gid, NodeId};
 use shardkv::{Client, Connections, IntentResolver, NoResolver, server::NodeOptions};
-use shardmaster::{JoiningGroup, Members, Scheme, ShardMaster};
+use shardmaster::{GroupMembers, JoiningGroup, Scheme, ShardMaster};
 use tempfile::TempDir;
 
 /// The number of shards.
@@ -35,12 +31,12 @@ pub struct TestCluster {
     dir: TempDir,
 }
 
-fn engine(me: NodeId, members: impl IntoIterator<Item = NodeId>) -> MultiPaxos {
-    MultiPaxos {
+fn engine(me: NodeId, members: impl IntoIterator<Item = NodeId>) -> paxos::Config {
+    paxos::Config {
         heartbeat_interval: Duration::from_millis(40),
         election_timeout: Duration::from_millis(250),
         probe_timeout: Duration::from_millis(60),
-        ..MultiPaxos::new(me, members)
+        ..paxos::Config::new(me, members)
     }
 }
 
@@ -71,7 +67,7 @@ impl TestCluster {
         let mut cluster = Self { network, masters, running_masters, hosts, running, resolver, dir };
         for node in cluster.masters.keys().chain(cluster.hosts.keys()) {
             let dir = cluster.dir.path().join(node.to_string());
-            Storage::init(&dir, *node, &LogConfig::small()).expect("a new directory");
+            NodeStorage::init(&dir, *node, &wal::Config::small()).expect("a new directory");
         }
         for node in cluster.masters.clone().into_keys() {
             cluster.start_master(node).await;
@@ -89,7 +85,7 @@ impl TestCluster {
 
     pub async fn start_master(&mut self, me: NodeId) {
         let dir = self.dir.path().join(me.to_string());
-        let storage = Storage::open(&dir, me, LogConfig::small()).expect("the log opens");
+        let storage = NodeStorage::open(&dir, me, wal::Config::small()).expect("the log opens");
         let initial = ShardMaster::new(Scheme::HashTag, SHARDS);
         let network_config = self.network_config(me, &self.masters);
         let engine = engine(me, self.masters.keys().copied());
@@ -102,7 +98,7 @@ impl TestCluster {
     pub async fn start(&mut self, me: NodeId) {
         let (gids, addrs) = self.hosts[&me].clone();
         let dir = self.dir.path().join(me.to_string());
-        let storages = Storage::open_shared(&dir, me, LogConfig::small(), &gids);
+        let storages = NodeStorage::open_shared(&dir, me, wal::Config::small(), &gids);
         let members = addrs.keys().copied();
         let groups = storages.expect("the log opens").into_iter();
         let groups = groups.map(|storage| (engine(me, members.clone()), storage)).collect();
@@ -141,7 +137,7 @@ impl TestCluster {
         shardmaster::Client::new(self.connections(77).master().clone(), 77)
     }
 
-    pub fn members(&self, gid: u32) -> Members {
+    pub fn members(&self, gid: u32) -> GroupMembers {
         let hosts = self.hosts.iter().filter(|(_, (gids, _))| gids.contains(&Gid(gid)));
         hosts.map(|(node, (_, addrs))| (*node, addrs[node].to_string())).collect()
     }

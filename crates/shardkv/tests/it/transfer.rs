@@ -15,7 +15,7 @@ use shardkv::{
     command::{Decision, IncomingShard, WrongGroup},
     session::RequestOutcome,
     shard::Intent,
-    transfer::{Cursor, Item, MAX_CHUNK_BYTES, TransferChunk},
+    transfer::{MAX_CHUNK_BYTES, TransferChunk, TransferCursor, TransferItem},
     txn::Write,
 };
 
@@ -272,7 +272,7 @@ fn transfer_restarts_after_too_many_deletions() {
         assert!(matches!(response, Response::Outcome(RequestOutcome::Committed(_))));
     }
     let (incoming, chunk) = harness.fetch(Gid(2)).expect("a chunk");
-    assert_eq!((chunk.items.len(), chunk.next), (0, Cursor::Start));
+    assert_eq!((chunk.items.len(), chunk.next), (0, TransferCursor::Start));
     assert_eq!(harness.install(Gid(2), &incoming, &chunk), Response::Ok);
     harness.finish_migrations();
     assert_eq!(value(harness.group(2), "0old"), Some(b("v")));
@@ -306,7 +306,7 @@ fn dropped_shard_is_freed_in_batches() {
     // Returns the number of keys left in the old copy, and whether it is dropped.
     let mut apply = |command| {
         assert_eq!(group.apply(command), Response::Ok);
-        let query = Query::Chunk { shard, config, from: Cursor::Start };
+        let query = Query::Chunk { shard, config, from: TransferCursor::Start };
         let is_dropped = group.query(query) == QueryResult::NoSuchShard;
         (group.retired().next().map(|(.., retired)| retired.shard.len()), is_dropped)
     };
@@ -321,7 +321,7 @@ fn dropped_shard_is_freed_in_batches() {
 }
 
 /// Returns a group that has copied one key of shard 0, and the cursor of the copy.
-fn partly_copied_group() -> (Group, Cursor) {
+fn partly_copied_group() -> (Group, TransferCursor) {
     let mut harness = Harness::new(4, &[1, 2]);
     exec(harness.group(1), id(1, 1), body(&[("0a", Op::Put(b("v")))]));
     harness.begin_migration(0);
@@ -329,13 +329,18 @@ fn partly_copied_group() -> (Group, Cursor) {
     (harness.groups.remove(&Gid(2)).expect("group 2"), chunk.next)
 }
 
-fn install(group: &mut Group, from: Cursor, next: Cursor, items: Vec<Item>) -> Response {
+fn install(
+    group: &mut Group,
+    from: TransferCursor,
+    next: TransferCursor,
+    items: Vec<TransferItem>,
+) -> Response {
     let chunk = TransferChunk { items, next, as_of: Version(3), ..TransferChunk::default() };
     group.apply(Command::Install { shard: ShardId(0), config: ConfigNum(2), from, chunk })
 }
 
-fn key(key: &str, version: u64) -> Item {
-    Item::Key(b(key), b("v"), Version(version))
+fn key(key: &str, version: u64) -> TransferItem {
+    TransferItem::Key(b(key), b("v"), Version(version))
 }
 
 #[test]
@@ -353,34 +358,38 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
             reads,
             results: Vec::new(),
         };
-        Item::Intent(id(1, 2), intent)
+        TransferItem::Intent(id(1, 2), intent)
     };
     let invalid = [
         key("1a", 2),
-        Item::Key(long(MAX_KEY + 1), b("v"), Version(2)),
-        Item::Key(b("0b"), long(MAX_VALUE + 1), Version(2)),
+        TransferItem::Key(long(MAX_KEY + 1), b("v"), Version(2)),
+        TransferItem::Key(b("0b"), long(MAX_VALUE + 1), Version(2)),
         key("0b", 0),
         key("0b", u64::MAX),
-        Item::Deleted(b("1a")),
+        TransferItem::Deleted(b("1a")),
         intent(&[], "0b", "0c"),
         intent(&[0], "1b", "0c"),
         intent(&[0], "0b", "1c"),
-        Item::Clocks(Version(0), Version(0)),
+        TransferItem::Clocks(Version(0), Version(0)),
         // Below the version of a key in the same chunk.
-        Item::Clocks(Version(1), Version(0)),
-        Item::Clocks(Version(3), Version(4)),
-        Item::Clocks(Version(u64::MAX), Version(0)),
+        TransferItem::Clocks(Version(1), Version(0)),
+        TransferItem::Clocks(Version(3), Version(4)),
+        TransferItem::Clocks(Version(u64::MAX), Version(0)),
     ];
     for (index, item) in invalid.into_iter().enumerate() {
         // The valid item before it must not be installed either.
-        let response = install(&mut group, cursor, Cursor::End, vec![key("0b", 2), item]);
+        let response = install(&mut group, cursor, TransferCursor::End, vec![key("0b", 2), item]);
         assert_eq!(response, Response::Refused, "case {index}");
         assert!(group == before, "case {index} changed something");
     }
-    assert_eq!(install(&mut group, cursor, Cursor::Start, vec![key("1a", 2)]), Response::Refused);
+    assert_eq!(
+        install(&mut group, cursor, TransferCursor::Start, vec![key("1a", 2)]),
+        Response::Refused
+    );
     assert!(group == before, "a refused restart discarded the copy");
-    let valid = vec![key("0b", 2), intent(&[0], "0c", "0d"), Item::Clocks(Version(3), Version(3))];
-    assert_eq!(install(&mut group, cursor, Cursor::End, valid), Response::Ok);
+    let valid =
+        vec![key("0b", 2), intent(&[0], "0c", "0d"), TransferItem::Clocks(Version(3), Version(3))];
+    assert_eq!(install(&mut group, cursor, TransferCursor::End, valid), Response::Ok);
     assert_eq!(value(&group, "0b"), Some(b("v")));
 }
 

@@ -6,7 +6,7 @@ use paxosrsm::{
     Codec, Config, Replica, Restored, SingleNode,
     message::{Output, Reply, Request},
 };
-use protocol::{Lsn, NodeId, RawNode};
+use protocol::{DurableCore, Lsn, NodeId};
 use shardkv::{
     Command, Group, Query, QueryResult, ReadResult, Response, ShardId, StartTimestamp, Version,
     command::Decision,
@@ -27,7 +27,7 @@ impl Leader {
         let (me, restored) = (NodeId(1), Restored::initial(Harness::new(1, &[1]).group(1).clone()));
         let consensus = SingleNode::recover(me, restored.applied, []).expect("an empty log");
         let replica = Replica::new(Config::new(me), consensus, restored);
-        let mut leader = Self(Driver::new(RawNode::new(me, replica, Lsn(0))));
+        let mut leader = Self(Driver::new(DurableCore::new(me, replica, Lsn(0))));
         leader.prepare(1, "0a");
         leader
     }
@@ -177,7 +177,7 @@ fn retried_transaction_gets_more_time_even_if_requests_wait() {
         leader.0.submit(None, Request::command(prepare.to_bytes()));
         // On a slow disk, the scheduler takes the prepare for lost, and finds it again later.
         leader.0.now = leader.0.now.plus(Duration::from_millis(sync_millis));
-        leader.0.raw_node.wake(leader.0.now);
+        leader.0.durable_core.wake(leader.0.now);
         leader.0.sync();
         let mut waited = Duration::ZERO;
         while !leader.fences_within(QUEUE_TIMEOUT / 2) {
@@ -213,7 +213,7 @@ fn leader_without_lock_of_prepared_transaction() -> Leader {
     leader.0.submit(None, Request::command(prepare.to_bytes()));
     // The disk is slow, so the scheduler takes the prepare for lost and releases its lock.
     leader.0.now = leader.0.now.plus(Duration::from_millis(200));
-    leader.0.raw_node.wake(leader.0.now);
+    leader.0.durable_core.wake(leader.0.now);
     let lock = |keys| {
         Request::query(Query::ReadForUpdate(id(2, 1), StartTimestamp(1).into(), keys).to_bytes())
     };

@@ -2,7 +2,7 @@
 
 use paxosrsm::{ClientId, StateMachine};
 use shardmaster::{
-    Command, ConfigNum, ExpiredClients, Gid, Query, QueryResult, Report, Response, Scheme,
+    Command, ConfigNum, ExpiredClients, Gid, GroupReport, Query, QueryResult, Response, Scheme,
     ShardMaster,
     client_registry::{LIFETIME_TICKS, MAX_CLIENTS},
 };
@@ -45,7 +45,7 @@ fn copy_skips_the_ids_that_a_group_refuses() {
     let mut copy = ShardMaster::new(Scheme::HashTag, 1);
     let expired = ExpiredClients { below: ClientId::lowest(1000) };
     let (gid, installed, load) = (Gid(1), ConfigNum(0), Vec::new());
-    copy.apply(Command::Report(Report {
+    copy.apply(Command::Report(GroupReport {
         gid,
         identity: None,
         adopted: installed,

@@ -12,8 +12,8 @@ use crate::fixture::{
     IDENTITY, assert_applied, assert_refused, group, join, leave, members, report,
 };
 use shardmaster::{
-    Change, Command, ConfigNum, GroupIdentity, JoiningGroup, Members, Query, QueryResult, Refusal,
-    Report, Scheme, ShardId, ShardMap, ShardMaster,
+    Change, Command, ConfigNum, GroupIdentity, GroupMembers, GroupReport, JoiningGroup, Query,
+    QueryResult, Refusal, Scheme, ShardId, ShardMap, ShardMaster,
     state_machine::{MAX_CONFIGS, MIN_RETAINED_CONFIGS},
 };
 
@@ -44,7 +44,7 @@ fn invalid_change_creates_no_configuration() {
         Change::Move(ShardId(10), Gid(1)),
         Refusal::NoSuchShard(ShardId(10)),
     );
-    let no_members = Change::Join(BTreeMap::from([(Gid(3), group(Members::new()))]));
+    let no_members = Change::Join(BTreeMap::from([(Gid(3), group(GroupMembers::new()))]));
     assert_refused(&mut master, no_members, Refusal::InvalidGroup(Gid(3)));
 }
 
@@ -169,9 +169,10 @@ fn join_with_conflicting_nodes_is_refused() {
     assert_applied(&mut master, join(&[1, 2]));
     (1..=2).for_each(|gid| report(&mut master, gid, 1, &[]));
     let (node, _) = members(1).pop_first().expect("the group has members");
-    let join_with =
-        |gid: u32, members: Members| Change::Join(BTreeMap::from([(Gid(gid), group(members))]));
-    let duplicate = Members::from([(node, "another:1".to_owned())]);
+    let join_with = |gid: u32, members: GroupMembers| {
+        Change::Join(BTreeMap::from([(Gid(gid), group(members))]))
+    };
+    let duplicate = GroupMembers::from([(node, "another:1".to_owned())]);
     assert_refused(&mut master, join_with(3, duplicate), Refusal::DuplicateNodeId(node));
     assert_applied(&mut master, leave(&[1]));
     assert_refused(&mut master, join_with(1, members(7)), Refusal::MembersChanged(Gid(1)));
@@ -296,7 +297,7 @@ fn sharding_is_fixed_after_first_join() {
 #[test]
 fn draining_group_keeps_its_node_ids_and_identity() {
     let join_at = |gid, addr: &str, identity| {
-        let members = Members::from([(NodeId(1), addr.to_owned())]);
+        let members = GroupMembers::from([(NodeId(1), addr.to_owned())]);
         let identity = GroupIdentity(identity);
         Change::Join([(Gid(gid), JoiningGroup { members, identity })].into())
     };
@@ -311,7 +312,7 @@ fn draining_group_keeps_its_node_ids_and_identity() {
 #[test]
 fn repeated_join_updates_only_addresses() {
     let join_at = |gids: &[u32], node, addr: &str, identity| {
-        let members = Members::from([(NodeId(node), addr.to_owned())]);
+        let members = GroupMembers::from([(NodeId(node), addr.to_owned())]);
         let group = JoiningGroup { members, identity: GroupIdentity(identity) };
         Change::Join(gids.iter().map(|gid| (Gid(*gid), group.clone())).collect())
     };
@@ -351,7 +352,7 @@ fn switching_automatic_rebalancing_needs_a_session() {
 
 #[test]
 fn only_nodes_may_report() {
-    let report = Report {
+    let report = GroupReport {
         gid: Gid(1),
         identity: None,
         adopted: ConfigNum(1),
@@ -382,7 +383,7 @@ fn report_of_missing_configuration_stops_all_changes() {
         // The group still waits for a shard of configuration 2.
         let (adopted, installed) = (ConfigNum(2), ConfigNum(1));
         let (identity, expired, load) = (None, Default::default(), Vec::new());
-        let report = Report { gid: Gid(gid), identity, adopted, installed, expired, load };
+        let report = GroupReport { gid: Gid(gid), identity, adopted, installed, expired, load };
         master.apply(Command::Report(report));
         for change in [join(&[2]), leave(&[1]), Change::Rebalance] {
             assert_refused(&mut master, change, Refusal::OldCopy(Gid(gid), ConfigNum(2)));

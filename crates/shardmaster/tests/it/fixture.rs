@@ -3,21 +3,21 @@
 use paxosrsm::StateMachine;
 use protocol::{Gid, NodeId};
 use shardmaster::{
-    Change, Command, ConfigNum, GroupIdentity, JoiningGroup, Members, Refusal, Report, Response,
-    ShardId, ShardMap, ShardMaster,
+    Change, Command, ConfigNum, GroupIdentity, GroupMembers, GroupReport, JoiningGroup, Refusal,
+    Response, ShardId, ShardMap, ShardMaster,
 };
 
 /// The identity of every group, unless a test replaces one.
 pub const IDENTITY: GroupIdentity = GroupIdentity(7);
 
 /// Returns three replicas whose ids and addresses are unique to group `gid`.
-pub fn members(gid: u32) -> Members {
+pub fn members(gid: u32) -> GroupMembers {
     let member =
         |node: u32| (NodeId((gid * 3 + node) as u16), format!("127.0.0.1:{}", gid * 10 + node));
     (1..=3).map(member).collect()
 }
 
-pub fn group(members: Members) -> JoiningGroup {
+pub fn group(members: GroupMembers) -> JoiningGroup {
     JoiningGroup { members, identity: IDENTITY }
 }
 
@@ -50,7 +50,7 @@ pub fn assert_refused(master: &mut ShardMaster, change: Change, reason: Refusal)
 /// shard id and operations per second.
 pub fn report(master: &mut ShardMaster, gid: u32, installed: u64, load: &[(u16, u32)]) {
     let load = load.iter().map(|(shard, load)| (ShardId(*shard), *load)).collect();
-    let report = Report {
+    let report = GroupReport {
         gid: Gid(gid),
         identity: Some(IDENTITY),
         adopted: ConfigNum(installed),

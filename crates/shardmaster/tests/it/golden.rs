@@ -7,8 +7,8 @@ use sim::golden::Golden;
 
 use crate::fixture::{assert_applied, join, leave, report};
 use shardmaster::{
-    Change, Command, ConfigNum, ExpiredClients, GroupIdentity, NoRebalance, Overview, Query,
-    QueryResult, Refusal, Report, Response, Scheme, ShardId, ShardMaster,
+    Change, Command, ConfigNum, ExpiredClients, GroupIdentity, GroupReport, NoRebalance, Overview,
+    Query, QueryResult, Refusal, Response, Scheme, ShardId, ShardMaster,
 };
 
 fn commands() -> Vec<Command> {
@@ -22,7 +22,7 @@ fn commands() -> Vec<Command> {
         change(Change::SetSharding(Scheme::FirstByte, 10)),
         change(Change::Rebalance),
         Command::SetAutoRebalance(true),
-        Command::Report(Report {
+        Command::Report(GroupReport {
             gid,
             identity: Some(GroupIdentity(300)),
             adopted: installed,

@@ -4,7 +4,7 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use protocol::{Action, CallId, Core, Lsn, NodeId, RawNode, Time};
+use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Time};
 
 use super::{
     DISK_STALL_TIMEOUT, Event, PEER_REQUEST_BASE, Payload, Record, SystemUnderTest, Violation,
@@ -55,9 +55,9 @@ impl Clock {
 
 pub(crate) struct SimNode<C: Core> {
     /// `None` while the node is down.
-    pub(super) raw_node: Option<RawNode<C>>,
+    pub(super) durable_core: Option<DurableCore<C>>,
     /// The twin, if this incarnation has one.
-    pub(super) twin: Option<RawNode<C>>,
+    pub(super) twin: Option<DurableCore<C>>,
     /// The records that survive a crash.
     pub(super) durable: Vec<Record<C>>,
     /// The records that are saved but not yet durable.
@@ -91,7 +91,7 @@ pub(crate) struct SimNode<C: Core> {
 impl<C: Core> SimNode<C> {
     pub(super) fn new() -> Self {
         Self {
-            raw_node: None,
+            durable_core: None,
             twin: None,
             durable: Vec::new(),
             pending: Vec::new(),
@@ -124,13 +124,13 @@ impl<C: Core> SimNode<C> {
         &mut self,
         now: Time,
         input: T,
-        step: impl Fn(&mut RawNode<C>, Time, T),
+        step: impl Fn(&mut DurableCore<C>, Time, T),
     ) -> bool {
         let now = self.clock.local_time(now);
         if let Some(twin) = &mut self.twin {
             step(twin, now, input.clone());
         }
-        self.raw_node.as_mut().map(|raw_node| step(raw_node, now, input)).is_some()
+        self.durable_core.as_mut().map(|durable_core| step(durable_core, now, input)).is_some()
     }
 
     pub(super) fn on_request(
@@ -140,8 +140,8 @@ impl<C: Core> SimNode<C> {
         peer: Option<NodeId>,
         request: C::Request,
     ) -> bool {
-        self.step_with_twin(now, request, |raw_node, now, request| {
-            raw_node.on_request(now, request_id, peer, request)
+        self.step_with_twin(now, request, |durable_core, now, request| {
+            durable_core.on_request(now, request_id, peer, request)
         })
     }
 
@@ -152,41 +152,43 @@ impl<C: Core> SimNode<C> {
         call: CallId,
         reply: C::Reply,
     ) -> bool {
-        self.step_with_twin(now, reply, |raw_node, now, reply| {
-            raw_node.on_reply(now, from, call, reply)
+        self.step_with_twin(now, reply, |durable_core, now, reply| {
+            durable_core.on_reply(now, from, call, reply)
         })
     }
 
     pub(super) fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId) -> bool {
-        self.step_with_twin(now, call, |raw_node, now, call| raw_node.on_call_failed(now, to, call))
+        self.step_with_twin(now, call, |durable_core, now, call| {
+            durable_core.on_call_failed(now, to, call)
+        })
     }
 
     pub(super) fn on_durable(&mut self, now: Time, lsn: Lsn) -> bool {
-        self.step_with_twin(now, lsn, RawNode::on_durable)
+        self.step_with_twin(now, lsn, DurableCore::on_durable)
     }
 
     pub(super) fn on_disk_health(&mut self, now: Time, is_healthy: bool) -> bool {
-        self.step_with_twin(now, is_healthy, RawNode::on_disk_health)
+        self.step_with_twin(now, is_healthy, DurableCore::on_disk_health)
     }
 
     /// Wakes the core if its deadline has passed.
     pub(super) fn wake(&mut self, now: Time) -> bool {
-        self.step_with_twin(now, (), |raw_node, now, ()| {
-            if raw_node.deadline().is_some_and(|deadline| deadline <= now) {
-                raw_node.wake(now);
+        self.step_with_twin(now, (), |durable_core, now, ()| {
+            if durable_core.deadline().is_some_and(|deadline| deadline <= now) {
+                durable_core.wake(now);
             }
         })
     }
 
     /// Returns the core's deadline in global time.
     pub(super) fn deadline(&self) -> Option<Time> {
-        Some(self.clock.global_time(self.raw_node.as_ref()?.deadline()?))
+        Some(self.clock.global_time(self.durable_core.as_ref()?.deadline()?))
     }
 
     /// Returns the records saved since the previous call, or an error if the twin's differ.
     pub(super) fn take_records(&mut self) -> Result<Vec<C::Record>, String> {
-        let Some(raw_node) = &mut self.raw_node else { return Ok(Vec::new()) };
-        let records: Vec<C::Record> = raw_node.drain_records().collect();
+        let Some(durable_core) = &mut self.durable_core else { return Ok(Vec::new()) };
+        let records: Vec<C::Record> = durable_core.drain_records().collect();
         if let Some(twin) = &mut self.twin {
             let twin_records: Vec<C::Record> = twin.drain_records().collect();
             check_equal(&records, &twin_records)?;
@@ -196,7 +198,7 @@ impl<C: Core> SimNode<C> {
 
     /// Returns the next action that is safe to carry out, or an error if the twin's differs.
     pub(super) fn next_action(&mut self) -> Result<Option<Action<C>>, String> {
-        let action = self.raw_node.as_mut().and_then(RawNode::next_action);
+        let action = self.durable_core.as_mut().and_then(DurableCore::next_action);
         let Some(twin) = &mut self.twin else { return Ok(action) };
         let twin_action = twin.next_action();
         check_equal(&format_action(action.as_ref()), &format_action(twin_action.as_ref()))?;
@@ -385,7 +387,7 @@ impl<S: SystemUnderTest> World<S> {
             state.queued_bytes += self.system.size(Payload::Record(&record));
             state.pending.push((state.saved, record));
         }
-        if state.raw_node.is_none() || state.is_syncing || state.pending.is_empty() {
+        if state.durable_core.is_none() || state.is_syncing || state.pending.is_empty() {
             return Ok(());
         }
         state.is_syncing = true;
@@ -526,7 +528,7 @@ impl<S: SystemUnderTest> World<S> {
     pub(super) fn crash(&mut self, node: NodeId) {
         let Some(state) = self.nodes.get_mut(&node) else { return };
         state.twin = None;
-        if state.raw_node.take().is_none() {
+        if state.durable_core.take().is_none() {
             return;
         }
         self.crashes += 1;
@@ -556,7 +558,7 @@ impl<S: SystemUnderTest> World<S> {
 
     pub(super) fn restart(&mut self, node: NodeId) {
         let Some(state) = self.nodes.get_mut(&node) else { return };
-        if state.raw_node.is_some() {
+        if state.durable_core.is_some() {
             return;
         }
         if state.is_disk_lost {
@@ -567,11 +569,11 @@ impl<S: SystemUnderTest> World<S> {
         let seed = self.rng.next_u64();
         let core = self.system.recover(node, seed, state.durable.clone());
         state.saved = state.durable.last().map_or(Lsn(0), |(lsn, _)| *lsn);
-        state.raw_node = Some(RawNode::new(node, core, state.saved));
+        state.durable_core = Some(DurableCore::new(node, core, state.saved));
         // Runs on slow hardware have large values, which take too long to compare with a twin's.
         if self.plan.hardware.is_none() && self.twin_rng.chance(TWIN_PER_MILLE) {
             let twin = self.system.recover_twin(node, seed, state.durable.clone());
-            state.twin = twin.map(|core| RawNode::new(node, core, state.saved));
+            state.twin = twin.map(|core| DurableCore::new(node, core, state.saved));
         }
         state.wake_at = Some(self.now);
         // A pause does not outlast a restart.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::{Action, Core, Lsn, NodeId, RawNode, Rng, Time, codec};
+use protocol::{Action, Core, DurableCore, Lsn, NodeId, Rng, Time, codec};
 use serde::Serialize;
 
 use super::SimNode;
@@ -94,7 +94,8 @@ pub trait SystemUnderTest {
     /// # Errors
     ///
     /// Describes the violated invariant.
-    fn check_invariants(&mut self, node: NodeId, view: &View<'_, Self::Core>) -> CheckResult;
+    fn check_invariants(&mut self, node: NodeId, view: &ClusterView<'_, Self::Core>)
+    -> CheckResult;
 
     /// Checks that the workload has finished and the nodes have converged. Polled after the fault
     /// phase.
@@ -102,7 +103,7 @@ pub trait SystemUnderTest {
     /// # Errors
     ///
     /// Describes the unfinished work.
-    fn check_quiescent(&self, view: &View<'_, Self::Core>) -> CheckResult;
+    fn check_quiescent(&self, view: &ClusterView<'_, Self::Core>) -> CheckResult;
 }
 
 /// Data that occupies a link or a disk.
@@ -160,22 +161,24 @@ impl<C: Core> Io<C> {
 }
 
 /// A read-only view of all nodes.
-pub struct View<'a, C: Core> {
+pub struct ClusterView<'a, C: Core> {
     pub(super) nodes: &'a BTreeMap<NodeId, SimNode<C>>,
     /// The virtual time.
     pub now: Time,
 }
 
-impl<C: Core> View<'_, C> {
+impl<C: Core> ClusterView<'_, C> {
     /// Returns the core of `node`, if it is up.
     #[must_use]
     pub fn core(&self, node: NodeId) -> Option<&C> {
-        self.nodes.get(&node)?.raw_node.as_ref().map(RawNode::core)
+        self.nodes.get(&node)?.durable_core.as_ref().map(DurableCore::core)
     }
 
     /// Returns the cores of all nodes that are up.
     pub fn cores(&self) -> impl Iterator<Item = (NodeId, &C)> {
-        self.nodes.iter().filter_map(|(node, state)| Some((*node, state.raw_node.as_ref()?.core())))
+        self.nodes
+            .iter()
+            .filter_map(|(node, state)| Some((*node, state.durable_core.as_ref()?.core())))
     }
 
     /// Returns the durable records of `node`.
@@ -187,6 +190,6 @@ impl<C: Core> View<'_, C> {
     /// Returns whether every node is up.
     #[must_use]
     pub fn are_all_up(&self) -> bool {
-        self.nodes.values().all(|node| node.raw_node.is_some())
+        self.nodes.values().all(|node| node.durable_core.is_some())
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{fmt::Write, time::Duration};
 
-use protocol::{NodeId, RawNode, Time};
+use protocol::{DurableCore, NodeId, Time};
 
 use super::{SystemUnderTest, Violation, World};
 
@@ -28,14 +28,14 @@ impl<S: SystemUnderTest> World<S> {
     pub fn report(&self) -> String {
         let mut text = format!("at {} of virtual time, after {} events:\n", self.now, self.events);
         for (node, state) in &self.nodes {
-            let Some(core) = state.raw_node.as_ref().map(RawNode::core) else {
+            let Some(core) = state.durable_core.as_ref().map(DurableCore::core) else {
                 let reason = if state.is_disk_lost { "disk missing" } else { "crashed" };
                 let _ = writeln!(text, "  {node}: down, {reason}; {} records", state.durable.len());
                 continue;
             };
             let _ = writeln!(text, "  {node}: {}", self.system.describe(*node, core));
             // Messages and outputs that wait for a sync.
-            let held = state.raw_node.as_ref().map_or(0, RawNode::held_count);
+            let held = state.durable_core.as_ref().map_or(0, DurableCore::held_count);
             let _ = write!(
                 text,
                 "      disk: {} records durable, {} pending, {held} actions held",

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use protocol::{Action, Core, Effects, Immediate, Input, Lsn, NodeId, Responder, Time};
 
-use sim::{CheckResult, Fault, FaultPlan, Io, SystemUnderTest, View, World, shrink, world::Record};
+use sim::{
+    CheckResult, ClusterView, Fault, FaultPlan, Io, SystemUnderTest, World, shrink, world::Record,
+};
 
 /// A counter that broadcasts each increment. With `replies_early`, it replies before the count is
 /// durable.
@@ -130,11 +132,11 @@ impl SystemUnderTest for CounterSystem {
         }
     }
 
-    fn check_invariants(&mut self, _: NodeId, _: &View<'_, Counter>) -> CheckResult {
+    fn check_invariants(&mut self, _: NodeId, _: &ClusterView<'_, Counter>) -> CheckResult {
         Ok(())
     }
 
-    fn check_quiescent(&self, _: &View<'_, Counter>) -> CheckResult {
+    fn check_quiescent(&self, _: &ClusterView<'_, Counter>) -> CheckResult {
         if self.requests == 200 { Ok(()) } else { Err("still counting".into()) }
     }
 }

@@ -11,7 +11,7 @@ use protocol::{Action, Core, Effects, Input, Lsn, NodeId, Time};
 
 use super::Count;
 use sim::{
-    CheckResult, Fault, FaultPlan, Io, SystemUnderTest, View, WATCHDOG_TIMEOUT, World,
+    CheckResult, ClusterView, Fault, FaultPlan, Io, SystemUnderTest, WATCHDOG_TIMEOUT, World,
     world::Record,
 };
 
@@ -124,11 +124,11 @@ impl SystemUnderTest for AccumulatorSystem {
         Ok(())
     }
 
-    fn check_invariants(&mut self, _: NodeId, _: &View<'_, Accumulator>) -> CheckResult {
+    fn check_invariants(&mut self, _: NodeId, _: &ClusterView<'_, Accumulator>) -> CheckResult {
         Ok(())
     }
 
-    fn check_quiescent(&self, _: &View<'_, Accumulator>) -> CheckResult {
+    fn check_quiescent(&self, _: &ClusterView<'_, Accumulator>) -> CheckResult {
         if self.is_stuck { Err("deliberately stuck".into()) } else { Ok(()) }
     }
 }
@@ -213,10 +213,10 @@ fn watchdog_stops_loop_at_single_instant() {
         ) -> CheckResult {
             Ok(())
         }
-        fn check_invariants(&mut self, _: NodeId, _: &View<'_, Accumulator>) -> CheckResult {
+        fn check_invariants(&mut self, _: NodeId, _: &ClusterView<'_, Accumulator>) -> CheckResult {
             Ok(())
         }
-        fn check_quiescent(&self, _: &View<'_, Accumulator>) -> CheckResult {
+        fn check_quiescent(&self, _: &ClusterView<'_, Accumulator>) -> CheckResult {
             Ok(())
         }
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum, builder::FalseyValueParser, value_parser};
-use lockmgr::{LockSpec, Mode, Name, OwnerOptions, Session};
+use lockmgr::{LockMode, LockSpec, Name, OwnerOptions, Session};
 use net::TcpNetwork;
 use protocol::Rng;
 use serde_json::{Value, json};
@@ -257,7 +257,7 @@ async fn run_workload(
             clients.push(async move || {
                 let name = Name(key(WorkloadKind::Lock, rng.below(lock_count)));
                 session
-                    .acquire(vec![LockSpec::new(name.clone(), Mode::X)], REQUEST_TIMEOUT)
+                    .acquire(vec![LockSpec::new(name.clone(), LockMode::X)], REQUEST_TIMEOUT)
                     .await?;
                 session.release(name, None).await?;
                 Ok("lock")

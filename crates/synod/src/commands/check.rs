@@ -95,7 +95,7 @@ pub(crate) fn check_history(
 }
 
 /// Returns the verdict on the single-key operations, and prints the reason unless they pass.
-fn judge_keys(report: &histcheck::Report) -> &'static str {
+fn judge_keys(report: &histcheck::CheckReport) -> &'static str {
     match (&report.verdict, report.counts.skipped_keys) {
         (Verdict::Ok, 0) => return "pass",
         (Verdict::Illegal(violation), _) => {

@@ -9,7 +9,7 @@ use clap::{
     Args, Subcommand,
     builder::{FalseyValueParser, OsStringValueParser, TypedValueParser},
 };
-use kvpaxos::{Entry, Expect, Projection, Version};
+use kvpaxos::{Expect, Projection, ScanEntry, Version};
 use serde_json::{Value, json};
 
 use crate::{
@@ -273,7 +273,10 @@ async fn mget(client: &mut Client, keys: Vec<Bytes>, format: Format) -> Result<(
     let mut missing = Vec::new();
     for (key, entry) in keys.into_iter().zip(entries) {
         if let Some((value, version)) = entry {
-            output::print_data(&format_entry(&Entry { key, version, value: Some(value) }, format))?;
+            output::print_data(&format_entry(
+                &ScanEntry { key, version, value: Some(value) },
+                format,
+            ))?;
         } else {
             let object = json!({"key": histcheck::bytes_to_json(&key), "value": null});
             output::print_if_json(format, &object)?;
@@ -289,7 +292,7 @@ async fn scan(client: &mut Client, flags: ScanFlags, format: Format) -> Result<(
     let limit = limit.unwrap_or(usize::MAX);
     let mut remaining = limit;
     let mut ambiguous = 0;
-    let mut print_page = |mut page: Vec<Entry>| {
+    let mut print_page = |mut page: Vec<ScanEntry>| {
         page.truncate(remaining);
         remaining -= page.len();
         let lines = Vec::from_iter(page.iter().map(|entry| format_entry(entry, format)));
@@ -304,7 +307,7 @@ async fn scan(client: &mut Client, flags: ScanFlags, format: Format) -> Result<(
     if sorted || count_only {
         // Counting needs the map too, because a scan can return a key twice.
         let mut entries = BTreeMap::new();
-        let mut collect = |page: Vec<Entry>| {
+        let mut collect = |page: Vec<ScanEntry>| {
             entries.extend(page.into_iter().map(|entry| (entry.key.clone(), entry)));
             while entries.len() > limit {
                 entries.pop_last();
@@ -328,7 +331,7 @@ async fn scan(client: &mut Client, flags: ScanFlags, format: Format) -> Result<(
     Ok(())
 }
 
-fn format_entry(Entry { key, version, value }: &Entry, format: Format) -> Vec<u8> {
+fn format_entry(ScanEntry { key, version, value }: &ScanEntry, format: Format) -> Vec<u8> {
     match (format, value.as_ref()) {
         (Format::Json, value) => entry_to_json(key, value, Some(*version)).to_string().into_bytes(),
         (Format::Plain, Some(value)) => [key, &b"\t"[..], value].concat(),

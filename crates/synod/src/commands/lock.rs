@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use futures_util::FutureExt;
 use humantime::parse_duration;
 use lockmgr::{
-    Connections, Error, LockSpec, LockStateMachine, Mode, OwnerOptions, Policy, Session, Token,
-    View, message::Query, table::LockView,
+    Connections, Error, LockMode, LockSpec, LockStateMachine, OwnerOptions, Policy, Session,
+    TableView, Token, message::Query, table::LockView,
 };
 use net::TcpNetwork;
 use paxosrsm::Codec;
@@ -89,7 +89,7 @@ pub(crate) struct WithFlags {
     name: String,
     /// Set the lock mode: X (exclusive) or S (shared).
     #[arg(long, env = "SYNOD_MODE", default_value = "X")]
-    mode: Mode,
+    mode: LockMode,
     /// Set the lease: how long the service keeps the lock without a renewal.
     #[arg(long, env = "SYNOD_LEASE", default_value = "30s", value_parser = parse_duration)]
     lease: Duration,
@@ -150,7 +150,7 @@ async fn inspect(endpoints: &LockEndpoints) -> Result<status::Report, CliError> 
 }
 
 fn print_locks(
-    View { policy, locks, names: lock_count, waiting }: &View,
+    TableView { policy, locks, names: lock_count, waiting }: &TableView,
     format: Format,
 ) -> Result<(), CliError> {
     let rows: Vec<_> = locks.iter().flat_map(lock_rows).collect();

@@ -20,7 +20,7 @@ use clap::{
     builder::{BoolishValueParser, FalseyValueParser},
 };
 use net::{Addr, IdentityError, Network, RunningNode, TcpNetwork};
-use paxosrsm::{consensus::NetworkConfig, core::Config, storage::Storage};
+use paxosrsm::{consensus::NetworkConfig, core::Config, storage::NodeStorage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
 use protocol::{Gid, NodeId, Roster};
 use rustix::process::Signal;
@@ -250,7 +250,7 @@ impl StartingNode<'_> {
 
 impl NodeFlags {
     /// Opens the storage of each group. Creates the directory first if `--bootstrap` is set.
-    async fn open(&self, role: Role<'_>) -> Result<(StartingNode<'_>, Vec<Storage>), CliError> {
+    async fn open(&self, role: Role<'_>) -> Result<(StartingNode<'_>, Vec<NodeStorage>), CliError> {
         let Role { id, service, listen, voters, groups, settings } = role;
         let missing = || CliError::usage("--data is missing: pass the node's data directory");
         let data = self.data.as_deref().ok_or_else(missing)?;
@@ -259,7 +259,7 @@ impl NodeFlags {
         // A wrong directory is reported below, in preference to a busy port.
         let is_right_dir = match self.bootstrap {
             true => dir.is_empty(),
-            false => wal::Identity::peek(&*dir.disk)?.node == id,
+            false => wal::DiskIdentity::peek(&*dir.disk)?.node == id,
         };
         if is_right_dir {
             // The port is closed again: during a long recovery, clients should try another node.
@@ -269,7 +269,7 @@ impl NodeFlags {
             dir.init(id)?;
         }
         let config = wal::Config::default();
-        let storages = Storage::open_shared_on(dir.disk.clone(), id, config, &groups)?;
+        let storages = NodeStorage::open_shared_on(dir.disk.clone(), id, config, &groups)?;
         let roster = storages[0].roster.load();
         membership::check_voters(data, &roster, &voters)?;
         // Only nodes with the same origin form a group, so this keeps different services apart. The
@@ -406,7 +406,8 @@ impl ReplicaFlags {
         &self,
         service: &str,
         settings: Settings,
-    ) -> Result<(StartingNode<'_>, paxos::Config, Config, Storage, NetworkConfig), CliError> {
+    ) -> Result<(StartingNode<'_>, paxos::Config, Config, NodeStorage, NetworkConfig), CliError>
+    {
         let id = NodeId(self.id);
         let paxos_config = self.paxos_config()?;
         let (node, mut storages) = self.node.open(self.role(service, settings)).await?;
@@ -417,8 +418,8 @@ impl ReplicaFlags {
         Ok((node, paxos_config, config, self.with_quota(storage), network))
     }
 
-    fn with_quota(&self, storage: Storage) -> Storage {
-        Storage { quota_bytes: self.quota_bytes.unwrap_or(storage.quota_bytes), ..storage }
+    fn with_quota(&self, storage: NodeStorage) -> NodeStorage {
+        NodeStorage { quota_bytes: self.quota_bytes.unwrap_or(storage.quota_bytes), ..storage }
     }
 }
 
@@ -509,7 +510,7 @@ pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliErr
     } else {
         eprintln!("server {} keeps its data in memory only", id.0);
         let seed = u64::from(std::process::id()) << 16 | u64::from(id.0);
-        (None, Storage::in_memory(seed))
+        (None, NodeStorage::in_memory(seed))
     };
     let advertise = flags.advertise.as_ref().map_or(String::new(), |addr| addr.0.to_string());
     let addr = flags.listen.0.clone();

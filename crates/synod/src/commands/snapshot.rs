@@ -17,16 +17,16 @@ use paxos::{
     core::{Paxos, Record},
 };
 use paxosrsm::{
-    ClientRequest, Codec, Index, Restored, Sessions, StateMachine, clerk::AttemptResult,
+    ClientRequest, Codec, Restored, Sessions, Slot, StateMachine, clerk::AttemptResult,
     message::ChunkRequest, state_machine::fingerprint,
 };
 use protocol::{Lsn, NodeId, Roster, RosterStore, record};
 use serde_json::json;
 use tokio::time::Instant;
 use wal::{
-    ClusterId, OpenError, RealDisk, SnapshotId, SnapshotStore, Storage, StreamId,
+    ClusterId, NodeStorage, OpenError, RealDisk, SnapshotId, SnapshotStore, StreamId,
     identity::IDENTITY_FILE,
-    snapshots::{Header, MAGIC, Origin},
+    snapshots::{MAGIC, Origin, SnapshotHeader},
 };
 
 use crate::{
@@ -153,7 +153,7 @@ const NOT_A_KV_STORE: &str = "it does not hold the state of a key/value store";
 fn read_state(mut file: File) -> io::Result<(Origin, State)> {
     let len = file.metadata()?.len();
     file.rewind()?;
-    let (header, state) = Header::read(&mut file, len, State::read)?;
+    let (header, state) = SnapshotHeader::read(&mut file, len, State::read)?;
     Ok((header.origin, state.ok_or_else(|| io::Error::other(NOT_A_KV_STORE))?))
 }
 
@@ -215,7 +215,7 @@ async fn save(flags: &SaveFlags, format: Format) -> Result<(), CliError> {
             return Err(CliError::new(Exit::Usage, message));
         }
     };
-    let header = Header { index: state.applied.0, origin: Origin::Export(cluster) };
+    let header = SnapshotHeader { index: state.applied.0, origin: Origin::Export(cluster) };
     file.write(|output| header.write(output, state.to_payload().into_payload()))?;
     if file.is_stdout() {
         eprintln!("saved {} keys", state.machine.machine().len());
@@ -228,7 +228,7 @@ async fn save(flags: &SaveFlags, format: Format) -> Result<(), CliError> {
 fn read_directory(dir: &Path) -> Result<(ClusterId, State), CliError> {
     let disk = Arc::new(RealDisk::read_only(dir));
     let missing = OpenError::Empty { dir: dir.display().to_string() };
-    let identity = if dir.is_dir() { wal::Identity::peek(&*disk) } else { Err(missing) };
+    let identity = if dir.is_dir() { wal::DiskIdentity::peek(&*disk) } else { Err(missing) };
     let identity = identity.map_err(|error| inspect_error(dir, error))?;
     let log = wal::inspect::read_records(&*disk)
         .inspect_err(|error| eprintln!("skipped the log: {error}"));
@@ -310,7 +310,7 @@ async fn download(
                 }
             }
         };
-        if upto == Index(0) {
+        if upto == Slot(0) {
             let message = "the store is empty: there is nothing to save";
             return Err(CliError::new(Exit::NotFound, message));
         }
@@ -341,7 +341,7 @@ async fn choose_source(
     flags: &SaveFlags,
     connections: &Connections,
     timeout: Duration,
-) -> Result<(NodeId, Index), CliError> {
+) -> Result<(NodeId, Slot), CliError> {
     let is_unlisted = |node: &NodeId| !connections.servers().contains(node);
     let requested = flags.node.map(NodeId);
     if let Some(NodeId(id)) = requested.filter(is_unlisted) {
@@ -380,7 +380,7 @@ async fn choose_source(
 async fn download_chunks(
     connections: &Connections,
     node: NodeId,
-    upto: Index,
+    upto: Slot,
     timeout: Duration,
     dir: &Path,
 ) -> Result<Option<File>, CliError> {
@@ -425,8 +425,8 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     let mut new_dir = DataDir::create(dir)?;
     new_dir.expect_new_node();
     let temporary = tempfile::tempdir_in(dir).map_err(io_error("create", dir))?;
-    Storage::init(temporary.path(), NodeId(id), &wal::Config::default())?;
-    let storage = Storage::open(temporary.path(), NodeId(id), wal::Config::default())?;
+    NodeStorage::init(temporary.path(), NodeId(id), &wal::Config::default())?;
+    let storage = NodeStorage::open(temporary.path(), NodeId(id), wal::Config::default())?;
     // Only nodes with the same origin form a group, so all must be restored from the same file.
     let origin = format!("snapshot {:016x}", export.checksum);
     storage
@@ -455,7 +455,7 @@ fn move_files(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Writes a snapshot of `state`, and a log checkpoint that marks its slots as committed and
 /// holds no promise.
-fn write_initial_state(mut storage: Storage, state: &State) -> io::Result<()> {
+fn write_initial_state(mut storage: NodeStorage, state: &State) -> io::Result<()> {
     let floor = state.applied;
     let id = SnapshotId { stream: StreamId(0), index: floor.0 };
     storage.snapshots.save(&id, state.to_payload().into_payload())?;

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, fmt::Display, time::Duration};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::future::join_all;
-use health::{Group, Health, ShardCounts, State};
+use health::{GroupStatus, Health, HealthLevel, ShardCounts};
 use net::CallError;
 use paxosrsm::{Codec, RetryingClient, message::NodeStatus};
 use protocol::{Gid, NodeId};
@@ -91,7 +91,7 @@ pub(crate) async fn print_when_serving(
             Err(error) if error.exit == Exit::Usage => return Err(error),
             Err(error) => {
                 let reason = error.message.trim_start_matches("not applied: ").to_owned();
-                Report::of_groups(Health(State::NotServing, reason), &[], "-")
+                Report::of_groups(Health(HealthLevel::NotServing, reason), &[], "-")
             }
         };
         if report.health.is_serving() || start.elapsed() >= wait {
@@ -132,7 +132,7 @@ pub(crate) async fn inspect_single_group<M>(
 }
 
 fn unreachable(addrs: &dyn Display, reason: &str) -> Health {
-    Health(State::NotServing, format!("cannot reach {addrs} ({reason}): is it running?"))
+    Health(HealthLevel::NotServing, format!("cannot reach {addrs} ({reason}): is it running?"))
 }
 
 /// Asks a group's replicas for their status. If they seem to serve, tests that with a linearizable
@@ -142,9 +142,9 @@ async fn inspect_group<M>(
     connections: paxosrsm::Connections<M>,
     query: Bytes,
     time_limit: Duration,
-) -> (Group, Option<Bytes>) {
+) -> (GroupStatus, Option<Bytes>) {
     let nodes = replica_statuses(&connections, time_limit).await;
-    let mut group = Group { gid, nodes, can_read: true };
+    let mut group = GroupStatus { gid, nodes, can_read: true };
     let mut result = None;
     if group.availability().is_serving() {
         let mut client = RetryingClient::new(connections.clone(), SEED);
@@ -180,7 +180,7 @@ async fn inspect_groups(
     store: &shardkv::Connections,
     served: &mut BTreeSet<ShardId>,
     time_limit: Duration,
-) -> (Vec<Group>, ShardCounts) {
+) -> (Vec<GroupStatus>, ShardCounts) {
     let query = shardmaster::Query::Overview.to_bytes();
     let (master, result) =
         inspect_group(Gid::NONE, store.master().clone(), query, time_limit).await;
@@ -250,7 +250,7 @@ async fn inspect_pair(
     let calls = view_status.servers.iter().map(|entry| async move {
         store.add_server(&entry.server);
         let node = entry.server.member.node;
-        let is_needed = entry.role != viewservice::Role::Idle;
+        let is_needed = entry.role != viewservice::ViewRole::Idle;
         (node, ask_node(time_limit, is_needed, || store.status(node)).await)
     });
     let servers = join_all(calls).await;
@@ -263,7 +263,7 @@ async fn inspect_pair(
 }
 
 impl Report {
-    fn of_groups(health: Health, groups: &[Group], default_label: &str) -> Self {
+    fn of_groups(health: Health, groups: &[GroupStatus], default_label: &str) -> Self {
         let nodes = replica_reports(groups, default_label);
         Self { health, details: json!({}), columns: REPLICA_COLUMNS, nodes }
     }
@@ -271,7 +271,7 @@ impl Report {
     /// Prints the report. Fails if the store does not serve, even if the output pipe is closed.
     pub(crate) fn print(self, format: Format) -> Result<(), CliError> {
         let Self { health, mut details, columns, nodes } = self;
-        let is_healthy = health.0 == State::Healthy;
+        let is_healthy = health.0 == HealthLevel::Healthy;
         let (objects, rows): (Vec<_>, Vec<_>) = nodes.into_iter().unzip();
         let printed = if format == Format::Json {
             details["healthy"] = json!(is_healthy);
@@ -357,7 +357,7 @@ pub(crate) fn check_quorum(
 
 /// Returns a report for each replica. `default_label` is shown for a group without an id: the
 /// shardmaster, or an unsharded store.
-fn replica_reports(groups: &[Group], default_label: &str) -> Vec<NodeReport> {
+fn replica_reports(groups: &[GroupStatus], default_label: &str) -> Vec<NodeReport> {
     let mut reports = Vec::new();
     for group in groups {
         let gid = group.gid;

@@ -20,8 +20,8 @@ use protocol::{
 };
 use serde_json::json;
 use wal::{
-    OpenError, RealDisk, Report, RosterFile, SnapshotId, SnapshotStore, StreamId, Verdict,
-    inspect::{Entry, RecordBody, StreamReport},
+    Inspection, Integrity, OpenError, RealDisk, RosterFile, SnapshotId, SnapshotStore, StreamId,
+    inspect::{InspectedRecord, RecordBody, StreamReport},
     roster_file::ROSTER_FILE,
 };
 
@@ -138,14 +138,14 @@ pub(crate) fn inspect_error(dir: &Path, error: OpenError) -> CliError {
 }
 
 /// Returns the verdict as text, or an error if the log is corrupt.
-fn describe_verdict(dir: &Path, report: &Report) -> Result<String, CliError> {
+fn describe_verdict(dir: &Path, report: &Inspection) -> Result<String, CliError> {
     match &report.verdict {
-        Verdict::Clean => Ok("clean".to_owned()),
-        Verdict::TornTail { file, offset } => Ok(format!(
+        Integrity::Clean => Ok("clean".to_owned()),
+        Integrity::TornTail { file, offset } => Ok(format!(
             "torn tail in {file} at byte {offset}: the last batch is incomplete and was not \
              acknowledged"
         )),
-        Verdict::Corrupt(corruption) => {
+        Integrity::Corrupt(corruption) => {
             let hint = "treat its disk as lost, and do not start it from an older copy";
             let message = format!("the log in {} is corrupt: {corruption}; {hint}", dir.display());
             Err(CliError::new(Exit::CheckFailed, message))
@@ -154,7 +154,7 @@ fn describe_verdict(dir: &Path, report: &Report) -> Result<String, CliError> {
 }
 
 /// Scans the log. Also returns, for each Paxos stream, the slot below which it needs a snapshot.
-fn scan_log(dir: &Path) -> Result<(Report, BTreeMap<StreamId, u64>), CliError> {
+fn scan_log(dir: &Path) -> Result<(Inspection, BTreeMap<StreamId, u64>), CliError> {
     let is_paxos = membership::PAXOS_SERVICES.contains(&membership::read_service(dir).as_str());
     let mut floors = BTreeMap::new();
     let report = wal::inspect_dir(dir, &mut |entry| {
@@ -170,7 +170,7 @@ fn scan_log(dir: &Path) -> Result<(Report, BTreeMap<StreamId, u64>), CliError> {
 }
 
 /// Reads the roster, or says why the node cannot start with it.
-fn read_roster(dir: &Path, report: &Report) -> Result<RosterFile, String> {
+fn read_roster(dir: &Path, report: &Inspection) -> Result<RosterFile, String> {
     let disk = report.identity.disk;
     // A service saves its roster before its first record.
     let has_run = !report.streams.is_empty() && !membership::read_service(dir).is_empty();
@@ -188,7 +188,7 @@ fn read_roster(dir: &Path, report: &Report) -> Result<RosterFile, String> {
 type Damage = (String, String);
 
 /// Returns the snapshot store as the node would open it, and any damage to the two files.
-fn check_roster_and_settings(dir: &Path, report: &Report) -> (SnapshotStore, Option<Damage>) {
+fn check_roster_and_settings(dir: &Path, report: &Inspection) -> (SnapshotStore, Option<Damage>) {
     let store = SnapshotStore::new(Arc::new(RealDisk::read_only(dir)));
     match read_roster(dir, report) {
         Ok(roster) => {
@@ -201,7 +201,7 @@ fn check_roster_and_settings(dir: &Path, report: &Report) -> (SnapshotStore, Opt
 }
 
 /// Returns the verdict as text, or an error if the log or another file is damaged.
-fn summarize(dir: &Path, report: &Report, damage: Option<&Damage>) -> Result<String, CliError> {
+fn summarize(dir: &Path, report: &Inspection, damage: Option<&Damage>) -> Result<String, CliError> {
     let summary = describe_verdict(dir, report)?;
     damage.map_or(Ok(summary), |(_, message)| Err(CliError::new(Exit::CheckFailed, message)))
 }
@@ -216,7 +216,7 @@ fn snapshot_damage(dir: &Path, snapshot: &SnapshotId, problem: &str) -> Damage {
 
 fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
     let (report, floors) = scan_log(dir)?;
-    let Report { identity, segments, unused_segments, position, durable_mark, .. } = report;
+    let Inspection { identity, segments, unused_segments, position, durable_mark, .. } = report;
     let node = identity.node.0;
     let disk = identity.disk;
     let incarnation = identity.incarnation;
@@ -263,12 +263,12 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
         return output::print_line(format!("{}\n{}", summary?, lines.join("\n")));
     }
     let (verdict, location) = match (&report.verdict, damage) {
-        (Verdict::Corrupt(corruption), _) => {
+        (Integrity::Corrupt(corruption), _) => {
             ("corrupt", json!({"file": corruption.file, "offset": corruption.offset}))
         }
         (_, Some((file, _))) => ("corrupt", json!({"file": file})),
-        (Verdict::Clean, None) => ("clean", json!(null)),
-        (Verdict::TornTail { file, offset }, None) => {
+        (Integrity::Clean, None) => ("clean", json!(null)),
+        (Integrity::TornTail { file, offset }, None) => {
             ("torn", json!({"file": file, "offset": offset}))
         }
     };
@@ -290,29 +290,32 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
 
 fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), CliError> {
     let service = membership::read_service(dir);
-    let print_entry = |&Entry { file, offset, position, durable_mark, body }: &Entry<'_>| {
-        let (stream, length, content) = match body {
-            RecordBody::Data { stream, lsn, payload } => {
-                let raw = || format!("undecodable: {}", payload.escape_ascii());
-                let record = format_record(&service, payload).unwrap_or_else(raw);
-                (Some(stream.0), payload.len(), format!("{stream} record {}: {record}", lsn.0))
+    let print_entry =
+        |&InspectedRecord { file, offset, position, durable_mark, body }: &InspectedRecord<'_>| {
+            let (stream, length, content) = match body {
+                RecordBody::Data { stream, lsn, payload } => {
+                    let raw = || format!("undecodable: {}", payload.escape_ascii());
+                    let record = format_record(&service, payload).unwrap_or_else(raw);
+                    (Some(stream.0), payload.len(), format!("{stream} record {}: {record}", lsn.0))
+                }
+                RecordBody::Truncate { stream, first_needed } => (
+                    Some(stream.0),
+                    0,
+                    format!("{stream} truncated below record {}", first_needed.0),
+                ),
+                RecordBody::Mark => (None, 0, format!("durable up to position {durable_mark}")),
+            };
+            match format {
+                _ if stream_filter.is_some() && stream != stream_filter => Ok(()),
+                Format::Json => output::print_json(&json!({
+                    "file": file, "offset": offset, "stream": stream, "position": position,
+                    "durable": durable_mark, "length": length, "content": content,
+                })),
+                _ => output::print_line(format!(
+                    "{file} {offset:>9} {position:>8}  {content:.MAX_RECORD_CHARS$}"
+                )),
             }
-            RecordBody::Truncate { stream, first_needed } => {
-                (Some(stream.0), 0, format!("{stream} truncated below record {}", first_needed.0))
-            }
-            RecordBody::Mark => (None, 0, format!("durable up to position {durable_mark}")),
         };
-        match format {
-            _ if stream_filter.is_some() && stream != stream_filter => Ok(()),
-            Format::Json => output::print_json(&json!({
-                "file": file, "offset": offset, "stream": stream, "position": position,
-                "durable": durable_mark, "length": length, "content": content,
-            })),
-            _ => output::print_line(format!(
-                "{file} {offset:>9} {position:>8}  {content:.MAX_RECORD_CHARS$}"
-            )),
-        }
-    };
     let mut print_result = Ok(());
     let report = wal::inspect_dir(dir, &mut |entry| {
         if print_result.is_ok() {
@@ -336,7 +339,7 @@ fn format_record(service: &str, bytes: &[u8]) -> Option<String> {
             format_paxos_record::<Command<shardmaster::Command>>(bytes)
         }
         membership::SHARD_SERVICE => format_paxos_record::<shardkv::Command>(bytes),
-        membership::LOCKS_SERVICE => format_paxos_record::<lockmgr::message::Entry>(bytes),
+        membership::LOCKS_SERVICE => format_paxos_record::<lockmgr::message::LogEntry>(bytes),
         _ => None,
     }
 }

@@ -98,12 +98,12 @@ impl SharedState {
 /// Records the outcome of a resolved transaction. Its reads were never returned, so they are
 /// dropped, and its completion time is unknown.
 fn record_resolved(operation: &mut Operation, is_committed: bool) {
-    if let histcheck::Action::Txn { steps } = &mut operation.action {
+    if let histcheck::Invocation::Txn { steps } = &mut operation.action {
         steps.retain(|step| step.kind != StepKind::Read);
     }
     operation.outcome = match is_committed {
-        true => histcheck::Outcome::Ok(histcheck::OpResult::Done),
-        false => histcheck::Outcome::Fail,
+        true => histcheck::Completion::Ok(histcheck::ReturnValue::Done),
+        false => histcheck::Completion::Fail,
     };
     operation.return_time = Some(u64::MAX);
 }
@@ -350,7 +350,7 @@ impl TxnWorker {
         }
         let operation = self.recorder.new_txn(invoked_at, steps);
         let operation = match outcome {
-            Ok(_) => operation.completed(now, histcheck::OpResult::Done),
+            Ok(_) => operation.completed(now, histcheck::ReturnValue::Done),
             Err(Error::OutcomeUnknown(handle)) => {
                 let index = self.shared.history.borrow().len();
                 self.shared.in_doubt.borrow_mut().push((handle, Some(index)));

@@ -8,7 +8,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use histcheck::{Action, Header, Mark, MarkKind, OpResult, Operation, Outcome, TxnStep, Writer};
+use histcheck::{
+    Completion, HistoryHeader, Invocation, Mark, MarkKind, Operation, ReturnValue, TxnStep, Writer,
+};
 use kvpaxos::{Expect, Version};
 
 use crate::{
@@ -83,7 +85,7 @@ impl Recorder {
     pub fn new_txn(&self, invoked_at: u64, steps: Vec<TxnStep>) -> Operation {
         let id = Self::allocate_id(&self.next_operation_id);
         let client = Self::allocate_id(&self.next_client_id);
-        Operation::invoked(id, client, invoked_at, Action::Txn { steps })
+        Operation::invoked(id, client, invoked_at, Invocation::Txn { steps })
     }
 
     /// Records an operation that has just returned.
@@ -98,11 +100,11 @@ impl Recorder {
         seed: u64,
         command: &str,
     ) -> Result<(), histcheck::Error> {
-        let header = Header {
+        let header = HistoryHeader {
             version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             seed: Some(seed),
             command: Some(command.to_owned()),
-            ..Header::default()
+            ..HistoryHeader::default()
         };
         let mut writer = Writer::new(BufWriter::new(output), &header)?;
         for mark in self.marks.borrow().iter() {
@@ -133,7 +135,7 @@ impl RecordingClient {
     }
 
     /// Executes and records an operation. Returns its outcome, and the error if there was one.
-    pub async fn execute(&mut self, action: Action) -> (Outcome, Option<CliError>) {
+    pub async fn execute(&mut self, action: Invocation) -> (Completion, Option<CliError>) {
         let id = Recorder::allocate_id(&self.recorder.next_operation_id);
         let pending = Operation::invoked(id, self.client_id, self.recorder.now(), action);
         let result = self.send(&pending.action).await;
@@ -165,8 +167,8 @@ impl RecordingClient {
     ) -> Option<Option<Vec<u8>>> {
         let deadline = Instant::now() + timeout;
         loop {
-            let (outcome, _) = self.execute(Action::Get { key: key.to_vec() }).await;
-            if let Outcome::Ok(OpResult::Value(value)) = outcome {
+            let (outcome, _) = self.execute(Invocation::Get { key: key.to_vec() }).await;
+            if let Completion::Ok(ReturnValue::Value(value)) = outcome {
                 return Some(value);
             }
             if Instant::now() >= deadline {
@@ -175,36 +177,39 @@ impl RecordingClient {
         }
     }
 
-    async fn send(&mut self, action: &Action) -> Result<(OpResult, Option<Version>), CliError> {
+    async fn send(
+        &mut self,
+        action: &Invocation,
+    ) -> Result<(ReturnValue, Option<Version>), CliError> {
         let bytes = |text: &[u8]| Bytes::copy_from_slice(text);
         let client = &mut self.client;
         match action {
-            Action::Get { key } => {
+            Invocation::Get { key } => {
                 let found = client.get(bytes(key)).await?;
                 let version = found.as_ref().and_then(|(_, version)| *version);
-                Ok((OpResult::Value(found.map(|(value, _)| value.to_vec())), version))
+                Ok((ReturnValue::Value(found.map(|(value, _)| value.to_vec())), version))
             }
-            Action::Put { key, value } => {
-                Ok((OpResult::Done, client.put(bytes(key), bytes(value)).await?))
+            Invocation::Put { key, value } => {
+                Ok((ReturnValue::Done, client.put(bytes(key), bytes(value)).await?))
             }
-            Action::Append { key, value } => {
-                Ok((OpResult::Done, client.append(bytes(key), bytes(value)).await?))
+            Invocation::Append { key, value } => {
+                Ok((ReturnValue::Done, client.append(bytes(key), bytes(value)).await?))
             }
-            Action::Delete { key } => {
+            Invocation::Delete { key } => {
                 client.delete(bytes(key)).await?;
-                Ok((OpResult::Done, None))
+                Ok((ReturnValue::Done, None))
             }
-            Action::Cas { key, expect, value } => {
+            Invocation::Cas { key, expect, value } => {
                 let expect = match expect {
                     Some(expect) => Expect::Value(bytes(expect)),
                     None => Expect::Absent,
                 };
                 match client.cas(bytes(key), expect, bytes(value)).await? {
-                    Ok(version) => Ok((OpResult::Swapped(true), Some(version))),
-                    Err(_) => Ok((OpResult::Swapped(false), None)),
+                    Ok(version) => Ok((ReturnValue::Swapped(true), Some(version))),
+                    Err(_) => Ok((ReturnValue::Swapped(false), None)),
                 }
             }
-            Action::Txn { .. } => unreachable!("the bank workload sends its own transactions"),
+            Invocation::Txn { .. } => unreachable!("the bank workload sends its own transactions"),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, rc::Rc, time::Duration};
 
-use histcheck::{Operation, Outcome, Verdict};
+use histcheck::{Completion, Operation, Verdict};
 use serde_json::json;
 
 use super::{
@@ -101,7 +101,7 @@ async fn check_linearizable(recorder: &Recorder) -> Result<(), CliError> {
 #[must_use]
 pub fn longest_outage(operations: &[Operation], end: u64, excused: &[Range<u64>]) -> Duration {
     let mut acks = BTreeMap::<_, Vec<u64>>::new();
-    for operation in operations.iter().filter(|op| matches!(op.outcome, Outcome::Ok(_))) {
+    for operation in operations.iter().filter(|op| matches!(op.outcome, Completion::Ok(_))) {
         acks.entry(operation.key()).or_default().extend(operation.return_time);
     }
     acks.values_mut().for_each(|times| times.sort_unstable());
@@ -178,7 +178,7 @@ impl Testbed {
         let [transfers, interactive, audits] =
             self.bank.as_ref().map_or([None; 3], |bank| bank.counts().map(Some));
         let operations = recorder.operations();
-        let unknown = operations.iter().filter(|op| op.outcome == Outcome::Unknown).count();
+        let unknown = operations.iter().filter(|op| op.outcome == Completion::Unknown).count();
         let outage_ms = longest_outage(&operations, period.end, &[]).as_secs_f64() * 1e3;
         let ops = operations.len();
         let seconds = (period.end - period.start) as f64 / 1e9;

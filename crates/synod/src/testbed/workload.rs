@@ -5,7 +5,7 @@
 
 use std::{cell::Cell, ops::Range, rc::Rc, time::Duration};
 
-use histcheck::{Action, OpResult, Outcome};
+use histcheck::{Completion, Invocation, ReturnValue};
 use protocol::Rng;
 use tokio::task::JoinSet;
 
@@ -113,23 +113,25 @@ impl Worker {
         let key = shared_key(key_index);
         let value = self.unique_value();
         let action = match self.rng.below(100) {
-            0..30 => Action::Get { key },
-            30..50 => Action::Put { key, value },
-            50..65 => Action::Append { key, value },
-            65..70 => Action::Delete { key },
-            70..80 if !self.has_cas => Action::Put { key, value },
+            0..30 => Invocation::Get { key },
+            30..50 => Invocation::Put { key, value },
+            50..65 => Invocation::Append { key, value },
+            65..70 => Invocation::Delete { key },
+            70..80 if !self.has_cas => Invocation::Put { key, value },
             70..80 => {
-                Action::Cas { key, expect: self.last_seen[key_index as usize].clone(), value }
+                Invocation::Cas { key, expect: self.last_seen[key_index as usize].clone(), value }
             }
-            _ => Action::Append { key: private_key(self.index, self.private_appends), value },
+            _ => Invocation::Append { key: private_key(self.index, self.private_appends), value },
         };
         let (outcome, _) = self.client.execute(action.clone()).await;
         let last_seen = &mut self.last_seen[key_index as usize];
         match (action, outcome) {
-            (Action::Get { .. }, Outcome::Ok(OpResult::Value(value))) => *last_seen = value,
-            (Action::Put { value, .. }, Outcome::Ok(_)) => *last_seen = Some(value),
-            (Action::Delete { .. }, Outcome::Ok(_)) => *last_seen = None,
-            (Action::Append { key, .. }, Outcome::Ok(_)) => {
+            (Invocation::Get { .. }, Completion::Ok(ReturnValue::Value(value))) => {
+                *last_seen = value
+            }
+            (Invocation::Put { value, .. }, Completion::Ok(_)) => *last_seen = Some(value),
+            (Invocation::Delete { .. }, Completion::Ok(_)) => *last_seen = None,
+            (Invocation::Append { key, .. }, Completion::Ok(_)) => {
                 self.private_appends += u64::from(key.starts_with(PRIVATE_PREFIX.as_bytes()));
             }
             _ => {}

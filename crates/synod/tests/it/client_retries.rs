@@ -4,13 +4,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use lockmgr::{LockSpec, Mode, OwnerOptions, Policy, Session};
+use lockmgr::{LockMode, LockSpec, OwnerOptions, Policy, Session};
 use net::{Addr, FaultInjector, MemoryNetwork, Network, RunningNode};
-use paxosrsm::{
-    Config,
-    consensus::{MultiPaxos, NetworkConfig},
-    storage::Storage,
-};
+use paxosrsm::{Config, consensus::NetworkConfig, storage::NodeStorage};
 use protocol::{Gid, NodeId};
 use shardmaster::{Scheme, ShardMaster};
 use synod::error::{CliError, Exit};
@@ -81,8 +77,8 @@ impl Cluster {
     }
 
     async fn start_server(&self, me: NodeId) -> RunningNode {
-        let (engine, config) = (MultiPaxos::new(me, NODES.to_vec()), Config::new(me));
-        let storage = || Storage::in_memory(me.0.into());
+        let (engine, config) = (paxos::Config::new(me, NODES.to_vec()), Config::new(me));
+        let storage = || NodeStorage::in_memory(me.0.into());
         let network_config = NetworkConfig::new(&self.network(SERVERS), me, addrs());
         match self.kind {
             Kind::Kv => {
@@ -111,7 +107,8 @@ impl Cluster {
                     snapshot_bytes: config.snapshot_bytes,
                     resolver: Arc::new(txn2pc::RecoveryRunner),
                 };
-                let groups = GROUPS.map(|group| (engine.clone(), Storage { group, ..storage() }));
+                let groups =
+                    GROUPS.map(|group| (engine.clone(), NodeStorage { group, ..storage() }));
                 shardkv::server::open(options, groups.into()).await.unwrap()
             }
         }
@@ -122,7 +119,7 @@ impl Cluster {
             network: self.network(SERVERS),
             me: viewservice::SERVICE_NODE,
             addr: DIRECTORY.into(),
-            storage: Storage::in_memory(0),
+            storage: NodeStorage::in_memory(0),
         };
         let node = viewservice::server::open(options).await.unwrap();
         self.nodes.insert(viewservice::SERVICE_NODE, node.with_handle(()));
@@ -130,9 +127,9 @@ impl Cluster {
 
     async fn start_shardmaster(&mut self) {
         let node = shardmaster::server::open(
-            MultiPaxos::new(MASTER, vec![MASTER]),
+            paxos::Config::new(MASTER, vec![MASTER]),
             Config::new(MASTER),
-            Storage::in_memory(0),
+            NodeStorage::in_memory(0),
             NetworkConfig::new(&self.network(SERVERS), MASTER, master_addrs()),
             ShardMaster::new(Scheme::HashTag, 4),
         );
@@ -208,7 +205,7 @@ impl Client {
                 client.txn(MiniTransaction { compares: Vec::new(), ops }).await?;
             }
             Self::Lock(session, _) => {
-                session.try_acquire(vec![LockSpec::new(name, Mode::X)]).await?;
+                session.try_acquire(vec![LockSpec::new(name, LockMode::X)]).await?;
             }
         }
         Ok(())

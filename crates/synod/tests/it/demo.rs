@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use histcheck::{Action, OpResult, Operation};
+use histcheck::{Invocation, Operation, ReturnValue};
 use protocol::NodeId;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -314,8 +314,8 @@ async fn partition_stalls_clients_until_it_heals() {
 
 #[test]
 fn replies_for_other_keys_do_not_hide_outage() {
-    let get = |key: &str, at| Operation::invoked(at, at, at, Action::Get { key: key.into() });
-    let served = |key, at| get(key, at).completed(at + 1, OpResult::Value(None));
+    let get = |key: &str, at| Operation::invoked(at, at, at, Invocation::Get { key: key.into() });
+    let served = |key, at| get(key, at).completed(at + 1, ReturnValue::Value(None));
     let mut history = Vec::from_iter((0..100).map(|at| served("up", at)));
     history.extend([served("down", 5), get("down", 10).failed(20), get("down", 20)]);
     assert_eq!(verdict::longest_outage(&history, 100, &[]).as_nanos(), 90);

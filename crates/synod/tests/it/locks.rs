@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use lockmgr::{Connections, LockSpec, Mode, OwnerOptions, Session};
+use lockmgr::{Connections, LockMode, LockSpec, OwnerOptions, Session};
 use net::TcpNetwork;
 use rustix::process::Signal;
 use serde_json::json;
@@ -145,7 +145,7 @@ async fn locks_stay_exclusive_and_tokens_grow_under_sigkill() {
         let name = format!("k{}", seed % 8);
         let latest_token = &latest_tokens[seed as usize % 8];
         while !is_done.get() {
-            let grants = session.acquire(vec![LockSpec::new(&*name, Mode::X)], TIMEOUT).await;
+            let grants = session.acquire(vec![LockSpec::new(&*name, LockMode::X)], TIMEOUT).await;
             let token = grants.expect("a grant")[0].token;
             assert!(latest_token.replace(token) < token, "{token:?} did not increase");
             assert!(tokens.borrow_mut().insert(token), "{token:?} was granted twice");

@@ -13,8 +13,8 @@ use serde_json::json;
 use synod::testbed::processes::Topology;
 use tokio::task::spawn_blocking;
 use viewservice::{
-    Incarnation, MAX_SERVERS, Member, Reply, Request, RequestError, Role, SERVICE_NODE, Server,
-    ServerStatus, Status, View,
+    Incarnation, MAX_SERVERS, Member, MemberAddr, Reply, Request, RequestError, SERVICE_NODE,
+    ServerStatus, Status, View, ViewRole,
     server::{LIMITS, SERVICE},
 };
 
@@ -258,13 +258,15 @@ fn duplicate_server_waits_until_original_hangs() {
 async fn fake_view_service(count: usize) -> net::RunningNode {
     let last_incarnation = Incarnation(1);
     let servers = (1..).map(NodeId).take(count).map(|node| {
-        let server =
-            Server { member: Member { node, incarnation: last_incarnation }, addr: "h:1".into() };
+        let server = MemberAddr {
+            member: Member { node, incarnation: last_incarnation },
+            addr: "h:1".into(),
+        };
         ServerStatus {
             server,
             since_last_ping: Duration::ZERO,
             reported_view: None,
-            role: Role::Idle,
+            role: ViewRole::Idle,
         }
     });
     let view = View::default();

@@ -11,7 +11,7 @@ use crate::{
     core::succession::{Suspicions, ViewState},
     message::{MAX_SERVERS, Outage, Ping, RequestError, ServerStatus},
     pinger::PING_INTERVAL,
-    view::{Member, Role, Server, View, ViewNum},
+    view::{Member, MemberAddr, View, ViewNum, ViewRole},
 };
 
 /// The number of missed ping intervals after which a server is suspected dead.
@@ -62,7 +62,7 @@ pub(super) struct FailureDetector {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct ServerEntry {
-    server: Server,
+    server: MemberAddr,
     last_ping: Time,
     /// The view number in the server's last ping.
     reported_view: Option<ViewNum>,
@@ -166,7 +166,7 @@ impl FailureDetector {
     fn evict_idle(&mut self, now: Time, view: &View) {
         self.servers.retain(|_, entry| {
             entry.since_last_ping(now) <= EVICTION_TIMEOUT
-                || view.role(entry.server.member) != Role::Idle
+                || view.role(entry.server.member) != ViewRole::Idle
         });
     }
 
@@ -182,7 +182,7 @@ impl FailureDetector {
 
     /// Returns which members of `view` seem dead, and a backup candidate other than `sender`.
     pub(super) fn suspicions(&self, now: Time, view: &View, sender: NodeId) -> Suspicions {
-        let is_dead = |server: &Option<Server>| {
+        let is_dead = |server: &Option<MemberAddr>| {
             server.as_ref().is_some_and(|server| self.is_dead(now, server.member))
         };
         Suspicions {
@@ -201,10 +201,10 @@ impl FailureDetector {
     }
 
     /// Returns the next backup candidate: the live idle server with the oldest incarnation.
-    fn candidate(&self, now: Time, view: &View, sender: NodeId) -> Option<Server> {
+    fn candidate(&self, now: Time, view: &View, sender: NodeId) -> Option<MemberAddr> {
         let is_eligible = |entry: &&ServerEntry| {
             entry.server.member.node != sender
-                && view.role(entry.server.member) == Role::Idle
+                && view.role(entry.server.member) == ViewRole::Idle
                 && entry.since_last_ping(now) <= CANDIDATE_TIMEOUT
                 && entry.cooldown.is_none_or(|(primary, until)| primary != sender || until <= now)
         };

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     message::{JoinReply, Ping, Record, RequestError},
-    view::{Incarnation, Role, Server, View, ViewNum},
+    view::{Incarnation, MemberAddr, View, ViewNum, ViewRole},
 };
 
 /// The persistent state of the view service.
@@ -39,7 +39,7 @@ pub struct Suspicions {
     pub is_backup_dead: bool,
     /// The idle server to appoint if a backup is needed. Its node id differs from those of the
     /// ping's sender and of a live backup.
-    pub candidate: Option<Server>,
+    pub candidate: Option<MemberAddr>,
 }
 
 /// A log record that is inconsistent with the preceding ones: the log is incomplete or belongs to
@@ -99,7 +99,7 @@ impl ViewState {
     /// is ever revoked.
     pub(super) fn record_adoption(&mut self, ping: &Ping) -> Option<Record> {
         let is_current_primary =
-            self.view.role(ping.member()) == Role::Primary && ping.view == self.view.number;
+            self.view.role(ping.member()) == ViewRole::Primary && ping.view == self.view.number;
         let acknowledges = ping.is_backup_synced || self.view.backup.is_none();
         if !is_current_primary || self.is_acknowledged || (self.is_adopted && !acknowledges) {
             return None;
@@ -115,7 +115,7 @@ impl ViewState {
         &self,
         ping: &Ping,
         suspicions: &Suspicions,
-    ) -> Option<(Server, Option<Server>)> {
+    ) -> Option<(MemberAddr, Option<MemberAddr>)> {
         let sender = ping.member();
         let role = self.view.role(sender);
         let candidate = || suspicions.candidate.clone();
@@ -150,7 +150,7 @@ impl ViewState {
 
         // The backup changes only on the primary's own ping. Otherwise a primary that has just
         // crashed could be left in a view that it will never acknowledge.
-        if role == Role::Primary && ping.view == self.view.number {
+        if role == ViewRole::Primary && ping.view == self.view.number {
             let needs_backup = backup.is_none();
             let is_backup_lost =
                 backup.is_some() && (suspicions.is_backup_dead || ping.is_backup_lost);
@@ -166,7 +166,7 @@ impl ViewState {
         // The backup, possibly restarted with its disk, replaces a dead primary. The view was
         // acknowledged, so the backup has every acknowledged write.
         let has_backup_state = backup.is_some_and(|backup| ping.inherits_from(backup.member));
-        if (role == Role::Backup || has_backup_state)
+        if (role == ViewRole::Backup || has_backup_state)
             && is_acknowledged
             && suspicions.is_primary_dead
         {
@@ -186,8 +186,8 @@ impl ViewState {
     /// # Panics
     ///
     /// Panics if primary and backup are the same node, or if the members are unchanged.
-    fn change_view(&mut self, primary: Server, backup: Option<Server>) -> Record {
-        let node_of = |server: &Server| server.member.node;
+    fn change_view(&mut self, primary: MemberAddr, backup: Option<MemberAddr>) -> Record {
+        let node_of = |server: &MemberAddr| server.member.node;
         assert!(
             backup.as_ref().is_none_or(|backup| node_of(backup) != node_of(&primary)),
             "a server cannot be its own backup"
@@ -213,7 +213,7 @@ impl ViewState {
             Record::IncarnationIssued(incarnation) => incarnation.0 == self.last_incarnation.0 + 1,
             Record::NewView(view) => {
                 let was_issued =
-                    |server: &Server| server.member.incarnation <= self.last_incarnation;
+                    |server: &MemberAddr| server.member.incarnation <= self.last_incarnation;
                 view.number == self.view.number.next() && view.servers().all(was_issued)
             }
             Record::ViewAdopted { view, .. } => *view == self.view.number && *view > ViewNum(0),

@@ -6,8 +6,8 @@ use protocol::record::{decode, encode};
 use protocol::{NodeId, Rng};
 use sim::golden::Golden;
 use viewservice::{
-    Incarnation, Join, JoinReply, Member, Outage, Ping, PingReply, Record, Reply, Request,
-    RequestError, Role, Server, ServerStatus, Status, View, ViewNum, ViewState,
+    Incarnation, Join, JoinReply, Member, MemberAddr, Outage, Ping, PingReply, Record, Reply,
+    Request, RequestError, ServerStatus, Status, View, ViewNum, ViewRole, ViewState,
 };
 
 pub(crate) const REQUEST_ERRORS: [RequestError; 6] = [
@@ -19,9 +19,9 @@ pub(crate) const REQUEST_ERRORS: [RequestError; 6] = [
     RequestError::TooLarge,
 ];
 
-fn server(node: u16, incarnation: u64) -> Server {
+fn server(node: u16, incarnation: u64) -> MemberAddr {
     let member = Member { node: NodeId(node), incarnation: Incarnation(incarnation) };
-    Server { member, addr: format!("host{node}:4000") }
+    MemberAddr { member, addr: format!("host{node}:4000") }
 }
 
 fn view() -> View {
@@ -154,19 +154,19 @@ fn status(outage: Option<Outage>) -> Reply {
         server: server(1, 7),
         since_last_ping,
         reported_view: Some(ViewNum(300)),
-        role: Role::Primary,
+        role: ViewRole::Primary,
     };
     let backup = ServerStatus {
         server: server(2, 70_000),
         since_last_ping,
         reported_view: None,
-        role: Role::Backup,
+        role: ViewRole::Backup,
     };
     let idle = ServerStatus {
         server: server(3, 9),
         since_last_ping,
         reported_view: None,
-        role: Role::Idle,
+        role: ViewRole::Idle,
     };
     Reply::Status(Status {
         view: view(),

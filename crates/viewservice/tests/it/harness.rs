@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::{Lsn, NodeId, RawNode, Time};
+use protocol::{DurableCore, Lsn, NodeId, Time};
 use sim::Driver;
 use viewservice::{
-    Incarnation, Join, JoinReply, Member, PING_INTERVAL, Ping, Record, Reply, Request,
-    RequestError, SERVICE_NODE, Server, Status, View, ViewNum, ViewService,
+    Incarnation, Join, JoinReply, Member, MemberAddr, PING_INTERVAL, Ping, Record, Reply, Request,
+    RequestError, SERVICE_NODE, Status, View, ViewNum, ViewService,
 };
 
 /// The time after its last ping at which a node id may join again.
@@ -37,10 +37,10 @@ impl Harness {
 
     fn recover(disk: &[(Lsn, Record)]) -> Driver<ViewService> {
         let core = ViewService::recover(disk.to_vec()).expect("the log is consistent");
-        let mut raw_node =
-            RawNode::new(SERVICE_NODE, core, disk.last().map_or(Lsn(0), |(lsn, _)| *lsn));
-        raw_node.wake(Time::ZERO);
-        Driver::new(raw_node)
+        let mut durable_core =
+            DurableCore::new(SERVICE_NODE, core, disk.last().map_or(Lsn(0), |(lsn, _)| *lsn));
+        durable_core.wake(Time::ZERO);
+        Driver::new(durable_core)
     }
 
     /// Restarts the service from its log and resets the clock.
@@ -61,7 +61,7 @@ impl Harness {
     /// Sends `request` from the server `peer`, or from a client if `None`.
     pub fn call(&mut self, peer: Option<NodeId>, request: Request) -> Reply {
         self.driver.now = self.now;
-        let next = self.driver.raw_node.saved_lsn().0 + 1;
+        let next = self.driver.durable_core.saved_lsn().0 + 1;
         let reply = self.driver.call(peer, request).expect("every request is answered");
         self.disk.extend((next..).map(Lsn).zip(self.driver.records.drain(..)));
         self.disk.retain(|(lsn, _)| *lsn >= self.driver.first_needed);
@@ -86,7 +86,7 @@ impl Harness {
     pub fn make_ping(&self, id: u16, view: u64) -> Ping {
         let incarnation = *self.incarnations.get(&id).expect("the server has joined");
         let member = Member { node: node(id), incarnation };
-        let server = Server { member, addr: format!("host{id}:1") };
+        let server = MemberAddr { member, addr: format!("host{id}:1") };
         let view = ViewNum(view);
         Ping { server, view, is_backup_synced: false, inherited: Vec::new(), is_backup_lost: false }
     }
@@ -165,7 +165,7 @@ impl Harness {
     /// Returns `(view number, primary, backup)`, with 0 for a vacant role.
     pub fn summary(&mut self) -> (u64, u16, u16) {
         let view = self.get();
-        let id_of = |server: Option<Server>| server.map_or(0, |server| server.member.node.0);
+        let id_of = |server: Option<MemberAddr>| server.map_or(0, |server| server.member.node.0);
         (view.number.0, id_of(view.primary), id_of(view.backup))
     }
 

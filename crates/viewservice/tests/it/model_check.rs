@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, hash::Hash};
 
 use protocol::NodeId;
 use sim_cluster::{NO_LOST_WRITES, NODES, Options, SimCluster, Step};
-use viewservice::{Member, Server, ViewNum, core::Suspicions};
+use viewservice::{Member, MemberAddr, ViewNum, core::Suspicions};
 
 impl sim::Model for SimCluster {
     type Action = Step;
@@ -51,7 +51,7 @@ fn pair(options: Options) -> SimCluster {
     let deliver_ping = |cluster: &mut SimCluster, node: u16, candidate: Option<u16>| {
         let server = |node: u16| {
             let incarnation = cluster.servers[usize::from(node) - 1].incarnation.expect("joined");
-            Server { member: Member { node: NodeId(node), incarnation }, addr: String::new() }
+            MemberAddr { member: Member { node: NodeId(node), incarnation }, addr: String::new() }
         };
         let last = cluster
             .sent_pings

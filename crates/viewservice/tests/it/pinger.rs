@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use protocol::{CallId, NodeId, Time};
 use viewservice::{
-    Incarnation, JoinReply, Member, PING_INTERVAL, Ping, PingReply, Pinger, PingerEvent, Reply,
-    Request, RequestError, Server, View, ViewNum,
+    Incarnation, JoinReply, Member, MemberAddr, PING_INTERVAL, Ping, PingReply, Pinger,
+    PingerEvent, Reply, Request, RequestError, View, ViewNum,
 };
 
 fn at(millis: u64) -> Time {
@@ -41,7 +41,7 @@ fn joins_then_pings_every_interval() {
         let now = at(100 * tick);
         assert!(pinger.deadline() <= now, "a ping is due");
         let member = Member { node: NodeId(2), incarnation: Incarnation(7) };
-        let server = Server { member, addr: "host2".to_owned() };
+        let server = MemberAddr { member, addr: "host2".to_owned() };
         let (inherited, view) = (vec![Incarnation(4)], ViewNum(3));
         let expected =
             Ping { server, view, is_backup_synced: true, inherited, is_backup_lost: false };
@@ -128,7 +128,7 @@ fn only_first_join_reply_sets_incarnation() {
 fn view_member_stops_reporting_inherited_incarnations() {
     let mut pinger = joined_pinger(vec![Incarnation(4)]);
     let member = pinger.member().expect("joined");
-    let server = Server { member, addr: "host2".to_owned() };
+    let server = MemberAddr { member, addr: "host2".to_owned() };
     let inherited = |pinger: &mut Pinger, now: Time| match poll(pinger, now) {
         Some(Request::Ping(ping)) => ping.inherited,
         other => panic!("{other:?}"),

@@ -6,7 +6,9 @@
 //! 0 for none. `Harness::pair()` starts at `(2, 1, 2)`, acknowledged.
 
 use protocol::Time;
-use viewservice::{Incarnation, Ping, Record, RequestError, Role, ViewNum, ViewService, ViewState};
+use viewservice::{
+    Incarnation, Ping, Record, RequestError, ViewNum, ViewRole, ViewService, ViewState,
+};
 
 use crate::harness::Harness;
 
@@ -50,12 +52,12 @@ fn primary_restarted_with_disk_resumes_if_view_is_unacknowledged() {
     harness.ping(2, 2);
     assert_eq!(harness.summary(), (2, 1, 2));
     let view = harness.restart_with_disk(1);
-    assert_eq!((view.number, view.role(harness.member(1))), (ViewNum(3), Role::Primary));
-    assert_eq!(view.role(harness.member(2)), Role::Backup, "n2 stays backup");
+    assert_eq!((view.number, view.role(harness.member(1))), (ViewNum(3), ViewRole::Primary));
+    assert_eq!(view.role(harness.member(2)), ViewRole::Backup, "n2 stays backup");
     // After a failover, the old primary's disk is stale.
     let mut harness = Harness::pair();
     harness.run_intervals(6, &[(2, 2)]);
-    assert_eq!(harness.restart_with_disk(1).role(harness.member(2)), Role::Primary);
+    assert_eq!(harness.restart_with_disk(1).role(harness.member(2)), ViewRole::Primary);
 }
 
 #[test]
@@ -111,7 +113,7 @@ fn server_does_not_inherit_from_unlisted_incarnation() {
         harness.advance_ms(100);
         harness.ping(2, 3);
     }
-    assert_eq!(harness.core().view().role(harness.member(2)), Role::Primary);
+    assert_eq!(harness.core().view().role(harness.member(2)), ViewRole::Primary);
     harness.ping(2, 4);
     harness.advance_ms(1000);
     let before = harness.core().view().clone();
@@ -268,5 +270,5 @@ fn incarnation_from_outdated_service_does_not_lock_server_out() {
     let inherited = vec![harness.member(1).incarnation, Incarnation(9)];
     harness.start_empty(1);
     let view = harness.try_ping(Ping { inherited, ..harness.make_ping(1, 2) }).expect("ping");
-    assert_eq!(view.role(harness.member(1)), Role::Primary);
+    assert_eq!(view.role(harness.member(1)), ViewRole::Primary);
 }

@@ -7,7 +7,7 @@
 //! 0 for none. `Harness::pair()` starts at `(2, 1, 2)`, acknowledged.
 
 use protocol::Time;
-use viewservice::{Outage, Ping, Role, ViewNum, core::BACKUP_COOLDOWN};
+use viewservice::{Outage, Ping, ViewNum, ViewRole, core::BACKUP_COOLDOWN};
 
 use crate::harness::Harness;
 
@@ -51,7 +51,7 @@ fn backup_is_appointed_once_primary_adopts_view() {
         assert_eq!(harness.summary(), (1, 1, 0), "the primary does not know view 1 yet");
     }
     let view = harness.ping(1, 1);
-    assert_eq!((view.number.0, view.role(harness.member(2))), (2, Role::Backup));
+    assert_eq!((view.number.0, view.role(harness.member(2))), (2, ViewRole::Backup));
 }
 
 /// Returns the time from the primary's last ping to the failover. The backup's pings lag the
@@ -90,7 +90,7 @@ fn old_primary_rejoins_as_backup() {
         harness.ping(2, 3);
         if keeps_incarnation {
             let view = harness.ping(1, 2);
-            assert_eq!(view.role(harness.member(1)), Role::Idle, "the old primary is idle");
+            assert_eq!(view.role(harness.member(1)), ViewRole::Idle, "the old primary is idle");
         } else {
             harness.start_empty(1);
         }
@@ -125,8 +125,8 @@ fn backup_restart_causes_view_change() {
     assert_eq!(harness.summary(), (3, 1, 2));
     assert_ne!(harness.member(2), first);
     let second = harness.member(2);
-    assert_eq!(harness.get().role(second), Role::Backup);
-    assert_eq!(harness.get().role(first), Role::Idle, "the old incarnation has no role");
+    assert_eq!(harness.get().role(second), ViewRole::Backup);
+    assert_eq!(harness.get().role(first), ViewRole::Idle, "the old incarnation has no role");
 }
 
 #[test]

@@ -6,8 +6,8 @@ use goldenscript::{Command, Context, Runner};
 use protocol::NodeId;
 use sim::ScriptRunner;
 use viewservice::{
-    Incarnation, Join, MAX_ADDR_LEN, MAX_SERVERS, Member, PING_INTERVAL, Ping, Request,
-    SERVICE_NODE, Server, ViewNum, ViewService,
+    Incarnation, Join, MAX_ADDR_LEN, MAX_SERVERS, Member, MemberAddr, PING_INTERVAL, Ping, Request,
+    SERVICE_NODE, ViewNum, ViewService,
 };
 
 struct Script {
@@ -103,7 +103,7 @@ impl Script {
     fn make_ping(&self, server: u16, view: u64) -> Ping {
         let incarnation = self.incarnations.get(&server).copied().unwrap_or_default();
         let member = Member { node: NodeId(server), incarnation };
-        let server = Server { member, addr: format!("h{server}") };
+        let server = MemberAddr { member, addr: format!("h{server}") };
         let view = ViewNum(view);
         Ping { server, view, is_backup_synced: false, inherited: Vec::new(), is_backup_lost: false }
     }

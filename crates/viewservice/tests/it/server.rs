@@ -6,8 +6,8 @@ use net::{Addr, CallError, MemoryNetwork, Network, PeerTransport, Peers, PeersCo
 use protocol::{CallId, NodeId, Time};
 use tokio::time::{Instant, sleep, timeout};
 use viewservice::{
-    Incarnation, Join, Member, NodeOptions, Ping, Pinger, PingerEvent, Reply, Request,
-    SERVICE_NODE, Server, Service, Status, Storage, View, ViewClient, ViewNum,
+    Incarnation, Join, Member, MemberAddr, NodeOptions, NodeStorage, Ping, Pinger, PingerEvent,
+    Reply, Request, SERVICE_NODE, Service, Status, View, ViewClient, ViewNum,
     client::connect,
     server::{LIMITS, SERVICE},
 };
@@ -16,17 +16,17 @@ use wal::SimDisk;
 /// Generous, to allow for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn open(network: Arc<dyn Network>, addr: &Addr, storage: Storage) -> Service {
+async fn open(network: Arc<dyn Network>, addr: &Addr, storage: NodeStorage) -> Service {
     let addr = addr.clone();
     let options = NodeOptions { network, me: SERVICE_NODE, addr, storage };
     viewservice::server::open(options).await.expect("open")
 }
 
 /// Opens the storage, waiting for the previous service to release the directory lock.
-async fn storage(dir: &Path) -> Storage {
+async fn storage(dir: &Path) -> NodeStorage {
     let start = Instant::now();
     loop {
-        match Storage::open(dir, SERVICE_NODE, wal::Config::small()) {
+        match NodeStorage::open(dir, SERVICE_NODE, wal::Config::small()) {
             Ok(storage) => return storage,
             Err(wal::OpenError::Locked { .. }) if start.elapsed() < TEST_TIMEOUT => {
                 sleep(Duration::from_millis(5)).await;
@@ -119,14 +119,15 @@ async fn ping_until(
 /// Returns `(view number, primary, backup, is_acknowledged)`, with 0 for a vacant role.
 fn summary(status: &Status) -> (u64, u16, u16, bool) {
     let view = &status.view;
-    let node = |server: &Option<Server>| server.as_ref().map_or(0, |server| server.member.node.0);
+    let node =
+        |server: &Option<MemberAddr>| server.as_ref().map_or(0, |server| server.member.node.0);
     (view.number.0, node(&view.primary), node(&view.backup), status.is_acknowledged)
 }
 
 #[tokio::test]
 async fn connections_are_counted_and_closed_on_shutdown() {
     let network: Arc<dyn Network> = Arc::new(TcpNetwork);
-    let service = open(Arc::clone(&network), &Addr::any(), Storage::in_memory(0)).await;
+    let service = open(Arc::clone(&network), &Addr::any(), NodeStorage::in_memory(0)).await;
     let (addr, counters) = (service.addr.clone(), Arc::clone(&service.counters));
     let accepted = || counters.snapshot()["accepted"];
     assert_eq!(accepted(), 0);
@@ -182,7 +183,7 @@ async fn form_pair(
 async fn killed_service_recovers_view_and_incarnations() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("view");
-    Storage::init(&path, SERVICE_NODE, &wal::Config::small()).expect("init");
+    NodeStorage::init(&path, SERVICE_NODE, &wal::Config::small()).expect("init");
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let service = open(Arc::clone(&network), &Addr::any(), storage(&path).await).await;
     let addr = service.addr.clone();
@@ -199,7 +200,7 @@ async fn killed_service_recovers_view_and_incarnations() {
     assert_eq!((after.view, after.last_incarnation), (before.view, before.last_incarnation));
     assert!(after.is_adopted && after.is_acknowledged);
     service.shutdown().await.expect("shutdown");
-    let Err(error) = Storage::open(&path, NodeId(1), wal::Config::small()) else {
+    let Err(error) = NodeStorage::open(&path, NodeId(1), wal::Config::small()) else {
         panic!("opened with the wrong node id");
     };
     assert!(error.to_string().contains("belongs to"), "{error}");
@@ -211,8 +212,9 @@ async fn service_outage_causes_no_view_change() {
     let disk = SimDisk::new();
     let config = wal::Config { inline: true, ..wal::Config::small() };
     wal::init(&disk, wal::random_disk_id(), SERVICE_NODE, &config).expect("init");
-    let storage =
-        || Storage::open_on(Arc::new(disk.clone()), SERVICE_NODE, config).expect("open storage");
+    let storage = || {
+        NodeStorage::open_on(Arc::new(disk.clone()), SERVICE_NODE, config).expect("open storage")
+    };
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
     let mut service = open(Arc::clone(&network), &Addr::any(), storage()).await;
     let addr = service.addr.clone();
@@ -242,7 +244,7 @@ async fn service_outage_causes_no_view_change() {
 #[tokio::test]
 async fn request_must_match_node_of_handshake() {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
-    let service = open(Arc::clone(&network), &Addr::any(), Storage::in_memory(0)).await;
+    let service = open(Arc::clone(&network), &Addr::any(), NodeStorage::in_memory(0)).await;
     for (node, is_match) in [(None, false), (Some(NodeId(2)), false), (Some(NodeId(1)), true)] {
         let identity = net::Identity::caller(node);
         let addrs = [(SERVICE_NODE, service.addr.clone())].into();
@@ -260,7 +262,7 @@ async fn request_must_match_node_of_handshake() {
         let joined = call(Request::Join(Join { node: NodeId(1) })).await.expect("call");
         assert_eq!(matches!(joined, Reply::Join(Ok(_))), is_match, "{node:?}: {joined:?}");
         let member = Member { node: NodeId(1), incarnation: Incarnation(1) };
-        let server = Server { member, addr: "host".to_owned() };
+        let server = MemberAddr { member, addr: "host".to_owned() };
         let view = ViewNum(0);
         let ping = Ping {
             server,

@@ -3,7 +3,7 @@
 use protocol::{Log, Lsn};
 use wal::conformance::await_durable;
 use wal::format::SEGMENT_HEADER_LEN;
-use wal::{OpenError, SimDisk, StreamId, Verdict, verify};
+use wal::{Integrity, OpenError, SimDisk, StreamId, verify};
 
 use super::{inline_config, open_sim, try_open_sim};
 
@@ -61,7 +61,7 @@ fn missing_older_segment_is_corruption() {
             matches!(try_open_sim(&disk, inline_config()), Err(OpenError::Corrupt { .. })),
             "{name}"
         );
-        assert!(matches!(verify(&disk).unwrap().verdict, Verdict::Corrupt(_)));
+        assert!(matches!(verify(&disk).unwrap().verdict, Integrity::Corrupt(_)));
     }
 }
 

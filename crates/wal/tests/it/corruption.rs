@@ -5,7 +5,7 @@ use protocol::Rng;
 use wal::format::RECORD_HEADER_LEN;
 use wal::inspect::read_records;
 use wal::sim_disk::SECTOR_LEN;
-use wal::{Disk, Identity, Verdict, verify};
+use wal::{Disk, DiskIdentity, Integrity, verify};
 
 use super::sample_logs::{Files, SHAPES, SampleLog};
 use super::{tiny_config, try_open_sim};
@@ -104,11 +104,11 @@ fn recover(sample: &SampleLog, corrupted: &Files, reopen: bool) -> Outcome {
         assert!(!reopen || try_open_sim(&disk, tiny_config()).is_err());
         return Outcome::Rejected;
     };
-    assert_eq!(Identity::peek(&disk).ok(), Identity::peek(&sample.disk).ok());
+    assert_eq!(DiskIdentity::peek(&disk).ok(), DiskIdentity::peek(&sample.disk).ok());
     let opens = if reopen { 2 } else { 0 };
     for _ in 0..opens {
         assert!(try_open_sim(&disk, tiny_config()).expect("open log").1 == recovered);
-        assert_eq!(verify(&disk).unwrap().verdict, Verdict::Clean);
+        assert_eq!(verify(&disk).unwrap().verdict, Integrity::Clean);
     }
     if recovered == sample.expected {
         return Outcome::Identical;

@@ -7,7 +7,7 @@ use std::io;
 use protocol::{Log, Lsn, Rng};
 use wal::conformance::await_durable;
 use wal::inspect::read_records;
-use wal::sim_disk::{DiskOp, Fault, FaultKind};
+use wal::sim_disk::{DiskFault, DiskOp, FaultKind};
 use wal::{FileLog, RecoveredStream, SimDisk, StreamId, Wal};
 
 use super::{open_sim, tiny_config, try_open_sim};
@@ -214,7 +214,7 @@ fn failed_sync_is_never_reported_durable() {
         for after in 0..24 {
             let mut workload = Workload::new();
             let (op, kind) = (Some(DiskOp::Sync), FaultKind::Eio);
-            workload.disk.inject_fault(Fault { op, after, kind, is_permanent: false });
+            workload.disk.inject_fault(DiskFault { op, after, kind, is_permanent: false });
             let mut has_failed = false;
             for step in
                 [AppendSmall, Submit, AppendLarge, Submit, Rotate, AppendSmall, Submit].repeat(4)
@@ -264,7 +264,7 @@ fn crash_during_repeated_recovery_loses_nothing() {
         log.submit();
         drop(log);
         let (op, kind) = (Some(DiskOp::Sync), FaultKind::Eio);
-        disk.inject_fault(Fault { op, after, kind, is_permanent: false });
+        disk.inject_fault(DiskFault { op, after, kind, is_permanent: false });
         if try_open_sim(&disk, config).is_ok() {
             break;
         }

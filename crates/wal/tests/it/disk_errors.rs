@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use protocol::{Log, Lsn};
 use wal::conformance::await_durable;
-use wal::sim_disk::{DiskOp, Fault, FaultKind};
-use wal::{SimDisk, SnapshotStore, StreamId, Verdict, verify};
+use wal::sim_disk::{DiskFault, DiskOp, FaultKind};
+use wal::{Integrity, SimDisk, SnapshotStore, StreamId, verify};
 
 use super::snapshots::{read_payload, sample_payload, save};
 use super::{inline_config, open_sim, try_open_sim};
@@ -116,7 +116,7 @@ fn assert_recovers(disk: &SimDisk, observed: &Observed, case: &str) {
         observed.snapshot
     );
     drop(wal);
-    assert_eq!(verify(disk).unwrap().verdict, Verdict::Clean, "{case}");
+    assert_eq!(verify(disk).unwrap().verdict, Integrity::Clean, "{case}");
 }
 
 /// Fails the n-th operation with each kind of fault, increasing n until the workload ends before
@@ -132,7 +132,7 @@ fn no_disk_error_loses_durable_data() {
                 for after in 0.. {
                     let disk = SimDisk::new();
                     drop(open_sim(&disk, inline_config()));
-                    disk.inject_fault(Fault { op, after, kind, is_permanent });
+                    disk.inject_fault(DiskFault { op, after, kind, is_permanent });
                     let observed = run_workload(&disk);
                     let has_fault_fired = disk.has_fault_fired();
                     let case =

@@ -8,7 +8,8 @@ use std::time::Instant;
 use protocol::{Log, Lsn};
 use wal::conformance::{await_durable, check_log};
 use wal::{
-    Config, Disk, DiskFile, FileLog, Identity, MemoryLog, RecoveredStream, SimDisk, StreamId, Wal,
+    Config, Disk, DiskFile, DiskIdentity, FileLog, MemoryLog, RecoveredStream, SimDisk, StreamId,
+    Wal,
 };
 
 use super::{NODE, inline_config, log_with_record, open_dir, open_sim};
@@ -112,7 +113,7 @@ fn records_submitted_during_sync_share_next_sync() {
     let (disk, gate) = (SimDisk::new(), Arc::new((Mutex::new(true), Condvar::new())));
     drop(open_sim(&disk, Config::small()));
     let shared: Arc<dyn Disk> = Arc::new(GatedDisk { disk, gate: gate.clone() });
-    let identity = Identity::open(&*shared, NODE).unwrap();
+    let identity = DiskIdentity::open(&*shared, NODE).unwrap();
     let (wal, _) = Wal::open(shared, &identity, Config::small()).unwrap();
     let mut logs: Vec<FileLog> = (0..65).map(|id| wal.stream(StreamId(id))).collect();
     let before = wal.stats();

@@ -5,8 +5,8 @@ use std::io;
 use protocol::{Log, Lsn};
 use wal::conformance::await_durable;
 use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
-use wal::sim_disk::{DiskOp, Fault, FaultKind};
-use wal::{Disk, OpenError, SimDisk, StreamId, Verdict, verify};
+use wal::sim_disk::{DiskFault, DiskOp, FaultKind};
+use wal::{Disk, Integrity, OpenError, SimDisk, StreamId, verify};
 
 use super::{inline_config, open_sim, try_open_sim};
 
@@ -72,11 +72,11 @@ fn bit_flip_in_last_batch_is_torn_tail() {
         let disk = intact.synced_copy();
         disk.flip_bits(&name, offset, 1 << (offset % 8));
         let verdict = verify(&disk).unwrap().verdict;
-        assert_eq!(verdict, Verdict::TornTail { file: name.clone(), offset: start });
+        assert_eq!(verdict, Integrity::TornTail { file: name.clone(), offset: start });
         let (_, recovered) = try_open_sim(&disk, inline_config()).expect("a torn tail opens");
         assert_eq!(recovered[0].records, records[..4], "byte {offset}");
         let report = verify(&disk).unwrap();
-        assert_eq!(report.verdict, Verdict::Clean, "torn tail remains after recovery");
+        assert_eq!(report.verdict, Integrity::Clean, "torn tail remains after recovery");
     }
 }
 
@@ -87,7 +87,7 @@ fn bit_flip_before_last_batch_is_corruption() {
     for offset in SEGMENT_HEADER_LEN as u64..last {
         let disk = intact.synced_copy();
         disk.flip_bits(&name, offset, 0x20);
-        assert!(matches!(verify(&disk).unwrap().verdict, Verdict::Corrupt(_)));
+        assert!(matches!(verify(&disk).unwrap().verdict, Integrity::Corrupt(_)));
         let Err(OpenError::Corrupt { corruption, .. }) = try_open_sim(&disk, inline_config())
         else {
             panic!("corruption at byte {offset} was not detected");
@@ -129,7 +129,7 @@ fn disk_error_fails_every_stream() {
     let (wal, _) = open_sim(&disk, inline_config());
     let (mut first, mut second) = (wal.stream(STREAM), wal.stream(StreamId(1)));
     let (op, kind) = (Some(DiskOp::Write), FaultKind::ShortWrite);
-    disk.inject_fault(Fault { op, after: 0, kind, is_permanent: false });
+    disk.inject_fault(DiskFault { op, after: 0, kind, is_permanent: false });
     first.append(b"x");
     first.submit();
     assert!(await_durable(&mut first, Lsn(1)).is_err());

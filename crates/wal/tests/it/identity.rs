@@ -4,7 +4,7 @@ use std::fs;
 
 use protocol::NodeId;
 use wal::disk::RealDisk;
-use wal::{Config, Disk, Identity, OpenError, SimDisk, Wal, init, init_dir, verify_dir};
+use wal::{Config, Disk, DiskIdentity, OpenError, SimDisk, Wal, init, init_dir, verify_dir};
 
 use super::{DISK, NODE, inline_config, open_dir, open_sim};
 
@@ -95,13 +95,13 @@ fn segment_of_other_node_or_version_is_rejected() {
 fn every_open_durably_increments_incarnation() {
     let disk = SimDisk::new();
     drop(open_sim(&disk, inline_config()));
-    let mut last = Identity::peek(&disk).unwrap().incarnation;
+    let mut last = DiskIdentity::peek(&disk).unwrap().incarnation;
     for seed in 0..20 {
-        let identity = Identity::open(&disk, NODE).unwrap();
+        let identity = DiskIdentity::open(&disk, NODE).unwrap();
         assert_eq!(identity.incarnation, last + 1);
         last = identity.incarnation;
         disk.crash(seed);
-        assert_eq!(Identity::peek(&disk).unwrap().incarnation, last);
+        assert_eq!(DiskIdentity::peek(&disk).unwrap().incarnation, last);
     }
 }
 
@@ -144,7 +144,7 @@ fn new_node_does_not_adopt_files_of_an_old_one() {
 #[test]
 fn roster_of_another_disk_or_with_any_damaged_byte_is_rejected() {
     let open = |disk: &SimDisk| {
-        crate::Storage::open_on(std::sync::Arc::new(disk.clone()), NODE, inline_config())
+        crate::NodeStorage::open_on(std::sync::Arc::new(disk.clone()), NODE, inline_config())
     };
     let [own, foreign] = [0, 1].map(|_| SimDisk::new());
     let [intact, other] = [&own, &foreign].map(|disk| {

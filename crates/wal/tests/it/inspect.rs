@@ -9,7 +9,7 @@ use protocol::{Log, Lsn};
 use wal::conformance::await_durable;
 use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
 use wal::inspect::RecordBody;
-use wal::{Config, OpenError, SimDisk, StreamId, Verdict, inspect, inspect_dir};
+use wal::{Config, Integrity, OpenError, SimDisk, StreamId, inspect, inspect_dir};
 
 use super::{inline_config, log_with_record, open_dir, open_sim};
 
@@ -54,7 +54,7 @@ fn inspection_visits_all_records_and_matches_stats() {
         }
     })
     .unwrap();
-    assert_eq!(report.verdict, Verdict::Clean);
+    assert_eq!(report.verdict, Integrity::Clean);
     assert_eq!(last, BTreeMap::from([(StreamId(0), Lsn(30)), (StreamId(7), Lsn(30))]));
     assert_eq!(truncations, BTreeMap::from([(StreamId(0), Lsn(11)), (StreamId(7), Lsn(29))]));
     assert!(marks > 0);
@@ -102,9 +102,9 @@ fn concurrent_writes_are_never_reported_as_corruption() {
             inspections += 1;
             match result {
                 Ok(report) => match report.verdict {
-                    Verdict::Clean => {}
-                    Verdict::TornTail { .. } => torn += 1,
-                    Verdict::Corrupt(corruption) => {
+                    Integrity::Clean => {}
+                    Integrity::TornTail { .. } => torn += 1,
+                    Integrity::Corrupt(corruption) => {
                         panic!("inspection {inspections}: {corruption}")
                     }
                 },
@@ -130,7 +130,7 @@ fn inspection_takes_no_lock_and_modifies_nothing() {
     drop((log, wal));
     let before = read_files(dir.path());
     let report = inspect_dir(dir.path(), &mut |_| ()).unwrap();
-    assert_eq!(report.verdict, Verdict::Clean);
+    assert_eq!(report.verdict, Integrity::Clean);
     assert_eq!(read_files(dir.path()), before);
     let missing = dir.path().join("none");
     assert!(matches!(inspect_dir(&missing, &mut |_| ()), Err(OpenError::Empty { .. })));
@@ -168,7 +168,7 @@ fn inspection_visits_records_up_to_corruption() {
         }
     })
     .unwrap();
-    let Verdict::Corrupt(corruption) = report.verdict else { panic!("{:?}", report.verdict) };
+    let Integrity::Corrupt(corruption) = report.verdict else { panic!("{:?}", report.verdict) };
     assert_eq!(
         corruption.record.map(|(_, lsn)| lsn),
         Some(visited.len() as u64 + 1),

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use protocol::{Log, Lsn, NodeId};
-use wal::{Config, Disk, Identity, OpenError, RecoveredStream, SimDisk, Wal, init};
+use wal::{Config, Disk, DiskIdentity, OpenError, RecoveredStream, SimDisk, Wal, init};
 
 mod changed_files;
 mod conformance;
@@ -49,7 +49,7 @@ fn log_with_record(dir: &Path, record: &[u8]) -> (Wal, wal::FileLog) {
 /// Opens the log on an initialized simulated disk.
 fn try_open_sim(disk: &SimDisk, config: Config) -> Result<(Wal, Vec<RecoveredStream>), OpenError> {
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    let identity = Identity::open(&*shared, NODE)?;
+    let identity = DiskIdentity::open(&*shared, NODE)?;
     Wal::open(shared, &identity, config)
 }
 

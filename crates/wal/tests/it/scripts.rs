@@ -12,7 +12,7 @@ use goldenscript::{Command, Context, Runner};
 use protocol::{Log, Lsn};
 use wal::conformance::await_durable;
 use wal::format::RECORD_HEADER_LEN;
-use wal::inspect::{Entry, RecordBody};
+use wal::inspect::{InspectedRecord, RecordBody};
 use wal::{OpenError, SimDisk, StreamId, Wal, inspect};
 
 use super::{inline_config, open_sim, try_open_sim};
@@ -66,8 +66,8 @@ impl Harness {
     }
 }
 
-fn describe(entry: &Entry<'_>) -> String {
-    let Entry { file, offset, position, durable_mark, body } = entry;
+fn describe(entry: &InspectedRecord<'_>) -> String {
+    let InspectedRecord { file, offset, position, durable_mark, body } = entry;
     let body = match body {
         RecordBody::Data { payload, .. } => payload.escape_ascii().to_string(),
         other => format!("({other:?})"),

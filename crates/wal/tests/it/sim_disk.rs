@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use wal::disk::read_file;
-use wal::sim_disk::{DiskOp, Fault, FaultKind};
+use wal::sim_disk::{DiskFault, DiskOp, FaultKind};
 use wal::{Disk, DiskFile, SimDisk};
 
 /// Returns a disk with the file `a`, whose contents are synced but whose directory entry is not.
@@ -31,7 +31,7 @@ fn failed_sync_leaves_pages_readable_but_not_durable() {
     file.sync().unwrap();
     file.write_at(0, b"new").unwrap();
     let (op, kind) = (Some(DiskOp::Sync), FaultKind::Eio);
-    disk.inject_fault(Fault { op, after: 0, kind, is_permanent: false });
+    disk.inject_fault(DiskFault { op, after: 0, kind, is_permanent: false });
     assert!(file.sync().is_err());
     file.sync().expect("the second sync finds nothing dirty");
     let read = |disk: &SimDisk| read_file(disk, "a").unwrap();

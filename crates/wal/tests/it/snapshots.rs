@@ -4,8 +4,8 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use wal::disk::read_file;
-use wal::sim_disk::{Fault, FaultKind};
-use wal::snapshots::{Header, SnapshotReader};
+use wal::sim_disk::{DiskFault, FaultKind};
+use wal::snapshots::{SnapshotHeader, SnapshotReader};
 use wal::{Disk, SimDisk, SnapshotId, SnapshotStore, StreamId};
 
 const STREAM: StreamId = StreamId(0);
@@ -20,7 +20,7 @@ pub(super) fn save(store: &SnapshotStore, stream: StreamId, index: u64) -> io::R
     store.save(&id, Box::new(|output| output.write_all(&sample_payload(index)))).map(|_| id)
 }
 
-pub(super) fn read_payload(_: Header, payload: &mut SnapshotReader<'_>) -> Vec<u8> {
+pub(super) fn read_payload(_: SnapshotHeader, payload: &mut SnapshotReader<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
     payload.read_to_end(&mut bytes).unwrap();
     bytes
@@ -90,7 +90,12 @@ fn failed_save_preserves_old_snapshot() {
         let disk = SimDisk::new();
         let snapshots = store(&disk);
         save(&snapshots, STREAM, 1).unwrap();
-        disk.inject_fault(Fault { op: None, after, kind: FaultKind::Enospc, is_permanent: true });
+        disk.inject_fault(DiskFault {
+            op: None,
+            after,
+            kind: FaultKind::Enospc,
+            is_permanent: true,
+        });
         let saved = save(&snapshots, STREAM, 2);
         disk.clear_faults();
         disk.crash(after);
@@ -146,7 +151,8 @@ fn snapshot_of_any_size_passes_through_a_pipe() {
         header.write(&mut output, Box::new(|output| io::copy(&mut payload, output).map(drop)))
     });
     let header_and_trailer = 49;
-    let read = Header::read(&mut input, len + header_and_trailer, |_, payload| payload.limit());
+    let read =
+        SnapshotHeader::read(&mut input, len + header_and_trailer, |_, payload| payload.limit());
     assert_eq!(read.unwrap(), (header, len));
     writer.join().unwrap().unwrap();
 }

@@ -2,7 +2,7 @@
 
 use protocol::{Log, Lsn};
 use wal::conformance::await_durable;
-use wal::sim_disk::{DiskOp, Fault, FaultKind};
+use wal::sim_disk::{DiskFault, DiskOp, FaultKind};
 use wal::{Config, Disk, FileLog, SimDisk, StreamId};
 
 use super::{inline_config, open_sim};
@@ -19,7 +19,7 @@ fn briefly_full_disk_does_not_fail_log_later() {
         let disk = SimDisk::new();
         let (wal, _) = open_sim(&disk, Config { inline, ..inline_config() });
         let (op, kind) = (Some(DiskOp::Create), FaultKind::Enospc);
-        disk.inject_fault(Fault { op, after: 0, kind, is_permanent: false });
+        disk.inject_fault(DiskFault { op, after: 0, kind, is_permanent: false });
         let mut log = wal.stream(StreamId(0));
         (1..=40).for_each(|lsn| write(&mut log, lsn));
         assert!(disk.has_fault_fired());

@@ -14,7 +14,7 @@ use paxos::{
     Ballot, Slot,
     core::{Paxos, Role, invariants::InvariantChecker},
 };
-use paxosrsm::{Index, Replica, StateMachine, message::ChunkRequest};
+use paxosrsm::{Replica, StateMachine, message::ChunkRequest};
 use protocol::NodeId;
 use sim::CheckResult;
 
@@ -24,9 +24,9 @@ use crate::code_probes::CodeProbes;
 /// A replica's progress at the latest check.
 #[derive(Debug, Default)]
 struct ObservedReplica {
-    applied: Index,
+    applied: Slot,
     /// The applied index according to the replica's outputs.
-    reported: Index,
+    reported: Slot,
     /// The first slot that has not been truncated.
     floor: Slot,
     /// Snapshot writes that the replica has started and not yet acknowledged.
@@ -44,9 +44,9 @@ struct ObservedReplica {
 pub(crate) struct ReplicaChecker {
     replicas: BTreeMap<NodeId, ObservedReplica>,
     /// The hash of all entries up to and including each index, as first reported.
-    applied_hashes: BTreeMap<Index, u64>,
+    applied_hashes: BTreeMap<Slot, u64>,
     /// Entries applied in the current event. They are checked once the durable votes are counted.
-    newly_applied: Vec<(NodeId, Index)>,
+    newly_applied: Vec<(NodeId, Slot)>,
     /// The highest ballot that has had a leader.
     leader_ballot: Option<Ballot>,
     /// The node at which a client's read is about to arrive.
@@ -56,7 +56,7 @@ pub(crate) struct ReplicaChecker {
 }
 
 impl ReplicaChecker {
-    pub(crate) fn on_start(&mut self, node: NodeId, applied: Index) {
+    pub(crate) fn on_start(&mut self, node: NodeId, applied: Slot) {
         self.last_chunk_requests.retain(|(requester, _), _| *requester != node);
         self.replicas.insert(
             node,
@@ -66,10 +66,10 @@ impl ReplicaChecker {
 
     /// Asserts that `index` is the replica's next entry and that its hash matches the other
     /// replicas'.
-    pub(crate) fn on_applied(&mut self, node: NodeId, index: Index, hash: u64) {
+    pub(crate) fn on_applied(&mut self, node: NodeId, index: Slot, hash: u64) {
         let observed = self.replicas.entry(node).or_default();
         assert_eq!(index, observed.reported, "apply order: {node} applied out of order");
-        observed.reported = Index(index.0 + 1);
+        observed.reported = Slot(index.0 + 1);
         let first = *self.applied_hashes.entry(index).or_insert(hash);
         assert!(hash == first, "deterministic apply: {node} differs at {}", index.0);
         self.newly_applied.push((node, index));
@@ -111,7 +111,7 @@ impl ReplicaChecker {
     }
 
     /// Records that a replica has installed a snapshot from a peer.
-    pub(crate) fn on_installed(&mut self, node: NodeId, upto: Index) {
+    pub(crate) fn on_installed(&mut self, node: NodeId, upto: Slot) {
         self.replicas.entry(node).or_default().reported = upto;
     }
 
@@ -144,8 +144,7 @@ impl ReplicaChecker {
         paxos_checker: &InvariantChecker,
         probes: &mut CodeProbes,
     ) -> Result<Option<NodeId>, String> {
-        for (node, index) in self.newly_applied.drain(..) {
-            let slot = Slot(index.0);
+        for (node, slot) in self.newly_applied.drain(..) {
             if let Some(value) = core.consensus().acceptor().chosen(slot) {
                 paxos_checker.check_decision(node, slot, value)?;
                 let observed = self.replicas.entry(node).or_default();
@@ -181,7 +180,7 @@ impl ReplicaChecker {
                 applied.0
             ));
         }
-        let covered = snapshots.newest(node).map_or(Index(0), |(upto, _)| upto);
+        let covered = snapshots.newest(node).map_or(Slot(0), |(upto, _)| upto);
         if floor.0 > covered.0 {
             return Err(format!(
                 "snapshot before truncation: {node} truncated below {floor}, but its snapshot \

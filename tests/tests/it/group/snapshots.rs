@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use paxosrsm::{
-    Index, StateMachine,
+    Slot, StateMachine,
     conformance::MemoryWorker,
     message::MAX_CHUNK_BYTES,
     snapshot::{Job, JobResult},
@@ -30,20 +30,20 @@ pub struct SimSnapshots {
     workers: BTreeMap<NodeId, MemoryWorker>,
     queues: BTreeMap<QueueId, VecDeque<Job>>,
     /// Every snapshot that became durable on any node, by index.
-    all_snapshots: BTreeMap<Index, Bytes>,
+    all_snapshots: BTreeMap<Slot, Bytes>,
     /// The size of the largest snapshot.
     pub max_bytes: u64,
 }
 
 impl SimSnapshots {
     /// Returns the index and bytes of the newest durable snapshot of `node`.
-    pub fn newest(&self, node: NodeId) -> Option<(Index, &Bytes)> {
+    pub fn newest(&self, node: NodeId) -> Option<(Slot, &Bytes)> {
         let (upto, snapshot) = self.workers.get(&node)?.files.last_key_value()?;
         Some((*upto, snapshot))
     }
 
     /// Returns every snapshot that became durable on any node, in index order.
-    pub fn all_snapshots(&self) -> impl Iterator<Item = (Index, &Bytes)> {
+    pub fn all_snapshots(&self) -> impl Iterator<Item = (Slot, &Bytes)> {
         self.all_snapshots.iter().map(|(upto, snapshot)| (*upto, snapshot))
     }
 

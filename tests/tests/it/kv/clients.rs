@@ -1,7 +1,7 @@
 //! Connects the clerk of the replicated store to the simulated clients.
 
 use bytes::Bytes;
-use histcheck::{Action, OpResult, Outcome};
+use histcheck::{Completion, Invocation, ReturnValue};
 use kvpaxos::{Command, Expect, Query, QueryResult, Response};
 use paxosrsm::{
     Codec, RequestError,
@@ -17,24 +17,24 @@ use crate::{
 };
 
 impl Clerk<Node> for paxosrsm::Clerk {
-    fn begin(&mut self, action: Action) -> Step<Node> {
+    fn begin(&mut self, action: Invocation) -> Step<Node> {
         let command = match action {
-            Action::Get { key } => return send(self.query(Query::Get(key.into()).to_bytes())),
-            Action::Put { key, value } => Command::Put(key.into(), value.into()),
-            Action::Append { key, value } => Command::Append(key.into(), value.into()),
-            Action::Delete { key } => Command::Delete(key.into()),
-            Action::Cas { key, expect, value } => {
+            Invocation::Get { key } => return send(self.query(Query::Get(key.into()).to_bytes())),
+            Invocation::Put { key, value } => Command::Put(key.into(), value.into()),
+            Invocation::Append { key, value } => Command::Append(key.into(), value.into()),
+            Invocation::Delete { key } => Command::Delete(key.into()),
+            Invocation::Cas { key, expect, value } => {
                 let expect = expect.map_or(Expect::Absent, |value| Expect::Value(value.into()));
                 Command::Cas(key.into(), expect, value.into())
             }
-            Action::Txn { .. } => unreachable!("this store has no transactions"),
+            Invocation::Txn { .. } => unreachable!("this store has no transactions"),
         };
         send(self.submit(command.to_bytes()))
     }
 
     fn on_result(
         &mut self,
-        action: &Action,
+        action: &Invocation,
         result: RpcResult<Node>,
         probes: &mut CodeProbes,
     ) -> Step<Node> {
@@ -53,10 +53,10 @@ impl Clerk<Node> for paxosrsm::Clerk {
         match self.on_result(attempt_result) {
             NextStep::Retry(next) => send(next),
             NextStep::Done(bytes) => Step::End(decode(action, &bytes)),
-            NextStep::Error(_) => Step::End((Outcome::Fail, None)),
+            NextStep::Error(_) => Step::End((Completion::Fail, None)),
             NextStep::OutcomeUnknown => {
                 probes.hit("session expired, outcome unknown");
-                Step::End((Outcome::Unknown, None))
+                Step::End((Completion::Unknown, None))
             }
         }
     }
@@ -70,20 +70,23 @@ fn send(next: Attempt) -> Step<Node> {
     Step::Send(next.delay, next.to, Request::Client(next.request))
 }
 
-fn decode(action: &Action, bytes: &Bytes) -> OperationResult {
-    if let Action::Get { .. } = action {
+fn decode(action: &Invocation, bytes: &Bytes) -> OperationResult {
+    if let Invocation::Get { .. } = action {
         let Some(QueryResult::One(found)) = QueryResult::decode(bytes) else {
             panic!("invalid result of a get: {bytes:?}")
         };
         let (value, version) = found.map(|(value, version)| (value.to_vec(), version.0)).unzip();
-        return (Outcome::Ok(OpResult::Value(value)), version);
+        return (Completion::Ok(ReturnValue::Value(value)), version);
     }
-    let answer =
-        if let Action::Cas { .. } = action { OpResult::Swapped(true) } else { OpResult::Done };
+    let answer = if let Invocation::Cas { .. } = action {
+        ReturnValue::Swapped(true)
+    } else {
+        ReturnValue::Done
+    };
     match Response::decode(bytes).expect("a response") {
-        Response::Written(version) => (Outcome::Ok(answer), Some(version.0)),
-        Response::Deleted(_) => (Outcome::Ok(answer), None),
-        Response::CompareFailed(_) => (Outcome::Ok(OpResult::Swapped(false)), None),
-        Response::TooLarge => (Outcome::Fail, None),
+        Response::Written(version) => (Completion::Ok(answer), Some(version.0)),
+        Response::Deleted(_) => (Completion::Ok(answer), None),
+        Response::CompareFailed(_) => (Completion::Ok(ReturnValue::Swapped(false)), None),
+        Response::TooLarge => (Completion::Fail, None),
     }
 }

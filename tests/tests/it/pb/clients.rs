@@ -1,6 +1,6 @@
 //! Connects the clerk of the primary/backup store to the simulated clients.
 
-use histcheck::{Action, OpResult, Outcome};
+use histcheck::{Completion, Invocation, ReturnValue};
 use pbservice::{
     Command, Reply, Request, RequestError, Response,
     clerk::{Attempt, AttemptResult, NextStep, Target},
@@ -14,19 +14,21 @@ use crate::{
 };
 
 impl Clerk<Node> for pbservice::Clerk {
-    fn begin(&mut self, action: Action) -> Step<Node> {
+    fn begin(&mut self, action: Invocation) -> Step<Node> {
         send(match action {
-            Action::Get { key } => self.get(key.into()),
-            Action::Put { key, value } => self.submit(Command::Put(key.into(), value.into())),
-            Action::Append { key, value } => self.submit(Command::Append(key.into(), value.into())),
-            Action::Delete { key } => self.submit(Command::Delete(key.into())),
+            Invocation::Get { key } => self.get(key.into()),
+            Invocation::Put { key, value } => self.submit(Command::Put(key.into(), value.into())),
+            Invocation::Append { key, value } => {
+                self.submit(Command::Append(key.into(), value.into()))
+            }
+            Invocation::Delete { key } => self.submit(Command::Delete(key.into())),
             other => unreachable!("this store has no {other:?}"),
         })
     }
 
     fn on_result(
         &mut self,
-        _: &Action,
+        _: &Invocation,
         result: RpcResult<Node>,
         probes: &mut CodeProbes,
     ) -> Step<Node> {
@@ -50,12 +52,12 @@ impl Clerk<Node> for pbservice::Clerk {
         }
         let outcome = match self.on_result(attempt_result) {
             NextStep::Retry(next) => return send(next),
-            NextStep::Applied(Response::TooLarge) | NextStep::Error(_) => Outcome::Fail,
+            NextStep::Applied(Response::TooLarge) | NextStep::Error(_) => Completion::Fail,
             NextStep::Applied(Response::Written | Response::Deleted(_)) => {
-                Outcome::Ok(OpResult::Done)
+                Completion::Ok(ReturnValue::Done)
             }
-            NextStep::Value(value) => Outcome::Ok(OpResult::Value(value.map(Vec::from))),
-            NextStep::OutcomeUnknown => Outcome::Unknown,
+            NextStep::Value(value) => Completion::Ok(ReturnValue::Value(value.map(Vec::from))),
+            NextStep::OutcomeUnknown => Completion::Unknown,
         };
         Step::End((outcome, None))
     }

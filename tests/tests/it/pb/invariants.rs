@@ -17,12 +17,12 @@ mod succession;
 use std::collections::BTreeMap;
 
 use pbservice::{
-    ClientReply, ForwardError, Item, Position, Replica, RequestError, SeqNum, ServerRole,
-    SessionId, State,
+    ClientReply, ForwardError, Position, Replica, RequestError, SeqNum, ServerRole, SessionId,
+    State, StreamItem,
 };
 use protocol::{NodeId, Time};
-use sim::{CheckResult, View};
-use viewservice::{Incarnation, Member, Role, SERVICE_NODE, ViewNum, ViewState};
+use sim::{CheckResult, ClusterView};
+use viewservice::{Incarnation, Member, SERVICE_NODE, ViewNum, ViewRole, ViewState};
 
 use super::{disks::ShadowDisks, node::Node};
 use crate::{clients::PendingRequest, code_probes::CodeProbes};
@@ -162,7 +162,7 @@ impl PbChecker {
     pub(super) fn check_forward_reply(
         &mut self,
         node: NodeId,
-        reply: &Result<pbservice::message::ForwardReply, ForwardError>,
+        reply: &Result<pbservice::message::ForwardAck, ForwardError>,
         disks: &ShadowDisks,
         probes: &mut CodeProbes,
     ) -> CheckResult {
@@ -189,7 +189,7 @@ impl PbChecker {
 
     pub(super) fn check_forward(
         &mut self,
-        forward: &pbservice::message::Forward,
+        forward: &pbservice::message::ForwardBatch,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         self.streams.check_forward(forward, probes)
@@ -199,7 +199,7 @@ impl PbChecker {
     pub(super) fn check(
         &mut self,
         node: NodeId,
-        nodes: &View<'_, Node>,
+        nodes: &ClusterView<'_, Node>,
         disks: &ShadowDisks,
         probes: &mut CodeProbes,
     ) -> CheckResult {
@@ -216,7 +216,7 @@ impl PbChecker {
         &mut self,
         node: NodeId,
         server: &Replica,
-        nodes: &View<'_, Node>,
+        nodes: &ClusterView<'_, Node>,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         let number = server.view().number;
@@ -267,7 +267,7 @@ impl PbChecker {
         let Some(member) = server.member() else {
             return Err("valid role: a server adopted a view before it joined".into());
         };
-        if view.role(member) != Role::Primary {
+        if view.role(member) != ViewRole::Primary {
             return Ok(());
         }
         self.primary_terms.push(PrimaryTerm { view: view.number, member, started_at: now });
@@ -296,7 +296,7 @@ impl PbChecker {
     fn check_no_lost_writes(
         &self,
         node: NodeId,
-        nodes: &View<'_, Node>,
+        nodes: &ClusterView<'_, Node>,
         disks: &ShadowDisks,
     ) -> CheckResult {
         let Some(view_state) = &self.view_state else { return Ok(()) };
@@ -343,7 +343,7 @@ impl PbChecker {
     ///
     /// This can happen to durable servers too, if the very first primary loses power before it has
     /// logged its empty initial state.
-    pub fn is_data_lost(&self, nodes: &View<'_, Node>, disks: &ShadowDisks) -> bool {
+    pub fn is_data_lost(&self, nodes: &ClusterView<'_, Node>, disks: &ShadowDisks) -> bool {
         let Some(view_state) = &self.view_state else { return false };
         let Some(primary) = &view_state.view.primary else { return false };
         let is_lost = |member: Member| {
@@ -370,6 +370,6 @@ fn lacks_request(state: &State, session: SessionId, seq: SeqNum) -> bool {
 }
 
 /// Returns whether `item` completes a state transfer.
-fn is_last_chunk(item: &Item) -> bool {
-    matches!(item, Item::Sessions { up_to: None, .. })
+fn is_last_chunk(item: &StreamItem) -> bool {
+    matches!(item, StreamItem::Sessions { up_to: None, .. })
 }

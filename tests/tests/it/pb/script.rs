@@ -50,8 +50,9 @@ impl PbCluster {
     /// Returns the node ids of the current primary and backup, with 0 for a vacant role.
     pub fn primary_and_backup(&self) -> (u16, u16) {
         let Some(state) = self.view_state() else { return (0, 0) };
-        let node =
-            |server: Option<viewservice::Server>| server.map_or(0, |server| server.member.node.0);
+        let node = |server: Option<viewservice::MemberAddr>| {
+            server.map_or(0, |server| server.member.node.0)
+        };
         (node(state.view.primary), node(state.view.backup))
     }
 
@@ -74,7 +75,7 @@ impl PbCluster {
     /// run.
     pub fn is_paired(&self) -> bool {
         let Some(state) = self.view_state() else { return false };
-        let has_role = |server: &viewservice::Server, role: ServerRole| {
+        let has_role = |server: &viewservice::MemberAddr, role: ServerRole| {
             let member = server.member;
             self.inspect_server(member.node.0, |core| {
                 core.member() == Some(member) && core.role() == role

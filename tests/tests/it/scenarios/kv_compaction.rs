@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use histcheck::Action;
+use histcheck::Invocation;
 use protocol::{NodeId, Rng, codec};
 use sim::Fault;
 
@@ -191,7 +191,7 @@ fn newest_snapshot(cluster: &KvCluster, node: u16) -> (u64, u64) {
 fn peak_log_bytes_during(
     cluster: &mut KvCluster,
     client: usize,
-    action: Action,
+    action: Invocation,
     nodes: &[u16],
 ) -> u64 {
     let mut peak = 0;
@@ -229,9 +229,9 @@ fn replicas_restart_from_snapshot_with_bounded_log() {
 }
 
 /// Returns a 1 MB compare-and-set that always fails, so it grows the log but not the state.
-fn large_failing_cas() -> Action {
+fn large_failing_cas() -> Invocation {
     let expect = Some(b"an unwritten text".to_vec());
-    Action::Cas { key: b"k".to_vec(), expect, value: vec![b'x'; 1_000_000] }
+    Invocation::Cas { key: b"k".to_vec(), expect, value: vec![b'x'; 1_000_000] }
 }
 
 #[test]

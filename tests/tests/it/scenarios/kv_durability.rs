@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use paxos::{Config, Slot, core::Paxos};
-use protocol::{Lsn, NodeId, RawNode, Rng, Time};
+use protocol::{DurableCore, Lsn, NodeId, Rng, Time};
 use sim::Fault;
 
 use super::{kv_replicas, scenario_on};
@@ -169,8 +169,8 @@ fn slots_covered_by_local_snapshot_are_committed() {
     let config = Config::new(NodeId(1), vec![NodeId(1), NodeId(2), NodeId(3)]);
     let (seed, snapshot_end) = (1, Slot(9));
     let paxos = Paxos::recover(config, seed, snapshot_end, []).expect("a valid configuration");
-    let mut raw_node = RawNode::new(NodeId(1), paxos, Lsn(0));
-    raw_node.wake(Time(1));
-    assert_eq!(raw_node.core().acceptor().committed(), snapshot_end);
-    assert_eq!(raw_node.drain_records().count(), 1, "recovery logs one checkpoint record");
+    let mut durable_core = DurableCore::new(NodeId(1), paxos, Lsn(0));
+    durable_core.wake(Time(1));
+    assert_eq!(durable_core.core().acceptor().committed(), snapshot_end);
+    assert_eq!(durable_core.drain_records().count(), 1, "recovery logs one checkpoint record");
 }

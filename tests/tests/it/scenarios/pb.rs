@@ -213,14 +213,15 @@ fn overwritten_values_release_memory() {
     // One seed only, because the checker compares many MiB after every event.
     scenario_on(1, pb_pair(2), |cluster, _| {
         let clients = cluster.add_clients(5);
-        let for_each_key = |cluster: &mut PbCluster, action: &dyn Fn(&str) -> histcheck::Action| {
-            for key in 0..5 {
-                for client in &clients {
-                    cluster.submit(*client, action(&format!("{client}.{key}")));
+        let for_each_key =
+            |cluster: &mut PbCluster, action: &dyn Fn(&str) -> histcheck::Invocation| {
+                for key in 0..5 {
+                    for client in &clients {
+                        cluster.submit(*client, action(&format!("{client}.{key}")));
+                    }
+                    cluster.wait_until_idle(&clients, Duration::from_secs(10));
                 }
-                cluster.wait_until_idle(&clients, Duration::from_secs(10));
-            }
-        };
+            };
         for round in 0..3 {
             for_each_key(cluster, &|key| append(key, vec![b'a' + round; (1 << 20) / 3]));
         }

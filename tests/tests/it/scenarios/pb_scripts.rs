@@ -17,13 +17,14 @@ use std::{collections::BTreeSet, error::Error, time::Duration};
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
 use pbservice::{
-    Config, Item, Position, Reply, Request, SeqNum, SessionId,
-    message::{self, Forward, ForwardError, ForwardReply, Ignored},
+    Config, Position, Reply, Request, SeqNum, SessionId, StreamItem,
+    message::{self, ForwardAck, ForwardBatch, ForwardError, Ignored},
 };
 use protocol::{CallId, NodeId};
 use sim::ScriptRunner;
 use viewservice::{
-    Incarnation, Join, Member, Ping, PingReply, SERVICE_NODE, Server, View, ViewNum, ViewService,
+    Incarnation, Join, Member, MemberAddr, Ping, PingReply, SERVICE_NODE, View, ViewNum,
+    ViewService,
 };
 
 use crate::pb::Node;
@@ -47,7 +48,7 @@ fn is_hidden(text: &str) -> bool {
 }
 
 fn is_forward(_: NodeId, _: NodeId, text: &str) -> bool {
-    text.starts_with("Forward(Forward {")
+    text.starts_with("Forward(ForwardBatch {")
 }
 
 fn is_forward_reply(_: NodeId, _: NodeId, text: &str) -> bool {
@@ -228,8 +229,12 @@ impl PbRunner {
                     items.push(parse_item(name)?);
                 }
                 let default_sender = Member { node: from, incarnation: Incarnation(from.0.into()) };
-                let forward =
-                    Forward { view, from: claimed_sender.unwrap_or(default_sender), first, items };
+                let forward = ForwardBatch {
+                    view,
+                    from: claimed_sender.unwrap_or(default_sender),
+                    first,
+                    items,
+                };
                 self.runner.inject_request(from, to, Request::Forward(forward));
             }
             "reply" => {
@@ -237,13 +242,13 @@ impl PbRunner {
                 let forward = |from: NodeId, to: NodeId, text: &str| {
                     to == backup && is_forward(from, to, text)
                 };
-                let reply = Reply::Forward(Ok(ForwardReply { view, up_to }));
+                let reply = Reply::Forward(Ok(ForwardAck { view, up_to }));
                 if !self.runner.forge_reply(forward, reply) {
                     return Err("no forward is in flight".into());
                 }
             }
             "stale-reply" => {
-                let reply = Reply::Forward(Ok(ForwardReply { view, up_to }));
+                let reply = Reply::Forward(Ok(ForwardAck { view, up_to }));
                 let to = NodeId(target.parse()?);
                 self.runner.inject_reply(NodeId(2), to, CallId(u64::MAX), reply);
             }
@@ -264,7 +269,7 @@ impl PbRunner {
             }
             "ping" => {
                 let member = parse_member(target)?;
-                let server = Server { member, addr: "elsewhere".into() };
+                let server = MemberAddr { member, addr: "elsewhere".into() };
                 let ping = Ping {
                     server,
                     view,
@@ -366,11 +371,11 @@ fn parse_member(text: &str) -> Result<Member, ScriptError> {
     Ok(Member { node, incarnation: Incarnation(incarnation.parse()?) })
 }
 
-fn parse_item(name: &str) -> Result<Item, ScriptError> {
+fn parse_item(name: &str) -> Result<StreamItem, ScriptError> {
     Ok(match name {
-        "begin" => Item::Begin { sessions_opened: 0, clock: 0 },
-        "probe" => Item::Probe,
-        "huge" => Item::Apply {
+        "begin" => StreamItem::Begin { sessions_opened: 0, clock: 0 },
+        "probe" => StreamItem::Probe,
+        "huge" => StreamItem::Apply {
             session: SessionId::lowest(1),
             seq: SeqNum(9),
             command: pbservice::Command::Put(
@@ -389,8 +394,8 @@ const MAX_RUN_LENGTH: usize = 32;
 fn abbreviate(text: &str) -> String {
     let mut text = text.replace("-> n0  ", "-> service  ");
     for (long, short) in [
-        ("Forward(Forward { ", "Forward { "),
-        ("Forward(Ok(ForwardReply { ", "ForwardReply { "),
+        ("Forward(ForwardBatch { ", "ForwardBatch { "),
+        ("Forward(Ok(ForwardAck { ", "ForwardAck { "),
         ("Forward(Err(", "refused: "),
         ("n0 saves Service(", "service saves "),
         ("outputs Server(ViewAdopted(", "adopts "),

@@ -5,9 +5,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use histcheck::Outcome;
+use histcheck::Completion;
 use protocol::{Gid, NodeId, Rng, Time};
-use shardmaster::{Change, Command, Report, ShardId, ShardMap};
+use shardmaster::{Change, Command, GroupReport, ShardId, ShardMap};
 use sim::{Fault, FaultPlan};
 
 use super::{NO_LOSS, scenario_on, serving_groups, unjoined_groups};
@@ -113,7 +113,7 @@ fn run_rounds(
     }
     cluster.wait_for_admins();
     let unknown = cluster.history().iter();
-    let unknown = unknown.filter(|operation| operation.outcome == Outcome::Unknown).count();
+    let unknown = unknown.filter(|operation| operation.outcome == Completion::Unknown).count();
     assert!(unknown == 0, "{unknown} outcomes are unknown");
     cluster.quiesce_and_verify();
 }
@@ -253,7 +253,7 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
             shards.rotate_left(first);
             let rates = rates.into_iter().chain(std::iter::repeat(0));
             let load: Vec<(ShardId, u32)> = shards.into_iter().zip(rates).collect();
-            reports.push(Command::Report(Report {
+            reports.push(Command::Report(GroupReport {
                 gid,
                 identity: Some(IDENTITY),
                 adopted: before.num,

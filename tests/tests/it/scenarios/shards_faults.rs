@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use histcheck::{Action, Operation, Outcome};
+use histcheck::{Completion, Invocation, Operation};
 use protocol::{NodeId, Rng, codec};
 
 use super::{NO_LOSS, compacting_groups, scenario_on, unjoined_groups};
@@ -220,7 +220,7 @@ fn unmoved_shards_are_served_during_migration() {
         }
         cluster.wait_until_idle(&clients, Duration::from_secs(5));
         for operation in cluster.history() {
-            let Action::Get { key } = &operation.action else { continue };
+            let Invocation::Get { key } = &operation.action else { continue };
             let index = KEYS.iter().position(|other| other.as_bytes() == key.as_slice());
             let is_measured =
                 index.is_some_and(|index| unmoved[index]) && operation.call_time >= start.0;
@@ -228,7 +228,7 @@ fn unmoved_shards_are_served_during_migration() {
                 operation.return_time.unwrap_or(u64::MAX).saturating_sub(operation.call_time);
             max_latency =
                 max_latency.max(Duration::from_nanos(if is_measured { latency } else { 0 }));
-            answered += u64::from(is_measured && matches!(operation.outcome, Outcome::Ok(_)));
+            answered += u64::from(is_measured && matches!(operation.outcome, Completion::Ok(_)));
         }
         assert!(answered >= 2000, "only {answered} gets were answered");
         assert!(max_latency < Duration::from_millis(200), "a get took {max_latency:?}");
@@ -291,7 +291,7 @@ fn throughput(seed: u64, groups: u32) -> u64 {
     let history = cluster.history();
     for gid in before.groups.keys() {
         let is_owned = |operation: &&Operation| match &operation.action {
-            Action::Put { key, .. } => before.owner(before.shard_of(key)) == *gid,
+            Invocation::Put { key, .. } => before.owner(before.shard_of(key)) == *gid,
             _ => false,
         };
         let (owned, total) = (history.iter().filter(is_owned).count(), history.len());

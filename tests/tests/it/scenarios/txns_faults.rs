@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use histcheck::Action;
+use histcheck::Invocation;
 use protocol::NodeId;
 use shardkv::Op;
 use sim::Fault;
@@ -125,7 +125,7 @@ fn reads_resolve_transaction_of_crashed_coordinator() {
         let values: Vec<_> = results.iter().map(|operation| operation.outcome.clone()).collect();
         assert!(values[0] == values[1], "{values:?}");
         let expected = if is_decided { b"b".to_vec() } else { b"a".to_vec() };
-        let expected = histcheck::Outcome::Ok(histcheck::OpResult::Value(Some(expected)));
+        let expected = histcheck::Completion::Ok(histcheck::ReturnValue::Value(Some(expected)));
         assert!(!is_decided || values[0] == expected, "committed, but read {values:?}");
         assert!(elapsed < 2000, "the keys stayed locked for {elapsed} ms");
         cluster.execute_per_key(&readers, &["0".into(), "1".into()], |key| put(key, "c"));
@@ -160,7 +160,7 @@ fn prepared_transaction_keeps_locks_across_restart() {
         cluster.run_for(Duration::from_millis(2));
         (0..=2).for_each(|gid| cluster.start_group(gid));
         // This append is sent before a leader is elected, and must not apply to the old value.
-        cluster.submit(writer, Action::Append { key: b"0".to_vec(), value: b"!".to_vec() });
+        cluster.submit(writer, Invocation::Append { key: b"0".to_vec(), value: b"!".to_vec() });
         cluster.wait_until_idle(&[writer], Duration::from_secs(10));
         assert!(before > 0, "no transaction was prepared at the power cut");
         let reader = cluster.add_txn_clients(1)[0];

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use paxosrsm::{Clerk, Codec};
 use protocol::{Gid, Time};
-use shardmaster::{Change, Command, GroupIdentity, JoiningGroup, Members, Query, ShardId};
+use shardmaster::{Change, Command, GroupIdentity, GroupMembers, JoiningGroup, Query, ShardId};
 
 use super::{Callback, Io, Params, ShardedStore, network::SHARDMASTER_TIMEOUT};
 
@@ -100,7 +100,7 @@ impl ShardedStore {
 }
 
 /// Returns the replicas of a group with placeholder addresses.
-pub fn members(params: &Params, gid: Gid) -> Members {
+pub fn members(params: &Params, gid: Gid) -> GroupMembers {
     params.members(gid).into_iter().map(|node| (node, format!("node:{}", node.0))).collect()
 }
 

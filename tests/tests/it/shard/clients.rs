@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
-use histcheck::Action;
+use histcheck::Invocation;
 use paxosrsm::{ClientRequest, Codec, clerk::Attempt, sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{
@@ -12,8 +12,8 @@ use shardkv::{
 };
 use shardmaster::{Command, Query, QueryResult};
 use txn2pc::{
-    AckAt, Coordinator, Outcome, OutgoingRequest, RequestDriver, RequestId, RequestResult,
-    SnapshotRead, SnapshotReadResult, TxnHandle,
+    AckAt, Coordinator, Outcome, OutgoingRequest, RequestDriver, RequestResult, SnapshotRead,
+    SnapshotReadResult, TxnHandle, TxnRequestId,
 };
 
 use super::{
@@ -53,7 +53,7 @@ pub struct Call {
 
 /// Handles the result of a request, and returns the next requests.
 pub type Handler =
-    Rc<dyn Fn(&mut ShardedStore, &mut Io, RequestId, RequestResult) -> Vec<OutgoingRequest>>;
+    Rc<dyn Fn(&mut ShardedStore, &mut Io, TxnRequestId, RequestResult) -> Vec<OutgoingRequest>>;
 
 impl ShardedStore {
     /// Adds a client. If it runs on a `node`, that node's partitions apply to it.
@@ -314,7 +314,7 @@ impl ShardedStore {
         let clerk = &mut self.clients[client].clerk;
         let (request, step) = match action.clone() {
             // One get in eight goes through the log.
-            Action::Get { key } if !self.workload.history.started.is_multiple_of(8) => {
+            Invocation::Get { key } if !self.workload.history.started.is_multiple_of(8) => {
                 clerk.read(vec![key.into()])
             }
             action => clerk.exec(to_txn(action), StartTimestamp(io.now.0 / 1000)),
@@ -326,11 +326,11 @@ impl ShardedStore {
         let callback: Callback<Step> = Box::new(move |store, io, step| {
             let result = match step {
                 Step::Done(reply) => decode(&action, reply),
-                Step::Refused(_) => (histcheck::Outcome::Fail, None),
+                Step::Refused(_) => (histcheck::Completion::Fail, None),
                 step => {
                     let gave_up = !matches!(step, Step::OutcomeUnknown);
                     store.probes.hit(if gave_up { "client gave up" } else { "outcome unknown" });
-                    (histcheck::Outcome::Unknown, None)
+                    (histcheck::Completion::Unknown, None)
                 }
             };
             store.workload.history.end(stream, io.now.0, result);
@@ -347,35 +347,40 @@ impl ShardedStore {
     }
 }
 
-fn to_txn(action: Action) -> MiniTransaction {
+fn to_txn(action: Invocation) -> MiniTransaction {
     match action {
-        Action::Get { key } => MiniTransaction::single(key.into(), Op::Get),
-        Action::Put { key, value } => MiniTransaction::single(key.into(), Op::Put(value.into())),
-        Action::Append { key, value } => {
+        Invocation::Get { key } => MiniTransaction::single(key.into(), Op::Get),
+        Invocation::Put { key, value } => {
+            MiniTransaction::single(key.into(), Op::Put(value.into()))
+        }
+        Invocation::Append { key, value } => {
             MiniTransaction::single(key.into(), Op::Append(value.into()))
         }
-        Action::Delete { key } => MiniTransaction::single(key.into(), Op::Delete),
-        Action::Cas { key, expect, value } => {
+        Invocation::Delete { key } => MiniTransaction::single(key.into(), Op::Delete),
+        Invocation::Cas { key, expect, value } => {
             let compare = expect.map_or(Compare::Absent, |value| Compare::Value(value.into()));
             MiniTransaction {
                 compares: vec![(key.clone().into(), compare)],
-                ..to_txn(Action::Put { key, value })
+                ..to_txn(Invocation::Put { key, value })
             }
         }
-        Action::Txn { .. } => unreachable!("transactions have clients of their own"),
+        Invocation::Txn { .. } => unreachable!("transactions have clients of their own"),
     }
 }
 
-fn decode(action: &Action, reply: ShardReply) -> OperationResult {
+fn decode(action: &Invocation, reply: ShardReply) -> OperationResult {
     let read = |result: shardkv::ReadResult| {
         let version = result.value.is_some().then_some(result.version.0);
-        (histcheck::Outcome::Ok(histcheck::OpResult::Value(result.value.map(Vec::from))), version)
+        (
+            histcheck::Completion::Ok(histcheck::ReturnValue::Value(result.value.map(Vec::from))),
+            version,
+        )
     };
-    let is_cas = matches!(action, Action::Cas { .. });
-    let written = histcheck::Outcome::Ok(if is_cas {
-        histcheck::OpResult::Swapped(true)
+    let is_cas = matches!(action, Invocation::Cas { .. });
+    let written = histcheck::Completion::Ok(if is_cas {
+        histcheck::ReturnValue::Swapped(true)
     } else {
-        histcheck::OpResult::Done
+        histcheck::ReturnValue::Done
     });
     match reply {
         ShardReply::QueryResult(shardkv::QueryResult::Read(mut found)) => read(found.remove(0)),
@@ -388,9 +393,9 @@ fn decode(action: &Action, reply: ShardReply) -> OperationResult {
         }
         ShardReply::Response(Response::Outcome(RequestOutcome::Aborted(
             AbortReason::CompareFailed(..),
-        ))) if is_cas => (histcheck::Outcome::Ok(histcheck::OpResult::Swapped(false)), None),
+        ))) if is_cas => (histcheck::Completion::Ok(histcheck::ReturnValue::Swapped(false)), None),
         ShardReply::Response(Response::Outcome(RequestOutcome::Aborted(_))) => {
-            (histcheck::Outcome::Fail, None)
+            (histcheck::Completion::Fail, None)
         }
         other => panic!("{action:?} is answered with {other:?}"),
     }

@@ -23,11 +23,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use histcheck::{TxnVerdict, check_serializable};
-use paxosrsm::Index;
+use paxosrsm::Slot;
 use protocol::Gid;
 use shardkv::{ConfigNum, Group, ShardId, Version, state_machine::Phase};
 use shardmaster::ShardMap;
-use sim::{CheckResult, View, World};
+use sim::{CheckResult, ClusterView, World};
 
 use super::{Node, ShardedStore, node::ObservedGroup};
 use crate::{
@@ -38,7 +38,7 @@ use crate::{
 /// The shards of a group after it has applied its log up to `upto`.
 #[derive(Clone, Debug, Default)]
 struct GroupShards {
-    upto: Index,
+    upto: Slot,
     config: ConfigNum,
     serving: BTreeSet<ShardId>,
     /// The shards that the group no longer serves but still stores.
@@ -65,7 +65,7 @@ impl MigrationChecker {
     pub(crate) fn check(
         &mut self,
         gid: Gid,
-        upto: Index,
+        upto: Slot,
         group: &Group,
         map: Option<&ShardMap>,
         probes: &mut CodeProbes,
@@ -81,7 +81,7 @@ impl MigrationChecker {
         // data.
         let has_rejoined =
             group.map().since(gid) == Some(after.config) && before.serving.is_empty();
-        if has_skipped && !has_rejoined && before.upto > Index(0) {
+        if has_skipped && !has_rejoined && before.upto > Slot(0) {
             return Err(format!(
                 "configuration order: {gid} went from {} to {}",
                 before.config, after.config
@@ -207,7 +207,7 @@ impl MigrationChecker {
     }
 }
 
-fn group_shards(upto: Index, group: &Group) -> GroupShards {
+fn group_shards(upto: Slot, group: &Group) -> GroupShards {
     let mut shards = GroupShards { upto, config: group.map().num, ..GroupShards::default() };
     for (shard, owned) in group.owned() {
         match owned.phase {
@@ -223,7 +223,10 @@ fn group_shards(upto: Index, group: &Group) -> GroupShards {
 }
 
 /// Checks that all migrations have finished and no transaction is still prepared.
-pub(super) fn check_quiescent(view: &View<'_, Node>, newest: Option<&ShardMap>) -> CheckResult {
+pub(super) fn check_quiescent(
+    view: &ClusterView<'_, Node>,
+    newest: Option<&ShardMap>,
+) -> CheckResult {
     for group in view.cores().filter_map(|(_, core)| core.machine()?.group()) {
         newest.map_or(Ok(()), |newest| check_migrations_done(group, newest))?;
         if let Some(id) = group.prepared().first() {

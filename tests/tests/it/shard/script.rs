@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use histcheck::{Action, Operation, Outcome};
+use histcheck::{Completion, Invocation, Operation};
 use paxosrsm::{Codec, StateMachine};
 use protocol::{Gid, NodeId};
 use shardmaster::{
@@ -60,7 +60,7 @@ impl ShardedCluster {
     }
 
     /// Executes the actions concurrently, and returns the completed operations in the same order.
-    pub fn execute_all(&mut self, actions: Vec<(usize, Action)>) -> Vec<Operation> {
+    pub fn execute_all(&mut self, actions: Vec<(usize, Invocation)>) -> Vec<Operation> {
         let before = self.history().len();
         let clients: Vec<usize> = actions.iter().map(|(client, _)| *client).collect();
         actions.iter().for_each(|(client, action)| self.submit(*client, action.clone()));
@@ -79,14 +79,14 @@ impl ShardedCluster {
         &mut self,
         clients: &[usize],
         keys: &[String],
-        action: impl Fn(&str) -> Action,
+        action: impl Fn(&str) -> Invocation,
     ) -> Vec<Operation> {
         let mut operations = Vec::new();
         for batch in keys.chunks(clients.len()) {
             let batch = clients.iter().zip(batch).map(|(client, key)| (*client, action(key)));
             let completed = self.execute_all(batch.collect());
             for operation in &completed {
-                let is_ok = matches!(operation.outcome, Outcome::Ok(_));
+                let is_ok = matches!(operation.outcome, Completion::Ok(_));
                 assert!(is_ok, "{operation}");
             }
             operations.extend(completed);
@@ -102,10 +102,10 @@ impl ShardedCluster {
         value: impl Fn(&str) -> String,
     ) {
         for operation in self.execute_per_key(clients, keys, get) {
-            let Action::Get { key } = &operation.action else { continue };
+            let Invocation::Get { key } = &operation.action else { continue };
             let expected = value(&String::from_utf8_lossy(key)).into_bytes();
-            let answer = histcheck::OpResult::Value(Some(expected));
-            assert!(operation.outcome == Outcome::Ok(answer), "{operation}");
+            let answer = histcheck::ReturnValue::Value(Some(expected));
+            assert!(operation.outcome == Completion::Ok(answer), "{operation}");
         }
     }
 

@@ -9,7 +9,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use histcheck::{Action, Operation, Outcome, StepKind, TxnStep};
+use histcheck::{Completion, Invocation, Operation, StepKind, TxnStep};
 use serde_json::{Value, json};
 use shardkv::{Compare, MiniTransaction, Op, OpResult, ReadResult, StartTimestamp};
 use txn2pc::{
@@ -119,7 +119,12 @@ impl ShardedStore {
             }
         };
         let (txn, id) = (list_txn(&steps), index as u64 + 1);
-        self.txn_workload.history.push(Operation::invoked(id, id, io.now.0, Action::Txn { steps }));
+        self.txn_workload.history.push(Operation::invoked(
+            id,
+            id,
+            io.now.0,
+            Invocation::Txn { steps },
+        ));
         (TxnKind::Lists(index), txn, needs_votes)
     }
 
@@ -214,13 +219,13 @@ impl ShardedStore {
             (TxnKind::Lists(index), TxnOutcome::Aborted(_) | TxnOutcome::ClientExpired) => {
                 let operation = &mut workload.history[index];
                 operation.return_time = Some(now);
-                operation.outcome = Outcome::Fail;
+                operation.outcome = Completion::Fail;
             }
             (TxnKind::Lists(index), TxnOutcome::Committed(results)) => {
                 let operation = &mut workload.history[index];
                 operation.return_time = Some(now);
-                operation.outcome = Outcome::Ok(histcheck::OpResult::Done);
-                let Action::Txn { steps } = &mut operation.action else { unreachable!() };
+                operation.outcome = Completion::Ok(histcheck::ReturnValue::Done);
+                let Invocation::Txn { steps } = &mut operation.action else { unreachable!() };
                 // A resolver does not learn what the reads returned.
                 steps.retain(|step| step.kind != StepKind::Read || !results.is_empty());
                 let reads = steps.iter_mut().filter(|step| step.kind == StepKind::Read);

@@ -1,10 +1,10 @@
 //! The first start of a group, and storages that are lost, swapped or damaged.
 
-use paxos::{Config, ConfigError, Error, MemoryStorage, Mode, RawNode, Record, Storage};
+use paxos::{Config, ConfigError, Error, MemoryStorage, Mode, RawNode, Storage, StoredRecord};
 
 use super::{Group, config, id};
 
-fn open_error(config: Config, records: &[Record], applied: u64) -> Option<Error> {
+fn open_error(config: Config, records: &[StoredRecord], applied: u64) -> Option<Error> {
     RawNode::<u32>::open(config, records.to_vec(), applied).err()
 }
 
@@ -114,7 +114,7 @@ fn compacted_storage_opens_only_with_its_configuration_state_and_records() {
     ] {
         assert!(matches!(open_error(wrong, &records, applied), Some(Error::WrongStorage)));
     }
-    let damages: [fn(&mut Vec<Record>, usize); 3] = [
+    let damages: [fn(&mut Vec<StoredRecord>, usize); 3] = [
         |records, i| drop(records.remove(i)),
         |records, i| records.swap(i, i + 1),
         |records, i| records[i].data.truncate(2),

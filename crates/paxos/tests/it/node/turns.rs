@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use paxos::{Action, Config, Error, Event, Node, Record, Storage, Time};
+use paxos::{Config, Error, Event, Node, Storage, StoredRecord, Time, Work};
 
 use super::{Group, id};
 
@@ -13,12 +13,12 @@ fn proposals_leave_before_the_write_and_votes_after_it() {
     (0..10).for_each(|client| group.node(leader).propose("a", client));
     for _ in 0..2 {
         assert_eq!(group.node(leader).deadline(), Time::ZERO);
-        let Ok(Some(Action::Event(Event::Send(accept)))) = group.node(leader).poll(now) else {
+        let Ok(Some(Work::Event(Event::Send(accept)))) = group.node(leader).poll(now) else {
             panic!("expected a message")
         };
         group.deliver([accept]);
     }
-    let Ok(Some(Action::Disk(job))) = group.node(leader).poll(now) else { panic!("no job") };
+    let Ok(Some(Work::Disk(job))) = group.node(leader).poll(now) else { panic!("no job") };
 
     group.members[follower].is_disk_stalled = true;
     assert!(group.members[follower].turn(now).is_empty());
@@ -67,7 +67,7 @@ fn turn_ends_although_each_send_takes_longer_than_a_heartbeat() {
 #[should_panic = "another node's job"]
 fn job_from_before_a_restart_releases_nothing() {
     let mut group = Group::new(|_| {});
-    let Ok(Some(Action::Disk(job))) = group.node(0).poll(Time::ZERO) else { return };
+    let Ok(Some(Work::Disk(job))) = group.node(0).poll(Time::ZERO) else { return };
     let done = job.run(&mut group.members[0].storage).unwrap();
     group.restart(0, 0);
     let _new_job = group.node(0).poll(Time::ZERO);
@@ -80,10 +80,10 @@ fn node_stays_failed_after_a_failed_write() {
         writes: usize,
     }
     impl Storage for FullDisk {
-        fn load(&mut self) -> io::Result<Vec<Record>> {
+        fn load(&mut self) -> io::Result<Vec<StoredRecord>> {
             Ok(Vec::new())
         }
-        fn write(&mut self, _: &[Record], _: u64) -> io::Result<()> {
+        fn write(&mut self, _: &[StoredRecord], _: u64) -> io::Result<()> {
             self.writes += 1;
             Err(io::ErrorKind::StorageFull.into())
         }

@@ -68,10 +68,10 @@ fn rejected_heartbeats_do_not_pile_up_behind_a_stalled_disk() {
     node.call(Some(N2), heartbeat(leader, 0));
     node.auto_sync = false;
     node.campaign();
-    node.driver.raw_node.on_disk_health(node.driver.now, false);
-    let held = node.driver.raw_node.held_count();
+    node.driver.durable_core.on_disk_health(node.driver.now, false);
+    let held = node.driver.durable_core.held_count();
     let reply = node.call(Some(N2), heartbeat(leader, 0));
-    assert_eq!(node.driver.raw_node.held_count(), held, "no further reply waits for the disk");
+    assert_eq!(node.driver.durable_core.held_count(), held, "no further reply waits for the disk");
     assert_eq!(reply, Some(HeartbeatReply::default().into()), "the reply confirms no read");
 }
 

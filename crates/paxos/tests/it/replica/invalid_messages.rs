@@ -97,7 +97,7 @@ fn extreme_numbers_cause_no_panic_or_hang() {
                 }
                 for reply in replies(number) {
                     let call = node.driver.sent.last().map_or(CallId(1), |(_, call, _)| *call);
-                    node.driver.raw_node.on_reply(node.driver.now, N2, call, reply);
+                    node.driver.durable_core.on_reply(node.driver.now, N2, call, reply);
                     node.drain();
                 }
                 for _ in 0..20 {
@@ -172,7 +172,7 @@ fn duplicate_promise_page_triggers_no_request() {
     let accepted = vec![accepted_value(3, super::ballot(1, N3), "x")];
     let page = Promise { ballot, committed: Slot(0), accepted, next_page: Some(Slot(4)) };
     for _ in 0..3 {
-        node.driver.raw_node.on_reply(node.driver.now, N2, call, page.clone().into());
+        node.driver.durable_core.on_reply(node.driver.now, N2, call, page.clone().into());
         node.drain();
     }
     assert_eq!(node.driver.sent.len(), sent_before + 1, "the next page is requested once");

@@ -132,7 +132,7 @@ fn node_stops_waiting_at_restarts_once_leases_are_off() {
 #[test]
 fn first_grant_waits_for_the_disk() {
     let core = Paxos::recover(lease_config(), 7, Slot(0), []).expect("a valid configuration");
-    let driver = Driver::new(RawNode::new(N1, core, Lsn(0)));
+    let driver = Driver::new(DurableCore::new(N1, core, Lsn(0)));
     let mut node = Harness { driver, last_request_id: 0, auto_sync: false };
     node.wake(Duration::ZERO);
     node.answer_first_probes();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use pbservice::{Config, Replica, Reply, Request, config::FORWARD_BACKOFF};
-use protocol::{CallId, Lsn, NodeId, RawNode, Time};
+use protocol::{CallId, DurableCore, Lsn, NodeId, Time};
 
 use super::{
     canonical::{CanonicalState, digest},
@@ -15,7 +15,7 @@ use super::{
 pub(crate) struct Process {
     pub(crate) node: NodeId,
     pub(crate) is_up: bool,
-    pub(crate) raw_node: Arc<SharedNode>,
+    pub(crate) durable_core: Arc<SharedNode>,
     /// The process's local clock.
     pub(crate) now: Time,
     /// Cached by `canonicalize`.
@@ -23,7 +23,7 @@ pub(crate) struct Process {
 }
 
 /// A copy-on-write node, shared between states of the search.
-pub(crate) struct SharedNode(pub(crate) RawNode<Replica>);
+pub(crate) struct SharedNode(pub(crate) DurableCore<Replica>);
 
 impl Clone for SharedNode {
     fn clone(&self) -> Self {
@@ -34,12 +34,12 @@ impl Clone for SharedNode {
 impl Process {
     pub(crate) fn new(node: NodeId, addr: String) -> Self {
         let core = Replica::recover(Config::new(node, addr), []);
-        let raw_node = Arc::new(SharedNode(RawNode::new(node, core, Lsn(0))));
-        Self { node, is_up: true, raw_node, now: Time::ZERO, canonical: None }
+        let durable_core = Arc::new(SharedNode(DurableCore::new(node, core, Lsn(0))));
+        Self { node, is_up: true, durable_core, now: Time::ZERO, canonical: None }
     }
 
     pub(crate) fn core(&self) -> &Replica {
-        self.raw_node.0.core()
+        self.durable_core.0.core()
     }
 
     /// Returns a hash that is equal for equivalent states.
@@ -59,7 +59,7 @@ impl Process {
     }
 
     pub(crate) fn deadline(&self) -> Time {
-        self.raw_node.0.deadline().expect("a ping is always scheduled")
+        self.durable_core.0.deadline().expect("a ping is always scheduled")
     }
 
     /// Returns which pending call, if any, `call` identifies.

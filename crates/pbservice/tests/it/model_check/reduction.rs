@@ -1,6 +1,6 @@
 //! State-space reduction: drops messages that can have no effect and hashes the cluster.
 
-use pbservice::{Reply, Request, ServerRole, message::Forward};
+use pbservice::{Reply, Request, ServerRole, message::ForwardBatch};
 use protocol::NodeId;
 
 use super::{
@@ -119,7 +119,7 @@ impl SimCluster {
     }
 
     /// Returns whether `forward` carries a view or items that a process of node `to` lacks.
-    fn has_new_items(&self, forward: &Forward, to: NodeId) -> bool {
+    fn has_new_items(&self, forward: &ForwardBatch, to: NodeId) -> bool {
         self.processes.iter().filter(|process| process.is_up && process.node == to).any(|process| {
             let core = process.core();
             let (received, _) = core.positions();

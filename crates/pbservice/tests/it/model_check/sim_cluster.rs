@@ -11,7 +11,7 @@ use pbservice::{
     config::{BACKUP_TIMEOUT, FORWARD_BACKOFF},
     message::{Get, OpenSession, Submit},
 };
-use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
+use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
 use viewservice::{PING_INTERVAL, SERVICE_NODE, View, ViewService};
 
 use super::{
@@ -114,9 +114,9 @@ impl SimCluster {
     }
 
     fn start_service(&mut self) {
-        let mut raw_node = RawNode::new(SERVICE_NODE, (*self.service).clone(), Lsn(0));
-        raw_node.wake(self.service_now);
-        self.store_service(&raw_node);
+        let mut durable_core = DurableCore::new(SERVICE_NODE, (*self.service).clone(), Lsn(0));
+        durable_core.wake(self.service_now);
+        self.store_service(&durable_core);
     }
 
     /// Runs ping rounds until the view service suspects every process that is not in `pinging`.
@@ -144,8 +144,8 @@ impl SimCluster {
         self.messages.append(&mut replies);
     }
 
-    fn store_service(&mut self, raw_node: &RawNode<ViewService>) {
-        self.service = Arc::new(raw_node.core().clone());
+    fn store_service(&mut self, durable_core: &DurableCore<ViewService>) {
+        self.service = Arc::new(durable_core.core().clone());
         self.service_digest = None;
     }
 
@@ -163,12 +163,12 @@ impl SimCluster {
 
     /// Handles a request at the view service, whose records are durable immediately.
     fn call_service(&mut self, process: usize, call: CallId, request: viewservice::Request) {
-        let mut raw_node = RawNode::new(SERVICE_NODE, (*self.service).clone(), Lsn(0));
+        let mut durable_core = DurableCore::new(SERVICE_NODE, (*self.service).clone(), Lsn(0));
         let node = self.processes[process].node;
-        raw_node.on_request(self.service_now, PEER_REQUEST_ID, Some(node), request);
-        let records = raw_node.drain_records().count();
-        raw_node.on_durable(self.service_now, Lsn(records as u64));
-        while let Some(action) = raw_node.next_action() {
+        durable_core.on_request(self.service_now, PEER_REQUEST_ID, Some(node), request);
+        let records = durable_core.drain_records().count();
+        durable_core.on_durable(self.service_now, Lsn(records as u64));
+        while let Some(action) = durable_core.next_action() {
             if let Action::Reply { reply, .. } = action {
                 let payload = Payload::Reply(Reply::View(reply));
                 self.messages.push(Message::new(
@@ -179,7 +179,7 @@ impl SimCluster {
                 ));
             }
         }
-        self.store_service(&raw_node);
+        self.store_service(&durable_core);
     }
 
     /// Delivers the client's operation `op_index` to `process`.
@@ -204,8 +204,8 @@ impl SimCluster {
             }),
         };
         let request_id = (client * MAX_PROGRAM_LEN + op_index) as u64;
-        self.step(process, None, |raw_node, now| {
-            raw_node.on_request(now, request_id, None, request)
+        self.step(process, None, |durable_core, now| {
+            durable_core.on_request(now, request_id, None, request)
         });
     }
 
@@ -213,8 +213,8 @@ impl SimCluster {
     pub(crate) fn open_sessions(&mut self, process: usize) {
         for _ in 0..self.clients.len() {
             let open = Request::OpenSession(OpenSession { nonce: 0 });
-            self.step(process, None, |raw_node, now| {
-                raw_node.on_request(now, SETUP_REQUEST_ID, None, open)
+            self.step(process, None, |durable_core, now| {
+                durable_core.on_request(now, SETUP_REQUEST_ID, None, open)
             });
         }
     }
@@ -246,7 +246,7 @@ impl SimCluster {
         let Some(call) = self.processes[process].canonical().forward else { return };
         let backup = self.processes[process].core().view().backup.clone();
         let to = backup.map_or(SERVICE_NODE, |server| server.member.node);
-        self.step(process, None, |raw_node, now| raw_node.on_call_failed(now, to, call));
+        self.step(process, None, |durable_core, now| durable_core.on_call_failed(now, to, call));
         self.advance(process, FORWARD_BACKOFF);
     }
 
@@ -265,8 +265,8 @@ impl SimCluster {
             }
             (Payload::Request(request), Endpoint::Process(sender), _) => {
                 let (node, request) = (self.processes[sender].node, request.clone());
-                self.step(process, Some((sender, call)), |raw_node, now| {
-                    raw_node.on_request(now, PEER_REQUEST_ID, Some(node), request);
+                self.step(process, Some((sender, call)), |durable_core, now| {
+                    durable_core.on_request(now, PEER_REQUEST_ID, Some(node), request);
                 });
             }
             (Payload::Reply(reply), _, Endpoint::Process(to)) => {
@@ -274,8 +274,8 @@ impl SimCluster {
                     Endpoint::Process(sender) => self.processes[sender].node,
                     _ => SERVICE_NODE,
                 };
-                self.step(to, None, |raw_node, now| {
-                    raw_node.on_reply(now, node, call, reply.clone())
+                self.step(to, None, |durable_core, now| {
+                    durable_core.on_reply(now, node, call, reply.clone())
                 });
             }
             (Payload::ClientReply(op_index, result), _, Endpoint::Client(client)) => {
@@ -300,10 +300,10 @@ impl SimCluster {
         &mut self,
         process: usize,
         caller: Option<(usize, CallId)>,
-        input: impl FnOnce(&mut RawNode<Replica>, Time),
+        input: impl FnOnce(&mut DurableCore<Replica>, Time),
     ) {
         let state = &mut self.processes[process];
-        input(&mut Arc::make_mut(&mut state.raw_node).0, state.now);
+        input(&mut Arc::make_mut(&mut state.durable_core).0, state.now);
         self.run_until_idle(process, caller);
     }
 
@@ -314,14 +314,14 @@ impl SimCluster {
         process.canonical = None;
         loop {
             let is_due = process.deadline() <= process.now;
-            let raw_node = &mut Arc::make_mut(&mut process.raw_node).0;
-            while let Some(action) = raw_node.next_action() {
+            let durable_core = &mut Arc::make_mut(&mut process.durable_core).0;
+            while let Some(action) = durable_core.next_action() {
                 actions.push(action);
             }
             if !is_due {
                 break;
             }
-            raw_node.wake(process.now);
+            durable_core.wake(process.now);
         }
         for action in actions {
             self.dispatch(index, caller, action);

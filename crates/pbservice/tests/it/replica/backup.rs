@@ -9,15 +9,15 @@ use super::*;
 use crate::ServerRole;
 
 /// Builds the stream item for a command in session 1.
-fn apply_item(seq: u64, command: Command) -> Item {
-    Item::Apply { session: SessionId::lowest(1), seq: SeqNum(seq), command }
+fn apply_item(seq: u64, command: Command) -> StreamItem {
+    StreamItem::Apply { session: SessionId::lowest(1), seq: SeqNum(seq), command }
 }
 
 #[test]
 fn forward_is_accepted_only_from_primary() {
     let mut backup = synced_backup();
     let items = vec![apply_item(1, put("k", "v"))];
-    let forward = Forward { view: ViewNum(2), from: member(1), first: Position(5), items };
+    let forward = ForwardBatch { view: ViewNum(2), from: member(1), first: Position(5), items };
     // A client, another server, this server itself.
     for peer in [None, Some(NodeId(3)), Some(NodeId(2))] {
         assert_eq!(
@@ -29,7 +29,7 @@ fn forward_is_accepted_only_from_primary() {
     // Another incarnation of the primary, and another node under its own id.
     let other_incarnation = Member { incarnation: Incarnation(9), ..member(1) };
     for from in [other_incarnation, member(3)] {
-        let forward = Forward { from, ..forward.clone() };
+        let forward = ForwardBatch { from, ..forward.clone() };
         assert_eq!(
             backup.deliver_forward(Some(from.node), forward),
             Err(ForwardError::NotFromPrimary),
@@ -45,8 +45,8 @@ fn forward_is_accepted_only_from_primary() {
 fn forward_for_another_view_is_rejected() {
     let mut backup = synced_backup();
     backup.deliver_view(view(5, &[member(1), member(2)]));
-    let begin = vec![Item::Begin { sessions_opened: 0, clock: 0 }];
-    let forward = |number: u64| Forward {
+    let begin = vec![StreamItem::Begin { sessions_opened: 0, clock: 0 }];
+    let forward = |number: u64| ForwardBatch {
         view: ViewNum(number),
         from: member(1),
         first: Position(1),
@@ -65,8 +65,9 @@ fn forward_for_another_view_is_rejected() {
 
 #[test]
 fn only_backup_accepts_forwards() {
-    let begin = vec![Item::Begin { sessions_opened: 0, clock: 0 }];
-    let forward = Forward { view: ViewNum(2), from: member(1), first: Position(1), items: begin };
+    let begin = vec![StreamItem::Begin { sessions_opened: 0, clock: 0 }];
+    let forward =
+        ForwardBatch { view: ViewNum(2), from: member(1), first: Position(1), items: begin };
     let mut idle = Harness::new(member(3));
     assert_eq!(
         idle.deliver_forward(Some(NodeId(1)), forward.clone()),
@@ -117,12 +118,12 @@ fn new_view_resets_state_and_stream() {
     backup.deliver_view(view(3, &[member(1), member(2)]));
     assert!(backup.core().state().is_empty() && !backup.core().state().is_complete());
     assert_eq!(backup.core().positions(), (Position(0), Position(0)));
-    let forward = |first, items| Forward { view: ViewNum(3), from: member(1), first, items };
+    let forward = |first, items| ForwardBatch { view: ViewNum(3), from: member(1), first, items };
     // Positions do not carry over from the previous view.
     let continuation = forward(Position(6), vec![apply_item(2, put("k", "w"))]);
     assert_eq!(backup.deliver_forward(Some(NodeId(1)), continuation), Ok(Position(0)));
     assert_eq!(backup.take_ignored(), [Ignored::Gap]);
-    let new_stream = forward(Position(1), vec![Item::Begin { sessions_opened: 1, clock: 2 }]);
+    let new_stream = forward(Position(1), vec![StreamItem::Begin { sessions_opened: 1, clock: 2 }]);
     assert_eq!(backup.deliver_forward(Some(NodeId(1)), new_stream), Ok(Position(1)));
 }
 

@@ -17,8 +17,8 @@ fn bytes_of_len(bytes: usize) -> Bytes {
     Bytes::from(vec![b'x'; bytes])
 }
 
-fn apply_item(command: Command) -> Item {
-    Item::Apply { session: SessionId::lowest(1), seq: SeqNum(1), command }
+fn apply_item(command: Command) -> StreamItem {
+    StreamItem::Apply { session: SessionId::lowest(1), seq: SeqNum(1), command }
 }
 
 fn row(session: u64) -> SessionRow {
@@ -30,10 +30,10 @@ fn row(session: u64) -> SessionRow {
 fn backup_at(count: usize) -> Harness {
     let mut harness = Harness::new(member(2));
     harness.deliver_view(view(2, &[member(1), member(2)]));
-    let begin = Item::Begin { sessions_opened: 0, clock: 0 };
-    let keys = Item::Keys { pairs: Vec::new(), up_to: None };
-    let sessions = Item::Sessions { rows: Vec::new(), up_to: None };
-    let items = [begin, keys, sessions, Item::OpenSession { nonce: 0, evict: None }];
+    let begin = StreamItem::Begin { sessions_opened: 0, clock: 0 };
+    let keys = StreamItem::Keys { pairs: Vec::new(), up_to: None };
+    let sessions = StreamItem::Sessions { rows: Vec::new(), up_to: None };
+    let items = [begin, keys, sessions, StreamItem::OpenSession { nonce: 0, evict: None }];
     for (position, item) in (1..).zip(items).take(count) {
         assert_eq!(harness.deliver_items(position, vec![item]), Ok(Position(position)));
     }
@@ -44,26 +44,29 @@ fn backup_at(count: usize) -> Harness {
 fn out_of_range_positions_are_rejected() {
     let mut backup = synced_backup();
     for first in [0, u64::MAX, u64::MAX - 1] {
-        let probes = vec![Item::Probe, Item::Probe];
+        let probes = vec![StreamItem::Probe, StreamItem::Probe];
         assert_eq!(backup.deliver_items(first, probes), Err(ForwardError::Malformed), "{first}");
     }
     assert_eq!(backup.deliver_items(u64::MAX, vec![]), Err(ForwardError::Malformed));
     assert_eq!(
-        backup.deliver_items(u64::MAX - 9, vec![Item::Probe]),
+        backup.deliver_items(u64::MAX - 9, vec![StreamItem::Probe]),
         Ok(Position(4)),
         "only a gap"
     );
     assert_eq!(backup.take_ignored(), [Ignored::Gap]);
-    assert_eq!(backup.deliver_items(5, vec![Item::Probe]), Ok(Position(5)));
+    assert_eq!(backup.deliver_items(5, vec![StreamItem::Probe]), Ok(Position(5)));
 }
 
 #[test]
 fn stream_must_start_with_begin() {
     let mut backup = synced_backup();
-    let keys = Item::Keys { pairs: Vec::new(), up_to: None };
-    for items in
-        [vec![], vec![Item::Probe], vec![keys], vec![Item::OpenSession { nonce: 0, evict: None }]]
-    {
+    let keys = StreamItem::Keys { pairs: Vec::new(), up_to: None };
+    for items in [
+        vec![],
+        vec![StreamItem::Probe],
+        vec![keys],
+        vec![StreamItem::OpenSession { nonce: 0, evict: None }],
+    ] {
         assert_eq!(
             backup.deliver_items(1, items.clone()),
             Err(ForwardError::Malformed),
@@ -76,18 +79,18 @@ fn stream_must_start_with_begin() {
 /// item and invalid alternatives.
 #[test]
 fn out_of_order_chunks_are_rejected() {
-    let keys = |keys: &[&str], up_to: Option<&str>| Item::Keys {
+    let keys = |keys: &[&str], up_to: Option<&str>| StreamItem::Keys {
         pairs: keys.iter().map(|key| (b(key), b("v"))).collect(),
         up_to: up_to.map(b),
     };
-    let rows = |sessions: &[u64], up_to: Option<u64>| Item::Sessions {
+    let rows = |sessions: &[u64], up_to: Option<u64>| StreamItem::Sessions {
         rows: sessions.iter().copied().map(row).collect(),
         up_to: up_to.map(SessionId::lowest),
     };
-    let begin = || Item::Begin { sessions_opened: 9, clock: 9 };
+    let begin = || StreamItem::Begin { sessions_opened: 9, clock: 9 };
     let steps = [
         // Keys come first, ascending and below the chunk's bound.
-        (begin(), vec![keys(&[], None), rows(&[], None), Item::Probe]),
+        (begin(), vec![keys(&[], None), rows(&[], None), StreamItem::Probe]),
         (
             keys(&["b", "d"], Some("m")),
             vec![
@@ -124,7 +127,7 @@ fn out_of_order_chunks_are_rejected() {
         ),
         (rows(&[5], None), vec![begin(), rows(&[4], None), rows(&[], Some(5)), keys(&[], None)]),
         // No chunk is valid once the state is complete.
-        (Item::Probe, vec![begin(), keys(&[], None), rows(&[], None)]),
+        (StreamItem::Probe, vec![begin(), keys(&[], None), rows(&[], None)]),
     ];
     let mut backup = backup_at(0);
     for (position, (valid, invalid)) in (1..).zip(steps) {
@@ -148,7 +151,7 @@ fn out_of_order_chunks_are_rejected() {
 }
 
 /// Asserts that a backup at `position` rejects `bad` without effect and then accepts `good`.
-fn assert_limit(position: usize, limit: &str, good: Vec<Item>, bad: Vec<Item>) {
+fn assert_limit(position: usize, limit: &str, good: Vec<StreamItem>, bad: Vec<StreamItem>) {
     let mut backup = backup_at(position);
     let (before, next) = (backup.core().state().clone(), position as u64 + 1);
     assert_eq!(backup.deliver_items(next, bad), Err(ForwardError::Malformed), "{limit}");
@@ -159,12 +162,12 @@ fn assert_limit(position: usize, limit: &str, good: Vec<Item>, bad: Vec<Item>) {
 
 #[test]
 fn batch_and_command_limits_are_exact() {
-    let probes = |count| vec![Item::Probe; count];
+    let probes = |count| vec![StreamItem::Probe; count];
     // Probes alone must reach the item limit before the byte limit.
-    let probes_per_batch = MAX_BATCH_BYTES / Item::Probe.size();
+    let probes_per_batch = MAX_BATCH_BYTES / StreamItem::Probe.size();
     assert!(probes_per_batch > MAX_BATCH_ITEMS, "the byte limit would be reached first");
     let half = apply_item(Command::Put(b("k"), bytes_of_len(MAX_BATCH_BYTES / 2)));
-    let remaining = MAX_BATCH_BYTES - half.size() - Item::Probe.size();
+    let remaining = MAX_BATCH_BYTES - half.size() - StreamItem::Probe.size();
     // A put whose key and value have `bytes` bytes together.
     let filler = |bytes: usize| apply_item(Command::Put(b("k"), bytes_of_len(bytes - 1)));
     // The stream position at which the state is complete and session 1 is open.
@@ -179,7 +182,7 @@ fn batch_and_command_limits_are_exact() {
                 filler(remaining - 1),
                 apply_item(Command::Put(b("k"), bytes_of_len(MAX_VALUE))),
             ],
-            vec![half, filler(remaining), Item::Probe],
+            vec![half, filler(remaining), StreamItem::Probe],
         ),
         (
             after_transfer,
@@ -207,8 +210,9 @@ fn batch_and_command_limits_are_exact() {
 #[test]
 fn chunk_limits_are_exact() {
     let pair = |key, value| (bytes_of_len(key), bytes_of_len(value));
-    let keys = |pairs| Item::Keys { pairs, up_to: None };
-    let rows = |count: u64| Item::Sessions { rows: (1..=count).map(row).collect(), up_to: None };
+    let keys = |pairs| StreamItem::Keys { pairs, up_to: None };
+    let rows =
+        |count: u64| StreamItem::Sessions { rows: (1..=count).map(row).collect(), up_to: None };
     // The stream positions after which each kind of chunk is valid.
     let (at_start, in_keys, in_sessions) = (0, 1, 2);
     for (position, limit, good, bad) in [
@@ -233,14 +237,14 @@ fn chunk_limits_are_exact() {
         (
             at_start,
             "clock",
-            vec![Item::Begin { sessions_opened: 1, clock: u64::MAX / 2 }],
-            vec![Item::Begin { sessions_opened: 1, clock: u64::MAX / 2 + 1 }],
+            vec![StreamItem::Begin { sessions_opened: 1, clock: u64::MAX / 2 }],
+            vec![StreamItem::Begin { sessions_opened: 1, clock: u64::MAX / 2 + 1 }],
         ),
         (
             at_start,
             "sessions opened",
-            vec![Item::Begin { sessions_opened: u64::MAX / 2, clock: 1 }],
-            vec![Item::Begin { sessions_opened: u64::MAX, clock: 1 }],
+            vec![StreamItem::Begin { sessions_opened: u64::MAX / 2, clock: 1 }],
+            vec![StreamItem::Begin { sessions_opened: u64::MAX, clock: 1 }],
         ),
     ] {
         assert_limit(position, limit, good, bad);
@@ -282,19 +286,19 @@ fn random_forwards_never_crash_backup() {
     });
 }
 
-fn random_item(rng: &mut Rng) -> Item {
+fn random_item(rng: &mut Rng) -> StreamItem {
     let edge_value = |rng: &mut Rng| [0, 1, 2, u64::MAX / 2, u64::MAX][rng.below(5) as usize];
     let key = |rng: &mut Rng| bytes_of_len(rng.below(4) as usize);
     match rng.below(7) {
-        0 => Item::Probe,
-        1 => Item::OpenSession {
+        0 => StreamItem::Probe,
+        1 => StreamItem::OpenSession {
             nonce: 0,
             evict: rng.chance(500).then(|| SessionId::lowest(edge_value(rng))),
         },
-        2 => Item::Begin { sessions_opened: edge_value(rng), clock: edge_value(rng) },
+        2 => StreamItem::Begin { sessions_opened: edge_value(rng), clock: edge_value(rng) },
         3 => {
             let pairs = (0..rng.below(4)).map(|_| (key(rng), key(rng))).collect();
-            Item::Keys { pairs, up_to: rng.chance(500).then(|| key(rng)) }
+            StreamItem::Keys { pairs, up_to: rng.chance(500).then(|| key(rng)) }
         }
         4 => {
             let row = |rng: &mut Rng| SessionRow {
@@ -304,7 +308,7 @@ fn random_item(rng: &mut Rng) -> Item {
                 last_used: edge_value(rng),
             };
             let rows = (0..rng.below(4)).map(|_| row(rng)).collect();
-            Item::Sessions {
+            StreamItem::Sessions {
                 rows,
                 up_to: rng.chance(500).then(|| SessionId::lowest(edge_value(rng))),
             }
@@ -316,7 +320,7 @@ fn random_item(rng: &mut Rng) -> Item {
                 1 => Command::Append(key(rng), key(rng)),
                 _ => Command::Delete(key(rng)),
             };
-            Item::Apply { session, seq, command }
+            StreamItem::Apply { session, seq, command }
         }
     }
 }

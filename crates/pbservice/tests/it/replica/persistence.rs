@@ -65,7 +65,7 @@ fn records_in_checkpoints(harness: &Harness) -> u64 {
 }
 
 fn is_chunk(record: &Record) -> bool {
-    matches!(record, Record::Items(items) if items.iter().all(Item::is_chunk))
+    matches!(record, Record::Items(items) if items.iter().all(StreamItem::is_chunk))
 }
 
 fn random_command(rng: &mut Rng) -> Command {
@@ -132,7 +132,7 @@ fn checkpoints_bound_log_size() {
     let (harness, ..) = run_workload(1, 1_500);
     let records = retained(&harness, harness.disk.last().expect("records").0);
     let bytes = |record: &Record| match record {
-        Record::Items(items) => items.iter().map(Item::size).sum(),
+        Record::Items(items) => items.iter().map(StreamItem::size).sum(),
         _ => 0,
     };
     let retained: usize = records.iter().map(|(_, record)| bytes(record)).sum();
@@ -166,7 +166,7 @@ fn every_backup_log_prefix_recovers_matching_state() {
                     .deliver_forward(Some(NodeId(1)), forward)
                     .expect("the forward is accepted");
                 history.record(&backup);
-                primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to }));
+                primary.deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(2), up_to }));
             }
         }
         assert!(backup.core().state().is_complete() && primary.core().is_backup_synced());
@@ -199,13 +199,13 @@ fn only_complete_state_is_inherited() {
     let mut backup = Harness::durable(member(2), CHECKPOINT_BYTES, Vec::new());
     backup.deliver_view(view(2, &[member(1), member(2)]));
     backup
-        .deliver_items(1, vec![Item::Begin { sessions_opened: 1, clock: 1 }])
+        .deliver_items(1, vec![StreamItem::Begin { sessions_opened: 1, clock: 1 }])
         .expect("the forward is accepted");
     let partial = retained(&backup, backup.disk.last().expect("records").0);
     let restarted = Member { incarnation: Incarnation(7), ..member(2) };
     assert_eq!(Harness::durable(restarted, CHECKPOINT_BYTES, partial).last_ping().inherited, []);
-    let keys = Item::Keys { pairs: Vec::new(), up_to: None };
-    let sessions = Item::Sessions { rows: Vec::new(), up_to: None };
+    let keys = StreamItem::Keys { pairs: Vec::new(), up_to: None };
+    let sessions = StreamItem::Sessions { rows: Vec::new(), up_to: None };
     backup.deliver_items(2, vec![keys, sessions]).expect("the forward is accepted");
     let complete = retained(&backup, backup.disk.last().expect("records").0);
     let inherited = Harness::durable(restarted, CHECKPOINT_BYTES, complete).last_ping().inherited;
@@ -227,24 +227,28 @@ fn new_backup_no_longer_inherits_old_state() {
 #[test]
 fn pings_and_replies_wait_for_durability() {
     let config = Config::new(NodeId(1), "host").durable();
-    let mut raw_node = RawNode::new(NodeId(1), Replica::recover(config, []), Lsn(0));
-    raw_node.wake(Time::ZERO);
-    let Some(Action::Send { call, .. }) = raw_node.next_action() else { panic!("expected a join") };
+    let mut durable_core = DurableCore::new(NodeId(1), Replica::recover(config, []), Lsn(0));
+    durable_core.wake(Time::ZERO);
+    let Some(Action::Send { call, .. }) = durable_core.next_action() else {
+        panic!("expected a join")
+    };
     let joined = Ok(JoinReply { incarnation: Incarnation(1) });
     let joined = Reply::View(viewservice::Reply::Join(joined));
-    raw_node.on_reply(Time::ZERO, SERVICE_NODE, call, joined);
-    raw_node.wake(Time::ZERO);
-    assert!(raw_node.next_action().is_none(), "no ping before the incarnation is durable");
-    raw_node.on_durable(Time::ZERO, raw_node.saved_lsn());
-    let Some(Action::Send { call, .. }) = raw_node.next_action() else { panic!("expected a ping") };
+    durable_core.on_reply(Time::ZERO, SERVICE_NODE, call, joined);
+    durable_core.wake(Time::ZERO);
+    assert!(durable_core.next_action().is_none(), "no ping before the incarnation is durable");
+    durable_core.on_durable(Time::ZERO, durable_core.saved_lsn());
+    let Some(Action::Send { call, .. }) = durable_core.next_action() else {
+        panic!("expected a ping")
+    };
     let reply = viewservice::Reply::Ping(Ok(PingReply { view: view(1, &[member(1)]) }));
-    raw_node.on_reply(Time::ZERO, SERVICE_NODE, call, Reply::View(reply));
-    raw_node.on_request(Time::ZERO, 5, None, Request::OpenSession(OpenSession { nonce: 0 }));
-    while let Some(action) = raw_node.next_action() {
+    durable_core.on_reply(Time::ZERO, SERVICE_NODE, call, Reply::View(reply));
+    durable_core.on_request(Time::ZERO, 5, None, Request::OpenSession(OpenSession { nonce: 0 }));
+    while let Some(action) = durable_core.next_action() {
         assert!(matches!(action, Action::Output(_)), "{action:?}");
     }
-    raw_node.on_durable(Time::ZERO, raw_node.saved_lsn());
-    let has_replied = std::iter::from_fn(|| raw_node.next_action())
+    durable_core.on_durable(Time::ZERO, durable_core.saved_lsn());
+    let has_replied = std::iter::from_fn(|| durable_core.next_action())
         .any(|action| matches!(action, Action::Reply { request_id: 5, .. }));
     assert!(has_replied);
 }
@@ -252,7 +256,7 @@ fn pings_and_replies_wait_for_durability() {
 /// Returns the size of the items that the log holds now.
 fn log_bytes(harness: &Harness) -> usize {
     let bytes = |(_, record): &(Lsn, Record)| match record {
-        Record::Items(items) => items.iter().map(Item::size).sum(),
+        Record::Items(items) => items.iter().map(StreamItem::size).sum(),
         _ => 0,
     };
     retained(harness, Lsn(u64::MAX)).iter().map(bytes).sum()
@@ -265,14 +269,15 @@ fn old_copy_survives_failed_transfers_in_bounded_log() {
     let max_bytes = log_bytes(&server) + 3 * CHECKPOINT_BYTES.max(old_copy.transfer_bytes());
     let deliver = |server: &mut Harness, first, items| {
         let view = server.core().view().number;
-        let forward = Forward { view, from: member(2), first: Position(first), items };
+        let forward = ForwardBatch { view, from: member(2), first: Position(first), items };
         server.deliver_forward(Some(NodeId(2)), forward).expect("the forward is accepted");
     };
     server.deliver_view(view(2, &[member(2)]));
     for number in 3..40 {
         server.deliver_view(view(number, &[member(2), member(1)]));
-        let keys = Item::Keys { pairs: vec![(b("new"), vec![0; 30_000].into())], up_to: None };
-        deliver(&mut server, 1, vec![Item::Begin { sessions_opened: 1, clock: 1 }, keys]);
+        let keys =
+            StreamItem::Keys { pairs: vec![(b("new"), vec![0; 30_000].into())], up_to: None };
+        deliver(&mut server, 1, vec![StreamItem::Begin { sessions_opened: 1, clock: 1 }, keys]);
         assert!(log_bytes(&server) < max_bytes, "the log is too large in view {number}");
     }
     for (up_to, _) in &server.disk[start..] {
@@ -283,7 +288,7 @@ fn old_copy_survives_failed_transfers_in_bounded_log() {
             "the log up to {up_to:?} lacks the old copy"
         );
     }
-    deliver(&mut server, 3, vec![Item::Sessions { rows: Vec::new(), up_to: None }]);
+    deliver(&mut server, 3, vec![StreamItem::Sessions { rows: Vec::new(), up_to: None }]);
     assert!(log_bytes(&server) < 31_000, "only the new state is left");
 }
 
@@ -314,7 +319,7 @@ fn full_primary_refuses_puts_until_deletes_free_space() {
 fn status_reports_stalled_disk_without_waiting_for_it() {
     let driver = &mut run_workload(1, 0).0.driver;
     driver.submit(None, submit(1, put("k", "v")));
-    driver.raw_node.on_disk_health(driver.now, false);
+    driver.durable_core.on_disk_health(driver.now, false);
     let request_id = driver.submit(None, Request::Status);
     driver.collect();
     let reply = driver.take_reply(request_id);
@@ -330,9 +335,11 @@ fn old_copy_is_not_logged_again_without_space_for_it() {
         let start = server.disk.len();
         server.deliver_view(view(number, &[member(2), member(1)]));
         assert_eq!(server.disk.len(), start + 2, "only `Wiped` and the view may be logged");
-        let keys = Item::Keys { pairs: vec![(b("new"), vec![0; 30_000].into())], up_to: None };
-        let items = vec![Item::Begin { sessions_opened: 1, clock: 1 }, keys];
-        let forward = Forward { view: ViewNum(number), from: member(2), first: Position(1), items };
+        let keys =
+            StreamItem::Keys { pairs: vec![(b("new"), vec![0; 30_000].into())], up_to: None };
+        let items = vec![StreamItem::Begin { sessions_opened: 1, clock: 1 }, keys];
+        let forward =
+            ForwardBatch { view: ViewNum(number), from: member(2), first: Position(1), items };
         server.deliver_forward(Some(NodeId(2)), forward).expect("the forward is accepted");
     }
     assert!(server.core().last_complete_state() == Some(&old_copy));
@@ -397,9 +404,9 @@ fn large_old_copy_is_freed_in_several_steps() {
     let transfer = |keys: u32| {
         let pair = |key: u32| (Bytes::copy_from_slice(&key.to_be_bytes()), Bytes::new());
         vec![
-            Item::Begin { sessions_opened: 1, clock: 1 },
-            Item::Keys { pairs: (0..keys).map(pair).collect(), up_to: None },
-            Item::Sessions { rows: Vec::new(), up_to: None },
+            StreamItem::Begin { sessions_opened: 1, clock: 1 },
+            StreamItem::Keys { pairs: (0..keys).map(pair).collect(), up_to: None },
+            StreamItem::Sessions { rows: Vec::new(), up_to: None },
         ]
     };
     let disk =

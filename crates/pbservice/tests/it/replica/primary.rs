@@ -34,25 +34,31 @@ fn last_chunk_gates_replies_and_view_acknowledgment() {
     assert!(!primary.last_ping().is_backup_synced);
     // `Begin` and the keys are in flight. Replies do not wait yet.
     let (call, forward) = primary.take_forward();
-    assert!(matches!(forward.items[..], [Item::Begin { .. }, Item::Keys { up_to: None, .. }]));
+    assert!(matches!(
+        forward.items[..],
+        [StreamItem::Begin { .. }, StreamItem::Keys { up_to: None, .. }]
+    ));
     assert_eq!(primary.call(submit(1, put("k", "a"))), Ok(ClientReply::Applied(Response::Written)));
     assert_eq!(primary.core().role(), ServerRole::Transferring);
-    primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to: Position(2) }));
+    primary.deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(2), up_to: Position(2) }));
     // The last chunk follows the put. From now on, replies wait.
     let (call, forward) = primary.take_forward();
-    assert!(matches!(forward.items[..], [Item::Apply { .. }, Item::Sessions { up_to: None, .. }]));
+    assert!(matches!(
+        forward.items[..],
+        [StreamItem::Apply { .. }, StreamItem::Sessions { up_to: None, .. }]
+    ));
     let write = primary.send(submit(2, append("k", "b")));
     let read = primary.send(get("k"));
     assert_eq!((primary.reply_to(write), primary.reply_to(read)), (None, None));
     assert!(!primary.core().is_backup_synced());
     // The put is acknowledged, but the last chunk is not.
-    primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to: Position(3) }));
+    primary.deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(2), up_to: Position(3) }));
     assert!(!primary.core().is_backup_synced());
     let (call, forward) = primary.take_forward();
     assert_eq!(forward.first, Position(4));
     let pings = primary.pings.len();
     primary.deliver_view(view(2, &[member(1), member(2)]));
-    primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to: Position(4) }));
+    primary.deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(2), up_to: Position(4) }));
     assert_eq!(primary.core().role(), ServerRole::PairedPrimary);
     assert!(
         primary.pings.len() > pings && primary.last_ping().is_backup_synced,
@@ -142,7 +148,7 @@ fn out_of_range_ack_is_ignored() {
         primary.take_ignored();
         primary.deliver_forward_reply(
             call,
-            Ok(ForwardReply { view: ViewNum(2), up_to: Position(up_to) }),
+            Ok(ForwardAck { view: ViewNum(2), up_to: Position(up_to) }),
         );
         assert_eq!(primary.take_ignored(), [Ignored::InvalidAck], "{up_to}");
         assert_eq!(primary.reply_to(write), None);
@@ -160,15 +166,14 @@ fn reply_of_wrong_view_or_type_is_ignored() {
     let write = primary.send(submit(1, put("k", "v")));
     let (call, forward) = primary.take_forward();
     primary.take_ignored();
-    primary
-        .deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(1), up_to: forward.first }));
+    primary.deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(1), up_to: forward.first }));
     assert_eq!(primary.take_ignored(), [Ignored::StaleReply]);
     primary.advance(FORWARD_BACKOFF);
     let (call, _) = primary.take_forward();
     let server = primary.core().status();
     let status = Reply::Status(Box::new(NodeStatus { server, log: None, connections: 0 }));
     for wrong in [Reply::Client(Ok(ClientReply::Applied(Response::Written))), status] {
-        primary.driver.raw_node.on_reply(primary.driver.now, NodeId(2), call, wrong);
+        primary.driver.durable_core.on_reply(primary.driver.now, NodeId(2), call, wrong);
         primary.run_until_idle();
         assert_eq!(primary.take_ignored(), [Ignored::StaleReply]);
     }
@@ -187,10 +192,8 @@ fn backup_is_reported_lost_only_without_progress() {
         primary.advance(BACKUP_TIMEOUT - Duration::from_millis(200));
         assert!(!primary.last_ping().is_backup_lost);
         let (call, forward) = primary.take_forward();
-        primary.deliver_forward_reply(
-            call,
-            Ok(ForwardReply { view: ViewNum(2), up_to: forward.first }),
-        );
+        primary
+            .deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(2), up_to: forward.first }));
     }
     primary.advance(BACKUP_TIMEOUT + Duration::from_millis(100));
     assert!(primary.last_ping().is_backup_lost);
@@ -205,7 +208,7 @@ fn backup_is_reported_lost_only_without_progress() {
     for (_, call, forward) in forwards {
         primary.deliver_forward_reply(
             call,
-            Ok(ForwardReply { view: forward.view, up_to: forward.first }),
+            Ok(ForwardAck { view: forward.view, up_to: forward.first }),
         );
     }
     assert_eq!(primary.take_ignored().first(), Some(&Ignored::StaleReply));
@@ -257,9 +260,9 @@ fn transfer_resumes_after_lost_replies() {
         forwards += 1;
         if forwards % 2 == 0 {
             let up_to = result.expect("the forward is accepted");
-            primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to }));
+            primary.deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(2), up_to }));
         } else {
-            primary.driver.raw_node.on_call_failed(primary.driver.now, NodeId(2), call);
+            primary.driver.durable_core.on_call_failed(primary.driver.now, NodeId(2), call);
             primary.advance(FORWARD_BACKOFF);
         }
     }
@@ -268,7 +271,7 @@ fn transfer_resumes_after_lost_replies() {
     while let Some((_, call, forward)) = primary.forwards.pop() {
         let up_to =
             backup.deliver_forward(Some(NodeId(1)), forward).expect("the forward is accepted");
-        primary.deliver_forward_reply(call, Ok(ForwardReply { view: ViewNum(2), up_to }));
+        primary.deliver_forward_reply(call, Ok(ForwardAck { view: ViewNum(2), up_to }));
     }
     assert_eq!(backup.core().state(), primary.core().state());
 }

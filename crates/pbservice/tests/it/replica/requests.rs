@@ -92,7 +92,7 @@ fn replies_wait_for_backup_ack() {
     let (call, forward) = primary.take_forward();
     assert_eq!(forward.items.len(), 1);
     primary
-        .deliver_forward_reply(call, Ok(ForwardReply { view: forward.view, up_to: forward.first }));
+        .deliver_forward_reply(call, Ok(ForwardAck { view: forward.view, up_to: forward.first }));
     assert_eq!(primary.reply_to(write), Some(Ok(ClientReply::Applied(Response::Written))));
     assert!(all[1..].iter().all(|id| primary.reply_to(*id).is_none()));
     primary.ack_all_forwards();
@@ -110,13 +110,13 @@ fn get_waits_for_forward_sent_after_it() {
     let (call, forward) = primary.take_forward();
     let read = primary.send(get("k"));
     primary
-        .deliver_forward_reply(call, Ok(ForwardReply { view: forward.view, up_to: forward.first }));
+        .deliver_forward_reply(call, Ok(ForwardAck { view: forward.view, up_to: forward.first }));
     assert_eq!(primary.reply_to(read), None);
     let (_, probe) = primary.take_forward();
-    assert_eq!(probe.items, [Item::Probe]);
+    assert_eq!(probe.items, [StreamItem::Probe]);
     // A second reply to the old call does not acknowledge the probe.
     primary.take_ignored();
-    primary.deliver_forward_reply(call, Ok(ForwardReply { view: probe.view, up_to: probe.first }));
+    primary.deliver_forward_reply(call, Ok(ForwardAck { view: probe.view, up_to: probe.first }));
     assert_eq!(primary.take_ignored(), [Ignored::StaleReply]);
     assert_eq!(primary.reply_to(read), None);
 }
@@ -127,15 +127,14 @@ fn get_after_failed_forward_waits_for_retry() {
     let mut primary = paired_primary();
     primary.send(submit(1, put("k", "v")));
     let (call, first) = primary.take_forward();
-    primary.driver.raw_node.on_call_failed(primary.driver.now, NodeId(2), call);
+    primary.driver.durable_core.on_call_failed(primary.driver.now, NodeId(2), call);
     let read = primary.send(get("k"));
     assert!(primary.forwards.is_empty(), "retried without backoff");
     primary.advance(crate::config::FORWARD_BACKOFF);
     let (retry, second) = primary.take_forward();
     assert_ne!(call, retry);
     assert_eq!((second.first, &second.items), (first.first, &first.items), "no probe is needed");
-    primary
-        .deliver_forward_reply(retry, Ok(ForwardReply { view: second.view, up_to: second.first }));
+    primary.deliver_forward_reply(retry, Ok(ForwardAck { view: second.view, up_to: second.first }));
     assert_eq!(primary.reply_to(read), Some(Ok(ClientReply::Value(Some(b("v"))))));
 }
 
@@ -227,9 +226,9 @@ fn stalled_backup_bounds_queued_bytes() {
 #[test]
 fn stalled_disk_rejects_requests_as_busy() {
     let mut primary = lone_primary();
-    primary.driver.raw_node.on_disk_health(primary.driver.now, false);
+    primary.driver.durable_core.on_disk_health(primary.driver.now, false);
     assert_eq!(primary.call(get("k")), Err(RequestError::Busy));
-    primary.driver.raw_node.on_disk_health(primary.driver.now, true);
+    primary.driver.durable_core.on_disk_health(primary.driver.now, true);
     assert_eq!(primary.call(get("k")), Ok(ClientReply::Value(None)));
 }
 

@@ -8,12 +8,12 @@ use crate::config::{
 };
 use crate::core::stream::{AckResult, Stream};
 
-fn item(bytes: usize) -> Item {
+fn item(bytes: usize) -> StreamItem {
     let command = Command::Put(Bytes::new(), Bytes::from(vec![0; bytes]));
-    Item::Apply { session: SessionId::lowest(1), seq: SeqNum(1), command }
+    StreamItem::Apply { session: SessionId::lowest(1), seq: SeqNum(1), command }
 }
 
-fn queue(items: impl IntoIterator<Item = Item>) -> Stream {
+fn queue(items: impl IntoIterator<Item = StreamItem>) -> Stream {
     let mut stream = Stream::new(Time::ZERO);
     for item in items {
         stream.push(Time::ZERO, item);
@@ -35,7 +35,7 @@ fn transfer_completes_over_slow_link() {
             harness.deliver_view(view(2, &[member(1), member(2)]));
             while !harness.core().is_backup_synced() {
                 let (call, forward) = harness.take_forward();
-                let bytes: usize = forward.items.iter().map(Item::size).sum();
+                let bytes: usize = forward.items.iter().map(StreamItem::size).sum();
                 let latency = Duration::from_millis(10 + (bytes * 1_000 / rate) as u64);
                 assert!(latency < forward_timeout(bytes), "{bytes} bytes time out at {rate} B/s");
                 let arrival = harness.driver.now.plus(latency);
@@ -48,7 +48,7 @@ fn transfer_completes_over_slow_link() {
                     );
                 }
                 let up_to = Position(forward.first.0 + forward.items.len() as u64 - 1);
-                harness.deliver_forward_reply(call, Ok(ForwardReply { view: forward.view, up_to }));
+                harness.deliver_forward_reply(call, Ok(ForwardAck { view: forward.view, up_to }));
             }
         }
     }
@@ -61,7 +61,7 @@ fn batch_item_count_is_bounded() {
         (MAX_BATCH_ITEMS, MAX_BATCH_ITEMS),
         (MAX_BATCH_ITEMS + 1, MAX_BATCH_ITEMS),
     ] {
-        let mut stream = queue((0..queued).map(|_| Item::Probe));
+        let mut stream = queue((0..queued).map(|_| StreamItem::Probe));
         let (first, items) = stream.next_batch().expect("a batch");
         assert_eq!((first, items.len()), (Position(1), sent));
         assert_eq!(stream.has_unsent(), queued > sent);
@@ -70,7 +70,7 @@ fn batch_item_count_is_bounded() {
 
 #[test]
 fn next_batch_starts_after_acked_position() {
-    let mut stream = queue((0..MAX_BATCH_ITEMS + 5).map(|_| Item::Probe));
+    let mut stream = queue((0..MAX_BATCH_ITEMS + 5).map(|_| StreamItem::Probe));
     stream.next_batch();
     stream.on_sent(CallId(1));
     assert!(
@@ -99,7 +99,7 @@ fn batch_exceeds_byte_limit_by_at_most_one_item() {
 
 #[test]
 fn ack_outside_queue_is_invalid() {
-    let mut stream = queue([Item::Probe, item(10), item(20)]);
+    let mut stream = queue([StreamItem::Probe, item(10), item(20)]);
     let initial_bytes = stream.bytes();
     assert_eq!(stream.on_ack(Time::ZERO, Position(2)), AckResult::Valid);
     assert_eq!((stream.acked(), stream.last()), (Position(2), Position(3)));
@@ -115,10 +115,10 @@ fn ack_outside_queue_is_invalid() {
 
 #[test]
 fn finish_call_matches_only_call_in_flight() {
-    let mut stream = queue([Item::Probe]);
+    let mut stream = queue([StreamItem::Probe]);
     stream.next_batch();
     stream.on_sent(CallId(7));
-    stream.push(Time::ZERO, Item::Probe);
+    stream.push(Time::ZERO, StreamItem::Probe);
     for wrong_id in [0, 6, 8] {
         assert!(!stream.finish_call(CallId(wrong_id)) && stream.has_call_in_flight());
     }
@@ -129,11 +129,11 @@ fn finish_call_matches_only_call_in_flight() {
 
 #[test]
 fn queue_bounds_items_and_chunks() {
-    let mut stream = queue((0..MAX_QUEUE_ITEMS - 1).map(|_| Item::Probe));
+    let mut stream = queue((0..MAX_QUEUE_ITEMS - 1).map(|_| StreamItem::Probe));
     assert!(!stream.is_full());
-    stream.push(Time::ZERO, Item::Probe);
+    stream.push(Time::ZERO, StreamItem::Probe);
     assert!(stream.is_full());
-    let chunk = || Item::Keys { pairs: Vec::new(), up_to: None };
+    let chunk = || StreamItem::Keys { pairs: Vec::new(), up_to: None };
     let mut stream = queue((1..MAX_QUEUE_CHUNKS).map(|_| chunk()));
     assert!(stream.has_chunk() && stream.can_queue_chunk());
     stream.push(Time::ZERO, chunk());
@@ -148,8 +148,8 @@ fn stream_times_out_without_progress() {
     let timeout = u64::try_from(BACKUP_TIMEOUT.as_millis()).expect("fits in u64");
     let mut stream = queue([]);
     assert!(!stream.has_timed_out(at(10 * timeout)), "an empty queue never times out");
-    stream.push(at(5_000), Item::Probe);
-    stream.push(at(5_500), Item::Probe);
+    stream.push(at(5_000), StreamItem::Probe);
+    stream.push(at(5_500), StreamItem::Probe);
     assert!(!stream.has_timed_out(at(5_000 + timeout)));
     assert!(stream.has_timed_out(at(5_001 + timeout)));
     // Progress restarts the timeout.
@@ -182,12 +182,12 @@ fn get_is_not_released_by_earlier_repeated_forward() {
     }
     primary.run_until_idle();
     let (call, first) = primary.take_forward();
-    primary.driver.raw_node.on_call_failed(primary.driver.now, NodeId(2), call);
+    primary.driver.durable_core.on_call_failed(primary.driver.now, NodeId(2), call);
     primary.advance(BACKUP_TIMEOUT);
     let (call, _) = primary.take_forward();
     let read = primary.send(get("k"));
     let up_to = Position(first.first.0 + 7);
-    primary.deliver_forward_reply(call, Ok(ForwardReply { view: first.view, up_to }));
+    primary.deliver_forward_reply(call, Ok(ForwardAck { view: first.view, up_to }));
     assert_eq!(primary.reply_to(read), None);
     primary.ack_all_forwards();
     assert!(primary.reply_to(read).is_some());

@@ -5,13 +5,13 @@ use std::{collections::BTreeSet, fmt};
 use paxosrsm::message::{NodeStatus, ReplicaStatus};
 use pbservice::ServerRole;
 use protocol::{Gid, NodeId};
-use viewservice::{Outage, Server};
+use viewservice::{MemberAddr, Outage};
 
 use super::{Replies, is_leader};
 
 /// The condition of a store or a group, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum State {
+pub enum HealthLevel {
     /// It serves, and keeps serving if any one node fails.
     Healthy,
     /// It serves. Too few nodes were asked to tell whether it survives a failure.
@@ -24,7 +24,7 @@ pub enum State {
     Alarm,
 }
 
-impl State {
+impl HealthLevel {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
@@ -37,11 +37,11 @@ impl State {
 }
 
 /// A state and its explanation, which are displayed as one sentence.
-pub struct Health(pub State, pub String);
+pub struct Health(pub HealthLevel, pub String);
 
 impl Health {
     pub(super) fn is_serving(&self) -> bool {
-        self.0 < State::NotServing
+        self.0 < HealthLevel::NotServing
     }
 }
 
@@ -52,7 +52,7 @@ impl fmt::Display for Health {
 }
 
 /// What was observed of one Paxos group.
-pub struct Group {
+pub struct GroupStatus {
     /// The group, or [`Gid::NONE`] for a shardmaster or an unsharded store.
     pub gid: Gid,
     /// The reply of each node that was asked.
@@ -61,7 +61,7 @@ pub struct Group {
     pub can_read: bool,
 }
 
-impl Group {
+impl GroupStatus {
     fn replicas(&self) -> impl Iterator<Item = &ReplicaStatus> {
         self.nodes.iter().flat_map(|(_, status)| status).map(|status| &status.replica)
     }
@@ -139,7 +139,7 @@ impl Group {
     pub fn health(&self) -> Health {
         let health = self.availability();
         match self.alarm() {
-            Some(alarm) => Health(State::Alarm, format!("{alarm}; {}", health.1)),
+            Some(alarm) => Health(HealthLevel::Alarm, format!("{alarm}; {}", health.1)),
             None => health,
         }
     }
@@ -155,17 +155,19 @@ impl Group {
             if self.can_read { with_working_disk + not_asked.len() } else { up_at_most };
         let (state, text) = match self.leader() {
             _ if voting_at_most < self.majority() => {
-                (State::NotServing, format!("no majority, {count}"))
+                (HealthLevel::NotServing, format!("no majority, {count}"))
             }
-            None => (State::NotServing, format!("no leader, {count}")),
-            _ if !self.can_read => (State::NotServing, format!("no leader that answers, {count}")),
+            None => (HealthLevel::NotServing, format!("no leader, {count}")),
+            _ if !self.can_read => {
+                (HealthLevel::NotServing, format!("no leader that answers, {count}"))
+            }
             Some(NodeId(leader)) => {
                 let (state, margin) = match self.tolerated() {
                     0 if up_at_most > self.majority() => {
-                        (State::Serving, "one more failure may stop it".to_owned())
+                        (HealthLevel::Serving, "one more failure may stop it".to_owned())
                     }
-                    0 => (State::Degraded, "one more failure stops it".to_owned()),
-                    tolerated => (State::Healthy, format!("{tolerated} more can fail")),
+                    0 => (HealthLevel::Degraded, "one more failure stops it".to_owned()),
+                    tolerated => (HealthLevel::Healthy, format!("{tolerated} more can fail")),
                 };
                 (state, format!("node {leader} leads, {count}, {margin}"))
             }
@@ -200,41 +202,49 @@ pub struct ShardCounts {
 
 /// Judges a sharded store by its worst group. `groups` includes the shardmaster.
 #[must_use]
-pub fn of_sharded(groups: &[Group], shards: ShardCounts) -> Health {
+pub fn of_sharded(groups: &[GroupStatus], shards: ShardCounts) -> Health {
     let mut findings = Vec::new();
     for group in groups {
         let name = if group.gid.is_some() { &group.gid.to_string() } else { "the shardmaster" };
         findings.push(match group.health() {
-            Health(State::Healthy, _) => continue,
+            Health(HealthLevel::Healthy, _) => continue,
             // The group has not taken its shards over yet, or has handed them all over.
-            Health(State::NotServing, text) if group.gid.is_some() && shards.unserved == 0 => {
-                (State::Degraded, format!("{name} has {text}, but other groups serve all shards"))
+            Health(HealthLevel::NotServing, text)
+                if group.gid.is_some() && shards.unserved == 0 =>
+            {
+                (
+                    HealthLevel::Degraded,
+                    format!("{name} has {text}, but other groups serve all shards"),
+                )
             }
-            Health(State::NotServing, text) => (State::NotServing, format!("{name} has {text}")),
+            Health(HealthLevel::NotServing, text) => {
+                (HealthLevel::NotServing, format!("{name} has {text}"))
+            }
             Health(state, text) => (state, format!("in {name}, {text}")),
         });
     }
     if shards.unassigned > 0 {
-        findings.push((State::NotServing, format!("{} shards have no group", shards.unassigned)));
+        findings
+            .push((HealthLevel::NotServing, format!("{} shards have no group", shards.unassigned)));
     }
     if shards.stuck > 0 {
         let hint = "check that the groups can reach the shardmaster and each other";
         let text = format!("no group serves {} of the shards: {hint}", shards.stuck);
-        findings.push((State::NotServing, text));
+        findings.push((HealthLevel::NotServing, text));
     }
     if shards.without_space > 0 {
         let (count, hint) = (shards.without_space, "add space, or assign them to another group");
         let text = format!("the new owner of {count} of the shards has no space for them: {hint}");
-        findings.push((State::Alarm, text));
+        findings.push((HealthLevel::Alarm, text));
     }
     if shards.lost > 0 {
         let hint = "start its nodes with their original --data";
         let text = format!("the group of {} shards has lost its data: {hint}", shards.lost);
-        findings.push((State::Alarm, text));
+        findings.push((HealthLevel::Alarm, text));
     }
     if findings.is_empty() {
-        let tolerated = groups.iter().map(Group::tolerated).min().unwrap_or_default();
-        findings.push((State::Healthy, format!("in each group {tolerated} more can fail")));
+        let tolerated = groups.iter().map(GroupStatus::tolerated).min().unwrap_or_default();
+        findings.push((HealthLevel::Healthy, format!("in each group {tolerated} more can fail")));
     }
     findings.sort_by_key(|(state, _)| std::cmp::Reverse(*state));
     let texts = Vec::from_iter(findings.iter().map(|(_, text)| text.as_str())).join("; ");
@@ -248,35 +258,37 @@ pub fn of_pair(
     status: &viewservice::Status,
     servers: &Replies<pbservice::message::NodeStatus>,
 ) -> Health {
-    let name = |server: &Server| format!("node {}", server.member.node.0);
-    let reply = |server: &Server| {
+    let name = |server: &MemberAddr| format!("node {}", server.member.node.0);
+    let reply = |server: &MemberAddr| {
         let (_, reply) = servers.iter().find(|(node, _)| *node == server.member.node)?;
         Some(&reply.as_ref().ok()?.server)
     };
-    let defect = |server: &Server| match reply(server) {
+    let defect = |server: &MemberAddr| match reply(server) {
         None => Some(format!("{} is unreachable", name(server))),
         Some(reply) => reply.is_disk_stalled.then(|| format!("the disk of {} hangs", name(server))),
     };
     let primary = match (&status.outage, &status.view.primary) {
         (Some(outage), _) if *outage != Outage::NoServers => {
-            return Health(State::NotServing, outage.to_string());
+            return Health(HealthLevel::NotServing, outage.to_string());
         }
-        (_, None) => return Health(State::NotServing, "no server has registered yet".to_owned()),
+        (_, None) => {
+            return Health(HealthLevel::NotServing, "no server has registered yet".to_owned());
+        }
         (_, Some(primary)) => primary,
     };
     if let Some(defect) = defect(primary) {
-        return Health(State::NotServing, format!("the primary has failed: {defect}"));
+        return Health(HealthLevel::NotServing, format!("the primary has failed: {defect}"));
     }
     // A server with an older view is about to adopt the current one.
     if let Some(reply) = reply(primary).filter(|reply| reply.view.number >= status.view.number)
         && matches!(reply.role, ServerRole::Fenced | ServerRole::Idle | ServerRole::Backup)
     {
         let text = format!("{} does not act as primary: see its log output", name(primary));
-        return Health(State::NotServing, text);
+        return Health(HealthLevel::NotServing, text);
     }
     let mut pair = std::iter::once(primary).chain(&status.view.backup);
     if let Some(full) = pair.find(|server| reply(server).is_some_and(|reply| reply.is_full)) {
-        return Health(State::Alarm, out_of_space(full.member.node));
+        return Health(HealthLevel::Alarm, out_of_space(full.member.node));
     }
     let primary = name(primary);
     let reason = match status.view.backup.as_ref().map(|backup| (name(backup), defect(backup))) {
@@ -285,8 +297,8 @@ pub fn of_pair(
         Some((backup, None)) if !status.is_acknowledged => backup + " is receiving the state",
         Some((backup, None)) => {
             let text = format!("{primary} is primary, {backup} is backup; either can fail");
-            return Health(State::Healthy, text);
+            return Health(HealthLevel::Healthy, text);
         }
     };
-    Health(State::Degraded, format!("{primary} is primary and must not fail: {reason}"))
+    Health(HealthLevel::Degraded, format!("{primary} is primary and must not fail: {reason}"))
 }

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, hash::Hash};
 
 use protocol::NodeId;
 use viewservice::{
-    Incarnation, Member, Ping, Record, Role, Server, View, ViewState, core::Suspicions,
+    Incarnation, Member, MemberAddr, Ping, Record, View, ViewRole, ViewState, core::Suspicions,
 };
 
 pub const NODES: u16 = 3;
@@ -36,7 +36,7 @@ pub struct SimServer {
 }
 
 impl SimServer {
-    fn role(&self, node: u16) -> Option<Role> {
+    fn role(&self, node: u16) -> Option<ViewRole> {
         let member = Member { node: NodeId(node), incarnation: self.incarnation? };
         Some(self.view.role(member))
     }
@@ -125,7 +125,7 @@ impl SimCluster {
         &mut self.servers[usize::from(node) - 1]
     }
 
-    fn find_running(&self, server: Option<&Server>) -> Option<(u16, &SimServer)> {
+    fn find_running(&self, server: Option<&MemberAddr>) -> Option<(u16, &SimServer)> {
         let member = server?.member;
         let process = &self.servers[usize::from(member.node.0) - 1];
         (process.incarnation == Some(member.incarnation)).then_some((member.node.0, process))
@@ -139,7 +139,7 @@ impl SimCluster {
             let backup = self.find_running(process.view.backup.as_ref());
             backup.is_some_and(|(_, backup)| backup.view.number == process.view.number)
         };
-        process.role(node) == Some(Role::Primary) && (replies_alone || is_backup_in_view())
+        process.role(node) == Some(ViewRole::Primary) && (replies_alone || is_backup_in_view())
     }
 
     /// Adds the current ping of `node` to the deliverable pings.
@@ -147,9 +147,9 @@ impl SimCluster {
         let process = self.server_mut(node).clone();
         let Some(incarnation) = process.incarnation else { return };
         let member = Member { node: NodeId(node), incarnation };
-        let server = Server { member, addr: String::new() };
+        let server = MemberAddr { member, addr: String::new() };
         let role = process.view.role(member);
-        let inherited = if role == Role::Idle { process.inherited } else { Vec::new() };
+        let inherited = if role == ViewRole::Idle { process.inherited } else { Vec::new() };
         let (view, is_backup_synced) = (process.view.number, process.is_backup_synced);
         // `is_backup_lost` has the same effect as `is_backup_dead`, which is explored.
         self.sent_pings.insert(Ping {
@@ -294,7 +294,7 @@ impl SimCluster {
         process.view = view;
         match process.role(node) {
             // A new backup discards its state before the transfer.
-            Some(Role::Backup) => {
+            Some(ViewRole::Backup) => {
                 (process.last_write, process.incarnations_on_disk) = (0, Vec::new())
             }
             // The first primary starts with the complete, empty state.
@@ -307,7 +307,7 @@ impl SimCluster {
         let process = self.server_mut(node);
         process.is_backup_synced =
             acks_early || process.view.backup.is_none() && !process.incarnations_on_disk.is_empty();
-        process.is_backup_synced &= process.role(node) == Some(Role::Primary);
+        process.is_backup_synced &= process.role(node) == Some(ViewRole::Primary);
         self.send_ping(node);
     }
 
@@ -351,15 +351,15 @@ impl SimCluster {
 
     /// Returns all possible backup candidates: none, or any idle incarnation that ever pinged, dead
     /// or alive.
-    fn candidates(&self, sender: NodeId, is_backup_dead: bool) -> Vec<Option<Server>> {
+    fn candidates(&self, sender: NodeId, is_backup_dead: bool) -> Vec<Option<MemberAddr>> {
         let view = &self.memory.view;
         let backup =
             view.backup.as_ref().filter(|_| !is_backup_dead).map(|server| server.member.node);
-        let is_idle = |server: &&Server| {
+        let is_idle = |server: &&MemberAddr| {
             let node = server.member.node;
-            view.role(server.member) == Role::Idle && node != sender && Some(node) != backup
+            view.role(server.member) == ViewRole::Idle && node != sender && Some(node) != backup
         };
-        let servers: BTreeSet<&Server> =
+        let servers: BTreeSet<&MemberAddr> =
             self.sent_pings.iter().map(|ping| &ping.server).filter(is_idle).collect();
         std::iter::once(None)
             .chain(servers.into_iter().map(|server| Some(server.clone())))
@@ -385,7 +385,7 @@ impl SimCluster {
                 let member = process
                     .incarnation
                     .map(|incarnation| Member { node: NodeId(node), incarnation });
-                if member.is_some_and(|member| view.role(member) != Role::Idle) {
+                if member.is_some_and(|member| view.role(member) != ViewRole::Idle) {
                     steps.push(Step::Adopt { node, view: view.clone() });
                 }
             }
@@ -394,7 +394,7 @@ impl SimCluster {
             }
             let backup = self.find_running(process.view.backup.as_ref());
             if let Some((to, backup)) = backup
-                && process.role(node) == Some(Role::Primary)
+                && process.role(node) == Some(ViewRole::Primary)
                 && !process.is_backup_synced
                 && backup.view == process.view
             {

@@ -9,14 +9,14 @@ use std::{
 };
 
 use pbservice::{
-    Item, Position, Replica, SeqNum, ServerRole, SessionId, State,
+    Position, Replica, SeqNum, ServerRole, SessionId, State, StreamItem,
     config::{MAX_PENDING_BYTES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
-    message::Forward,
+    message::ForwardBatch,
     state::TransferProgress,
 };
 use protocol::NodeId;
-use sim::{CheckResult, View};
-use viewservice::{Role, ViewNum};
+use sim::{CheckResult, ClusterView};
+use viewservice::{ViewNum, ViewRole};
 
 use super::is_last_chunk;
 use crate::{code_probes::CodeProbes, pb::node::Node};
@@ -43,7 +43,7 @@ impl Streams {
     /// Records a forward and checks that it agrees with earlier forwards of the same positions.
     pub(super) fn check_forward(
         &mut self,
-        forward: &Forward,
+        forward: &ForwardBatch,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         let view = forward.view;
@@ -52,7 +52,7 @@ impl Streams {
             let mut hasher = DefaultHasher::new();
             item.hash(&mut hasher);
             let request = match item {
-                Item::Apply { session, seq, .. } => Some((*session, *seq)),
+                StreamItem::Apply { session, seq, .. } => Some((*session, *seq)),
                 _ => None,
             };
             let entry = (hasher.finish(), request);
@@ -65,7 +65,7 @@ impl Streams {
                 self.last_chunks.insert(view, position);
             }
         }
-        if forward.items.iter().any(Item::is_chunk)
+        if forward.items.iter().any(StreamItem::is_chunk)
             && !self.chunk_forwards.insert((view, forward.first))
         {
             probes.hit("state transfer resumed");
@@ -105,14 +105,14 @@ pub(super) fn check_queue_bounds(node: NodeId, server: &Replica) -> CheckResult 
 pub(super) fn check_pair_agrees(
     node: NodeId,
     server: &Replica,
-    nodes: &View<'_, Node>,
+    nodes: &ClusterView<'_, Node>,
 ) -> CheckResult {
     let Some(member) = server.member() else { return Ok(()) };
     let view = server.view();
     let partner = match view.role(member) {
-        Role::Primary => &view.backup,
-        Role::Backup => &view.primary,
-        Role::Idle => return Ok(()),
+        ViewRole::Primary => &view.backup,
+        ViewRole::Backup => &view.primary,
+        ViewRole::Idle => return Ok(()),
     };
     let Some(partner) = partner.as_ref().map(|server| server.member) else { return Ok(()) };
     let Some(Node::Server(peer)) = nodes.core(partner.node) else { return Ok(()) };
@@ -120,7 +120,7 @@ pub(super) fn check_pair_agrees(
         return Ok(());
     }
     let (primary, backup) =
-        if view.role(member) == Role::Primary { (server, &**peer) } else { (&**peer, server) };
+        if view.role(member) == ViewRole::Primary { (server, &**peer) } else { (&**peer, server) };
     if matches!(primary.role(), ServerRole::Fenced) {
         return Ok(());
     }

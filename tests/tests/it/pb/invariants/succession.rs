@@ -3,8 +3,8 @@
 //! An incarnation numbers one run of a server process. It supersedes the node's earlier runs.
 
 use protocol::Lsn;
-use sim::{CheckResult, View};
-use viewservice::{Incarnation, Server, ViewNum, ViewState};
+use sim::{CheckResult, ClusterView};
+use viewservice::{Incarnation, MemberAddr, ViewNum, ViewState};
 
 use super::{Node, PbChecker};
 use crate::{code_probes::CodeProbes, pb::node::Record};
@@ -63,7 +63,7 @@ impl PbChecker {
     pub(super) fn check_service(
         &mut self,
         state: &ViewState,
-        nodes: &View<'_, Node>,
+        nodes: &ClusterView<'_, Node>,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         let announced = self.views.last_key_value().map_or(ViewNum(0), |(number, _)| *number);
@@ -91,7 +91,7 @@ impl PbChecker {
         &self,
         before: &ViewState,
         after: &ViewState,
-        nodes: &View<'_, Node>,
+        nodes: &ClusterView<'_, Node>,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         let violation = |reason: &str| {
@@ -152,6 +152,6 @@ impl PbChecker {
     }
 }
 
-fn member(server: &Server) -> viewservice::Member {
+fn member(server: &MemberAddr) -> viewservice::Member {
     server.member
 }

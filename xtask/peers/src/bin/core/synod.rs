@@ -7,7 +7,7 @@ use paxos::{
     Config, Slot,
     core::{LocalReply, Output, Paxos, Record, Reply, Request, Value},
 };
-use protocol::{Action, CallId, Lsn, NodeId, RawNode, Time};
+use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
 
 use crate::group::{Group, Params, RunQueue};
 
@@ -30,7 +30,7 @@ pub(crate) struct Replicas {
 }
 
 struct Node {
-    raw_node: RawNode<Paxos>,
+    durable_core: DurableCore<Paxos>,
     log: Vec<Record>,
     decided: u64,
 }
@@ -45,7 +45,7 @@ impl Group for Replicas {
             }
             let seed = u64::from(me.0);
             let paxos = Paxos::recover(config, seed, Slot(0), []).expect("a valid configuration");
-            Node { raw_node: RawNode::new(me, paxos, Lsn(0)), log: Vec::new(), decided: 0 }
+            Node { durable_core: DurableCore::new(me, paxos, Lsn(0)), log: Vec::new(), decided: 0 }
         };
         let mut group = Self {
             nodes: members.iter().copied().map(node).collect(),
@@ -61,7 +61,7 @@ impl Group for Replicas {
         group.leader = loop {
             group.advance(1);
             if let Some(leader) =
-                group.nodes.iter().position(|node| node.raw_node.core().is_leader())
+                group.nodes.iter().position(|node| node.durable_core.core().is_leader())
             {
                 break leader;
             }
@@ -71,10 +71,10 @@ impl Group for Replicas {
     }
 
     fn propose(&mut self, entries: usize) {
-        let raw_node = &mut self.nodes[self.leader].raw_node;
+        let durable_core = &mut self.nodes[self.leader].durable_core;
         for _ in 0..entries {
             let entry = Bytes::from(vec![7; self.size]);
-            raw_node.on_request(self.now, PROPOSAL_ID, None, Request::Append(entry));
+            durable_core.on_request(self.now, PROPOSAL_ID, None, Request::Append(entry));
         }
         self.proposed += entries as u64;
         self.run_queue.push(self.leader);
@@ -83,16 +83,16 @@ impl Group for Replicas {
     fn deliver_all(&mut self) {
         while let Some(index) = self.run_queue.next() {
             let node = &mut self.nodes[index];
-            if node.raw_node.deadline().is_some_and(|at| at <= self.now) {
-                node.raw_node.wake(self.now);
+            if node.durable_core.deadline().is_some_and(|at| at <= self.now) {
+                node.durable_core.wake(self.now);
             }
-            let saved = node.raw_node.saved_lsn();
-            if saved > node.raw_node.durable_lsn() {
-                node.log.extend(node.raw_node.drain_records());
+            let saved = node.durable_core.saved_lsn();
+            if saved > node.durable_core.durable_lsn() {
+                node.log.extend(node.durable_core.drain_records());
                 // A node's own vote is no majority, so it has no more work until a peer replies.
-                node.raw_node.on_durable(self.now, saved);
+                node.durable_core.on_durable(self.now, saved);
             }
-            while let Some(action) = self.nodes[index].raw_node.next_action() {
+            while let Some(action) = self.nodes[index].durable_core.next_action() {
                 self.deliver(index, action);
             }
         }
@@ -127,7 +127,7 @@ impl Replicas {
                 let to = usize::from(to.0) - 1;
                 let request_id = call.0 << SENDER_BITS | from as u64;
                 let peer = Some(NodeId(from as u16 + 1));
-                self.nodes[to].raw_node.on_request(self.now, request_id, peer, request);
+                self.nodes[to].durable_core.on_request(self.now, request_id, peer, request);
                 self.run_queue.push(to);
                 self.messages += 1;
             }
@@ -138,7 +138,12 @@ impl Replicas {
             Action::Reply { request_id, reply } => {
                 let to = (request_id & ((1 << SENDER_BITS) - 1)) as usize;
                 let call = CallId(request_id >> SENDER_BITS);
-                self.nodes[to].raw_node.on_reply(self.now, NodeId(from as u16 + 1), call, reply);
+                self.nodes[to].durable_core.on_reply(
+                    self.now,
+                    NodeId(from as u16 + 1),
+                    call,
+                    reply,
+                );
                 self.run_queue.push(to);
                 self.messages += 1;
             }

@@ -1,14 +1,15 @@
-//! [`RawNode`] passes inputs to a core, and holds the core's actions back until its log records are
+//! [`DurableCore`] passes inputs to a core, and holds the core's actions back until its log records are
 //! durable.
+
+use std::collections::VecDeque;
 
 use crate::{
     Action, CallId, Core, Effects, Input, Lsn, NodeId, PeerReply, Responder, Time,
     core::{Loopback, Origin},
     mutants,
-    queue::Queue,
 };
 
-/// A core and its pending effects, without any I/O. The counterpart of `RawNode` in etcd/raft.
+/// A core and its pending effects, without any I/O. The counterpart of `DurableCore` in etcd/raft.
 ///
 /// A driver repeats three steps:
 ///
@@ -18,19 +19,19 @@ use crate::{
 ///
 /// The driver reads `now` after the requests have arrived. With an earlier reading, a core could
 /// answer under a lease that is already over.
-pub struct RawNode<C: Core> {
+pub struct DurableCore<C: Core> {
     me: NodeId,
     core: C,
     fx: Effects<C>,
     durable: Lsn,
     /// An entry `(lsn, n)` holds back the next `n` actions of `fx.held` until `lsn` is durable.
-    barriers: Queue<(Lsn, usize)>,
+    barriers: VecDeque<(Lsn, usize)>,
 }
 
-impl<C: Core> RawNode<C> {
+impl<C: Core> DurableCore<C> {
     /// Wraps a recovered core. `saved` is the LSN of its last record, which must be durable.
     pub fn new(me: NodeId, core: C, saved: Lsn) -> Self {
-        Self { me, core, fx: Effects::new(me, saved), durable: saved, barriers: Queue::new() }
+        Self { me, core, fx: Effects::new(me, saved), durable: saved, barriers: VecDeque::new() }
     }
 
     /// Returns the core for inspection.
@@ -46,7 +47,6 @@ impl<C: Core> RawNode<C> {
 
     /// Returns the time at which to call [`wake`](Self::wake).
     #[must_use]
-    #[inline]
     pub fn deadline(&self) -> Option<Time> {
         self.core.deadline()
     }
@@ -77,7 +77,6 @@ impl<C: Core> RawNode<C> {
     /// Delivers a request. Its [`Action::Reply`] will carry `request_id`.
     ///
     /// `peer` is the sender's id from the handshake, or `None` for a client or the local process.
-    #[inline]
     pub fn on_request(
         &mut self,
         now: Time,
@@ -90,7 +89,6 @@ impl<C: Core> RawNode<C> {
     }
 
     /// Delivers a peer's reply to `call`.
-    #[inline]
     pub fn on_reply(&mut self, now: Time, from: NodeId, call: CallId, reply: C::Reply) {
         self.step(now, Input::Reply(PeerReply { from, call, reply }));
     }
@@ -133,7 +131,8 @@ impl<C: Core> RawNode<C> {
     /// Removes and returns the core's new records, in log order. Unlike `Vec::drain`, the iterator
     /// removes only the records that it yields.
     pub fn drain_records(&mut self) -> impl ExactSizeIterator<Item = C::Record> {
-        (0..self.fx.records.len()).map(|_| self.fx.records.pop().expect("the records were counted"))
+        (0..self.fx.records.len())
+            .map(|_| self.fx.records.pop_front().expect("the records were counted"))
     }
 
     /// Skips one LSN, so that the driver can append a record of its own to the core's log.
@@ -147,18 +146,15 @@ impl<C: Core> RawNode<C> {
     }
 
     /// Removes and returns the next action that is safe to carry out.
-    #[inline]
     pub fn next_action(&mut self) -> Option<Action<C>> {
-        self.fx.ready.pop()
+        self.fx.ready.pop_front()
     }
 
-    #[inline]
     fn step(&mut self, now: Time, input: Input<C>) {
         self.core.step(now, input, &mut self.fx);
         self.finish_step(now);
     }
 
-    #[inline]
     fn finish_step(&mut self, now: Time) {
         self.add_barrier();
         if !self.fx.loopback.is_empty() {
@@ -168,7 +164,7 @@ impl<C: Core> RawNode<C> {
 
     /// Delivers the node's messages to itself, until no more are ready.
     fn deliver_loopback(&mut self, now: Time) {
-        while let Some(message) = self.fx.loopback.pop() {
+        while let Some(message) = self.fx.loopback.pop_front() {
             match message {
                 Loopback::Request { call, request } => {
                     let responder = Responder(Origin::Loopback { me: self.me, call });
@@ -184,12 +180,11 @@ impl<C: Core> RawNode<C> {
     }
 
     /// Makes the last step's held actions wait for all records saved so far.
-    #[inline]
     fn add_barrier(&mut self) {
         if self.fx.held_in_step > 0 {
             let barrier =
                 if mutants::is_enabled("send-before-sync") { Lsn(0) } else { self.fx.saved };
-            self.barriers.push((barrier, self.fx.held_in_step));
+            self.barriers.push_back((barrier, self.fx.held_in_step));
             self.fx.held_in_step = 0;
             if barrier <= self.durable {
                 self.release_durable();
@@ -202,16 +197,16 @@ impl<C: Core> RawNode<C> {
         while let Some(&(barrier, count)) = self.barriers.front()
             && barrier <= self.durable
         {
-            self.barriers.pop();
+            self.barriers.pop_front();
             for _ in 0..count {
-                let action = self.fx.held.pop().expect("barriers count only held actions");
+                let action = self.fx.held.pop_front().expect("barriers count only held actions");
                 self.fx.release(action);
             }
         }
     }
 }
 
-/// Permission to copy a [`Responder`]. Only [`RawNode::fork`] creates one.
+/// Permission to copy a [`Responder`]. Only [`DurableCore::fork`] creates one.
 pub struct ForkToken(());
 
 /// A core that a model checker can copy in order to try several inputs on the same state.
@@ -230,7 +225,7 @@ impl Responder {
     }
 }
 
-impl<C: Fork> RawNode<C> {
+impl<C: Fork> DurableCore<C> {
     /// Copies the node for a separate execution.
     ///
     /// # Panics
@@ -241,7 +236,7 @@ impl<C: Fork> RawNode<C> {
         assert!(self.is_drained(), "cannot fork a node with pending records or actions");
         let mut fx = Effects::new(self.me, self.fx.saved);
         fx.next_call = self.fx.next_call;
-        let barriers = Queue::new();
+        let barriers = VecDeque::new();
         Self {
             me: self.me,
             core: self.core.fork(&ForkToken(())),
