@@ -6,8 +6,8 @@
 //! 1. A renewal is a linearizable read, so a deposed leader cannot acknowledge one.
 //! 2. Once a lease's timer has fired, the leader no longer acknowledges renewals of that lease.
 //! 3. A leader acknowledges renewals only after it has started an *epoch* by logging
-//!    [`LogEntry::NewEpoch`]. That restarts every lease. Expiries that were proposed in earlier epochs
-//!    may still be chosen, but are then ignored.
+//!    [`LogEntry::NewEpoch`]. That restarts every lease. Expiries that were proposed in earlier
+//!    epochs may still be chosen, but are then ignored.
 
 #![deny(clippy::disallowed_methods)]
 

@@ -54,7 +54,7 @@
 //! [`session`] for the client. `docs/lockmgr.md` explains the design.
 //!
 //! ```text
-//!   Session ── acquire, release ──▶ replicated log ──▶ State, on every replica
+//!   Session ── acquire, release ──▶ replicated log ──▶ TableState, on every replica
 //!      │                                 ▲               │
 //!      │                  expiry, timeout, deadlock      │ starts and stops
 //!      │                                 │               ▼

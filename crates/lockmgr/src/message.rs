@@ -38,7 +38,7 @@ pub enum Query {
     View,
 }
 
-/// The reply to an [`LogEntry`] or a [`Query`].
+/// The reply to a [`LogEntry`] or a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockServiceReply {
     /// The outcome of a client's command, or the refusal to renew a session that has ended.

@@ -38,7 +38,7 @@ pub struct Applied {
     pub events: Vec<LockEvent>,
 }
 
-/// The result of an [`LogEntry`]. Only `reply` is serialized.
+/// The result of a [`LogEntry`]. Only `reply` is serialized.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Response {
     /// The reply for the caller.

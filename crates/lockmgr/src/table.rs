@@ -1,8 +1,8 @@
 //! The lock table: holders, queues and deadlines.
 //!
-//! [`TableState`] changes only through commands and has no clock, so it can be replicated. [`Timers`]
-//! holds the deadlines and turns each one that passes into a command. [`Table`] combines the two
-//! for use in one process.
+//! [`TableState`] changes only through commands and has no clock, so it can be replicated.
+//! [`Timers`] holds the deadlines and turns each one that passes into a command. [`Table`] combines
+//! the two for use in one process.
 
 #![deny(clippy::disallowed_methods)]
 

@@ -58,7 +58,7 @@ pub enum Work<C> {
 /// With [`Config::seed`], the same calls always give the same results.
 ///
 /// ```
-/// use paxos::{Work, Config, Event, MemoryStorage, NodeId, RawNode, Storage, Time};
+/// use paxos::{Config, Event, MemoryStorage, NodeId, RawNode, Storage, Time, Work};
 ///
 /// let mut storage = MemoryStorage::default();
 /// let mut node = RawNode::open(Config::new(NodeId(1), [NodeId(1)]), storage.load()?, 0)?;

@@ -281,8 +281,8 @@ pub enum ForwardError {
     /// The sender is not the view's primary, or does not match the connection's handshake.
     #[error("the sender is not the primary of that view")]
     NotFromPrimary,
-    /// The forward exceeds a limit, starts a stream without [`StreamItem::Begin`], or has chunks out of
-    /// order.
+    /// The forward exceeds a limit, starts a stream without [`StreamItem::Begin`], or has chunks
+    /// out of order.
     #[error("the forward is malformed or too large")]
     Malformed,
 }

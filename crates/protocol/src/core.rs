@@ -55,7 +55,8 @@ pub enum Input<C: Core> {
     Wake,
 }
 
-/// A single-use handle for replying to a request. Only a [`DurableCore`](crate::DurableCore) creates one.
+/// A single-use handle for replying to a request. Only a [`DurableCore`](crate::DurableCore)
+/// creates one.
 #[must_use = "dropping a responder leaves its request unanswered"]
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Responder(pub(crate) Origin);
@@ -89,8 +90,8 @@ impl Responder {
 
 /// A reply together with its sender.
 ///
-/// Only a [`DurableCore`](crate::DurableCore) creates one, and a node's reply to itself waits for its log.
-/// A quorum count that requires a `&PeerReply<_>` therefore sees only durable votes.
+/// Only a [`DurableCore`](crate::DurableCore) creates one, and a node's reply to itself waits for
+/// its log. A quorum count that requires a `&PeerReply<_>` therefore sees only durable votes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerReply<R> {
     pub(crate) from: NodeId,

@@ -1,5 +1,5 @@
-//! [`DurableCore`] passes inputs to a core, and holds the core's actions back until its log records are
-//! durable.
+//! [`DurableCore`] passes inputs to a core, and holds the core's actions back until its log records
+//! are durable.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use crate::{
     mutants,
 };
 
-/// A core and its pending effects, without any I/O. The counterpart of `DurableCore` in etcd/raft.
+/// A core and its pending effects, without any I/O. The counterpart of `RawNode` in etcd/raft.
 ///
 /// A driver repeats three steps:
 ///

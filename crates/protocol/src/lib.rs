@@ -1,8 +1,8 @@
 //! A framework for I/O-free protocol cores that log their state before they send messages.
 //!
 //! A [`Core`] turns each [`Input`] into [`Effects`]: log records, requests, replies and outputs. A
-//! [`DurableCore`] holds the messages back until the records are durable, then hands them to a driver
-//! as [`Action`]s. The same core runs in a server, in the simulator and in a model checker.
+//! [`DurableCore`] holds the messages back until the records are durable, then hands them to a
+//! driver as [`Action`]s. The same core runs in a server, in the simulator and in a model checker.
 //!
 //! ```
 //! use protocol::{Action, Core, Effects, Input, Lsn, NodeId, DurableCore, Time};

@@ -71,7 +71,8 @@ pub enum TransferItem {
 pub struct TransferChunk {
     /// The entries to install.
     pub items: Vec<TransferItem>,
-    /// The cursor after this chunk. [`TransferCursor::Start`] tells the receiver to discard its copy.
+    /// The cursor after this chunk. [`TransferCursor::Start`] tells the receiver to discard its
+    /// copy.
     pub next: TransferCursor,
     /// The shard's latest version when the chunk was read. Chunks with the same start cursor and
     /// `as_of` hold the same keys.

@@ -121,7 +121,8 @@ pub enum RecordBody<'a> {
 ///
 /// # Errors
 ///
-/// Fails like [`Wal::open`](crate::Wal::open), except that corruption is returned as a [`Integrity`].
+/// Fails like [`Wal::open`](crate::Wal::open), except that corruption is returned as an
+/// [`Integrity`].
 pub fn inspect(
     disk: &dyn Disk,
     visit: &mut dyn FnMut(&InspectedRecord<'_>),

@@ -54,9 +54,9 @@
 //! [`log`] for the API, [`format`](mod@format) for the bytes, `writer.rs` for group commit,
 //! `scan.rs` and `recovery.rs` for restarts. `docs/wal.md` explains the design.
 //!
-//! Servers receive their log through [`NodeStorage`]. To replace the log, implement [`protocol::Log`],
-//! test it with [`conformance::check_log`], and put it in [`NodeStorage::log`], with the records that
-//! it recovered in [`NodeStorage::recovered`]. `docs/swap.md` has an example.
+//! Servers receive their log through [`NodeStorage`]. To replace the log, implement
+//! [`protocol::Log`], test it with [`conformance::check_log`], and put it in [`NodeStorage::log`],
+//! with the records that it recovered in [`NodeStorage::recovered`]. `docs/swap.md` has an example.
 
 pub mod config;
 pub mod conformance;

@@ -1,6 +1,4 @@
 //! The simulated primary/backup store: a view service, servers, their disks and clients.
-//!
-//! The type `ClusterView` here is the simulator's read access to all nodes, not a `viewservice::View`.
 
 mod clients;
 mod disks;

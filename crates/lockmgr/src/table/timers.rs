@@ -48,8 +48,8 @@ impl Deadlines {
     }
 }
 
-/// The deadlines of a [`TableState`]. Call [`on_applied`](Self::on_applied) after every command that the
-/// state applies.
+/// The deadlines of a [`TableState`]. Call [`on_applied`](Self::on_applied) after every command
+/// that the state applies.
 #[derive(Debug, Default)]
 pub struct Timers {
     owners: BTreeMap<Owner, Deadlines>,

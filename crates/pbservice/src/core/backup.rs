@@ -118,7 +118,8 @@ impl Replica {
     }
 }
 
-/// Returns whether a batch is within all limits and, at position 1, starts with [`StreamItem::Begin`].
+/// Returns whether a batch is within all limits and, at position 1, starts with
+/// [`StreamItem::Begin`].
 fn is_well_formed(first: Position, items: &[StreamItem]) -> bool {
     let bytes: usize = items.iter().map(StreamItem::size).sum();
     let last_bytes = items.last().map_or(0, StreamItem::size);
