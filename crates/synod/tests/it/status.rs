@@ -3,7 +3,7 @@
 use paxosrsm::message::NodeStatus;
 use protocol::{Gid, NodeId};
 use synod::{
-    commands::status::health::{self, ObservedGroup, ShardCounts},
+    commands::status::health::{self, GroupStatus, ShardCounts},
     testbed::processes::Topology,
 };
 use tokio::net::{TcpListener, TcpStream};
@@ -20,7 +20,7 @@ use crate::{
 ///
 /// `u` is up, `d` is down, `?` is not asked, and `c` is cut off from the leader. `h` has a
 /// hung disk, `f` a full one, and `x` a different state.
-fn group(gid: u32, letters: &str) -> ObservedGroup {
+fn group(gid: u32, letters: &str) -> GroupStatus {
     let voters = Vec::from_iter((1..).map(NodeId).take(letters.len()));
     let asked = voters.iter().zip(letters.chars()).filter(|(_, letter)| *letter != '?');
     let nodes = asked.map(|(node, letter)| {
@@ -35,7 +35,7 @@ fn group(gid: u32, letters: &str) -> ObservedGroup {
         replica.consensus.leader = (letter != 'c').then_some(NodeId(1));
         (*node, if letter == 'd' { Err("refused".to_owned()) } else { Ok(status) })
     });
-    ObservedGroup { gid: Gid(gid), nodes: nodes.collect(), can_read: !letters.starts_with('d') }
+    GroupStatus { gid: Gid(gid), nodes: nodes.collect(), can_read: !letters.starts_with('d') }
 }
 
 #[test]
