@@ -85,7 +85,7 @@ pub(crate) fn run(workspace: &Workspace, arguments: &[String]) -> Result<bool> {
 fn build(workspace: &Workspace, topic: &Topic) -> Result<()> {
     let build = |root: &Path, target: &Path, arguments: &[&str]| {
         let mut cargo = cargo(root);
-        cargo.args(["build", "--profile", "dist", "--target-dir"]).arg(target).args(arguments);
+        cargo.args(["build", "--release", "--target-dir"]).arg(target).args(arguments);
         run_inherited(&mut cargo)?.then_some(()).context("the build failed")
     };
     let Workspace { root, target } = workspace;
@@ -101,8 +101,8 @@ fn build(workspace: &Workspace, topic: &Topic) -> Result<()> {
 }
 
 fn program(workspace: &Workspace, topic: &Topic) -> Command {
-    let synod = workspace.target.join("dist/synod");
-    let peer = workspace.target.join("peers/dist").join(topic.name);
+    let synod = workspace.target.join("release/synod");
+    let peer = workspace.target.join("peers/release").join(topic.name);
     let mut program = isolated(if topic.feature.is_some() { &peer } else { &synod });
     match topic.feature {
         Some(_) => program.arg("--synod").arg(synod),

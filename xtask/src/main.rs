@@ -3,6 +3,7 @@
 //! Only `fix`, `golden` and `bench ... --write` change tracked files.
 
 mod bench;
+mod mutants;
 mod process;
 mod programs;
 mod standalone;
@@ -16,7 +17,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use process::{cargo, run_inherited};
+use process::{cargo, run_inherited, stdout};
 
 /// Development commands of Synod.
 #[derive(Debug, Parser)]
@@ -24,11 +25,11 @@ use process::{cargo, run_inherited};
 enum Command {
     /// Build and run all tests and checks. The last line is the verdict.
     TestAll {
-        /// Run all test programs, including those unchanged since they last passed.
+        /// Run only the test programs that have changed since they last passed.
         #[arg(long)]
-        fresh: bool,
+        changed: bool,
     },
-    /// Check crate dependencies, file lengths, links, and the rules for names and prose.
+    /// Check crate dependencies, file lengths, imports, links, quotes and doc comments.
     Tidy,
     /// Check that a program outside the workspace can use `paxos` alone, without tokio.
     Standalone,
@@ -57,9 +58,12 @@ enum Command {
         /// Print every simulated event.
         #[arg(long)]
         trace: bool,
+        /// Enable this mutant.
+        #[arg(long)]
+        mutant: Option<String>,
     },
-    /// Enable each mutant (a deliberate bug) and show which test catches it.
-    Mutants,
+    /// Check that a test catches each mutant (a deliberate bug), or show one mutant.
+    Mutants(mutants::Options),
     /// Run servers and clients in virtual time: `--seeds A..B`, or `--seed N --trace`.
     Virtual(Arguments),
     /// Measure a table (peers, core, wal, rpc, pb, shards, groups, txn, lock) or run `synod bench`.
@@ -91,10 +95,18 @@ impl Workspace {
         Ok(Self { root, target })
     }
 
+    /// Lists the files that git does not ignore. Includes those whose deletion is not yet staged.
+    fn files(&self) -> Result<Vec<String>> {
+        let mut git = std::process::Command::new("git");
+        git.current_dir(&self.root);
+        git.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
+        Ok(stdout(&mut git)?.split_terminator('\0').map(str::to_owned).collect())
+    }
+
     /// Runs a command of the optimized binary.
     fn synod(&self, command: &str, arguments: &[String]) -> Result<bool> {
         let mut run = cargo(&self.root);
-        run.args(["run", "--quiet", "--profile", "dist", "--package", "synod", "--", command]);
+        run.args(["run", "--quiet", "--release", "--package", "synod", "--", command]);
         run_inherited(run.args(arguments))
     }
 }
@@ -114,14 +126,26 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<bool> {
     let workspace = Workspace::find()?;
     match command {
-        Command::TestAll { fresh } => test_all::run(&workspace, fresh),
+        Command::TestAll { changed } => test_all::run(&workspace, changed),
         Command::Tidy => tidy::run(&workspace),
         Command::Standalone => standalone::run(&workspace),
         Command::Fix => fix(&workspace),
         Command::Golden { name } => golden(&workspace, name),
         Command::Soak { hours, crates } => programs::soak(&workspace, hours, &crates),
-        Command::Replay { test, seed, trace } => programs::replay(&workspace, &test, seed, trace),
-        Command::Mutants => programs::mutants(&workspace),
+        Command::Replay { test, seed, trace, mutant } => {
+            let programs = match &mutant {
+                Some(name) => mutants::build_one(&workspace, name)?,
+                None => programs::build(&workspace)?,
+            };
+            programs::replay(
+                &programs,
+                &test,
+                seed,
+                trace,
+                mutant.map(|name| (mutants::ENV_VAR, name)),
+            )
+        }
+        Command::Mutants(options) => mutants::run(&workspace, &options),
         Command::Virtual(rest) => {
             let mut run = cargo(&workspace.root);
             run.args(["run", "--quiet", "--package", "synod-virtual", "--"]);

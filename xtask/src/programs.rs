@@ -1,6 +1,4 @@
-//! The test programs of the workspace, and the commands that run them with other seeds or mutants.
-//!
-//! A *mutant* is a deliberate bug that a test must catch.
+//! The test programs of the workspace, and the commands that run them with other seeds.
 
 use std::{
     fs,
@@ -20,10 +18,7 @@ use crate::{
 /// Marks the names of tests that measure real time. They run alone, after all others.
 pub(crate) const TIMING_PREFIX: &str = "timing_";
 
-/// The module of the tests that catch mutants; see `sim::mutants`.
-pub(crate) const MUTATION_TESTS: &str = "mutants::";
-
-/// The timeout of one test program in `soak` and `mutants`.
+/// The timeout of one test program in `soak`.
 const TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
 
 /// The test program of one package.
@@ -31,6 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
 pub(crate) struct Program {
     /// The name of the package's folder.
     pub(crate) name: String,
+    pub(crate) package: String,
     pub(crate) path: PathBuf,
     pub(crate) folder: PathBuf,
 }
@@ -52,7 +48,13 @@ impl Program {
 /// Builds all test programs. Cargo's progress goes to standard error.
 pub(crate) fn build(workspace: &Workspace) -> Result<Vec<Program>> {
     let mut build = cargo(&workspace.root);
-    build.args(["test", "--workspace", "--tests", "--no-run"]);
+    build.args(["test", "--workspace"]);
+    build_with(build)
+}
+
+/// Builds the test programs of the packages that a `cargo test` command selects.
+pub(crate) fn build_with(mut build: Command) -> Result<Vec<Program>> {
+    build.args(["--tests", "--no-run"]);
     build.args(["--message-format", "json-render-diagnostics"]).stderr(Stdio::inherit());
     let messages = stdout(&mut build).context("the tests could not be built")?;
     let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -60,7 +62,11 @@ pub(crate) fn build(workspace: &Workspace) -> Result<Vec<Program>> {
     let program = |message: Value| {
         let path = PathBuf::from(message["executable"].as_str()?);
         let folder = Path::new(message["manifest_path"].as_str()?).parent()?.to_owned();
-        Some(Program { name: folder.file_name()?.to_str()?.to_owned(), path, folder })
+        let name = folder.file_name()?.to_str()?.to_owned();
+        // The id ends with `#NAME@VERSION`, or with `#VERSION` if the folder has the package's name.
+        let (_, id) = message["package_id"].as_str()?.rsplit_once('#')?;
+        let package = id.split_once('@').map_or(&*name, |(package, _)| package).to_owned();
+        Some(Program { name, package, path, folder })
     };
     Ok(tests.filter_map(program).collect())
 }
@@ -105,16 +111,21 @@ pub(crate) fn soak(workspace: &Workspace, hours: u64, only: &[String]) -> Result
     Ok(failures == 0)
 }
 
-/// Runs one test with one seed.
-pub(crate) fn replay(workspace: &Workspace, test: &str, seed: u64, trace: bool) -> Result<bool> {
+/// Runs one test with one seed, and with `variable` in its environment.
+pub(crate) fn replay(
+    programs: &[Program],
+    test: &str,
+    seed: u64,
+    trace: bool,
+    variable: Option<(&str, String)>,
+) -> Result<bool> {
     let (filter, mut results) = ([test, "--exact", "--include-ignored"], Vec::new());
-    for program in build(workspace)? {
+    for program in programs {
         if program.count(&filter)? > 0 {
             let mut command = program.command();
-            // Pass these on: a failure may reproduce only in soak mode or with a mutant enabled.
-            for name in ["SYNOD_SOAK", "SYNOD_MUTANT"] {
-                command.envs(std::env::var_os(name).map(|value| (name, value)));
-            }
+            // A failure may reproduce only in soak mode.
+            command.envs(std::env::var_os("SYNOD_SOAK").map(|round| ("SYNOD_SOAK", round)));
+            command.envs(variable.clone());
             command.args(filter).arg("--nocapture").env("SYNOD_SEED", seed.to_string());
             results.push(run_inherited(command.envs(trace.then_some(("SYNOD_TRACE", "1"))))?);
         }
@@ -123,23 +134,7 @@ pub(crate) fn replay(workspace: &Workspace, test: &str, seed: u64, trace: bool) 
     Ok(!results.contains(&false))
 }
 
-/// Runs only the mutation tests, and prints how each mutant was caught.
-pub(crate) fn mutants(workspace: &Workspace) -> Result<bool> {
-    let (mut caught, mut mutation_tests) = (0, 0);
-    for program in build(workspace)? {
-        let result =
-            run_with_timeout(program.command().args([MUTATION_TESTS, "--show-output"]), TIMEOUT)?;
-        mutation_tests += program.count(&[MUTATION_TESTS])?;
-        caught += print_lines(&result.stdout, "caught ");
-        if !result.succeeded() {
-            eprintln!("{}", result.combined());
-        }
-    }
-    println!("{caught} of {mutation_tests} mutation tests caught their mutant");
-    Ok(caught == mutation_tests)
-}
-
-/// Prints the lines that begin with `prefix`, and counts them.
-fn print_lines(text: &str, prefix: &str) -> usize {
-    text.lines().filter(|line| line.starts_with(prefix)).inspect(|line| println!("{line}")).count()
+/// Prints the lines that begin with `prefix`.
+fn print_lines(text: &str, prefix: &str) {
+    text.lines().filter(|line| line.starts_with(prefix)).for_each(|line| println!("{line}"));
 }

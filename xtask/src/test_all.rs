@@ -14,7 +14,7 @@ use anyhow::Result;
 use crate::{
     Workspace,
     process::{ProcessOutput, cargo, run_with_timeout},
-    programs::{self, MUTATION_TESTS, Program, TIMING_PREFIX},
+    programs::{self, Program, TIMING_PREFIX},
     tidy,
 };
 
@@ -56,7 +56,7 @@ struct Progress<'a> {
 }
 
 /// Runs all steps, even after a failure. Returns false if anything failed.
-pub(crate) fn run(workspace: &Workspace, fresh: bool) -> Result<bool> {
+pub(crate) fn run(workspace: &Workspace, skips_unchanged: bool) -> Result<bool> {
     let started = Instant::now();
     println!("building the tests; then they run beside the checks, and timing tests run last");
     let mut programs = programs::build(workspace)?;
@@ -69,10 +69,9 @@ pub(crate) fn run(workspace: &Workspace, fresh: bool) -> Result<bool> {
     let stamps = workspace.target.join("test-all");
     fs::create_dir_all(&stamps)?;
     let stamp = |program: &Program| stamps.join(program.path.file_name().unwrap_or_default());
-    let (mut tests, mut timing, mut mutation_tests) = (Vec::new(), Vec::new(), 0);
+    let (mut tests, mut timing) = (Vec::new(), Vec::new());
     for program in &programs {
-        mutation_tests += program.count(&[MUTATION_TESTS])?;
-        if !fresh && is_unchanged(workspace, program, &stamp(program)).unwrap_or(false) {
+        if skips_unchanged && is_unchanged(workspace, program, &stamp(program)).unwrap_or(false) {
             println!("ok               {}: unchanged since it passed", program.name);
             continue;
         }
@@ -89,9 +88,7 @@ pub(crate) fn run(workspace: &Workspace, fresh: bool) -> Result<bool> {
     for program in programs.iter().filter(|program| !progress.failures.contains(&&*program.name)) {
         File::create(stamp(program))?.set_modified(built)?;
     }
-    if progress.failures.is_empty() {
-        println!("all {mutation_tests} mutation tests caught their mutant");
-    } else {
+    if !progress.failures.is_empty() {
         println!("failed: {}", progress.failures.join(", "));
     }
     println!("took {} s", started.elapsed().as_secs());

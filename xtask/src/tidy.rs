@@ -1,8 +1,9 @@
 //! `cargo xtask tidy`: checks of the repository that neither the compiler nor clippy makes.
 
+mod imports;
 mod prose;
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path};
 
 use anyhow::{Context, Result};
 use serde_json::Value;
@@ -27,11 +28,8 @@ const TEST_TOOLS: [&str; 2] = ["sim", "histcheck"];
 
 /// Runs all checks and prints what they find. Returns false if they found anything.
 pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
-    let mut git = Command::new("git");
-    git.current_dir(&workspace.root);
-    git.args(["ls-files", "--cached", "--others", "--exclude-standard"]);
     let (mut findings, mut files) = (Vec::new(), Vec::new());
-    for path in stdout(&mut git)?.lines() {
+    for path in &workspace.files()? {
         // Deleted files are listed until the deletion is committed; binary files are skipped.
         let Ok(text) = fs::read_to_string(workspace.root.join(path)) else { continue };
         if path.ends_with(".rs") && text.lines().count() > MAX_LINES {
@@ -49,7 +47,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
         findings.extend(prose::check(path, &text));
         files.push((path.to_owned(), text));
     }
-    findings.extend(untested_mutants(&files));
+    findings.extend(imports::mutual_imports(&files));
     findings.extend(stale_scripts(&files));
     findings.extend(unreachable_tests(&files));
     let mut cargo = cargo(&workspace.root);
@@ -72,19 +70,6 @@ fn text_after<'a>(files: &'a Files, suffix: &str, marker: &str) -> Vec<(&'a str,
     files
         .flat_map(|(path, text)| text.split(marker).skip(1).map(|rest| (path.as_str(), rest)))
         .collect()
-}
-
-/// Finds mutants (deliberate bugs) that no `sim::mutants!` lists.
-fn untested_mutants(files: &Files) -> Vec<String> {
-    let lists = text_after(files, ".rs", "sim::mutants!");
-    let lists = lists.iter().filter_map(|(_, rest)| rest.split(['}', ')']).next());
-    let tested: Vec<&str> = lists.flat_map(|list| list.split(['[', ']', ',', ' ', '\n'])).collect();
-    let untested = |(path, rest): (&str, &str)| {
-        let mutant = rest.split('"').next()?;
-        (!tested.contains(&&*mutant.replace('-', "_")))
-            .then(|| format!("{path}: no test catches {mutant}"))
-    };
-    text_after(files, ".rs", "mutants::is_enabled(\"").into_iter().filter_map(untested).collect()
 }
 
 /// Finds blocks marked `<!-- script: NAME -->` that differ from the golden script of that name.
@@ -216,20 +201,16 @@ mod tests {
     }
 
     #[test]
-    fn untested_mutants_stale_scripts_and_unreachable_tests_are_found() {
+    fn stale_scripts_and_unreachable_tests_are_found() {
         let files = [
             ("a/Cargo.toml", "[lib]\ntest = false"),
-            (
-                "a/src/lib.rs",
-                "mutants::is_enabled(\"x-y\") mutants::is_enabled(\"x\") #[cfg(test)]",
-            ),
-            ("a/tests/it.rs", "sim::mutants! { \"t\" => [x_y] } #[cfg(test)]"),
+            ("a/src/lib.rs", "#[cfg(test)]"),
+            ("a/tests/it.rs", "#[cfg(test)]"),
             ("a/s.txt", "new\n"),
             ("new.md", "<!-- script: s -->\n```text\nnew\n```"),
             ("old.md", "<!-- script: s -->\n\n```text\nold\n```"),
         ];
         let files = files.map(|(path, text)| (path.to_owned(), text.to_owned()));
-        assert_eq!(untested_mutants(&files), ["a/src/lib.rs: no test catches x"]);
         assert_eq!(stale_scripts(&files), ["old.md: s.txt has changed"]);
         assert_eq!(unreachable_tests(&files).len(), 1);
     }

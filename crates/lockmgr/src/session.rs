@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use protocol::mutants;
 use tokio::{
     sync::{Mutex, MutexGuard, Notify, watch},
     task::JoinSet,
@@ -127,9 +126,7 @@ impl Shared {
     fn on_reply(&self, sent_at: Instant, reply: &Result<ServiceReply, Error>) {
         self.status.send_modify(|status| match reply {
             Ok(ServiceReply::Renewed { revoked_up_to }) => {
-                let is_from_reply = mutants::is_enabled("lease-counts-from-the-reply");
-                let start = if is_from_reply { Instant::now() } else { sent_at };
-                status.valid_until = status.valid_until.max(start + self.lease);
+                status.valid_until = status.valid_until.max(sent_at + self.lease);
                 status.revoked_up_to = status.revoked_up_to.max(*revoked_up_to);
             }
             Ok(ServiceReply::Outcome(Reply::Granted(grants))) => {
@@ -161,9 +158,7 @@ impl Shared {
     async fn keep_alive(self: Arc<Self>) {
         let mut client = self.client();
         // Wait up to a whole lease: a reply within that time still extends `valid_until`.
-        let is_impatient = mutants::is_enabled("gives-up-slow-renewals");
-        let timeout =
-            if is_impatient { BACKGROUND_TIMEOUT } else { self.lease.max(BACKGROUND_TIMEOUT) };
+        let timeout = self.lease.max(BACKGROUND_TIMEOUT);
         while !self.status.borrow().is_expired {
             let due = self.status.borrow().valid_until - self.lease * 2 / 3;
             sleep_until(due).await;

@@ -16,8 +16,7 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use protocol::{
-    Action, CallId, Core, Log, Lsn, NodeId, RawNode, SuspendedTime, Time, log::SyncMonitor,
-    mutants, record,
+    Action, CallId, Core, Log, Lsn, NodeId, RawNode, SuspendedTime, Time, log::SyncMonitor, record,
 };
 use serde::Serialize;
 use tokio::{
@@ -196,7 +195,7 @@ impl<C: Core<Record: Serialize>, L: Log, O> Driver<C, L, O> {
                 Poll::Ready(_) => has_input = true,
                 Poll::Pending => {}
             }
-            if !self.envelopes.is_empty() && !mutants::is_enabled("clock-read-before-arrival") {
+            if !self.envelopes.is_empty() {
                 // The process may have been paused since `now`. A lease must not be checked or
                 // granted at a time before the request arrived.
                 now = self.clock.now();

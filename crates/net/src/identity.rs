@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
-use protocol::{ClusterId, NodeId, Roster, mutants};
+use protocol::{ClusterId, NodeId, Roster};
 use tokio::{sync::Notify, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -134,9 +134,7 @@ impl Identity {
         }
         let expected = remote.cluster().ok_or(HandshakeError::Malformed)?;
         // Another connection may have learned the cluster since the `Hello` was sent.
-        if mutants::is_enabled("client-forgets-its-cluster")
-            || *self.0.cluster.get_or_init(|| expected) == expected
-        {
+        if *self.0.cluster.get_or_init(|| expected) == expected {
             return Ok(());
         }
         Err(HandshakeError::Refused(ConnectionRefusal::WrongCluster { expected }))

@@ -26,7 +26,7 @@ use std::{
 };
 
 use futures_util::{TryFutureExt, future::BoxFuture};
-use protocol::{NodeId, Rng, mutants};
+use protocol::{NodeId, Rng};
 use serde::{Serialize, de::DeserializeOwned};
 use tarpc::client::{self, RpcError};
 use tokio::{
@@ -282,15 +282,7 @@ impl ConnectionPool {
             // tarpc enforces the deadline only after it has sent the request, which never happens
             // if the peer has stopped reading.
             let call = connection.client.call(context_until(deadline.into_std()), request);
-            let result = match timeout_at(end, call).await {
-                Ok(result) => result,
-                Err(_)
-                    if end < deadline && mutants::is_enabled("last-attempt-counts-as-unsent") =>
-                {
-                    return Err(CallError::NotConnected(None));
-                }
-                Err(_) => Err(RpcError::DeadlineExceeded),
-            };
+            let result = timeout_at(end, call).await.unwrap_or(Err(RpcError::DeadlineExceeded));
             drop(long_call);
             shared.on_call_result(to, &connection, sent_at, &limits, result)
         })
@@ -576,7 +568,6 @@ impl ClientConnection {
     /// limit. Closing the connection would then restart that transfer, again and again.
     fn is_behind_long_call(&self, sent_at: Instant) -> bool {
         lock(&self.long_calls).front().is_some_and(|oldest| *oldest <= sent_at)
-            && !mutants::is_enabled("queued-calls-end-a-long-transfer")
     }
 
     fn is_closed(&self) -> bool {

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use protocol::{NodeId, mutants};
+use protocol::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -27,9 +27,7 @@ pub fn deadline_after(timeout: Duration) -> Instant {
 /// each earlier attempt that timed out. The doubling covers large replies and slow disks.
 #[must_use]
 pub fn attempt_timeout(base: Duration, request_bytes: usize, timeouts: u32) -> Duration {
-    let bytes = if mutants::is_enabled("attempt-timeout-ignores-size") { 0 } else { request_bytes };
-    let timeouts = if mutants::is_enabled("attempt-timeout-never-doubles") { 0 } else { timeouts };
-    let first = base + TIME_PER_LARGE_FRAME * (bytes / LARGE_FRAME) as u32;
+    let first = base + TIME_PER_LARGE_FRAME * (request_bytes / LARGE_FRAME) as u32;
     first.saturating_mul(2_u32.saturating_pow(timeouts)).min(MAX_ATTEMPT_TIMEOUT)
 }
 

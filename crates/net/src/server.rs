@@ -16,7 +16,7 @@ use futures_util::{
     future::{AbortHandle, Abortable},
     stream::FuturesUnordered,
 };
-use protocol::{NodeId, mutants};
+use protocol::NodeId;
 use serde::{Serialize, de::DeserializeOwned};
 use tarpc::{
     ChannelError, ServerError,
@@ -171,7 +171,7 @@ async fn serve_connection(server: Arc<Server>, mut stream: Connection, mut permi
         Ok(Err(error)) => return counters.record_handshake_error(&error),
         Err(_) => return Counters::increment(&counters.slow_hello),
     };
-    let (pool, budget) = if hello.node.is_some() && !mutants::is_enabled("nodes-count-as-clients") {
+    let (pool, budget) = if hello.node.is_some() {
         (Pool::Nodes, &server.node_frame_budget)
     } else {
         (Pool::Clients, &server.client_frame_budget)

@@ -16,8 +16,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use protocol::mutants;
-
 use crate::{Record, Storage, files};
 
 const MAGIC: files::Magic = *b"PAXOSlg\x01";
@@ -82,12 +80,10 @@ impl FileStorage {
             end += RECORD_HEADER_LEN + record.data.len();
             records.push(record);
         }
-        if (end as u64) < mark && !mutants::is_enabled("file-drops-corrupt-records") {
+        if (end as u64) < mark {
             return Err(files::corrupt(&format!("the record at byte {end}")));
         }
-        if !mutants::is_enabled("file-keeps-torn-tail") {
-            self.file.set_len(end as u64)?;
-        }
+        self.file.set_len(end as u64)?;
         // The node will rely on all loaded records. After a failed sync, those after the mark may
         // exist only in the page cache, and a second sync would skip them. So write them again.
         let start = mark.clamp(HEADER_LEN, end as u64);

@@ -2,8 +2,6 @@
 //!
 //! This file has the public methods and the order of work in a turn. Each submodule adds one thing
 //! that the core leaves to its driver.
-//!
-//! Branches behind `mutants::is_enabled` are deliberate bugs that only mutation tests turn on.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -22,7 +20,7 @@ use std::{
     io::Read,
 };
 
-use protocol::{NodeId, Rng, Time, log::SyncMonitor, mutants};
+use protocol::{NodeId, Rng, Time, log::SyncMonitor};
 
 pub use log::{DiskDone, DiskJob};
 
@@ -124,9 +122,7 @@ impl<C> RawNode<C> {
         if core.config.mode == Mode::Append && slot < core.acceptor().floor() {
             return Err(Error::StateTooOld);
         }
-        if !mutants::is_enabled("state-shortens-the-log") {
-            core.rewind_to_log();
-        }
+        core.rewind_to_log();
         // Commands are committed only after founding, and a sole member votes for each of them.
         let could_have_applied =
             log.roster.is_founded && (core.has_peers() || core.acceptor().entry(slot).is_some());

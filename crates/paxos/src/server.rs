@@ -46,7 +46,6 @@ use std::{
 };
 
 use net::{Addr, RunningNode, limits::MAX_REQUEST_BATCH};
-use protocol::mutants;
 use tokio::sync::{
     OwnedSemaphorePermit as Permit, Semaphore,
     mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
@@ -274,8 +273,7 @@ impl<C> Drop for Events<C> {
 /// Returns how much of the channel `event` fills. A snapshot chunk fills all of it, so that a
 /// snapshot arrives no faster than the program reads it.
 fn weight<C>(event: &Event<C>) -> usize {
-    let is_chunk = matches!(event, Event::SnapshotChunk(_));
-    if is_chunk && !mutants::is_enabled("server-queues-chunks") { MAX_UNREAD_EVENTS } else { 1 }
+    if matches!(event, Event::SnapshotChunk(_)) { MAX_UNREAD_EVENTS } else { 1 }
 }
 
 fn release_permit<C>(event: Event<Pending<C>>) -> Event<C> {

@@ -10,8 +10,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use protocol::mutants;
-
 use crate::{SnapshotChunk, files};
 
 const MAGIC: files::Magic = *b"PAXOSsn\x01";
@@ -145,7 +143,6 @@ impl Writer {
         // The log may already be compacted up to the current snapshot.
         if let Some(Reader { index, .. }) = Reader::open(path)?
             && index > self.index
-            && !mutants::is_enabled("snapshot-file-goes-back")
         {
             let reason = format!(
                 "index {} was not saved, because the file holds the later index {index}: a new \
@@ -209,7 +206,7 @@ impl Read for Reader {
                 0 => u64::from(self.checksum) != self.expected_checksum,
                 _ => count == 0 && !buffer.is_empty(),
             };
-            if is_corrupt && !mutants::is_enabled("snapshot-file-is-not-verified") {
+            if is_corrupt {
                 return Err(files::corrupt("the snapshot"));
             }
             Ok(count)

@@ -8,7 +8,7 @@ use std::{
     thread::{self, Thread},
 };
 
-use protocol::{Log, Lsn, NodeId, mutants};
+use protocol::{Log, Lsn, NodeId};
 use wal::OpenError;
 
 use crate::{Record, Storage};
@@ -51,7 +51,6 @@ impl WalStorage {
         loop {
             match self.log.poll_durable(&mut Context::from_waker(&waker))? {
                 Poll::Ready(durable) if durable.0 >= self.last => return Ok(()),
-                Poll::Ready(_) if mutants::is_enabled("wal-storage-returns-early") => return Ok(()),
                 Poll::Ready(_) => {}
                 Poll::Pending => thread::park(),
             }

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use protocol::{NodeId, Rng, mutants};
+use protocol::{NodeId, Rng};
 
 use crate::{
     consensus::RequestError,
@@ -265,12 +265,6 @@ impl Clerk {
             }
             AttemptResult::Error(RequestError::OutcomeUnknown) | AttemptResult::NoReply => {
                 self.may_have_applied |= !self.is_registering() && self.kind != RequestKind::Query;
-                if mutants::is_enabled("retries-under-a-new-number")
-                    && self.kind == RequestKind::Session
-                {
-                    self.seq.0 += 1;
-                    self.rewrite_header();
-                }
                 if result == AttemptResult::NoReply {
                     self.hints.on_unreachable(self.leader_hint());
                 }

@@ -18,7 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use paxos::core::Value;
-use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time, mutants};
+use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time};
 
 use crate::{
     consensus::{self, Consensus, Index, RequestError},
@@ -249,7 +249,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         fx: &mut Effects<Self>,
     ) {
         assert!(
-            index == self.applied || mutants::is_enabled("commits-across-a-gap"),
+            index == self.applied,
             "consensus left a gap: it committed {index:?}, but {:?} is next",
             self.applied
         );
@@ -288,10 +288,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         {
             return fx.reply_immediately(responder, ClientReply::local(response));
         }
-        if !request.is_command
-            && (self.application.allows_stale_read(&request.bytes)
-                || mutants::is_enabled("deposed-leader-reads"))
-        {
+        if !request.is_command && self.application.allows_stale_read(&request.bytes) {
             return self.run_query(responder, &request.bytes, fx);
         }
         let to_request = if request.is_command {
@@ -412,7 +409,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 self.step_consensus(now, Input::Reply(sender.map(|()| reply)), fx)
             }
             (sender, Reply::Chunk(chunk)) => self.on_chunk(now, sender.call(), chunk, fx),
-            (sender, Reply::Error(_)) => self.on_chunk_refused(sender.call(), fx),
+            // The peer is busy but still has the snapshot, so the download only pauses.
+            (sender, Reply::Error(_)) => {
+                self.downloader.on_call_failed(sender.call());
+            }
             // A late or duplicate reply to a forwarded request that is already complete.
             _ => {}
         }

@@ -14,7 +14,6 @@ use std::{
 
 use bytes::Bytes;
 use hashbrown::HashTable;
-use protocol::mutants;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::SeqAccess, ser::SerializeSeq};
 
 /// The number of entries in a page.
@@ -151,8 +150,7 @@ impl<V: Clone + Default> PagedMap<V> {
         let old = new - (1 << new.ilog2());
         let (mut kept, mut moved) = (HashTable::new(), HashTable::new());
         for link in self.index[old].iter() {
-            let is_moved = bucket(link.0, new + 1) == new
-                && !mutants::is_enabled("split-leaves-entries-behind");
+            let is_moved = bucket(link.0, new + 1) == new;
             let to = if is_moved { &mut moved } else { &mut kept };
             to.insert_unique(remix(link.0), *link, |(hash, _)| remix(*hash));
         }
@@ -238,12 +236,6 @@ impl<'de, V: Clone + Default + Deserialize<'de>> Deserialize<'de> for PagedMap<V
                 let mut map = PagedMap::default();
                 while let Some((key, value)) = seq.next_element()? {
                     map.insert(key, value);
-                }
-                if mutants::is_enabled("restore-reorders-entries") {
-                    let mut original = std::mem::take(&mut map);
-                    while let Some((key, value)) = original.pop() {
-                        map.insert(key, value);
-                    }
                 }
                 Ok(map)
             }

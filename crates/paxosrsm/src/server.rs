@@ -9,7 +9,7 @@ use net::{
     PeerTransport, PeersConfig, PerClassTransport, RpcService, RunningNode, Server, drive, inbox,
     limits,
 };
-use protocol::{Core, Gid, NodeId, mutants, record};
+use protocol::{Core, Gid, NodeId, record};
 use tokio::sync::mpsc;
 pub use wal::OpenError;
 use wal::{SnapshotStore, Storage, StreamId};
@@ -66,8 +66,7 @@ impl<E: ConsensusEngine> PeerTransport<Request<ConsensusRequest<E>>, Reply<Conse
         to: NodeId,
         request: Request<ConsensusRequest<E>>,
     ) -> impl Future<Output = Result<Reply<ConsensusReply<E>>, CallError>> + Send + use<E> {
-        let is_forward = matches!(request, Request::Client(_))
-            && !mutants::is_enabled("unsent-forward-counts-as-unknown");
+        let is_forward = matches!(request, Request::Client(_));
         self.connections.call(to, (self.group, request)).map(move |result| match result {
             // Nothing was sent, so the client can be told that its request was not applied.
             Err(CallError::NotConnected(_)) if is_forward => {

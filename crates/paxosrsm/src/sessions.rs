@@ -11,7 +11,6 @@ use std::fmt;
 
 use bytes::Bytes;
 use hashlink::LruCache;
-use protocol::mutants;
 use serde::{Deserialize, Serialize};
 
 use crate::state_machine::{
@@ -189,7 +188,7 @@ struct Session<R> {
 
 impl<R> Session<R> {
     fn is_duplicate(&self, seq: SeqNum) -> bool {
-        seq == self.seq && !mutants::is_enabled("runs-duplicates")
+        seq == self.seq
     }
 }
 
@@ -323,11 +322,9 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
         for number in [self.next_client_id, self.sessions.capacity() as u64] {
             table.extend_from_slice(&number.to_le_bytes());
         }
-        let count =
-            if mutants::is_enabled("snapshot-forgets-sessions") { 0 } else { self.sessions.len() };
-        table.extend_from_slice(&(count as u64).to_le_bytes());
+        table.extend_from_slice(&(self.sessions.len() as u64).to_le_bytes());
         let mut response = Vec::new();
-        for (client, session) in self.sessions.iter().take(count) {
+        for (client, session) in self.sessions.iter() {
             client.encode(&mut table);
             table.extend_from_slice(&session.seq.0.to_le_bytes());
             response.clear();

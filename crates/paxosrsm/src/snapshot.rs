@@ -10,7 +10,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use protocol::mutants;
 use wal::{
     SnapshotId, StreamId,
     snapshots::{Header, ReadPayload},
@@ -51,7 +50,7 @@ impl<M: StateMachine> Restored<M> {
 
     /// Decodes a snapshot's payload. Returns `None` if it is of another version or state machine.
     pub fn read(header: Header, input: &mut SnapshotReader<'_>) -> Option<Self> {
-        let applied = Index(header.index + u64::from(mutants::is_enabled("snapshot-off-by-one")));
+        let applied = Index(header.index);
         let size = input.limit();
         let applied_hash = read_serde(FORMAT_VERSION, input)?;
         let machine = M::read_snapshot(input)?;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use protocol::{Rng, mutants};
+use protocol::Rng;
 use viewservice::{Server, View};
 
 use crate::message::{
@@ -274,9 +274,6 @@ impl Clerk {
     /// Records that the outcome of the latest attempt is unknown.
     fn mark_may_have_applied(&mut self) {
         self.may_have_applied |= self.is_submitting;
-        if mutants::is_enabled("repeats-under-a-new-number") {
-            self.seq.0 += 1;
-        }
     }
 
     /// Schedules a call to the view service. Backs off only if the failed attempt was also such a

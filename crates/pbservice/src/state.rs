@@ -7,7 +7,6 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use protocol::mutants;
 
 use crate::{
     message::{
@@ -292,11 +291,6 @@ impl State {
                     None => TransferProgress::Sessions(SessionId::lowest(0)),
                 };
                 (Item::Keys { pairs, up_to }, next)
-            }
-            TransferProgress::Sessions(_)
-                if mutants::is_enabled("forgets-the-table-on-transfer") =>
-            {
-                (Item::Sessions { rows: Vec::new(), up_to: None }, TransferProgress::Complete)
             }
             TransferProgress::Sessions(from) => {
                 let (rows, up_to) = self.sessions.rows_from(*from, max_rows);

@@ -4,7 +4,6 @@
 use crate::{
     Action, CallId, Core, Effects, Input, Lsn, NodeId, PeerReply, Responder, Time,
     core::{Loopback, Origin},
-    mutants,
     queue::Queue,
 };
 
@@ -187,8 +186,7 @@ impl<C: Core> RawNode<C> {
     #[inline]
     fn add_barrier(&mut self) {
         if self.fx.held_in_step > 0 {
-            let barrier =
-                if mutants::is_enabled("send-before-sync") { Lsn(0) } else { self.fx.saved };
+            let barrier = self.fx.saved;
             self.barriers.push((barrier, self.fx.held_in_step));
             self.fx.held_in_step = 0;
             if barrier <= self.durable {

@@ -20,7 +20,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Gid, NodeId, Rng, mutants};
+use crate::{Gid, NodeId, Rng};
 
 /// The random id of a data directory, drawn when the directory is created.
 #[derive(
@@ -60,18 +60,14 @@ impl Roster {
     /// Returns the cluster id, once the group is founded.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
-        let hash = self.disks.iter().fold(0, |hash, (node, disk)| {
-            let ignores_disks = mutants::is_enabled("derives-cluster-from-node-ids");
-            Rng::new(hash ^ if ignores_disks { node.0.into() } else { disk.0 }).next_u64()
-        });
+        let hash = self.disks.values().fold(0, |hash, disk| Rng::new(hash ^ disk.0).next_u64());
         self.is_founded.then(|| self.parent.unwrap_or(ClusterId(hash)))
     }
 
     /// Returns whether this node may exchange votes with `node` on `disk`.
     #[must_use]
     pub fn admits(&self, node: NodeId, disk: DiskId) -> bool {
-        let is_noted = self.disks.get(&node) == Some(&disk);
-        self.is_founded && (is_noted || mutants::is_enabled("admits-any-disk"))
+        self.is_founded && self.disks.get(&node) == Some(&disk)
     }
 
     /// Returns whether the roster of `other` shows that this node can never vote in its group.
@@ -89,7 +85,7 @@ impl Roster {
     pub fn mismatch(&self, other: &Self) -> Option<String> {
         if other.members != self.members {
             Some("it has another list of members".to_owned())
-        } else if other.origin != self.origin && !mutants::is_enabled("founds-with-any-origin") {
+        } else if other.origin != self.origin {
             Some(format!("it starts as `{}`, and this node as `{}`", other.origin, self.origin))
         } else if other.parent != self.parent {
             Some("the two nodes have not reached the same shardmaster".to_owned())
@@ -113,15 +109,12 @@ impl Roster {
         let all = || usable.clone().chain([self]);
         let disks: BTreeMap<_, _> = all().map(|roster| (roster.node, roster.disk)).collect();
         let is_complete = disks.keys().eq(&self.members);
-        if self.disks.is_empty()
-            || (disks != self.disks && mutants::is_enabled("replaces-noted-disks"))
-        {
+        if self.disks.is_empty() {
             let agrees = usable.clone().all(|other| other.disks.is_empty() || other.disks == disks);
             return (is_complete && agrees).then(|| Self { disks, ..self.clone() });
         }
         let is_founded = (is_complete && all().all(|roster| roster.disks == self.disks))
-            || all().any(|roster| roster.is_founded && roster.disks == self.disks)
-            || mutants::is_enabled("votes-before-being-noted");
+            || all().any(|roster| roster.is_founded && roster.disks == self.disks);
         is_founded.then(|| Self { is_founded, ..self.clone() })
     }
 }

@@ -10,7 +10,7 @@ use paxosrsm::{
     ClientId, Codec, RequestError, SeqNum,
     clerk::{AttemptResult, LeaderHints},
 };
-use protocol::{NodeId, Rng, mutants};
+use protocol::{NodeId, Rng};
 use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
 
 use crate::{
@@ -458,12 +458,6 @@ impl Clerk {
             }
             AttemptResult::Error(RequestError::OutcomeUnknown) | AttemptResult::NoReply => {
                 pending.may_have_applied |= matches!(pending.request, ShardRequest::Command(..));
-                if mutants::is_enabled("retries-elsewhere-under-a-new-number")
-                    && let Some(id) = pending.assigned_id()
-                {
-                    self.last_seq.0 += 1;
-                    id.seq = self.last_seq;
-                }
                 if result == AttemptResult::NoReply {
                     self.hint_filter.on_unreachable(pending.to);
                 }
@@ -516,10 +510,7 @@ impl Clerk {
                 )
             }
             // A coordinator can abort its transaction and then take a new client id.
-            Some(Response::SessionFull)
-                if !pending.is_id_assigned_by_clerk
-                    && !mutants::is_enabled("waits-for-full-session") =>
-            {
+            Some(Response::SessionFull) if !pending.is_id_assigned_by_clerk => {
                 Step::Done(ShardReply::Response(Response::SessionFull))
             }
             Some(response @ Response::ClockBehind(time)) => {

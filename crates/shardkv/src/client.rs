@@ -14,7 +14,7 @@ use kvpaxos::{Expect, Version};
 pub use net::deadline_after;
 use net::{Addr, Network, Retries};
 use paxosrsm::{ClientId, Codec, RetryingClient, clerk};
-use protocol::{Gid, NodeId, mutants};
+use protocol::{Gid, NodeId};
 use shardmaster::{ConfigNum, GroupIdentity, JoiningGroup, ShardId, ShardMap};
 use tokio::{
     sync::Semaphore,
@@ -584,7 +584,7 @@ impl Client {
     /// Returns the semaphore of `node` if the request counts towards [`MAX_WAITING_CALLS`].
     fn call_limit(&self, pending: &PendingRequest, node: NodeId) -> Option<Arc<Semaphore>> {
         let is_limited = !self.has_locks && pending.may_wait_for_key();
-        (is_limited || mutants::is_enabled("unlock-queues-behind-waiters")).then(|| {
+        is_limited.then(|| {
             let mut limits = lock(&self.shared.connections.waiting_calls);
             Arc::clone(
                 limits.entry(node).or_insert_with(|| Semaphore::new(MAX_WAITING_CALLS).into()),

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use paxosrsm::Codec;
-use protocol::{Time, mutants};
+use protocol::Time;
 use shardmaster::{
     ConfigNum, ExpiredClients, Gid, GroupIdentity, Members, Report, ShardId, ShardMap,
 };
@@ -342,8 +342,6 @@ impl Migrator {
         if !self.in_flight.values().any(is_reconfiguring) {
             // Ask even if the group cannot advance: the reply also has the expired client ids.
             let current = migrations.config;
-            let current =
-                if mutants::is_enabled("skips-a-configuration") { current.next() } else { current };
             self.send(
                 Purpose::NextConfig(migrations.expired, migrations.can_reconfigure),
                 MigratorRequest::NextConfig(self.gid, current, migrations.identity),

@@ -10,7 +10,6 @@ use std::{
 };
 
 use paxosrsm::{ClientId, SeqNum};
-use protocol::mutants;
 use serde::{Deserialize, Serialize};
 use shardmaster::{ExpiredClients, ShardId};
 
@@ -159,9 +158,7 @@ impl Sessions {
     /// Returns whether the request is below its client's `first_incomplete`.
     #[must_use]
     pub fn is_closed(&self, id: TxnId) -> bool {
-        let below =
-            self.clients.get(&id.client).is_some_and(|session| id.seq < session.first_incomplete);
-        below && !mutants::is_enabled("accepts-closed-requests")
+        self.clients.get(&id.client).is_some_and(|session| id.seq < session.first_incomplete)
     }
 
     /// Raises the client's `first_incomplete` and discards the records below it. Prepared
@@ -204,12 +201,8 @@ impl Sessions {
     /// [`MAX_KEPT_READ_BYTES`]. The records stay.
     fn discard_oldest_reads(&mut self) {
         while self.kept_reads.bytes > MAX_KEPT_READ_BYTES
-            && !mutants::is_enabled("keeps-all-read-values")
             && let Some(&(_, id)) = self.kept_reads.by_order.first()
         {
-            if mutants::is_enabled("discards-record-with-its-values") {
-                return self.remove(id);
-            }
             let session = self.clients.get_mut(&id.client).expect("an indexed session exists");
             let index = session.find(id.seq).expect("an indexed record exists");
             let record = &mut Arc::make_mut(session).records[index].1;
@@ -240,9 +233,7 @@ impl Sessions {
             let session = Arc::make_mut(session);
             let discarded = session.records.extract_if(.., |(_, record)| match record {
                 RequestRecord::Prepared => false,
-                RequestRecord::Finished { participants, .. } => {
-                    participants.is_empty() || mutants::is_enabled("expiry-drops-finished-records")
-                }
+                RequestRecord::Finished { participants, .. } => participants.is_empty(),
             });
             for (seq, record) in discarded {
                 self.kept_reads.remove(TxnId { client: *client, seq }, &record);

@@ -16,7 +16,6 @@ use bytes::Bytes;
 use kvpaxos::Version;
 use lockmgr::StartTimestamp;
 use paxosrsm::PagedMap;
-use protocol::mutants;
 use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
@@ -230,9 +229,6 @@ impl Shard {
 
     /// Returns a transaction other than `id` whose lock conflicts with this access to `key`.
     pub(crate) fn conflicting_txn(&self, key: &Bytes, is_write: bool, id: TxnId) -> Option<TxnId> {
-        if mutants::is_enabled("reads-ignore-locks") && !is_write {
-            return None;
-        }
         match self.locks.get(key)? {
             KeyLock::Exclusive(holder) => Some(*holder).filter(|holder| *holder != id),
             KeyLock::Shared(holders) => {
@@ -254,9 +250,7 @@ impl Shard {
         for (key, _) in &intent.writes {
             self.locks.insert(key.clone(), KeyLock::Exclusive(id));
         }
-        let reads =
-            if mutants::is_enabled("takes-no-read-locks") { &[][..] } else { &intent.reads };
-        for key in reads {
+        for key in &intent.reads {
             match self.locks.get_mut(key) {
                 Some(KeyLock::Shared(holders)) => drop(holders.insert(id)),
                 // The transaction's own write lock covers the read.
@@ -284,14 +278,6 @@ impl Shard {
             }
         }
         Some(intent)
-    }
-
-    /// Discards all prepared transactions. Used only by a mutant (a deliberate bug for tests).
-    pub(crate) fn forget_prepared(&mut self) {
-        for id in std::mem::take(&mut self.intents).into_keys() {
-            self.sessions.remove(id);
-        }
-        self.locks.clear();
     }
 
     /// Removes at most `max_keys` keys from a dropped shard and returns the number of bytes freed.

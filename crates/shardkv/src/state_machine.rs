@@ -16,7 +16,6 @@ use paxosrsm::{
     ClientId,
     state_machine::{LazySnapshot, SnapshotReader, StateMachine, fingerprint, read_serde},
 };
-use protocol::mutants;
 use serde::{Deserialize, Serialize};
 use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupIdentity, Scheme, ShardId, ShardMap};
 
@@ -290,12 +289,7 @@ impl StateMachine for Group {
     }
 
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
-        let mut group: Option<Self> = read_serde(SNAPSHOT_VERSION, input);
-        if mutants::is_enabled("forgets-its-votes-at-a-restart") {
-            let owned = group.iter_mut().flat_map(|group| group.owned.values_mut());
-            owned.for_each(|owned| owned.shard.forget_prepared());
-        }
-        group
+        read_serde(SNAPSHOT_VERSION, input)
     }
 }
 

@@ -13,7 +13,7 @@
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE, Version};
 use paxosrsm::{ClientId, SeqNum};
-use protocol::{codec, mutants};
+use protocol::codec;
 use serde::{Deserialize, Serialize};
 use shardmaster::ExpiredClients;
 
@@ -167,9 +167,6 @@ impl Shard {
     }
 
     fn copy_sessions(&self, after: ClientId, seq: SeqNum, writer: &mut ChunkWriter) -> Cursor {
-        if mutants::is_enabled("migrates-without-sessions") {
-            return Cursor::Intents(None);
-        }
         let mut last_copied = (after, seq);
         // The last client of the previous chunk may have more records.
         for (client, session) in self.sessions.iter_from(after) {
@@ -247,7 +244,6 @@ impl Shard {
                 Item::Session(client, first_incomplete, record) => {
                     self.sessions.install(client, first_incomplete, record);
                 }
-                Item::Intent(..) if mutants::is_enabled("migrates-without-intents") => {}
                 Item::Intent(id, intent) => self.prepare(id, intent),
                 Item::Clocks(clock, deleted) => (self.clock, self.last_deletion) = (clock, deleted),
             }

@@ -43,7 +43,7 @@ use std::{
 use bytes::Bytes;
 use lockmgr::{LockSpec, Mode, Policy, RequestId, StartTimestamp, Table};
 use paxosrsm::{Codec, Scheduled, Scheduler, StateMachine, impl_codec};
-use protocol::{Responder, Time, mutants};
+use protocol::{Responder, Time};
 use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
@@ -451,9 +451,8 @@ impl TxnScheduler {
     /// Returns the encoded refusal of a new transaction whose timestamp is too old.
     fn check_clock(&self, start: TxnStart, kind: &RequestKind) -> Option<Bytes> {
         let time = self.wall_time();
-        let is_behind = start.should_check
-            && Duration::from_micros(start.timestamp.0) + MAX_CLOCK_LAG < time
-            && !mutants::is_enabled("accepts-slow-clocks");
+        let is_behind =
+            start.should_check && Duration::from_micros(start.timestamp.0) + MAX_CLOCK_LAG < time;
         let time = StartTimestamp(time.as_micros() as u64);
         is_behind.then(|| match kind {
             RequestKind::ReadForUpdate => QueryResult::ClockBehind(time).to_bytes(),

@@ -16,7 +16,6 @@
 //! Votes are part of the [`Shard`], so a prepared transaction migrates with it and is decided at
 //! the new owner.
 
-use protocol::mutants;
 use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
@@ -111,9 +110,7 @@ impl Shard {
 
     /// Records a no vote, so that a retry cannot get a yes.
     pub fn vote_no(&mut self, id: TxnId, reason: AbortReason, participants: &[ShardId]) -> Vote {
-        if !mutants::is_enabled("no-vote-not-recorded") {
-            self.finish(id, RequestOutcome::Aborted(reason.clone()), participants);
-        }
+        self.finish(id, RequestOutcome::Aborted(reason.clone()), participants);
         Vote::No(reason)
     }
 
@@ -170,17 +167,14 @@ impl Shard {
         if status != TxnStatus::Absent || !self.sessions.can_record_abort(id.client) {
             return status;
         }
-        if !mutants::is_enabled("fence-leaves-no-mark") {
-            self.finish(id, RequestOutcome::Aborted(AbortReason::Preempted), participants);
-        }
+        self.finish(id, RequestOutcome::Aborted(AbortReason::Preempted), participants);
         TxnStatus::Aborted
     }
 
     /// Discards a decided transaction's record if its client has expired, which rules out a late
     /// prepare. Returns whether no record remains.
     pub fn forget(&mut self, id: TxnId, is_expired: bool) -> bool {
-        let can_forget = is_expired || mutants::is_enabled("forgets-before-expiry");
-        if can_forget && matches!(self.sessions.record(id), Some(RequestRecord::Finished { .. })) {
+        if is_expired && matches!(self.sessions.record(id), Some(RequestRecord::Finished { .. })) {
             self.sessions.remove(id);
         }
         self.sessions.record(id).is_none()

@@ -7,10 +7,8 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use protocol::mutants;
 use serde::{Deserialize, Serialize};
 
 use crate::{Gid, NoRebalance, ShardId, ShardMap};
@@ -61,15 +59,6 @@ fn assign(owners: &mut [Gid], shard: usize, to: Gid, counts: &mut BTreeMap<Gid, 
 /// Returns the group with the fewest shards, preferring the lowest id.
 fn smallest_group(counts: &BTreeMap<Gid, usize>) -> Gid {
     let smallest = counts.iter().min_by_key(|(gid, count)| (**count, **gid));
-    if mutants::is_enabled("replicas-balance-differently") {
-        // Imitates the iteration order of a hash map, which differs between runs.
-        static RUNS: AtomicU64 = AtomicU64::new(0);
-        let fewest = counts.values().min();
-        let mut tied =
-            counts.iter().filter(|(_, count)| Some(*count) == fewest).map(|(gid, _)| *gid);
-        let is_reversed = RUNS.fetch_add(1, Relaxed).is_multiple_of(3);
-        return if is_reversed { tied.next_back() } else { tied.next() }.unwrap_or_default();
-    }
     smallest.map_or(Gid::NONE, |(gid, _)| *gid)
 }
 

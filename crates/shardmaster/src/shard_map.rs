@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use protocol::{NodeId, mutants};
+use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -225,8 +225,7 @@ impl ShardMap {
             let previous_owner = assignments[usize::from(shard.0)].previous_owner;
             let earlier: Vec<Gid> =
                 self.sources(shard).filter(|gid| *gid != previous_owner).collect();
-            let is_listed = !earlier.is_empty() && !mutants::is_enabled("forgets-earlier-owners");
-            is_listed.then_some((shard, earlier))
+            (!earlier.is_empty()).then_some((shard, earlier))
         });
         let earlier_owners = earlier_owners.collect();
         let leaving = self.groups.iter().map(|(gid, info)| {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use paxosrsm::state_machine::{LazySnapshot, SnapshotReader, StateMachine, decode, read_serde};
-use protocol::{NodeId, codec, mutants};
+use protocol::{NodeId, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -207,9 +207,7 @@ impl ShardMaster {
 
     /// Returns whether the latest configuration lists group `gid` with this identity.
     fn is_listed(&self, gid: Gid, identity: Option<GroupIdentity>) -> bool {
-        self.latest().group_info(gid).is_some_and(|group| {
-            Some(group.identity) == identity || mutants::is_enabled("ignores-group-identity")
-        })
+        self.latest().group_info(gid).is_some_and(|group| Some(group.identity) == identity)
     }
 
     /// Appends the configuration with these owners and groups.

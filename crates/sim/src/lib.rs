@@ -46,7 +46,7 @@
 //!
 //! [`world`] for the simulator and [`fault_plan`] for its faults. The other tools do not use the
 //! simulator: [`script_runner`] for golden scripts, [`golden`] for golden bytes, [`runner`] for
-//! seeds and mutants, [`Driver`] for a single core, and [`explore()`] for model checks.
+//! seeds, [`Driver`] for a single core, and [`explore()`] for model checks.
 
 mod driver;
 mod explore;

@@ -1,10 +1,9 @@
-//! Runs a test with many seeds, with a mutant enabled, or in a separate process.
+//! Runs a test with many seeds or in a separate process.
 //!
 //! Tests are ordinary `#[test]` functions. `cargo xtask soak` and `cargo xtask replay` control them
 //! through environment variables.
 //!
-//! A *mutant* is a deliberate bug that a test must catch. A *soak round* is one pass of `cargo
-//! xtask soak` over all tests, with more and different seeds.
+//! A *soak round* is one pass of `cargo xtask soak` over all tests, with more and different seeds.
 
 use std::{
     env,
@@ -13,8 +12,6 @@ use std::{
     process::Command,
     thread,
 };
-
-use protocol::mutants;
 
 /// The number of the soak round. Each round uses different seeds.
 const SOAK: &str = "SYNOD_SOAK";
@@ -103,10 +100,6 @@ pub fn run_test(test: &str, variable: &str, value: &str) -> (bool, String) {
         .args([test, "--exact", "--include-ignored", "--nocapture"])
         .env(variable, value)
         .env("RUST_BACKTRACE", "0");
-    if variable == mutants::ENV_VAR {
-        // The default seeds must catch the mutant, and it must never rewrite a golden file.
-        command.env_remove(SOAK).env_remove(SEED).env_remove("UPDATE_GOLDENFILES");
-    }
     let output = command.output().expect("the test program starts");
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(printed.contains("running 1 test\n"), "there is no test {test}:\n{printed}");
@@ -138,37 +131,4 @@ pub fn panic_message(flaw: &str, suite: impl FnOnce()) -> String {
     };
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
-}
-
-/// Asserts that `test` fails with `mutant` enabled, and prints the failure.
-///
-/// # Panics
-///
-/// If the test passes.
-pub fn assert_caught(mutant: &str, test: &str) {
-    let mutant = mutant.replace('_', "-");
-    let (passed, printed) = run_test(test, mutants::ENV_VAR, &mutant);
-    assert!(!passed, "{test} does not catch the mutant {mutant}");
-    let reason = printed.lines().skip_while(|line| !line.contains("panicked at")).nth(1);
-    let seed = printed.lines().find_map(|line| Some(&line[line.find(" --seed ")?..]));
-    println!("caught {mutant}: {test}{}: {:.120}", seed.unwrap_or(""), reason.unwrap_or(""));
-}
-
-/// Declares which test catches which mutants: `"module::test" => [mutant_name, ...], ...`.
-///
-/// Each mutant becomes a test `mutants::mutant_name`, which runs the named test with `mutant-name`
-/// enabled and asserts that it fails.
-#[macro_export]
-macro_rules! mutants {
-    ($($test:literal => [$($mutant:ident),+ $(,)?]),+ $(,)?) => {
-        #[cfg(debug_assertions)]
-        mod mutants {
-            $($(
-                #[test]
-                fn $mutant() {
-                    $crate::runner::assert_caught(stringify!($mutant), $test);
-                }
-            )+)+
-        }
-    };
 }

@@ -38,9 +38,6 @@ pub enum StoreKind {
 /// A typed address must win over exported settings, which may describe a different store.
 pub(crate) fn typed_store(typed: &[Id], store: StoreKind) -> Result<Option<StoreKind>, CliError> {
     use StoreKind::{Kv, Pb, Shard};
-    if protocol::mutants::is_enabled("typed-address-is-ignored") {
-        return Ok(None);
-    }
     let flags = [("store", store), ("peers", Kv), ("view", Pb), ("master", Shard)];
     let mut named = flags.into_iter().filter(|(flag, _)| typed.iter().any(|id| id == flag));
     let Some((first, kind)) = named.next() else { return Ok(None) };

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use protocol::{Rng, mutants};
+use protocol::Rng;
 use shardkv::{
     AbortReason, Connections, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
     Query, QueryResult, ReadResult, ShardId, ShardMap, TxnId, TxnStart,
@@ -337,7 +337,7 @@ impl Client {
                     coordinator.on_result(request_id, result, &by_owner)
                 }
                 () = &mut timer => {
-                    if is_finishing && !mutants::is_enabled("coordinator-never-gives-up") {
+                    if is_finishing {
                         break;
                     }
                     timer.as_mut().reset(Instant::now() + FINISH_TIMEOUT);

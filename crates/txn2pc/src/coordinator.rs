@@ -14,7 +14,6 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::mutants;
 use shardkv::{
     AbortReason, Command, MiniTransaction, OpResult, Response, ShardId, ShardMap, TxnId, TxnStart,
     clerk::{ShardReply, ShardRequest},
@@ -191,11 +190,6 @@ impl Coordinator {
         let votes = match result {
             RequestResult::Reply(ShardReply::Response(Response::Votes(votes))) => votes,
             RequestResult::Reply(ShardReply::Split) => return self.prepare(&shards, by_owner),
-            RequestResult::Reply(ShardReply::Response(Response::ClockBehind(_)))
-                if mutants::is_enabled("takes-clock-refusal-for-no") =>
-            {
-                return self.decide(Outcome::Aborted(AbortReason::Preempted), by_owner);
-            }
             // A refusal is not a no vote: another copy of the prepare may still be accepted.
             _ => return self.resolve(by_owner),
         };
@@ -211,9 +205,6 @@ impl Coordinator {
                 }
                 Vote::No(reason) => return self.decide(Outcome::Aborted(reason), by_owner),
                 Vote::WrongGroup => moved.push(shard),
-                Vote::ClientExpired if mutants::is_enabled("takes-forgotten-for-no") => {
-                    return self.decide(Outcome::Aborted(AbortReason::Preempted), by_owner);
-                }
                 Vote::ClientExpired => {
                     is_vote_lost = true;
                     self.is_client_id_unusable = true;
@@ -229,7 +220,7 @@ impl Coordinator {
             return self.prepare(&moved, by_owner);
         }
         let has_all_votes = self.votes.len() == self.participants.len();
-        if has_all_votes || mutants::is_enabled("commits-before-the-last-vote") {
+        if has_all_votes {
             return self.decide(Outcome::Committed(self.results()), by_owner);
         }
         Vec::new()
@@ -364,8 +355,6 @@ impl RequestDriver for Coordinator {
     }
 
     fn is_finished(&self) -> bool {
-        let is_delivered =
-            self.resolver.is_none() || mutants::is_enabled("finishes-before-delivering-decision");
-        is_delivered && self.outcome().is_some()
+        self.resolver.is_none() && self.outcome().is_some()
     }
 }

@@ -23,7 +23,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::{Time, mutants};
+use protocol::Time;
 use shardkv::{
     Command, Gid, Query, QueryResult, Response, ShardId, TxnId,
     clerk::{ShardReply, ShardRequest},
@@ -193,19 +193,10 @@ impl Resolver {
         if any_is(TxnStatus::Aborted) {
             return self.conclude(GlobalTxnStatus::Aborted, by_owner);
         }
-        if any_is(TxnStatus::Prepared)
-            && self.should_fence
-            && mutants::is_enabled("aborts-alone-after-a-yes")
-        {
-            return self.conclude(GlobalTxnStatus::Aborted, by_owner);
-        }
         if self.pending.any(|purpose| matches!(purpose, Purpose::Status(_))) {
             return Vec::new();
         }
         let absent = self.shards_where(|status| status == TxnStatus::Absent);
-        if !absent.is_empty() && mutants::is_enabled("takes-absent-for-no") {
-            return self.conclude(GlobalTxnStatus::Aborted, by_owner);
-        }
         if !absent.is_empty() && self.should_fence {
             return self.fence(&absent);
         }
@@ -467,9 +458,7 @@ impl RecoveryManager {
             ) => {
                 let mut requests = Vec::new();
                 self.has_more_orphans |= !orphans.is_empty();
-                if !mutants::is_enabled("orphan-scan-always-starts-over") {
-                    self.last_orphan = orphans.last().map(|decision| (decision.shard, decision.id));
-                }
+                self.last_orphan = orphans.last().map(|decision| (decision.shard, decision.id));
                 for decision in orphans {
                     if self.resolvers.len() < MAX_RESOLVERS
                         && !self.resolvers.contains_key(&decision.id)

@@ -16,7 +16,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use protocol::mutants;
 use shardkv::{
     Query, QueryResult, ReadResult, ShardId, ShardMap,
     clerk::{ShardReply, ShardRequest},
@@ -188,10 +187,7 @@ impl RequestDriver for SnapshotRead {
             Vec::new()
         } else if self.has_changed {
             self.start(by_owner)
-        } else if is_validating
-            || is_single_group
-            || mutants::is_enabled("snapshot-read-skips-validation")
-        {
+        } else if is_validating || is_single_group {
             let values = std::mem::take(&mut self.values);
             self.finish(SnapshotReadResult::Values(values.into_values().collect()))
         } else {

@@ -5,7 +5,7 @@
 
 #![deny(clippy::disallowed_methods)]
 
-use protocol::{Core, Effects, Input, Lsn, Responder, Time, mutants};
+use protocol::{Core, Effects, Input, Lsn, Responder, Time};
 
 use crate::{
     message::{
@@ -56,9 +56,6 @@ impl ViewService {
                 if matches!(record, Record::Checkpoint(_)) { 0 } else { since_checkpoint + 1 };
             let is_first = index == 0;
             state.replay(record, is_first)?;
-        }
-        if mutants::is_enabled("rewinds-the-view-after-restart") {
-            state = ViewState { last_incarnation: state.last_incarnation, ..ViewState::default() };
         }
         Ok(Self {
             state,
@@ -115,7 +112,7 @@ impl ViewService {
         if server.addr.len() > MAX_ADDR_LEN || ping.inherited.len() > MAX_INHERITED {
             return Err(RequestError::TooLarge);
         }
-        if ping.view > self.view().number && !mutants::is_enabled("serves-from-an-outdated-log") {
+        if ping.view > self.view().number {
             let (server, view) = (server.clone(), ping.view);
             self.outdated_log = Some(Outage::OutdatedLog { server, view });
         }

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use protocol::{Lsn, mutants};
+use protocol::Lsn;
 
 use crate::disk::read_file;
 use crate::error::Corruption;
@@ -214,8 +214,6 @@ impl Scan {
             let Some((header, crc)) = verify_record(&bytes[cursor.offset..], &expected) else {
                 return Ok(cursor);
             };
-            // Always false, unless a test enables the deliberate bug in `verify_record`.
-            let is_stale = header.segment != expected.segment;
             let payload = &bytes[cursor.offset + RECORD_HEADER_LEN..][..header.len as usize];
             let (id, stream) = (StreamId(header.stream), &mut self.streams[header.stream as usize]);
             let body = match header.kind {
@@ -225,7 +223,7 @@ impl Scan {
                     RecordBody::Truncate { stream: id, first_needed: Lsn(header.lsn) }
                 }
                 RecordKind::Data => {
-                    let lsn = if is_stale { stream.next_lsn.max(1) } else { header.lsn };
+                    let lsn = header.lsn;
                     if !stream.insert(lsn, payload) {
                         return Err(corruption_at(
                             name,
@@ -267,7 +265,6 @@ impl Scan {
         let segment = scanned.header.segment;
         if let Some(proof_offset) =
             find_durability_proof(bytes, cursor.offset, segment, cursor.position)
-            && !mutants::is_enabled("corruption-as-torn-tail")
         {
             let reason = format!("the record at byte {proof_offset} proves that it was durable");
             return Err(corruption_at(name, bytes, cursor, &reason));
@@ -340,7 +337,7 @@ fn verify_record(bytes: &[u8], expected: &ExpectedRecord) -> Option<(RecordHeade
     let (header, crc) = RecordHeader::decode(bytes)?;
     let is_expected = (header.segment, header.position, header.prev_checksum)
         == (expected.segment, expected.position, expected.prev_checksum);
-    if !is_expected && !mutants::is_enabled("stale-records-of-recycled-segment") {
+    if !is_expected {
         return None;
     }
     let payload = bytes.get(RECORD_HEADER_LEN..header.frame_len())?;

@@ -12,7 +12,6 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use protocol::mutants;
 
 use crate::format::segment_name;
 use crate::writer::LiveSegment;
@@ -99,7 +98,7 @@ impl SegmentPool {
                 self.replenish();
             }
             match self.next_result() {
-                Err(_) if !is_new_job && !mutants::is_enabled("keeps-preallocation-error") => {}
+                Err(_) if !is_new_job => {}
                 result => break result?,
             }
         };
@@ -130,9 +129,7 @@ impl SegmentPool {
             self.in_progress -= 1;
             self.ready.push_back(result);
         }
-        if !mutants::is_enabled("keeps-preallocation-error") {
-            self.ready.retain(Result::is_ok);
-        }
+        self.ready.retain(Result::is_ok);
     }
 
     /// Recycles a segment that is no longer needed, or removes it if the pool is full or the
@@ -213,7 +210,7 @@ fn run_job(
         Job::Create { number, len } => Some(preallocate(disk, number, len, is_urgent)),
         Job::Recycle { old_number, segment } => Some(
             disk.rename(&segment_name(old_number), &segment_name(segment.number))
-                .and_then(|()| sync_directory(disk))
+                .and_then(|()| disk.sync_dir())
                 .map(|()| segment),
         ),
         Job::Remove { name } => {
@@ -238,19 +235,12 @@ fn preallocate(
     let name = segment_name(number);
     let file = disk.open(&name, true)?;
     let filled = fill_with_zeros(&*file, 0, len, is_urgent).and_then(|()| file.sync());
-    if let Err(error) = filled.and_then(|()| sync_directory(disk)) {
+    if let Err(error) = filled.and_then(|()| disk.sync_dir()) {
         // Do not leave a partial file on a disk that may be full.
         let _ = disk.remove(&name);
         return Err(error);
     }
     Ok(FreeSegment { number, len, file })
-}
-
-fn sync_directory(disk: &dyn Disk) -> io::Result<()> {
-    if mutants::is_enabled("no-directory-sync") {
-        return Ok(());
-    }
-    disk.sync_dir()
 }
 
 /// Writes zeros to `from..to`, so that later writes change no file metadata. The background thread

@@ -10,7 +10,7 @@
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
-use protocol::{RosterStore, mutants};
+use protocol::RosterStore;
 
 use crate::disk::DiskFile;
 use crate::{ClusterId, Disk, StreamId};
@@ -115,7 +115,6 @@ impl Header {
         let (expected, mut trailer) = (body.get_ref().trailer(), [0; TRAILER_LEN]);
         input.read_exact(&mut trailer)?;
         match trailer[..8] == expected[..8] {
-            false if mutants::is_enabled("short-snapshot-accepted") => Ok(header),
             false => Err(corrupt("its end is missing")),
             true if trailer != expected => Err(corrupt("its checksums do not match")),
             true => Ok(header),
@@ -272,7 +271,7 @@ impl SnapshotStore {
             origin: Origin::Stream(snapshot.stream, self.cluster()),
         };
         let written = header.write(&mut FileCursor { file, offset: 0 }, payload);
-        if written.is_err() && !mutants::is_enabled("failed-snapshot-stays") {
+        if written.is_err() {
             drop(self.discard(snapshot));
         }
         written.and_then(|()| self.finish(snapshot))

@@ -19,8 +19,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, Release};
 use std::time::Instant;
 
-use protocol::mutants;
-
 use crate::format::{
     RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader, StreamBounds,
     padded_len, segment_name,
@@ -290,7 +288,7 @@ impl Writer {
         let started = Instant::now();
         let file = self.current().file.clone();
         file.write_at(self.offset as u64, &self.buffer)?;
-        self.sync(&*file)?;
+        file.sync()?;
         self.shared.counters.record_sync(started.elapsed());
         let header = *self.buffer.first_chunk().expect("a record begins with its header");
         self.recent_batches.truncate(2);
@@ -306,15 +304,6 @@ impl Writer {
         }
         self.notify_streams();
         Ok(())
-    }
-
-    fn sync(&self, file: &dyn DiskFile) -> io::Result<()> {
-        match file.sync() {
-            // A deliberate bug for tests: a failed sync marks the pages clean, so the retry writes
-            // nothing.
-            Err(_) if mutants::is_enabled("retries-failed-sync") => file.sync(),
-            result => result,
-        }
     }
 
     /// Publishes the durable LSN of each stream in the batch.
@@ -340,7 +329,7 @@ impl Writer {
             self.pool.take(self.config.segment_len_for(frame_len))?;
         let header = self.segment_header(number, len, self.position + 1, self.prev_checksum);
         file.write_at(0, &header.encode())?;
-        self.sync(&*file)?;
+        file.sync()?;
         // The synced header includes every stream's truncation.
         for state in &mut self.streams {
             state.logged_first_needed = state.first_needed;

@@ -1,14 +1,7 @@
-//! The rules for names and prose that a program can check. `docs/contributing.md` has all rules.
+//! The rules for doc comments that a program can check. `docs/contributing.md` has all rules.
 
 /// The maximum number of words in the first sentence of a doc comment.
 const MAX_SUMMARY_WORDS: usize = 25;
-
-/// Indefinite actors and metaphors. A `*` matches any ending.
-const BANNED_WORDS: &str = "somebody nobody everybody whoever anybody usher* librarian* warden* \
-    errand* weather* sky skies storm* desk desks storey* tower mould shelf* parcel* journey* \
-    citizen* town market traders farewell* office chase soothsay* witness neighbour neighbours \
-    favourite restless nameless boast* hollow rebuff* duty duties stranger* unasked door doors \
-    house roof room";
 
 /// The verbs that a help text may start with. Add one when you need it.
 const HELP_VERBS: &str = "Acquire Add Advertise Allow Append Build Change Check Connect Continue \
@@ -20,16 +13,7 @@ const HELP_VERBS: &str = "Acquire Add Advertise Allow Append Build Change Check 
 pub(super) fn check(path: &str, text: &str) -> Vec<String> {
     let mut findings = Vec::new();
     let mut report = |index: usize, text| findings.push(format!("{path}:{}: {text}", index + 1));
-    if path == file!() || path.ends_with(".lock") || path.starts_with("LICENSE") {
-        return Vec::new();
-    }
     let lines: Vec<&str> = text.lines().collect();
-    let banned: Vec<&str> = BANNED_WORDS.split(' ').collect();
-    for (index, line) in lines.iter().enumerate() {
-        if let Some(word) = words(line).split(' ').find(|word| is_listed(word, &banned)) {
-            report(index, format!("replace \"{word}\" with a term of docs/glossary.md"));
-        }
-    }
     for doc in doc_comments(&lines).iter().filter(|_| path.ends_with(".rs")) {
         if first_sentence_words(&doc.summary) > MAX_SUMMARY_WORDS {
             report(doc.index, format!("shorten the first sentence to {MAX_SUMMARY_WORDS} words"));
@@ -43,27 +27,6 @@ pub(super) fn check(path: &str, text: &str) -> Vec<String> {
         }
     }
     findings
-}
-
-/// Returns the line in lower case, with spaces between words and between the parts of identifiers.
-fn words(line: &str) -> String {
-    let (mut words, mut previous) = (String::new(), ' ');
-    for letter in line.chars() {
-        if previous.is_ascii_lowercase() && letter.is_ascii_uppercase() {
-            words.push(' ');
-        }
-        words.push(if letter.is_ascii_alphabetic() { letter.to_ascii_lowercase() } else { ' ' });
-        previous = letter;
-    }
-    words
-}
-
-fn is_listed(word: &str, list: &[&str]) -> bool {
-    let matches = |entry: &&str| match entry.as_bytes() {
-        [prefix @ .., b'*'] => word.as_bytes().starts_with(prefix),
-        _ => word == *entry,
-    };
-    !word.is_empty() && list.iter().any(matches)
 }
 
 struct DocComment {
@@ -112,12 +75,6 @@ fn first_sentence_words(paragraph: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn banned_words_are_found_in_prose_and_identifiers() {
-        assert_eq!(check("a.md", "Nobody\nhas_room\nMyDeskState\nstorms").len(), 4);
-        assert!(check("a.md", "The flusher has headroom on a desktop.").is_empty());
-    }
 
     #[test]
     fn first_sentence_is_counted_across_lines() {

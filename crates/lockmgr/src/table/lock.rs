@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
-use protocol::mutants;
 use serde::{Deserialize, Serialize};
 
 use crate::{Mode, Name, Owner};
@@ -39,12 +38,9 @@ impl Lock {
         position: QueuePosition,
         mode: Mode,
     ) -> impl Iterator<Item = Blocker> {
-        let ignores_holders =
-            !position.is_new_holder && mutants::is_enabled("upgrade-ignores-holders");
         // An exclusive holder is the only holder, so a reader need not look past the first.
         let holders = self.holders.iter().take_while(move |(_, held)| mode.conflicts_with(**held));
-        let other_holders =
-            holders.filter(move |(owner, _)| **owner != position.owner && !ignores_holders);
+        let other_holders = holders.filter(move |(owner, _)| **owner != position.owner);
         let other_holders =
             other_holders.map(|(&owner, &mode)| Blocker { owner, mode, is_holder: true });
         other_holders.chain(self.conflicts((Bound::Unbounded, Bound::Excluded(position)), mode))
@@ -56,11 +52,9 @@ impl Lock {
         range: (Bound<QueuePosition>, Bound<QueuePosition>),
         mode: Mode,
     ) -> impl Iterator<Item = Blocker> {
-        let ignores_queue =
-            mode == Mode::S && mutants::is_enabled("reader-overtakes-queued-writer");
         self.queue
             .range(range)
-            .filter(move |(_, queued)| mode.conflicts_with(**queued) && !ignores_queue)
+            .filter(move |(_, queued)| mode.conflicts_with(**queued))
             .map(|(position, &mode)| Blocker { owner: position.owner, mode, is_holder: false })
     }
 

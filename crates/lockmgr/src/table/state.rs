@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use protocol::mutants;
 use serde::{Deserialize, Serialize};
 
 use super::lock::{LockIndex, QueuePosition};
@@ -136,9 +135,6 @@ impl State {
                     .update(&claim.name, |lock| lock.queue.insert(claim.position, claim.mode));
             }
         }
-        if mutants::is_enabled("token-reused-after-restart") {
-            self.last_token = Some(Token(0));
-        }
         Some(self)
     }
 
@@ -166,11 +162,6 @@ impl State {
                 });
             }
             Command::Release(release) => {
-                if mutants::is_enabled("expired-owner-releases")
-                    && self.live_owner(release.request_id.owner).is_err()
-                {
-                    self.locks.update(&release.name, |lock| lock.holders.clear());
-                }
                 return self
                     .execute_once(release.request_id, events, |this, _| this.release(release));
             }
@@ -305,9 +296,6 @@ impl State {
             CancelReason::Requested if !has_arrived => self.start_request(request_id, events),
             CancelReason::Requested if is_granted => self.undo_grant(owner),
             CancelReason::Requested => self.refuse(owner, &Refusal::Cancelled, events),
-        }
-        if mutants::is_enabled("never-wakes-after-a-cancel") {
-            self.freed.clear();
         }
     }
 

@@ -9,8 +9,6 @@ use std::{
     ops::Bound,
 };
 
-use protocol::mutants;
-
 use super::{
     lock::{Blocker, QueuePosition},
     state::State,
@@ -36,9 +34,6 @@ impl State {
             return edges;
         };
         for (claim, lock) in self.contended(&state.claims) {
-            if mutants::is_enabled("newer-edge-overwrites") {
-                edges.clear();
-            }
             let edge = |blocker: Blocker| WaitEdge {
                 waiter: RequestId { owner, seq: state.seq },
                 name: claim.name.clone(),

@@ -8,7 +8,6 @@ use std::{
 
 use bytes::BytesMut;
 use futures_util::{Sink, Stream, StreamExt};
-use protocol::mutants;
 use tarpc::{ClientMessage, Response};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -44,9 +43,7 @@ impl Decoder for BudgetedCodec {
     fn decode(&mut self, src: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
         let Some(message) = self.codec.decode(src)? else {
             let length = src.first_chunk().map_or(0, |prefix| u32::from_be_bytes(*prefix) as usize);
-            let must_reserve = length > LARGE_FRAME
-                && self.reservation.is_none()
-                && !mutants::is_enabled("frames-have-no-budget");
+            let must_reserve = length > LARGE_FRAME && self.reservation.is_none();
             return Ok(must_reserve.then_some(Frame::Large(length)));
         };
         if self.reservation.take().is_some() {

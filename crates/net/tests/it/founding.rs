@@ -19,13 +19,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::echo_service::{self, Request, SERVER};
 
-sim::mutants! {
-    "founding::no_order_of_events_lets_two_disks_share_an_id" => [votes_before_being_noted, replaces_noted_disks],
-    "founding::peer_service_admits_only_noted_disks" => [admits_any_disk],
-    "founding::group_founded_again_is_another_cluster" => [derives_cluster_from_node_ids, client_forgets_its_cluster],
-    "founding::different_origins_do_not_found_a_group" => [founds_with_any_origin],
-}
-
 /// Every roster that each disk has had, oldest first. Disks with the same node id run side by side,
 /// and a node may read any old roster. This covers lost disks, restarts and delayed replies.
 #[derive(Clone, Hash)]

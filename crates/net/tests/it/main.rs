@@ -24,9 +24,3 @@ mod test_node;
 fn quickstart_runs() {
     quickstart::main().unwrap();
 }
-
-sim::mutants! {
-    "driver::request_is_handled_at_a_time_after_its_arrival" => [clock_read_before_arrival],
-    "admission::idle_clients_displace_neither_nodes_nor_active_clients" => [nodes_count_as_clients],
-    "admission::unfinished_frames_share_one_budget" => [frames_have_no_budget],
-}

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use protocol::{CallId, NodeId, Time, mutants};
+use protocol::{CallId, NodeId, Time};
 
 use super::RawNode;
 use crate::{
@@ -72,7 +72,7 @@ impl<C> RawNode<C> {
 
     pub(super) fn on_peer_reply(&mut self, now: Time, from: NodeId, id: UniqueId, reply: Reply) {
         let call = CallId(id.seq);
-        if (id.incarnation == self.log.incarnation || mutants::is_enabled("reply-outlives-restart"))
+        if id.incarnation == self.log.incarnation
             && let Some(&Outgoing { to, deadline, .. }) = self.calls.outgoing.get(&call)
             && to == from
         {
@@ -92,7 +92,6 @@ impl<C> RawNode<C> {
             } else if let Some(accept) = accept
                 && self.core().role().ballot() == Some(accept.ballot)
                 && self.core().fate(accept.slot) == Fate::Pending
-                && !mutants::is_enabled("lost-accept-waits-for-timeout")
             {
                 self.send_call(now, to, call, fails_at, accept.into());
             } else {

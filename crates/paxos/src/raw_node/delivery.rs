@@ -7,7 +7,7 @@
 use std::{collections::VecDeque, iter};
 
 use bytes::Bytes;
-use protocol::{Responder, mutants};
+use protocol::Responder;
 
 use super::RawNode;
 use crate::{
@@ -58,13 +58,13 @@ impl Delivery {
 impl<C> RawNode<C> {
     /// Returns the next event that uses the program's state, unless that state is being replaced.
     pub(super) fn next_delivery(&mut self) -> Option<Event<C>> {
-        if self.download.installing().is_some() && !mutants::is_enabled("commits-during-install") {
+        if self.download.installing().is_some() {
             return None;
         }
         loop {
             while let Some(((index, command), responder)) = self.delivery.commands.pop_front() {
                 let client = responder.and_then(|responder| self.take_client(&responder));
-                if index > self.delivery.applied || mutants::is_enabled("repeats-a-whole-batch") {
+                if index > self.delivery.applied {
                     self.delivery.applied = index;
                     return Some(Event::Committed { index, command, client });
                 } else if let Some(client) = client {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use protocol::{NodeId, Time, mutants};
+use protocol::{NodeId, Time};
 
 use super::{RawNode, slot_of};
 use crate::{
@@ -115,7 +115,7 @@ impl<C> RawNode<C> {
             ChunkReply::Chunk { chunk, .. } if chunk.offset != transfer.offset => {}
             ChunkReply::Chunk { upload, chunk } => {
                 let is_same_upload = *transfer.upload.get_or_insert(upload) == upload;
-                if is_same_upload || mutants::is_enabled("mixes-two-snapshots") {
+                if is_same_upload {
                     transfer.chunk = Some(chunk);
                 } else {
                     self.abandon_download(now);
@@ -135,16 +135,13 @@ impl<C> RawNode<C> {
             (2 * now.since(transfer.advanced_at)).clamp(RETRY_INTERVAL, MAX_RETRY_INTERVAL);
         transfer.advanced_at = now;
         // The snapshot may be old, or this node may have caught up from another peer's log.
-        let is_useless = slot_of(chunk.index) <= self.core().delivered();
-        if is_useless && !mutants::is_enabled("offers-an-old-snapshot") {
+        if slot_of(chunk.index) <= self.core().delivered() {
             self.abandon_download(now);
             return None;
         }
         if chunk.is_last {
             self.download = Download::Installing(chunk.index);
-            if !mutants::is_enabled("commits-during-install") {
-                self.submit(Request::PauseDelivery);
-            }
+            self.submit(Request::PauseDelivery);
         }
         Some(Event::SnapshotChunk(chunk))
     }

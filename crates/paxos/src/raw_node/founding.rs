@@ -4,7 +4,7 @@
 //! every heartbeat interval. A founded node answers with its own. That answer either completes the
 //! founding or shows the sender that it has lost its storage.
 
-use protocol::{DiskId, NodeId, Rng, Roster, Time, mutants};
+use protocol::{DiskId, NodeId, Rng, Roster, Time};
 
 use super::RawNode;
 use crate::{Config, ConfigError, Error, Mode, message::Body};
@@ -68,7 +68,7 @@ impl<C> RawNode<C> {
             founding.is_send_due |= !self.log.roster.is_founded;
         }
         let is_durable = self.log.durable == self.paxos.saved_lsn();
-        if is_durable || mutants::is_enabled("uses-unsaved-identity") {
+        if is_durable {
             if std::mem::take(&mut founding.is_send_due) {
                 for peer in self.peers() {
                     self.send_roster(peer);

@@ -254,9 +254,3 @@ fn start_names_the_cause_of_a_failure() {
         assert!(matches!(start(NodeId(1), &addrs, &memory).await, Err(StartError::Listen(..))));
     });
 }
-
-sim::mutants! {
-    "server::snapshot_arrives_no_faster_than_it_is_read" => [server_queues_chunks],
-    "storages::wal_storage::write_fails_unless_its_last_record_is_durable"
-        => [wal_storage_returns_early],
-}

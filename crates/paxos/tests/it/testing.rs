@@ -84,12 +84,3 @@ fn dependence_on_hash_order_is_found() {
 fn empty_range_of_seeds_does_not_pass() {
     simulate([], random_command, |(): &mut (), _| {}, |()| {});
 }
-
-// These show that the checks of the simulator can fail.
-sim::mutants! {
-    "testing::node_keeps_its_guarantees_under_random_faults" => [
-        lease_checked_at_earlier_time,
-        repeats_a_whole_batch,
-        unscoped_watermark,
-    ],
-}

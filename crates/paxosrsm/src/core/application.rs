@@ -4,7 +4,7 @@
 //! machines.
 
 use bytes::Bytes;
-use protocol::{Responder, Time, mutants};
+use protocol::{Responder, Time};
 
 use super::Restored;
 use crate::{
@@ -107,11 +107,9 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         let Some(decoded) = M::Command::decode(command) else { return Some((responder?, None)) };
         let machine = self.machine.as_mut().expect(NO_MACHINE);
         let response = machine.apply(decoded);
-        if !mutants::is_enabled("hash-ignores-responses") {
-            self.response.clear();
-            response.encode(&mut self.response);
-            *hash = fingerprint(*hash, &self.response);
-        }
+        self.response.clear();
+        response.encode(&mut self.response);
+        *hash = fingerprint(*hash, &self.response);
         let (responder, response) =
             self.scheduler.on_applied(machine, responder?, command, response)?;
         Some((responder, Some(response.to_bytes())))

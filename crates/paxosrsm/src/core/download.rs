@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use protocol::{CallId, Effects, NodeId, Responder, Time, mutants};
+use protocol::{CallId, Effects, NodeId, Responder, Time};
 
 use super::{Application, ReplicaCore};
 use crate::{
@@ -178,21 +178,13 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         {
             return self.reject_download(now, fx);
         }
-        let is_fast = now.since(sent_at) <= TARGET_CHUNK_LATENCY
-            && !mutants::is_enabled("downloads-one-chunk-at-a-time");
+        let is_fast = now.since(sent_at) <= TARGET_CHUNK_LATENCY;
         let window = if is_fast { download.window + 1 } else { download.window / 2 };
         (download.window, download.failures) = (window.clamp(1, MAX_WINDOW), 0);
         self.downloader.unwritten += 1;
         let job = Job::WriteChunk(ChunkRequest { upto, offset }, chunk.bytes);
         fx.output_immediately(Output::Job(job));
         self.continue_download(now, fx);
-    }
-
-    /// Handles a busy peer, which still has the snapshot: the download only pauses.
-    pub(super) fn on_chunk_refused(&mut self, call: CallId, fx: &mut Effects<Self>) {
-        if self.downloader.on_call_failed(call) && mutants::is_enabled("busy-restarts-download") {
-            self.cancel_download(fx);
-        }
     }
 
     pub(super) fn on_chunk_written(&mut self, now: Time, is_ok: bool, fx: &mut Effects<Self>) {
@@ -211,9 +203,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Tells the source of a corrupt download to replace its file, and turns to another peer.
     pub(super) fn on_download_damaged(&mut self, now: Time, fx: &mut Effects<Self>) {
-        if mutants::is_enabled("damaged-snapshot-is-fetched-again") {
-            return self.cancel_download(fx);
-        }
         if let Some(download) = &self.downloader.download {
             fx.send(download.source, Request::SnapshotDamaged(download.upto));
         }
@@ -232,7 +221,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     pub(super) fn cancel_obsolete_download(&mut self, fx: &mut Effects<Self>) {
         if self.downloader.download.as_ref().is_some_and(|download| download.upto <= self.applied)
             && !self.downloader.is_restoring()
-            && !mutants::is_enabled("obsolete-download-stays")
         {
             self.cancel_download(fx);
         }

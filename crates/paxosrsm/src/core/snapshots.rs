@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use protocol::{Effects, Responder, Time, mutants};
+use protocol::{Effects, Responder, Time};
 
 use super::{Application, ReplicaCore};
 use crate::{
@@ -147,8 +147,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         {
             return;
         }
-        let upto =
-            Index(self.applied.0 - u64::from(mutants::is_enabled("snapshot-sees-later-writes")));
+        let upto = self.applied;
         self.snapshots.changed_bytes = 0;
         self.snapshots.freed_bytes = 0;
         self.snapshots.writing = Some(upto);
@@ -156,9 +155,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let payload = snapshot::payload(self.applied_hash, self.application.snapshot());
         let keep = self.snapshots.intact();
         fx.output_immediately(Output::Job(Job::Save { upto, keep, payload }));
-        if mutants::is_enabled("log-shortened-before-snapshot") {
-            fx.send(self.config.me, Request::Consensus(consensus::Request::Compact(upto).into()));
-        }
     }
 
     /// Handles a report of the snapshot worker.
@@ -181,9 +177,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 self.snapshots.writing = None;
                 self.snapshots.on_failed(now);
                 // The log has not shrunk, so first try again after an eighth of the usual interval.
-                if self.snapshots.paused_until.is_none()
-                    && !mutants::is_enabled("failed-snapshot-is-retried-late")
-                {
+                if self.snapshots.paused_until.is_none() {
                     let nearly_due = self.snapshot_threshold() / 8 * 7;
                     self.snapshots.changed_bytes = self.snapshots.changed_bytes.max(nearly_due);
                 }
@@ -289,7 +283,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             self.on_snapshot_damaged(upto, fx);
             return fx.reply_immediately(responder, unavailable(request));
         };
-        if responder.peer().is_some() && !mutants::is_enabled("log-truncated-during-download") {
+        if responder.peer().is_some() {
             let retention = Duration::from_micros(total).min(MAX_LOG_RETENTION);
             self.snapshots.retain_log_until = now.plus(retention);
         }

@@ -3,7 +3,7 @@
 //! These items form a *stream*, numbered by *position* from 1 in each view. They arrive in batches
 //! called *forwards*.
 
-use protocol::{Effects, Responder, mutants};
+use protocol::{Effects, Responder};
 use viewservice::Server;
 
 use super::{Replica, RoleState, ignore};
@@ -22,21 +22,10 @@ impl Replica {
         fx: &mut Effects<Self>,
     ) {
         let view = forward.view;
-        let result = match self.check_sender(&responder, &forward) {
-            Err(ForwardError::StaleView { .. })
-                if mutants::is_enabled("takes-a-forward-of-an-old-view") =>
-            {
-                for item in &forward.items {
-                    self.state.apply(item);
-                }
-                let up_to = Position(forward.first.0 + forward.items.len() as u64 - 1);
-                Ok(ForwardReply { view, up_to })
-            }
-            Err(error) => Err(error),
-            Ok(up_to) => {
-                self.apply_forward(up_to, forward, fx).map(|up_to| ForwardReply { view, up_to })
-            }
-        };
+        let result = self
+            .check_sender(&responder, &forward)
+            .and_then(|up_to| self.apply_forward(up_to, forward, fx))
+            .map(|up_to| ForwardReply { view, up_to });
         fx.reply(responder, Reply::Forward(result));
     }
 
@@ -93,9 +82,7 @@ impl Replica {
         if duplicates > 0 {
             ignore(Ignored::Duplicate, fx);
         }
-        if !mutants::is_enabled("applies-a-forward-twice") {
-            items.drain(..duplicates);
-        }
+        items.drain(..duplicates);
         if items.is_empty() {
             return Ok(up_to);
         }

@@ -6,7 +6,7 @@
 //! A new backup keeps its last complete state, the *old copy*, until the new one has arrived. The
 //! old copy is never served. An operator can export it if the primary's disk fails meanwhile.
 
-use protocol::{Effects, Lsn, mutants};
+use protocol::{Effects, Lsn};
 use viewservice::{Incarnation, MAX_INHERITED, Pinger, View, ViewNum};
 use wal::space::WriteBudget;
 
@@ -139,9 +139,7 @@ impl Persister {
         self.is_init_logged = false;
         self.wiped_lsn = Some(start_lsn);
         self.abandoned_bytes += ITEM_OVERHEAD;
-        let old_copy = self.old_copy.as_ref();
-        let Some(old_copy) = old_copy.filter(|_| !mutants::is_enabled("drops-old-copy-early"))
-        else {
+        let Some(old_copy) = &self.old_copy else {
             return self.drop_old_copy(fx);
         };
         let copy_bytes = old_copy.transfer_bytes();

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use protocol::{CallId, Effects, ForkToken, Responder, Time, mutants};
+use protocol::{CallId, Effects, ForkToken, Responder, Time};
 use viewservice::ViewNum;
 
 use super::{
@@ -97,10 +97,7 @@ impl Primary {
     pub(super) fn is_backup_synced(&self) -> bool {
         match self.phase {
             Phase::Alone | Phase::Paired => true,
-            Phase::Transferring(_) | Phase::FinishingTransfer(_) => {
-                mutants::is_enabled("acknowledges-during-transfer")
-            }
-            Phase::Fenced(_) => false,
+            Phase::Transferring(_) | Phase::FinishingTransfer(_) | Phase::Fenced(_) => false,
         }
     }
 
@@ -235,9 +232,6 @@ impl Replica {
             Request::Get(get) => Ok(ClientReply::Value(self.state.get(&get.key).cloned())),
             _ => return,
         };
-        if mutants::is_enabled("answers-a-get-without-its-backup") {
-            return fx.reply(responder, Reply::Client(reply));
-        }
         primary.probe_backup(now);
         primary.reply(responder, reply, fx);
     }

@@ -15,10 +15,6 @@ mod state;
 mod tcp;
 mod test_cluster;
 
-sim::mutants! {
-    "it::replica::persistence::old_copy_survives_failed_transfers_in_bounded_log" => [drops_old_copy_early],
-}
-
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 

@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::BoxFuture;
 use paxosrsm::ClientId;
-use protocol::mutants;
 use shardmaster::{ConfigNum, Gid, TICK_INTERVAL, client_registry::LIFETIME_TICKS};
 use tokio::{
     task::JoinHandle,
@@ -115,9 +114,6 @@ impl Client {
                 return;
             }
             renewal.next_attempt = now + RENEW_INTERVAL;
-            if mutants::is_enabled("notes-renewal-before-success") {
-                *renewal = Renewal::new(now);
-            }
             should_wait
         };
         let request = MasterRequest::Register(self.shared.clerk().client_id());
@@ -180,7 +176,7 @@ impl Client {
         if !is_needed {
             return Ok(());
         }
-        if requested_at >= caller.shared_until || mutants::is_enabled("asks-shardmaster-in-turn") {
+        if requested_at >= caller.shared_until {
             let started = Instant::now();
             let result = if is_fetch {
                 // An outdated map is safe, because groups refuse shards that they do not serve.

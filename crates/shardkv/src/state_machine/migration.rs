@@ -8,7 +8,6 @@
 //! reassigns the shard is logged first, the shard *skips* B, and B abandons its partial copy.
 
 use kvpaxos::Version;
-use protocol::mutants;
 use shardmaster::{ConfigNum, ExpiredClients, Gid, ShardAssignment, ShardId, ShardMap};
 
 use super::{Group, OwnedShard, Phase, RetiredShard};
@@ -26,7 +25,7 @@ impl Group {
     /// their new owner may be dead.
     pub(super) fn can_reconfigure(&self) -> bool {
         self.owned.values().all(|owned| match owned.phase {
-            Phase::Outgoing { .. } => !mutants::is_enabled("waits-for-dead-new-owner"),
+            Phase::Outgoing { .. } => true,
             phase => phase.is_serving(),
         })
     }
@@ -37,8 +36,7 @@ impl Group {
         if map.num <= self.map.num {
             return Response::Ok;
         }
-        let is_next =
-            map.num == self.map.num.next() || mutants::is_enabled("skips-a-configuration");
+        let is_next = map.num == self.map.num.next();
         let is_joining =
             map.since(self.gid) == Some(map.num) && self.served_shards().next().is_none();
         if !(is_joining || is_next && self.can_reconfigure()) {
@@ -90,7 +88,6 @@ impl Group {
     /// reassigned it.
     pub(super) fn is_superseded(&self, shard: ShardId, config: ConfigNum) -> bool {
         self.last_held.get(&shard).is_some_and(|held| *held > config)
-            || mutants::is_enabled("abandons-shard-without-proof") && self.map.num > config
     }
 
     /// Stops waiting for a shard that has skipped this group.
@@ -105,8 +102,7 @@ impl Group {
     /// Removes and returns the copy of `shard` that was kept while it had no owner.
     fn take_unassigned(&mut self, shard: ShardId) -> Option<RetiredShard> {
         let mut copies = self.retired.range((shard, ConfigNum(0))..=(shard, ConfigNum(u64::MAX)));
-        let is_unassigned = |to| to == Gid::NONE || mutants::is_enabled("takes-back-frozen-shard");
-        let key = *copies.find(|(_, retired)| is_unassigned(retired.to) && !retired.is_dropped)?.0;
+        let key = *copies.find(|(_, retired)| retired.to == Gid::NONE && !retired.is_dropped)?.0;
         self.retired.remove(&key)
     }
 
@@ -123,18 +119,8 @@ impl Group {
             return Response::ConfigNotReached;
         }
         match self.owned.get(&shard).map(|owned| owned.phase) {
-            Some(Phase::Outgoing { to, config: expected_config })
-                if expected_config == config || mutants::is_enabled("accepts-outdated-freeze") =>
-            {
-                if mutants::is_enabled("serves-after-freeze") {
-                    let copy = self.owned[&shard].shard.clone();
-                    self.retired.insert(
-                        (shard, config),
-                        RetiredShard { to, shard: copy, is_dropped: false },
-                    );
-                    return Response::Ok;
-                }
-                self.retire(shard, to, config, mutants::is_enabled("drops-shard-on-freeze"));
+            Some(Phase::Outgoing { to, config: expected_config }) if expected_config == config => {
+                self.retire(shard, to, config, false);
                 Response::Ok
             }
             // A repeated `Freeze`: the shard is already frozen for this configuration.
@@ -180,12 +166,10 @@ impl Group {
             return Response::Refused;
         }
         owned.phase = Phase::Incoming { config, cursor: chunk.next, as_of: chunk.as_of };
-        let mutant_serves_early = mutants::is_enabled("serves-before-last-chunk")
-            && matches!(chunk.next, Cursor::Changes(_) | Cursor::Sessions(..));
         // The old owner has forgotten the responses to expired clients. Without refusing the same
         // clients, this group would apply a late retry a second time.
         self.expire_clients(chunk.expired);
-        if (chunk.next == Cursor::End || mutant_serves_early)
+        if chunk.next == Cursor::End
             && let Some(owned) = self.owned.get_mut(&shard)
         {
             owned.phase = Phase::Serving;

@@ -9,7 +9,7 @@ use lockmgr::{
     Owner, OwnerOptions, Refusal, Reply, RequestId, StartTimestamp, WaitPolicy, policy::Priority,
 };
 use paxosrsm::{ClientId, Scheduled, SeqNum};
-use protocol::{Responder, Rng, Time, mutants};
+use protocol::{Responder, Rng, Time};
 use shardmaster::ShardId;
 
 use super::{
@@ -331,7 +331,6 @@ impl TxnScheduler {
     pub(super) fn check_soon(&mut self, id: TxnId) {
         if let Some(txn) = self.prepared.get_mut(&id)
             && txn.check_interval > MAX_CHECK_INTERVAL
-            && !mutants::is_enabled("stuck-checks-ignore-new-waiters")
         {
             self.checks.remove(&(txn.next_check, id));
             txn.check_interval = MAX_CHECK_INTERVAL;
@@ -364,8 +363,7 @@ impl TxnScheduler {
         if should_fence || is_blocking {
             let participants = txn.participants.clone();
             self.notifications.push_back(StuckTxn { id, participants, should_fence });
-            let is_urgent = is_blocking || mutants::is_enabled("stuck-checks-never-slow-down");
-            let limit = if is_urgent { MAX_CHECK_INTERVAL } else { MAX_IDLE_CHECK_INTERVAL };
+            let limit = if is_blocking { MAX_CHECK_INTERVAL } else { MAX_IDLE_CHECK_INTERVAL };
             txn.check_interval = (txn.check_interval * 2).min(limit);
         }
         let mut delay = txn.check_interval;

@@ -93,11 +93,6 @@ fn replaced_group_gets_no_configuration_and_cannot_report() {
     assert_eq!(value(harness.group(1), "0k"), Some(b("a")));
 }
 
-sim::mutants! {
-    "handover::old_owner_keeps_shard_when_dead_group_leaves" => [waits_for_dead_new_owner],
-    "handover::replaced_group_gets_no_configuration_and_cannot_report" => [ignores_group_identity],
-}
-
 /// A client that got `NoSpace` instead of `WrongGroup` would never look for the right group.
 #[test]
 fn full_group_redirects_writes_to_shards_that_it_does_not_serve() {

@@ -367,12 +367,3 @@ fn invariants_hold_while_changes_overtake_migrations() {
         }
     });
 }
-
-sim::mutants! {
-    "model_check::invariants_hold_while_changes_overtake_migrations" => [
-        takes_back_frozen_shard,
-        abandons_shard_without_proof,
-        accepts_outdated_freeze,
-        forgets_earlier_owners,
-    ],
-}

@@ -249,9 +249,3 @@ fn variant_without_golden_bytes_is_detected() {
 fn failing_seed_is_named() {
     sim::seeds(5, |seed| assert_ne!(seed % 5, 3));
 }
-
-#[test]
-#[should_panic(expected = "does not catch the mutant no-such-mutant")]
-fn surviving_mutant_is_detected() {
-    sim::runner::assert_caught("no_such_mutant", "quickstart_runs");
-}

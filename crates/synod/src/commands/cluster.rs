@@ -14,7 +14,6 @@ use clap::{
     builder::{BoolishValueParser, FalseyValueParser},
 };
 use paxosrsm::{Codec, RetryingClient};
-use protocol::mutants;
 use serde_json::json;
 use shardkv::{ConfigNum, Gid, Query, QueryResult, ShardId};
 use shardmaster::{Change, Client, JoiningGroup, Refusal};
@@ -440,9 +439,7 @@ impl Admin {
                 "ops_per_second": ops_per_second,
                 "nodes": nodes,
             });
-            if !(has_left && mutants::is_enabled("json-hides-draining-groups")) {
-                output::print_if_json(self.format, &object)?;
-            }
+            output::print_if_json(self.format, &object)?;
             rows.push(row![gid.0, shards, has_left, installed, ops_per_second, nodes]);
         }
         if self.format != Format::Json {

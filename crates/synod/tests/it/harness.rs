@@ -53,9 +53,7 @@ pub(crate) fn tempdir() -> TempDir {
 pub(crate) fn program(name: &str) -> Command {
     let mut command = Command::new(name);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("SYNOD_")) {
-        if name != protocol::mutants::ENV_VAR {
-            command.env_remove(name);
-        }
+        command.env_remove(name);
     }
     if !sim::is_soak() {
         // Other tests can keep a node from running for seconds.

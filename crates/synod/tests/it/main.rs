@@ -28,17 +28,3 @@ mod snapshots;
 mod status;
 mod transactions;
 mod wal_and_snapshot;
-
-sim::mutants! {
-    "reconfiguration::members_lists_group_that_left_with_only_copy" => [json_hides_draining_groups],
-    "keys::typed_address_selects_store" => [typed_address_is_ignored],
-    "client_retries::not_applied_is_true_whenever_the_time_ends" => [last_attempt_counts_as_unsent],
-    "client_retries::large_values_cross_a_slow_link" => [
-        attempt_timeout_ignores_size,
-        attempt_timeout_never_doubles,
-    ],
-    "client_retries::small_requests_do_not_end_a_large_one" => [queued_calls_end_a_long_transfer],
-    "client_retries::write_that_a_follower_cannot_forward_is_not_applied" => [
-        unsent_forward_counts_as_unknown,
-    ],
-}

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::{NodeId, Time, mutants};
+use protocol::{NodeId, Time};
 
 use crate::{
     core::succession::{Suspicions, ViewState},
@@ -105,7 +105,7 @@ impl FailureDetector {
 
     /// Returns whether the service has just restarted, so a live server may not have pinged yet.
     pub(super) fn is_awaiting_reconnects(&self, now: Time) -> bool {
-        now < self.reconnects_end && !mutants::is_enabled("changes-view-right-after-restart")
+        now < self.reconnects_end
     }
 
     /// Checks that `node` may join: its id is not in use and the table is not full.

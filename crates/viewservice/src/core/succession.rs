@@ -4,7 +4,6 @@
 //! about its sender. Even if all [`Suspicions`] are wrong, the next primary has every acknowledged
 //! write.
 
-use protocol::mutants;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -119,8 +118,6 @@ impl ViewState {
         let sender = ping.member();
         let role = self.view.role(sender);
         let candidate = || suspicions.candidate.clone();
-        let is_acknowledged =
-            self.is_acknowledged || mutants::is_enabled("promotes-without-acknowledgement");
         // There is no data before the first view, so any server may become primary.
         let Some(primary) = &self.view.primary else {
             return Some((ping.server.clone(), None));
@@ -133,17 +130,14 @@ impl ViewState {
         if ping.inherits_from(primary.member) {
             // But a synced backup that kept running is the safer choice: the primary's disk may be
             // failing, or restored from an old image. The backup takes over at its next ping.
-            if is_acknowledged
-                && live_backup.is_some()
-                && !mutants::is_enabled("prefers-restarted-primary")
-            {
+            if self.is_acknowledged && live_backup.is_some() {
                 return None;
             }
             let backup = live_backup.cloned().or_else(candidate);
             return Some((ping.server.clone(), backup));
         }
         // The primary has restarted without its data. The backup takes over, if known to be synced.
-        if sender.supersedes(primary.member) && is_acknowledged && live_backup.is_some() {
+        if sender.supersedes(primary.member) && self.is_acknowledged && live_backup.is_some() {
             let successor = live_backup.cloned()?;
             return Some((successor, candidate().or_else(|| Some(ping.server.clone()))));
         }
@@ -167,14 +161,8 @@ impl ViewState {
         // acknowledged, so the backup has every acknowledged write.
         let has_backup_state = backup.is_some_and(|backup| ping.inherits_from(backup.member));
         if (role == Role::Backup || has_backup_state)
-            && is_acknowledged
+            && self.is_acknowledged
             && suspicions.is_primary_dead
-        {
-            return Some((ping.server.clone(), candidate()));
-        }
-        if mutants::is_enabled("promotes-an-idle-server")
-            && suspicions.is_primary_dead
-            && live_backup.is_none()
         {
             return Some((ping.server.clone(), candidate()));
         }

@@ -235,13 +235,6 @@ fn primary_restarted_with_disk_is_not_reported_as_empty() {
     assert!(outage.contains("is unreachable"), "{outage}");
 }
 
-sim::mutants! {
-    "recovery::service_with_outdated_log_appoints_no_primary" => [
-        serves_from_an_outdated_log,
-        changes_view_right_after_restart,
-    ],
-}
-
 /// The log ends at view 2, but n2 has since replaced n1. n1 does not know that, and pings first.
 #[test]
 fn service_with_outdated_log_appoints_no_primary() {

@@ -72,17 +72,6 @@ fn tiny_config() -> Config {
     Config { segment_bytes: 12 << 10, ..inline_config() }
 }
 
-// Each test must fail when the deliberate bug next to it is enabled.
-sim::mutants! {
-    "it::snapshots::failed_save_leaves_no_file" => [failed_snapshot_stays],
-    "it::snapshots::incomplete_download_is_rejected" => [short_snapshot_accepted],
-    "it::space::briefly_full_disk_does_not_fail_log_later" => [keeps_preallocation_error],
-    "it::crashes::every_small_workload_survives_every_crash" => [no_directory_sync],
-    "it::crashes::failed_sync_is_never_reported_durable" => [retries_failed_sync],
-    "it::crashes::stale_records_in_recycled_segment_are_ignored" => [stale_records_of_recycled_segment],
-    "it::faults::bit_flip_before_last_batch_is_corruption" => [corruption_as_torn_tail],
-}
-
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 

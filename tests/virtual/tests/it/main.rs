@@ -41,13 +41,3 @@ fn same_seed_gives_same_hash_when_traced_in_another_environment() {
     });
     assert_ne!(hashes.first(), hashes.get(1), "the hash must depend on the run");
 }
-
-// The test must fail when one of these deliberate bugs is enabled.
-sim::mutants! {
-    "servers_and_clients_survive_faults" => [
-        send_before_sync,
-        deposed_leader_reads,
-        retries_under_a_new_number,
-        snapshot_forgets_sessions,
-    ],
-}

@@ -1,0 +1,31 @@
+# New seeds every night, and the model checks that are too long for `test-all`.
+name: Soak
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  # The `rust-version` of Cargo.toml.
+  RUST_VERSION: "1.95"
+
+jobs:
+  soak:
+    runs-on: ubuntu-latest
+    timeout-minutes: 350
+    steps:
+      - uses: actions/checkout@v5
+      - uses: dtolnay/rust-toolchain@master
+        with:
+          toolchain: ${{ env.RUST_VERSION }}
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo xtask soak --hours 2
+      - if: failure() || cancelled()
+        uses: actions/upload-artifact@v4
+        with:
+          name: soak-failures
+          path: target/soak

@@ -1,0 +1,238 @@
+//! `cargo xtask mutants`: checks that the tests catch deliberate bugs.
+//!
+//! All mutants are applied to one copy of the tree, each behind a run-time switch, so that one build
+//! serves them all. `docs/testing.md` describes the entries in `tests/mutants`.
+
+mod entry;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::atomic::{AtomicUsize, Ordering},
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+pub(crate) use entry::ENV_VAR;
+use entry::{Mutant, Tree};
+
+use crate::{
+    Workspace,
+    process::{ProcessOutput, cargo, run_with_timeout},
+    programs::{self, Program},
+};
+
+/// The timeout of one test. A test that hangs has not caught its mutant.
+const TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// The number of tests that run at once.
+const PARALLEL_TESTS: usize = 2;
+
+/// How many lines of a test's output are shown. The reason is at the end.
+const SHOWN_LINES: usize = 60;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Show this mutant as a diff, with the failure that it causes.
+    name: Option<String>,
+    /// List the mutants and check that they match the source, without building.
+    #[arg(long)]
+    list: bool,
+    /// Exit with an error if a mutant does not match the source, instead of skipping it.
+    #[arg(long)]
+    strict: bool,
+}
+
+/// Runs the command. Returns false if a mutant was not caught.
+pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
+    let (tree, all) = load(workspace)?;
+    let mut selected = select(&all, options.name.as_deref())?;
+    let mut failed = 0;
+    selected.retain(|mutant| {
+        let Err(error) = mutant.locate(&tree) else { return true };
+        let is_required = options.strict || options.name.is_some();
+        println!("{} {}: {error}", if is_required { "FAILED " } else { "skipped" }, mutant.name);
+        failed += usize::from(is_required);
+        false
+    });
+    if options.name.is_some() {
+        for mutant in &selected {
+            println!("{}: {}\n\n{}", mutant.name, mutant.why, mutant.diff(&tree)?);
+        }
+    }
+    let mutated = entry::apply(tree, &all)?;
+    let mut passed = selected.len();
+    if options.list {
+        selected.iter().for_each(|mutant| println!("{:<40}{}", mutant.name, mutant.why));
+    } else if !selected.is_empty() {
+        let programs = build(workspace, &mutated, &selected)?;
+        passed = count_caught(&programs, &selected, options.name.is_some());
+    }
+    failed += selected.len() - passed;
+    println!("{passed} passed, {failed} failed");
+    Ok(failed == 0)
+}
+
+/// Builds the test programs of the package that catches the mutant `name`. [`ENV_VAR`] enables it.
+pub(crate) fn build_one(workspace: &Workspace, name: &str) -> Result<Vec<Program>> {
+    let (tree, all) = load(workspace)?;
+    let selected = select(&all, Some(name))?;
+    selected[0].locate(&tree)?;
+    build(workspace, &entry::apply(tree, &all)?, &selected)
+}
+
+fn load(workspace: &Workspace) -> Result<(Tree, Vec<Mutant>)> {
+    let read = |path: String| Some((path.clone(), fs::read(workspace.root.join(path)).ok()?));
+    let tree: Tree = workspace.files()?.into_iter().filter_map(read).collect();
+    let mutants = entry::parse(&tree)?;
+    Ok((tree, mutants))
+}
+
+fn select<'a>(all: &'a [Mutant], name: Option<&str>) -> Result<Vec<&'a Mutant>> {
+    let selected = Vec::from_iter(all.iter().filter(|m| name.is_none_or(|name| m.name == name)));
+    ensure!(!selected.is_empty(), "there is no such mutant; see `cargo xtask mutants --list`");
+    Ok(selected)
+}
+
+/// Writes the mutated tree below `target`, and builds the test programs that `mutants` need.
+fn build(workspace: &Workspace, tree: &Tree, mutants: &[&Mutant]) -> Result<Vec<Program>> {
+    let copy = workspace.target.join("mutants/tree");
+    write_tree(&copy, tree).with_context(|| format!("cannot write {}", copy.display()))?;
+    let mut test = cargo(&copy);
+    // A shared build folder would mix up the two trees, whose packages have the same names.
+    test.arg("test").arg("--target-dir").arg(workspace.target.join("mutants/target"));
+    test.args(["--config", "build.rustflags = ['--cap-lints=allow']"]);
+    for package in BTreeSet::from_iter(mutants.iter().map(|mutant| &mutant.package)) {
+        test.args(["--package", package]);
+    }
+    programs::build_with(test)
+}
+
+/// Makes `folder` equal to `tree`. Unchanged files are not touched, so cargo does not rebuild them.
+fn write_tree(folder: &Path, tree: &Tree) -> Result<()> {
+    fs::create_dir_all(folder)?;
+    let files: BTreeMap<PathBuf, _> =
+        tree.iter().map(|(path, bytes)| (folder.join(path), bytes)).collect();
+    let mut folders = vec![folder.to_owned()];
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                folders.push(entry.path());
+            } else if !files.contains_key(&entry.path()) {
+                fs::remove_file(entry.path())?;
+            }
+        }
+    }
+    for (path, bytes) in files {
+        if fs::read(&path).ok().as_ref() != Some(bytes) {
+            fs::create_dir_all(path.parent().unwrap_or(folder))?;
+            fs::write(path, bytes)?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs each test once without a mutant and once with each of its mutants, and prints the verdicts.
+fn count_caught(programs: &[Program], mutants: &[&Mutant], shows_output: bool) -> usize {
+    let mut by_test = BTreeMap::<_, Vec<&Mutant>>::new();
+    for mutant in mutants {
+        by_test.entry((&mutant.package, &mutant.caught_by)).or_default().push(mutant);
+    }
+    let groups = Vec::from_iter(by_test.into_values());
+    let (next, caught) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let work = || {
+        while let Some(group) = groups.get(next.fetch_add(1, Ordering::Relaxed)) {
+            if let Err(error) = check_passes(programs, group[0]) {
+                let names = Vec::from_iter(group.iter().map(|mutant| &*mutant.name));
+                println!("FAILED  {}: {error:#}", names.join(", "));
+                continue;
+            }
+            for mutant in group {
+                match check_fails(programs, mutant) {
+                    Ok(output) => {
+                        print_catch(mutant, &output, shows_output);
+                        caught.fetch_add(1, Ordering::Relaxed);
+                    }
+                    Err(error) => println!("FAILED  {}: {error:#}", mutant.name),
+                }
+            }
+        }
+    };
+    thread::scope(|scope| (0..PARALLEL_TESTS).for_each(|_| drop(scope.spawn(work))));
+    caught.into_inner()
+}
+
+/// Returns the command that runs the mutant's test with its default seeds. Like every test program
+/// that xtask starts, it does not inherit the variable that rewrites golden files.
+fn test_command(programs: &[Program], mutant: &Mutant) -> Result<Command> {
+    let filter = [&mutant.caught_by, "--exact", "--include-ignored"];
+    for program in programs.iter().filter(|program| program.package == mutant.package) {
+        if program.count(&filter)? == 1 {
+            let mut command = program.command();
+            command.args(filter).arg("--nocapture").env("RUST_BACKTRACE", "0").env_remove(ENV_VAR);
+            return Ok(command);
+        }
+    }
+    anyhow::bail!("{} has no test {}", mutant.package, mutant.caught_by)
+}
+
+fn check_passes(programs: &[Program], mutant: &Mutant) -> Result<()> {
+    let output = run_with_timeout(&mut test_command(programs, mutant)?, TIMEOUT)?;
+    ensure!(output.succeeded(), "{} fails without a mutant:\n{}", mutant.caught_by, tail(&output));
+    Ok(())
+}
+
+fn check_fails(programs: &[Program], mutant: &Mutant) -> Result<ProcessOutput> {
+    let mut command = test_command(programs, mutant)?;
+    let output = run_with_timeout(command.env(ENV_VAR, &mutant.name), TIMEOUT)?;
+    ensure!(output.status.is_some(), "{} ran longer than {TIMEOUT:?}", mutant.caught_by);
+    ensure!(!output.succeeded(), "{} does not catch it", mutant.caught_by);
+    Ok(output)
+}
+
+fn print_catch(mutant: &Mutant, output: &ProcessOutput, shows_output: bool) {
+    if shows_output {
+        let replay = format!("cargo xtask replay --mutant {}", mutant.name);
+        println!("{}\n", tail(output).replace("cargo xtask replay", &replay));
+    }
+    let lines = || output.stderr.lines();
+    let reason = lines().skip_while(|line| !line.contains("panicked at")).nth(1).unwrap_or("");
+    let seed = lines().find_map(|line| Some(&line[line.find(" --seed ")?..])).unwrap_or("");
+    println!("caught  {}: {}{seed}: {reason:.120}", mutant.name, mutant.caught_by);
+}
+
+/// Returns the ends of standard output and of standard error.
+fn tail(output: &ProcessOutput) -> String {
+    let tails = [&output.stdout, &output.stderr].map(|text| {
+        let lines = Vec::from_iter(text.trim().lines());
+        lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n")
+    });
+    tails.join("\n\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs::File, time::SystemTime};
+
+    use super::*;
+
+    #[test]
+    fn second_copy_touches_only_what_changed() -> Result<()> {
+        let folder = tempfile::tempdir()?;
+        let path = |name| folder.path().join(name);
+        let tree = |files: &[(&str, &str)]| {
+            Tree::from_iter(files.iter().map(|&(path, text)| (path.into(), text.into())))
+        };
+        write_tree(folder.path(), &tree(&[("a/same", "1"), ("changed", "1"), ("a/gone", "1")]))?;
+        File::open(path("a/same"))?.set_modified(SystemTime::UNIX_EPOCH)?;
+        write_tree(folder.path(), &tree(&[("a/same", "1"), ("changed", "2")]))?;
+        assert_eq!(fs::metadata(path("a/same"))?.modified()?, SystemTime::UNIX_EPOCH);
+        assert_eq!(fs::read_to_string(path("changed"))?, "2");
+        assert!(!path("a/gone").exists());
+        Ok(())
+    }
+}

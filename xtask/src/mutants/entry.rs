@@ -1,0 +1,218 @@
+//! The entries of `tests/mutants/CRATE.toml`, and how they change the source.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+
+/// The environment variable that names the enabled mutant. It lacks the prefix `SYNOD_`, because
+/// tests hide such variables from the processes that they start.
+pub(crate) const ENV_VAR: &str = "XTASK_MUTANT";
+
+/// In a replacement, the boolean expression that is true while the mutant is enabled.
+const SWITCH: &str = "MUTANT";
+
+/// The contents of each file, by its path in the repository.
+pub(super) type Tree = BTreeMap<String, Vec<u8>>;
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    why: String,
+    file: String,
+    find: String,
+    replace: String,
+    #[serde(default)]
+    also: Vec<Edit>,
+    caught_by: String,
+    #[serde(rename = "in")]
+    package: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Edit {
+    file: String,
+    find: String,
+    replace: String,
+}
+
+/// A deliberate bug, and the test that must catch it.
+#[derive(Debug)]
+pub(super) struct Mutant {
+    pub(super) name: String,
+    pub(super) why: String,
+    pub(super) caught_by: String,
+    /// The package of the test.
+    pub(super) package: String,
+    edits: Vec<Edit>,
+}
+
+/// The place at which an edit matches.
+#[derive(Debug)]
+pub(super) struct Site<'a> {
+    mutant: &'a str,
+    edit: &'a Edit,
+    range: Range<usize>,
+}
+
+/// Reads the mutants of all crates.
+pub(super) fn parse(tree: &Tree) -> Result<Vec<Mutant>> {
+    let mut mutants = Vec::<Mutant>::new();
+    for (path, bytes) in tree {
+        let file = path.strip_prefix("tests/mutants/");
+        let Some(owner) = file.and_then(|file| file.strip_suffix(".toml")) else { continue };
+        let entries: BTreeMap<String, Entry> = toml::from_slice(bytes).context(path.clone())?;
+        for (name, Entry { why, file, find, replace, also, caught_by, package }) in entries {
+            ensure!(mutants.iter().all(|other| other.name != name), "{path}: {name} exists twice");
+            let mut edits = Vec::from_iter([Edit { file, find, replace }].into_iter().chain(also));
+            for edit in &mut edits {
+                // Without the switch, the bug would be present in the runs of all other mutants.
+                ensure!(edit.replace.contains(SWITCH), "{path}: {name} must use {SWITCH}");
+                edit.file = format!("crates/{owner}/{}", edit.file);
+            }
+            let package = package.unwrap_or_else(|| owner.to_owned());
+            mutants.push(Mutant { name, why, caught_by, package, edits });
+        }
+    }
+    Ok(mutants)
+}
+
+fn text<'a>(tree: &'a Tree, file: &str) -> Result<&'a str> {
+    Ok(str::from_utf8(tree.get(file).with_context(|| format!("there is no file {file}"))?)?)
+}
+
+impl Mutant {
+    /// Finds the place of each edit. Fails unless each matches exactly once.
+    pub(super) fn locate(&self, tree: &Tree) -> Result<Vec<Site<'_>>> {
+        let mut sites = Vec::new();
+        for edit @ Edit { file, find, .. } in &self.edits {
+            let found = Vec::from_iter(text(tree, file)?.match_indices(find).map(|(at, _)| at));
+            ensure!(found.len() == 1, "{file} has `{find}` {} times", found.len());
+            sites.push(Site { mutant: &self.name, edit, range: found[0]..found[0] + find.len() });
+        }
+        Ok(sites)
+    }
+
+    /// Returns the changed lines, with three lines before and after them.
+    pub(super) fn diff(&self, tree: &Tree) -> Result<String> {
+        let mut diff = String::new();
+        for Site { edit, range, .. } in self.locate(tree)? {
+            let source = text(tree, &edit.file)?;
+            let mutated = [&source[..range.start], &edit.replace, &source[range.end..]].concat();
+            let (old, new) = (Vec::from_iter(source.lines()), Vec::from_iter(mutated.lines()));
+            let start = old.iter().zip(&new).take_while(|(old, new)| old == new).count();
+            let from_end = old[start..].iter().rev().zip(new[start..].iter().rev());
+            let same = from_end.take_while(|(old, new)| old == new).count();
+            let end = old.len() - same;
+            diff += &format!("{}:{}\n", edit.file, start + 1);
+            for (mark, lines) in [
+                (' ', &old[start.saturating_sub(3)..start]),
+                ('-', &old[start..end]),
+                ('+', &new[start..new.len() - same]),
+                (' ', &old[end..old.len().min(end + 3)]),
+            ] {
+                diff.extend(lines.iter().map(|line| format!("{mark} {line}\n")));
+            }
+        }
+        Ok(diff + &format!("\n{SWITCH} is true while the bug is enabled.\n"))
+    }
+}
+
+/// Applies all mutants that match. Each is located in the original text, so their order does not
+/// matter, and two may share a line. Fails if two of them overlap.
+pub(super) fn apply(mut tree: Tree, mutants: &[Mutant]) -> Result<Tree> {
+    let located = mutants.iter().filter_map(|mutant| mutant.locate(&tree).ok());
+    let mut sites = Vec::from_iter(located.flatten());
+    sites.sort_by_key(|site| (&site.edit.file, site.range.start));
+    for (first, second) in sites.iter().zip(sites.iter().skip(1)) {
+        ensure!(
+            first.edit.file != second.edit.file || first.range.end <= second.range.start,
+            "the `find` texts of {} and {} overlap in {}; shorten one of them",
+            first.mutant,
+            second.mutant,
+            first.edit.file
+        );
+    }
+    for Site { mutant, edit, range } in sites.into_iter().rev() {
+        let switch = format!(
+            "({{ static ON: ::std::sync::OnceLock<bool> = ::std::sync::OnceLock::new(); \
+             *ON.get_or_init(|| ::std::env::var({ENV_VAR:?}).is_ok_and(|on| on == {mutant:?})) }})"
+        );
+        let bytes = tree.get_mut(&edit.file).expect("the edit was located in this file");
+        bytes.splice(range, edit.replace.replace(SWITCH, &switch).into_bytes());
+    }
+    Ok(tree)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = "crates/c/src/lib.rs";
+
+    fn entry(name: &str, find: &str, replace: &str) -> String {
+        format!(
+            "[{name}]\nwhy = 'w'\nfile = 'src/lib.rs'\nfind = '{find}'\nreplace = '{replace}'\n\
+             caught_by = 't'\n"
+        )
+    }
+
+    fn tree(source: &str, entries: &[String]) -> Tree {
+        [(FILE.into(), source.into()), ("tests/mutants/c.toml".into(), entries.concat().into())]
+            .into()
+    }
+
+    fn mutate(source: &str, entries: &[String]) -> Result<String> {
+        let tree = tree(source, entries);
+        let mutants = parse(&tree)?;
+        Ok(text(&apply(tree, &mutants)?, FILE)?.to_owned())
+    }
+
+    #[test]
+    fn test_is_in_the_mutated_crate_unless_another_is_named() -> Result<()> {
+        let entries = [entry("a", "x", "MUTANT"), entry("b", "y", "MUTANT") + "in = 'other'"];
+        let mutants = parse(&tree("", &entries))?;
+        assert_eq!(Vec::from_iter(mutants.iter().map(|m| &m.package)), ["c", "other"]);
+        Ok(())
+    }
+
+    #[test]
+    fn entry_without_switch_or_with_unknown_key_is_refused() {
+        assert!(parse(&tree("", &[entry("a", "x", "true")])).is_err());
+        assert!(parse(&tree("", &[entry("a", "x", "MUTANT") + "inn = 'other'"])).is_err());
+    }
+
+    #[test]
+    fn mutants_share_a_line_but_may_not_overlap() -> Result<()> {
+        // The first replacement contains what the second one finds.
+        let entries = [entry("a", "x", "x || y && MUTANT"), entry("b", "y", "MUTANT")];
+        let mutated = mutate("if x && y {", &entries)?;
+        assert!(mutated.starts_with("if x || y && ({") && mutated.ends_with("\"b\")) }) {"));
+        assert!(mutated.contains("\"a\")) }) && ({"), "{mutated}");
+        let error = mutate("x y", &[entry("a", "x y", "MUTANT"), entry("b", "y", "MUTANT")]);
+        assert!(error.unwrap_err().to_string().contains("a and b overlap"));
+        Ok(())
+    }
+
+    #[test]
+    fn mutant_is_applied_only_if_each_edit_matches_once() -> Result<()> {
+        let also = "also = [{ file = 'src/lib.rs', find = 'y', replace = 'MUTANT' }]";
+        let entries = [entry("a", "x", "MUTANT") + also];
+        for source in ["x", "y", "x x y"] {
+            assert_eq!(mutate(source, &entries)?, source);
+        }
+        assert_eq!(mutate("x y", &entries)?.matches(ENV_VAR).count(), 2);
+        Ok(())
+    }
+
+    #[test]
+    fn diff_shows_whole_lines_in_their_context() -> Result<()> {
+        let tree = tree("a\nif x {\nb\n", &[entry("a", "x", "x && !MUTANT")]);
+        let diff = parse(&tree)?[0].diff(&tree)?;
+        assert!(
+            diff.starts_with(&format!("{FILE}:2\n  a\n- if x {{\n+ if x && !MUTANT {{\n  b\n"))
+        );
+        Ok(())
+    }
+}
