@@ -88,8 +88,8 @@ pub(crate) struct Writer {
     /// Whether the disk has no space for [`Config::max_segments`] further segments. The log then
     /// keeps as few as it can.
     pub(crate) is_space_low: bool,
-    /// The segment number, offset and first header of up to three batches: the last one before the
-    /// previous [`check_files`](Self::check_files), the one after it, and the latest.
+    /// The segment number, offset and first header of up to three batches. They are the last before
+    /// the previous [`check_files`](Self::check_files), the one after it, and the latest.
     pub(crate) recent_batches: Vec<(u64, u64, [u8; RECORD_HEADER_LEN])>,
 }
 

@@ -10,7 +10,7 @@ use protocol::{Effects, Responder, Time};
 use super::{Application, ReplicaCore};
 use crate::{
     consensus::{self, Consensus, Index, RequestError},
-    message::{ChunkRequest, Output, Request, SnapshotChunk, SnapshotReply},
+    message::{ChunkRequest, Output, SnapshotChunk, SnapshotReply},
     snapshot::{self, Job, JobResult},
 };
 
