@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use protocol::{SeqNum, mutants};
+use protocol::SeqNum;
 
 use crate::{
     message::{
@@ -294,11 +294,6 @@ impl State {
                     None => TransferProgress::Sessions(SessionId::lowest(0)),
                 };
                 (StreamItem::Keys { pairs, up_to }, next)
-            }
-            TransferProgress::Sessions(_)
-                if mutants::is_enabled("forgets-the-table-on-transfer") =>
-            {
-                (StreamItem::Sessions { rows: Vec::new(), up_to: None }, TransferProgress::Complete)
             }
             TransferProgress::Sessions(from) => {
                 let (rows, up_to) = self.sessions.rows_from(*from, max_rows);

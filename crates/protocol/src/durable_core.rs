@@ -6,7 +6,6 @@ use std::collections::VecDeque;
 use crate::{
     Action, CallId, Core, Effects, Input, Lsn, NodeId, PeerReply, Responder, Time,
     core::{Loopback, Origin},
-    mutants,
 };
 
 /// A core and its pending effects, without any I/O. The counterpart of `RawNode` in etcd/raft.
@@ -182,8 +181,7 @@ impl<C: Core> DurableCore<C> {
     /// Makes the last step's held actions wait for all records saved so far.
     fn add_barrier(&mut self) {
         if self.fx.held_in_step > 0 {
-            let barrier =
-                if mutants::is_enabled("send-before-sync") { Lsn(0) } else { self.fx.saved };
+            let barrier = self.fx.saved;
             self.barriers.push_back((barrier, self.fx.held_in_step));
             self.fx.held_in_step = 0;
             if barrier <= self.durable {

@@ -13,7 +13,7 @@
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE, Version};
 use paxosrsm::{ClientId, SeqNum};
-use protocol::{codec, mutants};
+use protocol::codec;
 use serde::{Deserialize, Serialize};
 use shardmaster::ExpiredClients;
 
@@ -187,9 +187,6 @@ impl Shard {
         seq: SeqNum,
         writer: &mut ChunkWriter,
     ) -> TransferCursor {
-        if mutants::is_enabled("migrates-without-sessions") {
-            return TransferCursor::Intents(None);
-        }
         let mut last_copied = (after, seq);
         // The last client of the previous chunk may have more records.
         for (client, session) in self.sessions.iter_from(after) {
@@ -274,7 +271,6 @@ impl Shard {
                 TransferItem::Session(client, first_incomplete, record) => {
                     self.sessions.install(client, first_incomplete, record);
                 }
-                TransferItem::Intent(..) if mutants::is_enabled("migrates-without-intents") => {}
                 TransferItem::Intent(id, intent) => self.prepare(id, intent),
                 TransferItem::Clocks(clock, deleted) => {
                     (self.clock, self.last_deletion) = (clock, deleted)

@@ -9,8 +9,6 @@ use std::{
     ops::Bound,
 };
 
-use protocol::mutants;
-
 use super::{
     lock::{Blocker, QueuePosition},
     state::TableState,
@@ -37,9 +35,6 @@ impl TableState {
             return edges;
         };
         for (claim, lock) in self.contended(&state.claims) {
-            if mutants::is_enabled("newer-edge-overwrites") {
-                edges.clear();
-            }
             let edge = |blocker: Blocker| WaitEdge {
                 waiter: LockRequestId { owner, seq: state.seq },
                 name: claim.name.clone(),
