@@ -6,7 +6,7 @@ use protocol::NodeId;
 
 use crate::Slot;
 
-/// The maximum group size. Votes are counted in a 16-bit set.
+/// The maximum group size.
 pub const MAX_MEMBERS: usize = 15;
 
 /// The maximum size of a value or command, in bytes: 1 MiB of data plus 16 KiB for its encoding.
@@ -60,10 +60,6 @@ pub struct Config {
     /// [10 %](crate::core::MAX_CLOCK_DRIFT_PERCENT) slower than a follower's. Members may differ in
     /// this option: a lease needs it on a majority that includes the leader.
     pub leader_lease: bool,
-    /// The preference for this node as the leader. A leader transfers its leadership to a healthy
-    /// peer of higher priority once that peer has caught up. If the peer then fails to lead, the
-    /// transfer is repeated at most every 60 election timeouts. Default: 0.
-    pub priority: u8,
     /// The duration of one round of a pre-vote, in which a node probes all peers. The round is
     /// repeated if no majority has replied by then. The timeout of a first campaign is four times
     /// this value. Default: 150 ms.
@@ -123,7 +119,6 @@ impl Config {
             heartbeat_interval: Duration::from_millis(75),
             election_timeout: Duration::from_millis(500),
             leader_lease: false,
-            priority: 0,
             probe_timeout: Duration::from_millis(150),
             stall_timeout: Duration::from_secs(1),
             commit_linger: Duration::from_millis(5),

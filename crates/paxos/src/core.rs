@@ -1,60 +1,70 @@
-//! The I/O-free Paxos core: its state, its recovery, and the dispatch of inputs to handlers.
+//! The I/O-free core of a node. It decides when to apply the rules of [`agreement`].
 //!
-//! Safety depends on the modules `quorum`, `acceptor`, `proposer` and `learner`. `election` and
-//! `replication` provide liveness. `read_index` and `lease` implement linearizable reads,
-//! `transfer` a planned change of leader, and `instances` the API of [`Mode::Explicit`].
+//! This file has the node's state, and passes each input to its handler.
+//!
+//! | concern | files in `core/` |
+//! |---|---|
+//! | carrying the two phases between nodes | `phase1`, `phase2` |
+//! | handing chosen values to the application | `delivery`, `catch_up`, `compaction` |
+//! | progress | `election`, `heartbeat`, `replication`, `backlog`, `timeouts`, `transfer` |
+//! | linearizable reads | `read_index`, `lease` |
+//! | storage that was restored from a copy | `lost_votes` |
+//! | the interface of [`Mode::Explicit`] | `instances` |
 
 #![deny(clippy::disallowed_methods)]
 
-mod acceptor;
 mod backlog;
-pub mod ballot;
-pub mod batch;
+mod catch_up;
+mod compaction;
+mod delivery;
 mod election;
+mod heartbeat;
 mod instances;
+#[cfg(feature = "testing")]
 pub mod invariants;
-mod learner;
 mod lease;
 mod lost_votes;
-pub mod message;
-mod proposer;
-mod quorum;
+mod message;
+mod phase1;
+mod phase2;
 mod read_index;
+mod record;
 mod replication;
-mod slot_ranges;
-pub mod slots;
+mod request;
 mod timeouts;
 mod transfer;
+mod validation;
 
 use protocol::{CallId, Core, Effects, Input, Lsn, NodeId, PeerReply, Responder, Time};
 
-pub use acceptor::{AcceptorState, Entry};
-pub use ballot::Value;
 pub use lease::MAX_CLOCK_DRIFT_PERCENT;
-pub use lost_votes::KnownVote;
 pub use message::{
-    Accept, Accepted, AcceptedValue, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
-    HeartbeatReply, Ignored, LocalReply, Nack, Output, Prepare, Probe, ProbeReply, Promise, Record,
-    Reply, Request, RoleChangeReason, TimeoutNow, Watermark,
+    Accept, Fetch, FetchReply, Forward, ForwardReply, Heartbeat, HeartbeatReply, KnownVote,
+    MAX_RANGES, PeerRequest, Probe, ProbeReply, Reply, Request, TimeoutNow, Watermark,
 };
-pub use proposer::{Candidate, Leader};
-pub use quorum::{Members, Votes};
-pub use slots::Slots;
+pub use record::{MAX_RECORD, NodeRecord};
+pub use request::{
+    Fate, Ignored, LocalReply, LocalRequest, Output, RequestError, RoleChangeReason, Status,
+};
 
-use crate::{Ballot, Config, ConfigError, Mode, Slot, Status};
-use acceptor::RecordIndex;
+use crate::{
+    Ballot, Config, ConfigError, Mode, Slot,
+    agreement::{self, Acceptor, Candidate, Leader, Learner, Members},
+};
 use backlog::Backlog;
+use catch_up::CatchUp;
+use compaction::Compaction;
+use delivery::Delivery;
 use election::Election;
-use instances::Instances;
-use lease::Grants;
+use instances::InstanceState;
+use lease::Leases;
 use lost_votes::KnownVotes;
-use read_index::ReadIndex;
-use replication::{CatchUp, Replication, Waiter};
-use slot_ranges::SlotRanges;
+use phase1::Prepares;
+use read_index::Reads;
+use replication::Replication;
 
 /// The role of a node. In every role, the node is also an acceptor and a learner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[repr(u8)] // A plain tag is the fastest to test.
 pub enum Role {
     /// The node has no ballot of its own.
     Follower,
@@ -70,8 +80,8 @@ impl Role {
     pub fn ballot(&self) -> Option<Ballot> {
         match self {
             Self::Follower => None,
-            Self::Candidate(candidate) => Some(candidate.ballot),
-            Self::Leader(leader) => Some(leader.ballot),
+            Self::Candidate(candidate) => Some(candidate.ballot()),
+            Self::Leader(leader) => Some(leader.ballot()),
         }
     }
 }
@@ -80,41 +90,186 @@ impl Role {
 #[derive(Debug)]
 pub struct Paxos {
     pub(crate) config: Config,
+    // The state on which agreement depends.
     members: Members,
-    // State on which agreement depends.
-    acceptor: AcceptorState,
+    acceptor: Acceptor,
+    learner: Learner,
     role: Role,
-    // State for liveness, reads and bookkeeping.
-    election: Election,
-    replication: Replication,
-    reads: ReadIndex,
-    grants: Grants,
-    /// See [`Status::lease_reads`].
-    lease_reads: u64,
-    /// After it has abandoned a transfer, this leader ignores its peers' priorities until this time.
-    priorities_ignored_until: Time,
-    /// After a transfer to this node, it reports priority 0 until this time, or until it hands over.
-    own_priority_withheld_until: Time,
-    catch_up: CatchUp,
-    instances: Instances,
-    record_index: RecordIndex,
-    known_votes: KnownVotes,
+    // The state of the other files.
     backlog: Backlog,
-    /// See [`Request::PauseDelivery`].
-    is_delivery_paused: bool,
-    /// All slots below this one were delivered to the application.
-    delivered: Slot,
-    /// The ballot of the latest [`Watermark`](crate::core::Watermark), and the slot up to which this
-    /// node's votes have been checked against it. The next check resumes there, so that a lagging
-    /// node does not examine all its uncommitted slots for each message.
-    applied_watermark: (Ballot, Slot),
-    /// The end (exclusive) of the application's latest snapshot.
-    snapshot: Option<Slot>,
+    catch_up: CatchUp,
+    compaction: Compaction,
+    delivery: Delivery,
+    election: Election,
+    instances: InstanceState,
+    known_votes: KnownVotes,
+    leases: Leases,
+    prepares: Prepares,
+    reads: Reads,
+    replication: Replication,
     /// Whether the first `Wake` has been handled.
     is_started: bool,
 }
 
+/// The effects of one step.
+type Fx = Effects<Paxos>;
+
+impl Core for Paxos {
+    type Request = Request;
+    type Reply = Reply;
+    type Record = NodeRecord;
+    type Output = Output;
+
+    fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Fx) {
+        match input {
+            input if self.known_votes.is_stopped => self.step_while_stopped(input, fx),
+            Input::Request { responder, request: Request::Peer(request) } => {
+                self.on_peer_request(now, responder, request, fx)
+            }
+            Input::Request { responder, request: Request::Local(request) } => {
+                self.on_local_request(now, responder, request, fx)
+            }
+            Input::Reply(reply) => self.on_reply(now, reply, fx),
+            Input::CallFailed { to, call } => self.on_call_failed(now, to, call, fx),
+            Input::DiskHealthy(is_healthy) => self.election.is_disk_healthy = is_healthy,
+            Input::Wake => self.on_wake(now, fx),
+        }
+    }
+
+    fn deadline(&self) -> Option<Time> {
+        if !self.is_started {
+            return Some(Time::ZERO);
+        }
+        if self.known_votes.is_stopped {
+            return None;
+        }
+        let of_role = match self.role {
+            Role::Follower => self.election.deadline(),
+            Role::Candidate(_) => self.election.timeout_at.min(self.prepares.retry_at),
+            Role::Leader(_) if self.has_ready_proposal() || self.reads.can_start_round() => {
+                Time::ZERO
+            }
+            Role::Leader(_) => self.replication.heartbeat_deadline(),
+        };
+        [Some(of_role), self.instances.deadline(), self.fetch_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+}
+
 impl Paxos {
+    fn on_peer_request(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        request: PeerRequest,
+        fx: &mut Fx,
+    ) {
+        let Some(peer) = responder.peer().filter(|peer| self.members.contains(*peer)) else {
+            return ignore(Ignored::NotAMember, fx);
+        };
+        if !validation::is_valid_request(peer, &request) {
+            return ignore(Ignored::Invalid, fx);
+        }
+        self.probe_unanswered(now, peer, fx);
+        let can_vote = self.known_votes.can_vote_for(now, peer);
+        match request {
+            PeerRequest::Prepare(..) | PeerRequest::Accept(_) if !can_vote => {
+                fx.reply(responder, self.acceptor.nack().into())
+            }
+            PeerRequest::Heartbeat(_) if !can_vote => {
+                fx.reply_immediately(responder, HeartbeatReply::default())
+            }
+            PeerRequest::Prepare(prepare, released) => {
+                self.on_prepare(now, responder, prepare, released, fx)
+            }
+            PeerRequest::Accept(accept) => self.on_accept(now, responder, accept, fx),
+            PeerRequest::Heartbeat(heartbeat) => self.on_heartbeat(now, responder, &heartbeat, fx),
+            PeerRequest::Probe(probe) => self.on_probe(now, responder, &probe, fx),
+            PeerRequest::Fetch(fetch) => self.on_fetch(responder, &fetch, fx),
+            PeerRequest::Forward(forward) => self.on_forward(now, responder, forward, fx),
+            PeerRequest::TimeoutNow(request) => self.on_timeout_now(now, responder, request, fx),
+        }
+    }
+
+    fn on_local_request(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        request: LocalRequest,
+        fx: &mut Fx,
+    ) {
+        let result = match request {
+            LocalRequest::Propose(command) => return self.on_command(responder, command, fx),
+            LocalRequest::ReadIndex(query) => return self.on_read(responder, query, fx),
+            LocalRequest::Compact(upto) => self.on_compact(upto, fx),
+            LocalRequest::PauseDelivery => self.on_pause_delivery(),
+            LocalRequest::Install(upto) => self.on_install(upto, fx),
+            LocalRequest::Transfer(to) => self.on_transfer(now, to),
+            LocalRequest::Start(slot, value) => self.on_start(now, slot, value),
+            LocalRequest::Done(slot) => self.on_done(slot, fx),
+        };
+        fx.reply_immediately(
+            responder,
+            result.map_or_else(LocalReply::Error, |()| LocalReply::Ack),
+        );
+    }
+
+    fn on_reply(&mut self, now: Time, reply: PeerReply<Reply>, fx: &mut Fx) {
+        let (origin, reply) = reply.split();
+        if !validation::is_valid_reply(&reply) {
+            return ignore(Ignored::Invalid, fx);
+        }
+        match reply {
+            Reply::Promise(promise) => self.on_promise(now, origin.map(|()| promise), fx),
+            Reply::Accepted(accepted) => self.on_accepted(now, &origin.map(|()| accepted), fx),
+            Reply::Nack(nack) => self.on_nack(now, &origin, nack, fx),
+            Reply::HeartbeatReply(reply) => self.on_heartbeat_reply(now, origin.from(), &reply, fx),
+            Reply::ProbeReply(reply) => self.on_probe_reply(now, &origin, &reply, fx),
+            Reply::FetchReply(reply) => self.on_fetch_reply(&origin, reply, fx),
+            Reply::ForwardReply(reply) => self.on_forward_reply(now, origin.call(), reply, fx),
+            Reply::Durable if origin.from() == self.config.me => self.leases.on_length_durable(),
+            Reply::Durable | Reply::LocalReply(_) => ignore(Ignored::Unsolicited, fx),
+        }
+    }
+
+    fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId, fx: &mut Fx) {
+        self.on_probe_failed(now, call, fx);
+        self.prepares.on_failed(call);
+        self.on_accept_failed(to, call, fx);
+        self.catch_up.on_failed(call);
+        self.retry_forward(now, call);
+    }
+
+    fn on_wake(&mut self, now: Time, fx: &mut Fx) {
+        // Finish the parts of recovery that need a clock or have effects.
+        if !self.is_started {
+            self.is_started = true;
+            if self.delivery.next > self.learner.committed() {
+                // The snapshot covers slots that the recovered log does not mark as committed.
+                self.truncate_log(self.delivery.next, fx);
+            }
+            self.start_leases(now, fx);
+            self.start_vote_check(now, fx);
+            self.start_election_timer(now, fx);
+            self.deliver(fx);
+        }
+        self.tick_leases(now, fx);
+        self.known_votes.tick(now, fx);
+        self.tick_election(now, fx);
+        self.tick_instances(now, fx);
+        if self.is_leader() {
+            self.tick_transfer(now);
+            self.tick_proposals(now, fx);
+            self.tick_reads(now, fx);
+            if self.replication.heartbeat_deadline() <= now {
+                self.broadcast_heartbeat(now, fx);
+            }
+        }
+        self.tick_catch_up(now, fx);
+    }
+
     /// Recovers a node from the `records` of its log, oldest first. A new node has none.
     ///
     /// `applied` is the first slot that the application's snapshot does not cover; delivery resumes
@@ -130,81 +285,56 @@ impl Paxos {
         config: Config,
         seed: u64,
         applied: Slot,
-        records: impl IntoIterator<Item = (Lsn, Record)>,
+        records: impl IntoIterator<Item = (Lsn, NodeRecord)>,
     ) -> Result<Self, ConfigError> {
         config.validate()?;
-        let mut acceptor = AcceptorState::default();
-        let peers = config.members.iter().copied().filter(|member| *member != config.me);
-        let mut known_votes = KnownVotes::new(peers);
-        let mut record_index = RecordIndex::default();
-        let mut instances = Instances::default();
-        let mut grants = Grants::default();
-        for (lsn, record) in records {
-            acceptor.replay(&record);
-            grants.replay(&record);
-            known_votes.replay(&record);
-            record_index.replay(lsn, &record, acceptor.floor);
-            if let Record::Accepted { slot, .. } | Record::Learned { slot, .. } = record {
-                instances.observe_slot(slot);
-            }
+        let members = Members::new(config.members.iter().copied());
+        let mut known_votes = KnownVotes::new(members.iter().filter(|node| *node != config.me));
+        let (mut compaction, mut leases) = (Compaction::new(applied), Leases::default());
+        let (acceptor, learner) =
+            agreement::recover(records.into_iter().filter_map(|(lsn, record)| {
+                known_votes.replay(&record);
+                leases.replay(&record);
+                let NodeRecord::Agreement(record) = record else { return None };
+                compaction.on_saved(lsn, &record);
+                Some(record)
+            }));
+        let floor = learner.floor();
+        let delivered = if config.mode == Mode::Explicit { applied.max(floor) } else { applied };
+        if delivered < floor && config.members.len() == 1 {
+            return Err(ConfigError::LogTruncated { floor, applied });
         }
-        acceptor.advance_committed();
-        let members = Members::new(config.members.clone());
-        let delivered = match config.mode {
-            Mode::Append => applied,
-            Mode::Explicit => applied.max(acceptor.floor),
-        };
-        if delivered < acceptor.floor && members.len() == 1 {
-            return Err(ConfigError::LogTruncated { floor: acceptor.floor, applied });
-        }
-        let snapshot = (applied > Slot(0)).then_some(applied);
         Ok(Self {
-            members,
-            known_votes,
-            backlog: Backlog::recover(&acceptor, delivered),
-            is_delivery_paused: false,
-            acceptor,
-            role: Role::Follower,
-            election: Election::new(seed),
-            replication: Replication::default(),
-            reads: ReadIndex::default(),
-            grants,
-            lease_reads: 0,
-            priorities_ignored_until: Time::ZERO,
-            own_priority_withheld_until: Time::ZERO,
+            backlog: Backlog::recover(&acceptor, &learner, delivered),
             catch_up: CatchUp::default(),
-            instances,
-            record_index,
-            delivered,
-            applied_watermark: Default::default(),
-            snapshot,
+            compaction,
+            delivery: Delivery::new(delivered),
+            election: Election::new(seed),
+            instances: InstanceState::recover(&acceptor, &learner),
+            known_votes,
+            leases,
+            prepares: Prepares::default(),
+            reads: Reads::default(),
+            replication: Replication::default(),
             is_started: false,
+            members,
+            acceptor,
+            learner,
+            role: Role::Follower,
             config,
         })
     }
 
-    /// Resumes delivery at the end of the committed log if the application's state is ahead of it.
-    /// The first wake-up would otherwise truncate the whole log, which lagging peers may still need.
-    pub(crate) fn rewind_to_log(&mut self) {
-        self.delivered = self.delivered.min(self.acceptor.committed);
-    }
-
-    /// Returns the acceptor's state, for invariant checks and model checks.
+    /// Returns the node's promise and votes.
     #[must_use]
-    pub fn acceptor(&self) -> &AcceptorState {
+    pub fn acceptor(&self) -> &Acceptor {
         &self.acceptor
     }
 
-    /// Returns whether the group has other members.
+    /// Returns the chosen values that the node knows.
     #[must_use]
-    pub fn has_peers(&self) -> bool {
-        self.config.members.len() > 1
-    }
-
-    /// Directs the next fetch to another peer, because the previous peer offered an unusable
-    /// snapshot.
-    pub fn fetch_from_next_peer(&mut self) {
-        self.catch_up.rotate_peer();
+    pub fn learner(&self) -> &Learner {
+        &self.learner
     }
 
     /// Returns the current role.
@@ -213,27 +343,16 @@ impl Paxos {
         &self.role
     }
 
-    /// Returns the first slot not yet delivered to the application.
-    #[must_use]
-    pub fn delivered(&self) -> Slot {
-        self.delivered
-    }
-
     /// Returns whether this node considers itself the leader. A newer leader may exist.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// Returns the last known leader.
+    /// Returns whether the group has other members.
     #[must_use]
-    pub fn leader(&self) -> Option<NodeId> {
-        self.election.leader()
-    }
-
-    /// Returns the last known leader, unless calls between it and this node fail in either direction.
-    pub(crate) fn reachable_leader(&self) -> Option<NodeId> {
-        self.leader().filter(|_| self.is_leader() || self.election.has_two_way_contact())
+    pub fn has_peers(&self) -> bool {
+        self.config.members.len() > 1
     }
 
     /// Returns a summary of the node's state for monitoring.
@@ -247,185 +366,34 @@ impl Paxos {
         Status {
             me: self.config.me,
             role: role.to_owned(),
-            ballot: self.role.ballot().or(self.election.following()).unwrap_or_default(),
+            ballot: self.role.ballot().or(self.election.following).unwrap_or_default(),
             leader: self.reachable_leader(),
-            promised: self.acceptor.promised,
-            committed: self.acceptor.committed,
-            delivered: self.delivered,
-            floor: self.acceptor.floor,
+            promised: self.acceptor.promised(),
+            committed: self.learner.committed(),
+            delivered: self.delivery.next,
+            floor: self.learner.floor(),
             undecided: self.replication.undecided.len() as u64,
             queued: self.replication.queue.len() as u64,
             voters: self.members.iter().collect(),
-            peers: self.replication.peers.iter().map(|peer| (peer.node, peer.committed)).collect(),
+            peers: self.replication.peers.iter().map(|(id, peer)| (*id, peer.committed)).collect(),
             campaigns: self.election.campaigns,
             batches: self.replication.batches,
-            lease_reads: self.lease_reads,
+            lease_reads: self.reads.lease_reads,
         }
     }
 
-    /// Reports an ignored message to the application, for diagnostics.
-    #[cold]
-    pub(crate) fn ignore(&mut self, reason: Ignored, fx: &mut Fx) {
-        fx.output_immediately(Output::Ignored(reason));
-    }
-
-    #[inline(always)]
-    fn on_request(&mut self, now: Time, responder: Responder, request: Request, fx: &mut Fx) {
-        if self.known_votes.is_stopped {
-            return self.on_request_while_stopped(responder, &request, fx);
-        }
-        if responder.peer().is_some_and(|peer| self.members.position(peer).is_none()) {
-            return self.ignore(Ignored::NotAMember, fx);
-        }
-        if let Err(reason) = message::validate_request(responder.peer(), &request) {
-            return self.ignore(reason, fx);
-        }
-        if let Some(peer) = responder.peer() {
-            self.probe_unanswered(now, peer, fx);
-        }
-        let can_vote = responder.peer().is_none_or(|peer| self.known_votes.can_vote_for(now, peer));
-        match request {
-            Request::Prepare(_) | Request::Accept(_) if !can_vote => {
-                fx.reply(responder, self.nack(None).into())
-            }
-            Request::Heartbeat(_) if !can_vote => {
-                fx.reply_immediately(responder, HeartbeatReply::default())
-            }
-            Request::Prepare(prepare) => self.on_prepare(now, responder, &prepare, fx),
-            Request::Accept(accept) => self.on_accept(now, responder, accept, fx),
-            Request::Heartbeat(ref heartbeat) => self.on_heartbeat(now, responder, heartbeat, fx),
-            Request::Probe(probe) => self.on_probe(now, responder, &probe, fx),
-            Request::TimeoutNow(request) => self.on_timeout_now(now, responder, request, fx),
-            Request::Fetch(fetch) => self.on_fetch(responder, &fetch, fx),
-            Request::Forward(forward) => self.on_forward(now, responder, forward, fx),
-            Request::Append(command) => self.on_append(command, Waiter::Append(responder), fx),
-            Request::Propose(command) => self.on_append(command, Waiter::Propose(responder), fx),
-            Request::ReadBarrier => self.on_read(responder, None, fx),
-            Request::ReadIndex(query) => self.on_read(responder, Some(query), fx),
-            Request::Start(slot, value) => self.on_start(now, responder, slot, value, fx),
-            Request::Done(slot) => self.on_done(responder, slot, fx),
-            Request::Transfer(to) => self.on_transfer(now, responder, to, fx),
-            Request::Compact(upto) => self.on_compact(responder, upto, fx),
-            Request::PauseDelivery => {
-                self.is_delivery_paused = true;
-                fx.reply_immediately(responder, LocalReply::Ack);
-            }
-            Request::Install(upto) => self.on_install(responder, upto, fx),
-            Request::Status => {
-                fx.reply_immediately(responder, LocalReply::Status(Box::new(self.status())))
-            }
-        }
-    }
-
-    #[inline(always)]
-    fn on_reply(&mut self, now: Time, origin: &PeerReply<()>, reply: Reply, fx: &mut Fx) {
-        if self.known_votes.is_stopped {
-            return;
-        }
-        if let Err(reason) = message::validate_reply(&reply) {
-            return self.ignore(reason, fx);
-        }
-        match reply {
-            Reply::Promise(promise) => self.on_promise(now, origin, promise, fx),
-            Reply::Accepted(ref accepted) => self.on_accepted(now, origin, accepted, fx),
-            Reply::HeartbeatReply(ref reply) => self.on_heartbeat_reply(now, origin, reply, fx),
-            Reply::Nack(nack) => self.on_nack(now, origin, &nack, fx),
-            Reply::ProbeReply(reply) => self.on_probe_reply(now, origin, &reply, fx),
-            Reply::FetchReply(reply) => self.on_fetch_reply(origin, reply, fx),
-            Reply::ForwardReply(reply) => self.on_forward_reply(now, origin, &reply, fx),
-            Reply::LocalReply(_) => self.ignore(Ignored::Unsolicited, fx),
-        }
-    }
-
-    fn on_call_failed(&mut self, now: Time, to: NodeId, call: CallId, fx: &mut Fx) {
-        if self.known_votes.is_stopped {
-            return;
-        }
-        self.on_election_call_failed(now, to, call, fx);
-        self.on_accept_failed(to, call, fx);
-        self.on_fetch_failed(call);
-        self.on_forward_failed(now, call);
-    }
-
-    fn on_wake(&mut self, now: Time, fx: &mut Fx) {
-        if self.known_votes.is_stopped {
-            return self.on_wake_while_stopped(fx);
-        }
-        // Finish the parts of recovery that need a clock or have effects.
-        if !self.is_started {
-            self.is_started = true;
-            if self.delivered > self.acceptor.committed {
-                // The snapshot covers slots that the recovered log does not mark as committed.
-                self.truncate_log(self.delivered, fx);
-            }
-            self.start_leases(now, fx);
-            self.start_vote_check(now, fx);
-            self.start_election_timer(now, fx);
-            self.deliver(fx);
-        }
-        self.tick_leases(now, fx);
-        self.known_votes.tick(now, fx);
-        self.tick_election(now, fx);
-        self.tick_instances(now, fx);
-        if self.is_leader() {
-            self.tick_transfer(now);
-            self.tick_proposals(now, fx);
-            self.tick_reads(now, fx);
-            let is_announcement_due =
-                self.replication.announce_at.is_some_and(|deadline| deadline <= now);
-            if is_announcement_due || self.replication.heartbeat_at <= now {
-                self.broadcast_heartbeat(now, fx);
-            }
-        }
-        self.tick_catch_up(now, fx);
+    /// Returns the other members.
+    fn peers(&self) -> impl Iterator<Item = NodeId> {
+        self.members.iter().filter(|node| *node != self.config.me)
     }
 }
 
-/// The effects of one step.
-type Fx = Effects<Paxos>;
+/// Reports an ignored message to the application, for diagnostics.
+fn ignore(reason: Ignored, fx: &mut Fx) {
+    fx.output_immediately(Output::Ignored(reason));
+}
 
-impl Core for Paxos {
-    type Request = Request;
-    type Reply = Reply;
-    type Record = Record;
-    type Output = Output;
-
-    #[inline(always)]
-    fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
-        match input {
-            Input::Request { responder, request } => self.on_request(now, responder, request, fx),
-            Input::Reply(peer_reply) => {
-                let (origin, reply) = peer_reply.split();
-                self.on_reply(now, &origin, reply, fx)
-            }
-            Input::CallFailed { to, call } => self.on_call_failed(now, to, call, fx),
-            Input::DiskHealthy(is_healthy) => self.election.is_disk_healthy = is_healthy,
-            Input::Wake => self.on_wake(now, fx),
-        }
-    }
-
-    #[inline(always)]
-    fn deadline(&self) -> Option<Time> {
-        if !self.is_started {
-            return Some(Time::ZERO);
-        }
-        if self.known_votes.is_stopped {
-            return None;
-        }
-        let is_candidate = matches!(self.role, Role::Candidate(_));
-        let mut deadline = self.election.deadline(self.is_leader(), is_candidate);
-        if self.is_leader() {
-            if self.has_ready_proposal() || self.reads.can_start_round() {
-                return Some(Time::ZERO);
-            }
-            deadline = deadline.min(self.replication.heartbeat_at);
-            deadline = self
-                .replication
-                .announce_at
-                .map_or(deadline, |announce_at| deadline.min(announce_at));
-        }
-        deadline = self.instances.deadline().map_or(deadline, |retry| deadline.min(retry));
-        deadline = self.fetch_deadline().map_or(deadline, |fetch| deadline.min(fetch));
-        Some(deadline)
-    }
+/// Fails a request of the application.
+fn refuse(responder: Responder, error: RequestError, fx: &mut Fx) {
+    fx.reply_immediately(responder, LocalReply::Error(error));
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     Config, Error, Event, Fate, Message, Mode, Node, RequestError, Slot, Storage,
-    config::MAX_VALUE, core::Request,
+    config::MAX_VALUE, core::LocalRequest,
 };
 
 /// A node that agrees on independent values, in slots that the program picks.
@@ -73,7 +73,7 @@ impl<S: Storage> Instances<S> {
             }
         }
         self.started.insert(slot);
-        self.node.raw.submit(Request::Start(slot, value.into()));
+        self.node.raw.submit(LocalRequest::Start(slot, value.into()));
         Ok(())
     }
 
@@ -87,13 +87,13 @@ impl<S: Storage> Instances<S> {
     /// Declares that this node's program no longer needs `slot` or any lower one. A slot is
     /// forgotten once all members are done with it. Repeat the call after a restart.
     pub fn done(&mut self, slot: Slot) {
-        self.node.raw.submit(Request::Done(slot));
+        self.node.raw.submit(LocalRequest::Done(slot));
     }
 
     /// Returns the lowest slot that is not forgotten.
     #[must_use]
     pub fn min(&self) -> Slot {
-        self.node.raw.core().acceptor().floor()
+        self.node.raw.core().learner().floor()
     }
 
     /// Returns the highest slot that this node has seen or forgotten.

@@ -222,7 +222,7 @@
 //! | membership change while running | no | by starting a new instance | yes | yes | yes |
 //! | learners (non-voting members) | no | no | yes | yes | yes |
 //! | leadership transfer | yes | a node can take over | yes | yes | yes |
-//! | leader priorities | yes | yes | no | yes | no |
+//! | leader priorities | no | yes | no | yes | no |
 //! | leader leases | optional | no | optional | optional | optional |
 //! | storage interface | 2 methods | 20 methods | 4 traits | 6 methods to read | 6 methods to read |
 //! | persist before send is ensured by | types | blocking storage calls | the library | the program | the program |
@@ -237,11 +237,12 @@
 //!
 //! `docs/coming-from-raft.md` maps the words and calls of those libraries to this one.
 //! `docs/paxos.md` explains each rule of the protocol, with its line of code and its test. The
-//! protocol itself is in [`core`], which programs do not need.
+//! rules are in [`agreement`], and the [`core`] decides when to apply them. Programs need neither.
 
 // The text above links to the modules of both features.
 #![cfg_attr(not(all(feature = "net", feature = "testing")), allow(rustdoc::broken_intra_doc_links))]
 
+pub mod agreement;
 pub mod config;
 pub mod core;
 mod error;
@@ -258,15 +259,14 @@ mod snapshot_file;
 mod storage;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod value;
 #[cfg(feature = "net")]
 mod wal_storage;
 
+pub use agreement::{Ballot, Slot};
 pub use bytes::Bytes;
 pub use config::{Config, ConfigError, Mode};
-pub use core::{
-    ballot::{Ballot, Slot},
-    message::{Fate, RequestError, Status},
-};
+pub use core::{Fate, RequestError, Status};
 pub use error::Error;
 pub use event::{Event, NodeStatus, SnapshotChunk};
 pub use file_storage::FileStorage;
@@ -277,6 +277,7 @@ pub use protocol::{NodeId, Rng, Time};
 pub use raw_node::{DiskDone, DiskJob, RawNode, Work};
 pub use snapshot_file::SnapshotFile;
 pub use storage::{MemoryStorage, Storage, StoredRecord};
+pub use value::Value;
 /// The crate below [`WalStorage`], for its options.
 #[cfg(feature = "net")]
 pub use wal;

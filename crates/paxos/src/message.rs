@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     SnapshotChunk,
-    core::{Reply, Request},
+    core::{PeerRequest, Reply, Request},
     error::invalid_data,
 };
 
 /// The version of the encoding of [`Message`], including the core's requests and replies.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// A message from one node to another.
 ///
@@ -107,12 +107,16 @@ impl Message {
     #[must_use]
     pub fn is_urgent(&self) -> bool {
         match &self.body {
-            Body::Request(_, Request::Accept(_) | Request::Fetch(_) | Request::Forward(_))
+            Body::Request(
+                _,
+                Request::Peer(
+                    PeerRequest::Accept(_) | PeerRequest::Fetch(_) | PeerRequest::Forward(_),
+                ),
+            )
             | Body::Reply(_, Reply::Accepted(_) | Reply::FetchReply(_) | Reply::ForwardReply(_))
             | Body::FetchChunk { .. }
             | Body::FetchChunkReply { .. } => false,
-            Body::Reply(_, Reply::Promise(promise)) => promise.accepted.is_empty(),
-            Body::Reply(_, Reply::Nack(nack)) => nack.chosen.is_none(),
+            Body::Reply(_, Reply::Promise(promise)) => promise.votes.is_empty(),
             Body::Roster(_) | Body::Request(..) | Body::Reply(..) => true,
         }
     }

@@ -123,8 +123,7 @@ impl<S: Storage, C> Node<S, C> {
     ///
     /// The leader finishes the commands that it has sent. Later ones fail with `NotLeader`. If `to`
     /// is down or does not catch up within two election timeouts, the leader carries on. The call
-    /// has no effect on a follower, or if `to` is no member. A new leader of lower
-    /// [`Config::priority`] hands the leadership back.
+    /// has no effect on a follower, or if `to` is no member.
     ///
     /// [`Event::LeaderChanged`] normally reports `None` first, then `to`. No event reports a failure:
     /// if [`leader`](Self::leader) is not `to` after five election timeouts, repeat the call on the

@@ -26,7 +26,7 @@ pub use log::{DiskDone, DiskJob};
 
 use crate::{
     Config, ConfigError, Error, Event, Message, Mode, NodeStatus, StoredRecord,
-    core::{LocalReply, Output, Paxos, Reply, Request},
+    core::{LocalReply, LocalRequest, Output, Paxos, Reply},
     message::{Body, UniqueId},
 };
 use calls::Calls;
@@ -85,7 +85,7 @@ pub struct RawNode<C> {
     uploads: BTreeMap<NodeId, Upload>,
     inbox: VecDeque<Message>,
     /// Requests to the core whose replies are not needed.
-    submitted: VecDeque<Request>,
+    submitted: VecDeque<LocalRequest>,
     outbox: VecDeque<Message>,
     /// The events that need not wait for earlier commands.
     events: VecDeque<Event<C>>,
@@ -119,13 +119,15 @@ impl<C> RawNode<C> {
             Err(ConfigError::LogTruncated { .. }) => return Err(Error::StateTooOld),
             result => result?,
         };
-        if core.config.mode == Mode::Append && slot < core.acceptor().floor() {
+        if core.config.mode == Mode::Append && slot < core.learner().floor() {
             return Err(Error::StateTooOld);
         }
         core.rewind_to_log();
         // Commands are committed only after founding, and a sole member votes for each of them.
-        let could_have_applied =
-            log.roster.is_founded && (core.has_peers() || core.acceptor().entry(slot).is_some());
+        let could_have_applied = log.roster.is_founded
+            && (core.has_peers()
+                || core.acceptor().vote(slot).is_some()
+                || core.learner().value(slot).is_some());
         let mut node = Self {
             paxos: protocol::DurableCore::new(me, core, log.durable),
             log,
@@ -172,7 +174,7 @@ impl<C> RawNode<C> {
 
     /// See [`Node::transfer_leadership`](crate::Node::transfer_leadership).
     pub fn transfer_leadership(&mut self, to: NodeId) {
-        self.submit(Request::Transfer(to));
+        self.submit(LocalRequest::Transfer(to));
     }
 
     /// Like [`Node::poll`](crate::Node::poll), but returns each write as a job.
@@ -263,7 +265,7 @@ impl<C> RawNode<C> {
         );
         self.download = Download::Idle { until: Time::ZERO };
         self.delivery.applied = index;
-        self.submit(Request::Install(slot_of(index)));
+        self.submit(LocalRequest::Install(slot_of(index)));
     }
 
     /// See [`Node::leader`](crate::Node::leader).
@@ -288,7 +290,7 @@ impl<C> RawNode<C> {
     }
 
     /// Queues a request to the core for the next `poll` after founding. Its reply is dropped.
-    pub(crate) fn submit(&mut self, request: Request) {
+    pub(crate) fn submit(&mut self, request: LocalRequest) {
         self.is_idle = false;
         self.submitted.push_back(request);
     }
@@ -358,7 +360,7 @@ impl<C> RawNode<C> {
             let (saved, durable) = (self.paxos.saved_lsn(), self.paxos.durable_lsn());
             if let Some(request) = self.submitted.pop_front() {
                 let unused_id = self.next_id().seq;
-                self.paxos.on_request(now, unused_id, None, request);
+                self.paxos.on_request(now, unused_id, None, request.into());
             } else if let Some(is_healthy) = self.sync_monitor.update(turn_start, saved, durable) {
                 self.paxos.on_disk_health(now, is_healthy);
             } else if self.paxos.deadline().is_some_and(|deadline| deadline <= turn_start) {

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{Addr, ConnectionClass, Network};
-use paxos::core::{LocalReply, Paxos, Reply};
+use paxos::core::{LocalReply, Paxos, PeerRequest, Reply, Request};
 use protocol::{Core, Lsn, NodeId};
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -18,13 +18,13 @@ use crate::{
 
 pub use paxos::{
     RequestError, Slot, Status,
-    core::{Output, Request},
+    core::{LocalRequest, Output},
 };
 
 /// A consensus core that orders commands, such as [`Paxos`] or [`SingleNode`].
 ///
-/// A replica makes five requests: [`Request::Propose`], [`Request::ReadIndex`],
-/// [`Request::Compact`], [`Request::PauseDelivery`] and [`Request::Install`]. It acts on
+/// A replica makes five requests: [`LocalRequest::Propose`], [`LocalRequest::ReadIndex`],
+/// [`LocalRequest::Compact`], [`LocalRequest::PauseDelivery`] and [`LocalRequest::Install`]. It acts on
 /// [`Output::Decided`], whose value holds the commands of a slot, and on [`Output::ReadReady`],
 /// [`Output::NeedSnapshot`] and [`Output::VotesLost`]. The implementation defines its own peer
 /// messages and log records.
@@ -37,7 +37,7 @@ pub use paxos::{
 /// - All outputs use `output_immediately`, so that the replica receives them in the same step.
 /// - A proposal may be lost, or be committed without a reply to its proposer.
 /// - A read is ready only after every command acknowledged before it has been output.
-pub trait Consensus: Core<Request: From<Request>, Output = Output> {
+pub trait Consensus: Core<Request: From<LocalRequest>, Output = Output> {
     /// Returns the error if `reply` reports that one of the replica's requests failed.
     fn request_error(reply: &Self::Reply) -> Option<RequestError>;
 
@@ -167,9 +167,9 @@ impl ConsensusEngine for paxos::Config {
     fn connection_class(request: &Request) -> ConnectionClass {
         // `Prepare` is bulk traffic, because its reply can carry large values.
         match request {
-            Request::Heartbeat(_) | Request::Probe(_) | Request::TimeoutNow(_) => {
-                ConnectionClass::Control
-            }
+            Request::Peer(
+                PeerRequest::Heartbeat(_) | PeerRequest::Probe(_) | PeerRequest::TimeoutNow(_),
+            ) => ConnectionClass::Control,
             _ => ConnectionClass::Bulk,
         }
     }

@@ -17,7 +17,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use paxos::core::Value;
+use paxos::Value;
 use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time};
 
 use crate::{
@@ -233,7 +233,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         &mut self,
         now: Time,
         responder: Responder,
-        request: consensus::Request,
+        request: consensus::LocalRequest,
         fx: &mut Effects<Self>,
     ) {
         self.step_consensus(now, Input::Request { responder, request: request.into() }, fx);
@@ -245,7 +245,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         &mut self,
         index: Slot,
         value: Value,
-        responders: Vec<Option<Responder>>,
+        responders: Vec<Responder>,
         fx: &mut Effects<Self>,
     ) {
         assert!(
@@ -260,7 +260,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let bytes = batch.len().max(commands.len() * MIN_COMMAND_BYTES);
         let mut responders = responders.into_iter();
         for command in commands.iter() {
-            let (responder, hash) = (responders.next().flatten(), &mut self.applied_hash);
+            let (responder, hash) = (responders.next(), &mut self.applied_hash);
             if let Some(completion) = self.application.apply(responder, command, hash) {
                 Self::send_result(completion, fx);
             }
@@ -292,9 +292,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             return self.run_query(responder, &request.bytes, fx);
         }
         let to_request = if request.is_command {
-            consensus::Request::Propose
+            consensus::LocalRequest::Propose
         } else {
-            consensus::Request::ReadIndex
+            consensus::LocalRequest::ReadIndex
         };
         let admitted = match self.consensus.leader() {
             Some(leader) if leader == self.config.me => {
@@ -584,13 +584,16 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                     self.request_consensus(
                         now,
                         responder,
-                        consensus::Request::Propose(command),
+                        consensus::LocalRequest::Propose(command),
                         fx,
                     );
                 }
-                Scheduled::Query(responder, query) => {
-                    self.request_consensus(now, responder, consensus::Request::ReadIndex(query), fx)
-                }
+                Scheduled::Query(responder, query) => self.request_consensus(
+                    now,
+                    responder,
+                    consensus::LocalRequest::ReadIndex(query),
+                    fx,
+                ),
                 Scheduled::AnswerNow(responder, query) => self.run_query(responder, &query, fx),
                 Scheduled::Reply(responder, result) => {
                     fx.reply_immediately(responder, ClientReply::local(result))

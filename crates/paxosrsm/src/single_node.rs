@@ -6,7 +6,10 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use paxos::core::{LocalReply, Output, Paxos, Reply, Request, Value};
+use paxos::{
+    Value,
+    core::{LocalReply, LocalRequest, Output, Paxos, Reply},
+};
 use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 use serde::{Deserialize, Serialize};
 
@@ -38,14 +41,14 @@ pub struct SingleNode {
 pub enum SingleNodeRequest {
     /// A request from the replica.
     #[serde(skip)]
-    Local(Request),
+    Local(LocalRequest),
     /// A loopback message, which arrives once all commands below this index are durable.
     #[serde(skip)]
     Durable(Slot),
 }
 
-impl From<Request> for SingleNodeRequest {
-    fn from(request: Request) -> Self {
+impl From<LocalRequest> for SingleNodeRequest {
+    fn from(request: LocalRequest) -> Self {
         Self::Local(request)
     }
 }
@@ -115,12 +118,12 @@ impl SingleNode {
         }
     }
 
-    fn on_request(&mut self, responder: Responder, request: Request, fx: &mut Effects<Self>) {
+    fn on_request(&mut self, responder: Responder, request: LocalRequest, fx: &mut Effects<Self>) {
         match request {
-            Request::Propose(command) if command.len() > MAX_COMMAND => {
+            LocalRequest::Propose(command) if command.len() > MAX_COMMAND => {
                 fx.reply_immediately(responder, LocalReply::Error(RequestError::TooLarge));
             }
-            Request::Propose(command) => {
+            LocalRequest::Propose(command) => {
                 let lsn = fx.save(SingleNodeRecord::Command(self.next, command.clone()));
                 self.records.push_back((self.next, lsn));
                 self.next.0 += 1;
@@ -128,10 +131,10 @@ impl SingleNode {
                 fx.send(self.me, SingleNodeRequest::Durable(self.next));
             }
             // Reads need not wait: every acknowledged command has already been output.
-            Request::ReadIndex(query) => {
+            LocalRequest::ReadIndex(query) => {
                 fx.output_immediately(Output::ReadReady { responder, query })
             }
-            Request::Compact(upto) | Request::Install(upto) => {
+            LocalRequest::Compact(upto) | LocalRequest::Install(upto) => {
                 self.advance_floor(upto.min(self.committed));
                 let lsn = fx.save(SingleNodeRecord::Floor(self.floor));
                 fx.truncate_log(self.records.front().map_or(lsn, |(_, first)| lsn.min(*first)));
@@ -144,11 +147,11 @@ impl SingleNode {
     fn commit(&mut self, upto: Slot, fx: &mut Effects<Self>) {
         while self.committed < upto {
             let Some((command, responder)) = self.pending.pop_front() else { return };
-            let value = Value::Command(command.into());
+            let value = Value::batch(&[command]);
             fx.output_immediately(Output::Decided {
                 slot: self.committed,
                 value,
-                responders: vec![responder],
+                responders: Vec::from_iter(responder),
             });
             self.committed.0 += 1;
         }

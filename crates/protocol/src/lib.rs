@@ -68,7 +68,6 @@ pub mod core;
 pub mod durable_core;
 pub mod ids;
 pub mod log;
-pub mod mutants;
 pub mod record;
 pub mod rng;
 pub mod roster;

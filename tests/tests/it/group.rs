@@ -8,7 +8,7 @@ use std::time::Duration;
 use paxos::{
     Slot,
     core::{
-        Paxos,
+        Paxos, PeerRequest,
         invariants::{InvariantChecker, check_reply_is_durable, check_request_is_durable},
     },
 };
@@ -144,10 +144,10 @@ impl ReplicaGroup {
         )
         .expect("a valid configuration");
         assert!(
-            paxos.acceptor().floor() <= applied,
+            paxos.learner().floor() <= applied,
             "snapshot before truncation: {node} recovered a log that starts at {}, but its \
              snapshot ends at {applied}",
-            paxos.acceptor().floor()
+            paxos.learner().floor()
         );
         Replica::new(self.params.replica_config(node), paxos, restored)
     }
@@ -233,7 +233,7 @@ impl ReplicaGroup {
         match action {
             Action::Send { to, request, .. } => match request {
                 Request::Consensus(request) => {
-                    if let paxos::core::Request::Prepare(prepare) = request {
+                    if let paxos::core::Request::Peer(PeerRequest::Prepare(prepare, _)) = request {
                         self.paxos_checker.check_prepare(
                             node,
                             hosts.incarnations[&node],

@@ -8,8 +8,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use kvpaxos::{Command, Store};
 use paxos::{
-    Slot,
-    core::{Paxos, Value},
+    Slot, Value,
+    core::{Paxos, PeerRequest},
 };
 use paxosrsm::{
     Clerk, Codec, Replica, Restored, Sessions, StateMachine,
@@ -132,8 +132,7 @@ pub fn replay(kv: &KvStore) -> (CodeProbes, Sessions<Store>) {
     for (next, (slot, value)) in (0..).map(Slot).zip(kv.group.paxos_checker.decisions()) {
         assert!(slot == next, "apply order: slot {next} is undecided, but {slot} is chosen");
         if *value != Value::Noop {
-            for bytes in value.commands().expect("validity: a chosen value is a batch").into_owned()
-            {
+            for bytes in value.commands().expect("validity: a chosen value is a batch") {
                 probes.add("command byte", bytes.len() as u64);
                 let command =
                     sessions::Command::<Command>::decode(&bytes).expect("a valid command");
@@ -180,19 +179,20 @@ impl SystemUnderTest for KvStore {
     }
 
     fn idempotent_state(&self, core: &Node) -> String {
-        format!("{:?} {:?} {}", core.consensus().acceptor(), core.applied(), core.applied_hash())
+        let (acceptor, learner) = (core.consensus().acceptor(), core.consensus().learner());
+        format!("{acceptor:?} {learner:?} {:?} {}", core.applied(), core.applied_hash())
     }
 
     fn is_idempotent(&self, request: &Request<paxos::core::Request>) -> bool {
         matches!(
             request,
-            Request::Consensus(
-                paxos::core::Request::Prepare(_)
-                    | paxos::core::Request::Accept(_)
-                    | paxos::core::Request::Heartbeat(_)
-                    | paxos::core::Request::Probe(_)
-                    | paxos::core::Request::Fetch(_)
-            )
+            Request::Consensus(paxos::core::Request::Peer(
+                PeerRequest::Prepare(..)
+                    | PeerRequest::Accept(_)
+                    | PeerRequest::Heartbeat(_)
+                    | PeerRequest::Probe(_)
+                    | PeerRequest::Fetch(_)
+            ))
         )
     }
 

@@ -3,10 +3,11 @@
 //! A node that waits for a snapshot keeps voting, because its group may need it for a majority. It
 //! can neither deliver nor truncate these values, so it stops voting once they exceed a size limit.
 
-use protocol::mutants;
-
-use super::{Accept, AcceptorState, Paxos, Value};
-use crate::{Mode, Slot};
+use super::{Paxos, Watermark};
+use crate::{
+    Mode, Slot,
+    agreement::{Acceptor, Learner},
+};
 
 /// The size of the backlog at which a node stops voting.
 const MAX_BACKLOG_BYTES: usize = 512 << 20;
@@ -22,31 +23,36 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    pub(super) fn recover(acceptor: &AcceptorState, delivered: Slot) -> Self {
-        let awaited =
-            if delivered < acceptor.floor { delivered } else { delivered.max(acceptor.committed) };
+    pub(super) fn recover(acceptor: &Acceptor, learner: &Learner, delivered: Slot) -> Self {
+        let awaited = if delivered < learner.floor() {
+            delivered
+        } else {
+            delivered.max(learner.committed())
+        };
+        let committed =
+            learner.values_from(awaited).take_while(|(slot, _)| *slot < learner.committed());
+        let votes = acceptor.votes(awaited..Slot::END).map(|vote| &vote.value);
         let mut backlog = Self { awaited, bytes: 0 };
-        acceptor.entries_from(awaited).for_each(|(_, entry)| backlog.add(awaited, &entry.value));
+        committed.map(|(_, value)| value).chain(votes).for_each(|v| backlog.add(awaited, v.size()));
         backlog
     }
 
-    pub(super) fn add(&mut self, awaited: Slot, value: &Value) {
+    pub(super) fn add(&mut self, awaited: Slot, bytes: usize) {
         let earlier_bytes = if awaited == self.awaited { self.bytes } else { 0 };
-        *self = Self { awaited, bytes: earlier_bytes.saturating_add(value.len() + VOTE_OVERHEAD) };
+        *self = Self { awaited, bytes: earlier_bytes.saturating_add(bytes + VOTE_OVERHEAD) };
     }
 }
 
 impl Paxos {
     pub(super) fn is_backlog_full(&self) -> bool {
         self.backlog.bytes >= MAX_BACKLOG_BYTES
-            && self.backlog.awaited == self.delivered
+            && self.backlog.awaited == self.delivery.next
             && self.config.mode == Mode::Append
-            && !mutants::is_enabled("backlog-grows-without-bound")
     }
 
-    /// Returns whether the node must catch up before it votes for `accept`. The node refuses only if
+    /// Returns whether the node must catch up before it votes again. The node refuses only if
     /// the awaited slot is committed: otherwise the leader may need this vote to commit it.
-    pub(super) fn must_catch_up_first(&self, accept: &Accept) -> bool {
-        self.is_backlog_full() && self.delivered < accept.watermark.end && !self.is_leader()
+    pub(super) fn must_catch_up_first(&self, watermark: &Watermark) -> bool {
+        self.is_backlog_full() && self.delivery.next < watermark.end && !self.is_leader()
     }
 }

@@ -5,21 +5,22 @@
 //! A follower forwards the value of a `Start` to the leader, which replies with the chosen value.
 //! A slot that is never started stays undecided: a no-op would be a value that no caller proposed.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
-use protocol::{CallId, NodeId, PeerReply, Responder, Time, mutants};
+use protocol::{CallId, NodeId, Responder, Time};
+use rangemap::RangeSet;
 
-use super::{Fx, Paxos, Role};
+use super::{Fate, Forward, ForwardReply, Fx, Ignored, Output, Paxos, RequestError, Role, ignore};
 use crate::{
-    Fate, Mode, RequestError, Slot,
+    Ballot, Mode, Slot, Value,
+    agreement::{Acceptor, Chosen, Learner},
     config::MAX_VALUE,
-    core::{Forward, ForwardReply, Ignored, LocalReply, Value},
 };
 
 /// The state of the instance API.
 #[derive(Debug, Default)]
-pub(super) struct Instances {
+pub(super) struct InstanceState {
     /// The highest slot seen.
     max: Option<Slot>,
     /// Instances started on this node and not known to be chosen.
@@ -29,6 +30,11 @@ pub(super) struct Instances {
     forward_responders: BTreeMap<Slot, Vec<Responder>>,
     /// The first slot that each member still needs.
     done: BTreeMap<NodeId, Slot>,
+    /// The slots whose values are known. Any number of them can follow an unused slot, and a
+    /// watermark must not cost time for each.
+    decided: RangeSet<Slot>,
+    /// A range that the latest watermark announced, and in which a value was missing.
+    missing: Range<Slot>,
 }
 
 #[derive(Debug)]
@@ -38,25 +44,27 @@ struct PendingStart {
     retry_at: Time,
 }
 
-impl Instances {
+impl InstanceState {
+    pub(super) fn recover(acceptor: &Acceptor, learner: &Learner) -> Self {
+        let mut state = Self::default();
+        acceptor.votes(Slot(0)..Slot::END).for_each(|vote| state.observe_slot(vote.slot));
+        for (slot, _) in learner.values_from(Slot(0)) {
+            state.observe_slot(slot);
+            state.decided.insert(slot..slot.next());
+        }
+        state
+    }
+
     pub(super) fn observe_slot(&mut self, slot: Slot) {
-        self.max = Some(self.max.map_or(slot, |max| max.max(slot)));
+        self.max = self.max.max(Some(slot));
     }
 
     /// Returns the first slot that each member still needs, as far as this node knows.
-    #[inline]
     pub(super) fn done(&self) -> Vec<(NodeId, Slot)> {
-        if self.done.is_empty() {
-            return Vec::new();
-        }
         self.done.iter().map(|(node, slot)| (*node, *slot)).collect()
     }
 
-    #[inline]
     pub(super) fn deadline(&self) -> Option<Time> {
-        if self.pending.is_empty() {
-            return None;
-        }
         let idle = self.pending.values().filter(|pending| pending.forward_call.is_none());
         idle.map(|pending| pending.retry_at).min()
     }
@@ -67,41 +75,37 @@ impl Paxos {
     pub(super) fn on_start(
         &mut self,
         now: Time,
-        responder: Responder,
         slot: Slot,
         value: Bytes,
-        fx: &mut Fx,
-    ) {
-        let reply = if self.config.mode != Mode::Explicit {
-            LocalReply::Error(RequestError::Malformed)
-        } else if value.len() > MAX_VALUE || slot > Slot::MAX {
-            LocalReply::Error(RequestError::TooLarge)
-        } else if slot < self.acceptor.floor
-            || self.acceptor.chosen(slot).is_some()
-            || self.instances.pending.contains_key(&slot)
-        {
-            LocalReply::Started
-        } else if self.instances.pending.len() >= self.config.max_undecided_slots {
-            LocalReply::Error(RequestError::Busy)
-        } else {
-            self.instances.observe_slot(slot);
-            let value = Value::data(value);
-            let pending = PendingStart { value, forward_call: None, retry_at: Time::ZERO };
-            self.instances.pending.insert(slot, pending);
-            if self.election.leader().is_none() && self.role.ballot().is_none() {
-                self.election.shorten_timeout(now);
-            }
-            LocalReply::Started
-        };
-        fx.reply_immediately(responder, reply);
+    ) -> Result<(), RequestError> {
+        if self.config.mode != Mode::Explicit {
+            return Err(RequestError::Malformed);
+        }
+        if value.len() > MAX_VALUE || slot > Slot::MAX {
+            return Err(RequestError::TooLarge);
+        }
+        if self.fate(slot) != Fate::Pending || self.instances.pending.contains_key(&slot) {
+            return Ok(());
+        }
+        if self.instances.pending.len() >= self.config.max_undecided_slots {
+            return Err(RequestError::Busy);
+        }
+        self.instances.observe_slot(slot);
+        let value = Value::Data(value);
+        let pending = PendingStart { value, forward_call: None, retry_at: Time::ZERO };
+        self.instances.pending.insert(slot, pending);
+        if self.leader().is_none() && self.role.ballot().is_none() {
+            self.election.shorten_timeout(now);
+        }
+        Ok(())
     }
 
     /// Returns what this node knows about the instance in `slot`.
     #[must_use]
     pub fn fate(&self, slot: Slot) -> Fate {
-        match self.acceptor.chosen(slot) {
-            _ if slot < self.acceptor.floor => Fate::Forgotten,
-            Some(Value::Data(value) | Value::Command(value)) => Fate::Decided(Bytes::clone(value)),
+        match self.learner.value(slot) {
+            _ if slot < self.learner.floor() => Fate::Forgotten,
+            Some(Value::Data(value)) => Fate::Decided(value.clone()),
             // Only a log has no-ops.
             Some(Value::Noop) => Fate::Decided(Bytes::new()),
             None => Fate::Pending,
@@ -115,14 +119,12 @@ impl Paxos {
     }
 
     /// Records that the application no longer needs slots up to and including `slot`.
-    pub(super) fn on_done(&mut self, responder: Responder, slot: Slot, fx: &mut Fx) {
-        if self.config.mode == Mode::Explicit {
-            let me = self.config.me;
-            self.merge_done(&[(me, slot.min(Slot::MAX).next())], fx);
-            fx.reply_immediately(responder, LocalReply::Ack);
-        } else {
-            fx.reply_immediately(responder, LocalReply::Error(RequestError::Malformed));
+    pub(super) fn on_done(&mut self, slot: Slot, fx: &mut Fx) -> Result<(), RequestError> {
+        if self.config.mode != Mode::Explicit {
+            return Err(RequestError::Malformed);
         }
+        self.merge_done(&[(self.config.me, slot.min(Slot::MAX).next())], fx);
+        Ok(())
     }
 
     /// Updates each member's first needed slot from `done`, and forgets the slots that no member
@@ -130,41 +132,32 @@ impl Paxos {
     ///
     /// Heartbeats carry the entries of all members because followers may never contact each other.
     /// Entries only increase, so reordering and duplication are harmless.
-    #[inline]
     pub(super) fn merge_done(&mut self, done: &[(NodeId, Slot)], fx: &mut Fx) {
-        if self.config.mode == Mode::Explicit {
-            self.advance_floor(done, fx);
+        if self.config.mode != Mode::Explicit {
+            return;
         }
-    }
-
-    /// Records `done`, and truncates the slots that no member needs.
-    #[inline(never)]
-    fn advance_floor(&mut self, done: &[(NodeId, Slot)], fx: &mut Fx) {
         for (node, slot) in done {
-            if self.members.position(*node).is_some() {
+            if self.members.contains(*node) {
                 let known = self.instances.done.entry(*node).or_default();
                 *known = (*known).max(*slot);
             }
         }
         let first_needed = |node| self.instances.done.get(&node).copied().unwrap_or_default();
         let floor = self.members.iter().map(first_needed).min().unwrap_or_default();
-        if floor > self.acceptor.floor {
+        if floor > self.learner.floor() {
             self.truncate_log(floor, fx);
         }
     }
 
     /// Proposes pending instances, or forwards them to the leader.
     pub(super) fn tick_instances(&mut self, now: Time, fx: &mut Fx) {
-        if self.instances.pending.is_empty() {
-            return;
-        }
         let is_due =
             |pending: &PendingStart| pending.forward_call.is_none() && pending.retry_at <= now;
         let slots: Vec<Slot> =
             self.instances.pending.iter().filter(|(_, p)| is_due(p)).map(|(s, _)| *s).collect();
         for slot in slots {
             let retry_at = now.plus(self.election.jitter_millis(20, 60));
-            let leader = self.election.leader();
+            let leader = self.leader();
             let Some(pending) = self.instances.pending.get_mut(&slot) else { continue };
             pending.retry_at = retry_at;
             let value = pending.value.clone();
@@ -197,28 +190,24 @@ impl Paxos {
         fx: &mut Fx,
     ) {
         let Forward { slot, value } = forward;
-        if self.config.mode != Mode::Explicit || value.len() > MAX_VALUE {
-            return self.ignore(Ignored::Unsolicited, fx);
+        if self.config.mode != Mode::Explicit || value.size() > MAX_VALUE {
+            return ignore(Ignored::Unsolicited, fx);
         }
         self.instances.observe_slot(slot);
-        if slot < self.acceptor.floor {
-            return fx.reply_immediately(responder, ForwardReply::Forgotten(self.acceptor.floor));
+        if slot < self.learner.floor() {
+            return fx.reply_immediately(responder, ForwardReply::Forgotten(self.learner.floor()));
         }
-        if let Some(value) = self.acceptor.chosen(slot) {
+        if let Some(value) = self.learner.value(slot) {
             return fx.reply_immediately(responder, ForwardReply::Chosen(slot, value.clone()));
         }
         let Role::Leader(leader) = &self.role else {
-            return fx
-                .reply_immediately(responder, ForwardReply::NotLeader(self.election.leader()));
+            return fx.reply_immediately(responder, ForwardReply::NotLeader(self.leader()));
         };
-        let is_bounded = !mutants::is_enabled("forwards-pile-up");
         let is_free = leader.can_propose(slot);
         let waiting = &self.instances.forward_responders;
         let is_full =
             waiting.len() >= self.config.max_undecided_slots && !waiting.contains_key(&slot);
-        if (is_bounded && is_full)
-            || (is_free && !self.replication.has_capacity(&self.config, false))
-        {
+        if is_full || (is_free && !self.replication.has_capacity(&self.config, false)) {
             // `ForwardReply` has no `Busy`; `NotLeader` also makes the follower retry.
             return fx.reply_immediately(responder, ForwardReply::NotLeader(None));
         }
@@ -227,9 +216,7 @@ impl Paxos {
         }
         let waiting = self.instances.forward_responders.entry(slot).or_default();
         // A peer forwards a slot again only after it has given up on its previous call.
-        for previous in
-            waiting.extract_if(.., |other| is_bounded && other.peer() == responder.peer())
-        {
+        for previous in waiting.extract_if(.., |other| other.peer() == responder.peer()) {
             fx.reply_immediately(previous, ForwardReply::NotLeader(None));
         }
         waiting.push(responder);
@@ -239,44 +226,70 @@ impl Paxos {
     pub(super) fn on_forward_reply(
         &mut self,
         now: Time,
-        origin: &PeerReply<()>,
-        reply: &ForwardReply,
+        call: CallId,
+        reply: ForwardReply,
         fx: &mut Fx,
     ) {
-        let call = Some(origin.call());
-        if let Some(pending) = self.instances.pending.values_mut().find(|p| p.forward_call == call)
-        {
-            pending.forward_call = None;
-            pending.retry_at = now.plus(self.election.jitter_millis(20, 60));
-        }
+        self.retry_forward(now, call);
         match reply {
-            ForwardReply::Chosen(slot, value) => self.learn(*slot, value, fx),
+            ForwardReply::Chosen(slot, value) => self.learn_value(slot, value, fx),
             ForwardReply::Forgotten(floor) => {
-                self.instances.pending = self.instances.pending.split_off(floor);
+                self.instances.pending = self.instances.pending.split_off(&floor);
             }
             ForwardReply::NotLeader(_) => {}
         }
     }
 
-    pub(super) fn on_forward_failed(&mut self, now: Time, call: CallId) {
+    /// Schedules another attempt if `call` was a `Forward`.
+    pub(super) fn retry_forward(&mut self, now: Time, call: CallId) {
         let call = Some(call);
         if let Some(pending) = self.instances.pending.values_mut().find(|p| p.forward_call == call)
         {
             pending.forward_call = None;
-            pending.retry_at = now.plus(self.election.jitter_millis(10, 40));
+            pending.retry_at = now.plus(self.election.jitter_millis(20, 60));
         }
     }
 
-    /// Stops retrying `slot` and sends its chosen value to the waiting peers.
-    pub(super) fn on_instance_decided(&mut self, slot: Slot, value: &Value, fx: &mut Fx) {
+    /// Learns from the further ranges of a watermark, and notes one in which a value is missing.
+    pub(super) fn learn_instances(&mut self, ballot: Ballot, ranges: &[Range<Slot>], fx: &mut Fx) {
+        if self.config.mode != Mode::Explicit {
+            return;
+        }
+        let unknown = ranges.iter().flat_map(|slots| self.instances.decided.gaps(slots));
+        for slots in unknown.collect::<Vec<_>>() {
+            self.learn_from_votes(&Chosen { ballot, slots }, fx);
+        }
+        let missing = ranges.iter().find(|slots| self.first_unknown(slots).is_some());
+        self.instances.missing = missing.cloned().unwrap_or_default();
+    }
+
+    /// Returns a slot beyond the committed prefix whose chosen value this node should fetch.
+    pub(super) fn first_missing_instance(&self) -> Option<Slot> {
+        self.first_unknown(&self.instances.missing)
+    }
+
+    fn first_unknown(&self, slots: &Range<Slot>) -> Option<Slot> {
+        let slots = slots.start.max(self.learner.committed())..slots.end;
+        let mut gaps = (!slots.is_empty()).then(|| self.instances.decided.gaps(&slots))?;
+        gaps.next().map(|gap| gap.start)
+    }
+
+    /// Outputs the newly chosen value of `slot`, and sends it to the peers that wait for it.
+    pub(super) fn deliver_instance(&mut self, slot: Slot, fx: &mut Fx) {
+        let value = self.learner.value(slot).expect("the value was just learned").clone();
+        self.instances.decided.insert(slot..slot.next());
         self.instances.pending.remove(&slot);
         for responder in self.instances.forward_responders.remove(&slot).unwrap_or_default() {
             fx.reply_immediately(responder, ForwardReply::Chosen(slot, value.clone()));
         }
+        fx.output_immediately(Output::Decided { slot, value, responders: Vec::new() });
     }
 
     /// Drops instances below `floor` and replies `Forgotten` to the peers that wait for them.
     pub(super) fn forget_instances(&mut self, floor: Slot, fx: &mut Fx) {
+        if floor > Slot(0) {
+            self.instances.decided.remove(Slot(0)..floor);
+        }
         self.instances.pending = self.instances.pending.split_off(&floor);
         let kept = self.instances.forward_responders.split_off(&floor);
         let forgotten = std::mem::replace(&mut self.instances.forward_responders, kept);

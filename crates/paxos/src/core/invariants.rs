@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use protocol::{Lsn, NodeId};
 
 use crate::{
-    Ballot, Mode, Slot,
-    core::{Paxos, Record, Reply, Request, Role, Value},
+    Ballot, Slot, Value,
+    agreement::{Chosen, Record},
+    core::{NodeRecord, Paxos, PeerRequest, Reply, Request, Role},
 };
 
 /// Derives the chosen values from all durable votes, and checks each node against them.
@@ -114,14 +115,13 @@ impl InvariantChecker {
         &mut self,
         node: NodeId,
         paxos: &Paxos,
-        durable: &[(Lsn, Record)],
+        durable: &[(Lsn, NodeRecord)],
     ) -> Result<(), String> {
         self.check_new_records(node, durable)?;
-        let acceptor = paxos.acceptor();
         let current = NodeState {
-            promised: acceptor.promised(),
-            committed: acceptor.committed(),
-            floor: acceptor.floor(),
+            promised: paxos.acceptor().promised(),
+            committed: paxos.learner().committed(),
+            floor: paxos.learner().floor(),
             delivered: paxos.delivered(),
         };
         let previous = self.nodes.entry(node).or_insert_with(|| current.clone());
@@ -140,38 +140,34 @@ impl InvariantChecker {
             return Err(format!("order: {node} has {current:?}"));
         }
         *previous = current;
-        if let Role::Leader(leader) = paxos.role() {
-            // The leader announces `start..chosen_end` as chosen at its own ballot. This check runs
-            // after every step, and only looks at the last slot of that range.
-            if leader.chosen_end > leader.start {
-                let last = Slot(leader.chosen_end.0 - 1);
-                let vote_count =
-                    self.votes.get(&(last, leader.ballot)).map_or(0, |(_, voters)| voters.len());
-                // In `Explicit` mode, the leader does not propose a value that a promise reported
-                // as chosen.
-                let was_reported = paxos.config.mode == Mode::Explicit
-                    && vote_count == 0
-                    && self.chosen.contains_key(&last);
-                if vote_count < self.majority && !was_reported {
-                    return Err(format!(
-                        "scoped watermark: {node} claims slot {last} at {} with {vote_count} \
-                         votes",
-                        leader.ballot
-                    ));
-                }
+        // This check runs after every step, so it only looks at the last slot of the watermark.
+        if let Role::Leader(leader) = paxos.role()
+            && let Chosen { ballot, slots } = leader.watermark()
+            && !slots.is_empty()
+        {
+            let last = Slot(slots.end.0 - 1);
+            let votes = self.votes.get(&(last, ballot)).map_or(0, |(_, voters)| voters.len());
+            if votes < self.majority {
+                return Err(format!(
+                    "scoped watermark: {node} claims slot {last} at {ballot} with {votes} votes"
+                ));
             }
         }
         Ok(())
     }
 
     /// Checks the records that became durable on `node` since the previous call.
-    fn check_new_records(&mut self, node: NodeId, durable: &[(Lsn, Record)]) -> Result<(), String> {
+    fn check_new_records(
+        &mut self,
+        node: NodeId,
+        durable: &[(Lsn, NodeRecord)],
+    ) -> Result<(), String> {
         let last_checked = self.last_checked.get(&node).copied().unwrap_or_default();
         let first_new =
             durable.iter().rposition(|(lsn, _)| *lsn <= last_checked).map_or(0, |index| index + 1);
         for (lsn, record) in &durable[first_new..] {
             self.last_checked.insert(node, *lsn);
-            if let Record::Accepted { ballot, slot, value, .. } = record {
+            if let NodeRecord::Agreement(Record::Accepted { ballot, slot, value, .. }) = record {
                 self.check_vote(node, *slot, *ballot, value)?;
             }
         }
@@ -238,12 +234,12 @@ impl InvariantChecker {
 pub fn check_reply_is_durable(
     node: NodeId,
     reply: &Reply,
-    durable: &[(Lsn, Record)],
+    durable: &[(Lsn, NodeRecord)],
 ) -> Result<(), String> {
     let is_durable = match reply {
         Reply::Promise(promise) => durable_promise(durable) >= promise.ballot,
         Reply::Nack(nack) => durable_promise(durable) >= nack.promised,
-        Reply::Accepted(accepted) => durable.iter().rev().any(|(_, record)| match record {
+        Reply::Accepted(accepted) => newest_first(durable).any(|record| match record {
             Record::Accepted { ballot, slot, .. } => {
                 *slot == accepted.slot && *ballot == accepted.ballot
             }
@@ -267,23 +263,34 @@ pub fn check_reply_is_durable(
 pub fn check_request_is_durable(
     node: NodeId,
     request: &Request,
-    durable: &[(Lsn, Record)],
+    durable: &[(Lsn, NodeRecord)],
 ) -> Result<(), String> {
     match request {
-        Request::Prepare(prepare) if durable_promise(durable) < prepare.ballot => Err(format!(
-            "persist before send: {node} sent Prepare before its own promise was durable"
-        )),
+        Request::Peer(PeerRequest::Prepare(prepare, _))
+            if durable_promise(durable) < prepare.ballot =>
+        {
+            Err(format!(
+                "persist before send: {node} sent Prepare before its own promise was durable"
+            ))
+        }
         _ => Ok(()),
     }
 }
 
 /// Returns the promise in `durable`. Ballots never decrease along the log, so it is the last
 /// ballot.
-fn durable_promise(durable: &[(Lsn, Record)]) -> Ballot {
-    let ballot = durable.iter().rev().find_map(|(_, record)| match record {
+fn durable_promise(durable: &[(Lsn, NodeRecord)]) -> Ballot {
+    let ballot = newest_first(durable).find_map(|record| match record {
         Record::Promised { ballot } | Record::Accepted { ballot, .. } => Some(*ballot),
         Record::Checkpoint { promised, .. } => Some(*promised),
-        _ => None,
+        Record::Learned { .. } => None,
     });
     ballot.unwrap_or_default()
+}
+
+fn newest_first(durable: &[(Lsn, NodeRecord)]) -> impl Iterator<Item = &Record> {
+    durable.iter().rev().filter_map(|(_, record)| match record {
+        NodeRecord::Agreement(record) => Some(record),
+        _ => None,
+    })
 }

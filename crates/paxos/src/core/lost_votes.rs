@@ -11,27 +11,18 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::{NodeId, Responder, Time, mutants};
-use serde::{Deserialize, Serialize};
+use protocol::{CallId, Input, NodeId, Time};
 
-use super::{Fx, LocalReply, Output, Paxos, Probe, Record, Request, RoleChangeReason};
-use crate::{Ballot, RequestError, Slot};
+use super::{
+    Fx, KnownVote, NodeRecord, Output, Paxos, Probe, Reply, Request, RequestError,
+    RoleChangeReason, refuse,
+};
+use crate::{Ballot, Slot};
 
 /// How long a node waits for the answers of all peers after its start.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The minimum time between two [`Record::KnownVotes`].
+/// The minimum time between two [`NodeRecord::KnownVotes`].
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A vote that a member is known to have cast.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KnownVote {
-    /// The member.
-    pub voter: NodeId,
-    /// The ballot of the proposal.
-    pub ballot: Ballot,
-    /// The slot of the proposal.
-    pub slot: Slot,
-}
 
 /// What a node knows about the votes of its group.
 #[derive(Debug, Default)]
@@ -47,11 +38,10 @@ pub(super) struct KnownVotes {
     unanswered: BTreeMap<NodeId, Time>,
     /// The end of [`ANSWER_TIMEOUT`].
     wait_until: Time,
-    /// The highest slot with a recovered `Learned` record. Truncation may delete the vote that
-    /// such a record supersedes, so up to this slot a chosen value counts in place of a vote.
-    last_learned: Option<Slot>,
     /// Whether this node has lost votes. It then takes no further part in its group.
     pub(super) is_stopped: bool,
+    /// The call whose reply shows that the record of the loss is durable.
+    stop_notice: Option<CallId>,
 }
 
 impl KnownVotes {
@@ -60,14 +50,13 @@ impl KnownVotes {
         Self { unanswered, wait_until: Time(u64::MAX), ..Self::default() }
     }
 
-    pub(super) fn replay(&mut self, record: &Record) {
+    pub(super) fn replay(&mut self, record: &NodeRecord) {
         match record {
-            Record::KnownVotes(votes) => {
+            NodeRecord::KnownVotes(votes) => {
                 votes.iter().for_each(|vote| self.insert(*vote));
                 self.is_unsaved = false;
             }
-            Record::Learned { slot, .. } => self.last_learned = self.last_learned.max(Some(*slot)),
-            Record::VotesLost => self.is_stopped = !mutants::is_enabled("restart-hides-lost-votes"),
+            NodeRecord::VotesLost => self.is_stopped = true,
             _ => {}
         }
     }
@@ -85,6 +74,10 @@ impl KnownVotes {
             .iter()
             .map(|(&voter, &(ballot, slot))| KnownVote { voter, ballot, slot })
             .collect()
+    }
+
+    pub(super) fn probe(&self) -> Probe {
+        Probe { votes: self.report() }
     }
 
     /// Returns whether this node may vote for the ballots of `owner`, which may be itself.
@@ -108,7 +101,7 @@ impl KnownVotes {
     pub(super) fn save(&mut self, fx: &mut Fx) {
         if !self.latest.is_empty() {
             self.is_unsaved = false;
-            fx.save(Record::KnownVotes(self.report()));
+            fx.save(NodeRecord::KnownVotes(self.report()));
         }
     }
 }
@@ -129,7 +122,7 @@ impl Paxos {
         let due = known.unanswered.iter().filter(|(peer, at)| is_needed(**peer) && now >= **at);
         for peer in due.map(|(peer, _)| *peer).collect::<Vec<_>>() {
             known.unanswered.insert(peer, now.plus(self.config.heartbeat_interval));
-            fx.send_immediately(peer, Probe { is_pre_vote: false, votes: known.report() });
+            fx.send_immediately(peer, known.probe());
         }
     }
 
@@ -141,12 +134,11 @@ impl Paxos {
                 self.step_down(RoleChangeReason::VotesLost, None, fx);
                 self.election.following = None;
                 self.known_votes.is_stopped = true;
-                fx.save(Record::VotesLost);
-                // `on_request_while_stopped` gets this call once the record is durable.
-                fx.send(voter, Probe { is_pre_vote: false, votes: votes.to_vec() }.into());
+                fx.save(NodeRecord::VotesLost);
+                self.known_votes.stop_notice = Some(fx.reply_to_self(Reply::Durable));
                 return false;
             }
-            if self.members.position(voter).is_some() {
+            if self.members.contains(voter) {
                 self.known_votes.insert(vote);
             }
         }
@@ -154,41 +146,25 @@ impl Paxos {
     }
 
     fn has_lost_vote(&self, ballot: Ballot, slot: Slot) -> bool {
-        let may_be_replaced = Some(slot) <= self.known_votes.last_learned
-            && !mutants::is_enabled("replaced-vote-counts-as-lost");
-        let entry = self.acceptor.entry(slot);
-        slot >= self.acceptor.floor
-            && !entry.is_some_and(|e| e.ballot >= ballot || (e.is_chosen && may_be_replaced))
-            && !mutants::is_enabled("ignores-lost-votes")
+        slot >= self.learner.committed()
+            && self.acceptor.vote(slot).is_none_or(|vote| vote.ballot < ballot)
     }
 
-    /// Reports the loss again after a restart.
-    pub(super) fn on_wake_while_stopped(&mut self, fx: &mut Fx) {
-        if !self.is_started {
-            self.is_started = true;
-            fx.output_immediately(Output::VotesLost);
-        }
-    }
-
-    /// Refuses local requests and ignores peers. Reports the loss when the node's probe to itself
-    /// arrives, because the `VotesLost` record is then durable.
-    #[cold]
-    pub(super) fn on_request_while_stopped(
-        &self,
-        responder: Responder,
-        request: &Request,
-        fx: &mut Fx,
-    ) {
-        match (responder.peer(), request) {
-            (Some(peer), Request::Probe(probe))
-                if peer == self.config.me && !probe.votes.is_empty() =>
-            {
+    /// Refuses local requests and ignores peers. Reports the loss once its record is durable, and
+    /// again after each restart.
+    pub(super) fn step_while_stopped(&mut self, input: Input<Self>, fx: &mut Fx) {
+        match input {
+            Input::Wake if !self.is_started => {
+                self.is_started = true;
                 fx.output_immediately(Output::VotesLost);
             }
-            (Some(_), _) => {}
-            (None, _) => {
-                fx.reply_immediately(responder, LocalReply::Error(RequestError::NotLeader(None)))
+            Input::Reply(reply) if Some(reply.call()) == self.known_votes.stop_notice => {
+                fx.output_immediately(Output::VotesLost);
             }
+            Input::Request { responder, request: Request::Local(_) } => {
+                refuse(responder, RequestError::NotLeader(None), fx)
+            }
+            _ => {}
         }
     }
 }

@@ -1,145 +1,139 @@
 //! Linearizable reads without a log write or a clock (ReadIndex; Raft thesis, section 6.4).
 //!
-//! A read records how far the log is committed when it arrives. It then waits for a quorum to
-//! acknowledge a heartbeat sent *after* its arrival, which proves that no newer leader existed by
-//! then. Each round of heartbeats has a higher `read_seq`, so a delayed reply to an earlier round
-//! cannot confirm a later read.
+//! A read must see every value that was chosen and made known before the read arrived.
 //!
-//! A leader that holds a lease after the read has arrived needs no such round; see `lease`.
+//! 1. The leader notes the *read index*: the end of the slots that it knows to be chosen at its own
+//!    ballot, or that a lower ballot may have chosen.
+//! 2. A higher ballot needs the promises of a quorum before it can choose anything. The leader waits
+//!    until a quorum has confirmed, *after* the read arrived, that it has made no such promise. Each
+//!    round of heartbeats has a higher `read_seq`, so a delayed reply cannot confirm a later read.
+//! 3. The application answers once it has all slots below the read index.
+//!
+//! A leader that holds a lease after the read has arrived skips step 2; see `lease`.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use protocol::{NodeId, Responder, Time, mutants};
+use protocol::{NodeId, Responder, Time};
 
-use super::{Fx, Paxos, Role};
-use crate::{
-    Mode, RequestError, Slot,
-    core::{LocalReply, Output},
-};
+use super::{Fx, HeartbeatReply, Output, Paxos, RequestError, Role, refuse};
+use crate::{Ballot, Mode, Slot};
 
-/// A read that waits for confirmed leadership and for the delivery of all slots below `read_index`.
+/// A leader's pending reads. Each moves from `arrived` to `confirming` to `confirmed`.
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    arrived: Vec<PendingRead>,
+    /// The reads of the round in progress.
+    confirming: Vec<PendingRead>,
+    confirmed: VecDeque<PendingRead>,
+    /// The number of the latest round.
+    read_seq: u64,
+    /// The latest round that each peer has confirmed at this leader's ballot.
+    confirmations: BTreeMap<NodeId, u64>,
+    /// The size of all pending queries.
+    bytes: usize,
+    /// See [`Status::lease_reads`](super::Status::lease_reads).
+    pub(super) lease_reads: u64,
+}
+
 #[derive(Debug)]
 struct PendingRead {
     read_index: Slot,
     responder: Responder,
-    /// The application's query, or `None` for a `ReadBarrier`.
-    query: Option<Bytes>,
-}
-
-/// A leader's pending reads. Each moves from `arrived` to `confirming` to `confirmed`.
-#[derive(Debug, Default)]
-pub(super) struct ReadIndex {
-    /// The sequence number of the latest confirmation round.
-    pub(super) read_seq: u64,
-    arrived: Vec<PendingRead>,
-    /// The reads of each unconfirmed round, with its `read_seq`.
-    confirming: VecDeque<(u64, Vec<PendingRead>)>,
-    /// Reads that only wait until their read index is delivered to the application.
-    confirmed: VecDeque<PendingRead>,
-    /// The number of reads in all three queues.
-    pending_count: usize,
-    pending_bytes: usize,
-}
-
-impl ReadIndex {
-    /// Returns whether reads have arrived and no confirmation round is in progress.
-    pub(super) fn can_start_round(&self) -> bool {
-        !self.arrived.is_empty() && self.confirming.is_empty()
-    }
+    query: Bytes,
 }
 
 impl Paxos {
-    /// Queues a `Request::ReadIndex` or `Request::ReadBarrier`.
-    pub(super) fn on_read(&mut self, responder: Responder, query: Option<Bytes>, fx: &mut Fx) {
-        let bytes = query.as_ref().map_or(0, Bytes::len);
-        let is_full = self.reads.pending_count >= self.config.max_queue_commands
-            || self.reads.pending_bytes + bytes > self.config.max_queue_bytes;
+    /// Step 1: queues a read with its read index.
+    pub(super) fn on_read(&mut self, responder: Responder, query: Bytes, fx: &mut Fx) {
         let error = match &self.role {
             _ if self.config.mode != Mode::Append => RequestError::Malformed,
-            Role::Leader(_) if is_full => RequestError::Busy,
+            Role::Leader(_) if !self.has_room_for_read(query.len()) => RequestError::Busy,
             Role::Leader(leader) => {
-                // Commands acknowledged by this leader are below `chosen_end`, and those
-                // acknowledged by earlier leaders are below `recovery_end`.
-                let read_index =
-                    leader.chosen_end.max(leader.recovery_end).max(self.acceptor.committed);
-                self.reads.pending_count += 1;
-                self.reads.pending_bytes += bytes;
-                self.reads.arrived.push(PendingRead { read_index, responder, query });
-                return;
+                let read_index = leader.watermark().slots.end.max(leader.recovery_end());
+                self.reads.bytes += query.len();
+                return self.reads.arrived.push(PendingRead { read_index, responder, query });
             }
-            _ => RequestError::NotLeader(self.election.leader()),
+            _ => RequestError::NotLeader(self.leader()),
         };
-        fx.reply_immediately(responder, LocalReply::Error(error));
+        refuse(responder, error, fx);
     }
 
-    /// Confirms all reads that have arrived by the lease, or starts one confirmation round for them.
+    /// Step 2: starts one round for all reads that have arrived, unless a lease confirms them.
     pub(super) fn tick_reads(&mut self, now: Time, fx: &mut Fx) {
         if !self.reads.can_start_round() {
             return;
         }
         if self.has_lease(now) {
-            self.lease_reads += self.reads.arrived.len() as u64;
+            self.reads.lease_reads += self.reads.arrived.len() as u64;
             self.reads.confirmed.extend(self.reads.arrived.drain(..));
-            self.deliver_reads(fx);
         } else {
             self.reads.read_seq += 1;
-            let arrived = std::mem::take(&mut self.reads.arrived);
-            self.reads.confirming.push_back((self.reads.read_seq, arrived));
+            self.reads.confirming.append(&mut self.reads.arrived);
             self.broadcast_heartbeat(now, fx);
-            self.confirm_reads(fx);
+        }
+        self.finish_round(fx);
+    }
+
+    /// Returns whether this node may confirm the leader of `ballot`: it has promised no higher one.
+    pub(super) fn can_confirm(&self, ballot: Ballot) -> bool {
+        ballot >= self.acceptor.promised()
+    }
+
+    /// Counts a heartbeat reply. One for another ballot does not count, whatever its `read_seq`.
+    pub(super) fn count_confirmation(&mut self, from: NodeId, reply: &HeartbeatReply, fx: &mut Fx) {
+        if self.role.ballot() == Some(reply.ballot) {
+            let latest = self.reads.confirmations.entry(from).or_default();
+            *latest = reply.read_seq.max(*latest);
+            self.finish_round(fx);
         }
     }
 
-    /// Confirms the reads whose round a quorum has acknowledged. The leader counts itself, because
-    /// promising a higher ballot would have made it step down.
-    #[inline]
-    pub(super) fn confirm_reads(&mut self, fx: &mut Fx) {
-        while let Some((read_seq, _)) = self.reads.confirming.front() {
-            let acks =
-                self.replication.peers.iter().filter(|peer| peer.read_seq >= *read_seq).count();
-            let quorum = if mutants::is_enabled("one-peer-confirms-reads") {
-                2
-            } else {
-                self.members.majority()
-            };
-            if acks + 1 < quorum {
-                break;
-            }
-            if let Some((_, reads)) = self.reads.confirming.pop_front() {
-                self.reads.confirmed.extend(reads);
-            }
+    /// Ends the round if a quorum has confirmed it. The leader confirms by the same rule as a peer.
+    fn finish_round(&mut self, fx: &mut Fx) {
+        let has_confirmed = |node| match node == self.config.me {
+            true => self.role.ballot().is_some_and(|ballot| self.can_confirm(ballot)),
+            false => self.reads.confirmations.get(&node) >= Some(&self.reads.read_seq),
+        };
+        if self.members.is_quorum(has_confirmed) {
+            self.reads.confirmed.extend(self.reads.confirming.drain(..));
         }
         self.deliver_reads(fx);
     }
 
-    /// Completes the confirmed reads whose read index has been delivered.
-    #[inline(always)]
+    /// Step 3: outputs the confirmed reads whose read index has been delivered.
     pub(super) fn deliver_reads(&mut self, fx: &mut Fx) {
-        while self.reads.confirmed.front().is_some_and(|read| read.read_index <= self.delivered) {
-            self.deliver_next_read(fx);
+        while let Some(PendingRead { responder, query, .. }) =
+            self.reads.confirmed.pop_front_if(|read| read.read_index <= self.delivery.next)
+        {
+            self.reads.bytes -= query.len();
+            fx.output_immediately(Output::ReadReady { responder, query });
         }
     }
 
-    fn deliver_next_read(&mut self, fx: &mut Fx) {
-        let Some(PendingRead { responder, query, .. }) = self.reads.confirmed.pop_front() else {
-            return;
-        };
-        self.reads.pending_count -= 1;
-        self.reads.pending_bytes -= query.as_ref().map_or(0, Bytes::len);
-        match query {
-            Some(query) => fx.output_immediately(Output::ReadReady { responder, query }),
-            None => fx.reply_immediately(responder, LocalReply::ReadReady(self.delivered)),
-        }
+    fn has_room_for_read(&self, query_bytes: usize) -> bool {
+        let Reads { arrived, confirming, confirmed, bytes, .. } = &self.reads;
+        arrived.len() + confirming.len() + confirmed.len() < self.config.max_queue_commands
+            && bytes + query_bytes <= self.config.max_queue_bytes
+    }
+}
+
+impl Reads {
+    /// Returns whether reads have arrived and no round is in progress.
+    pub(super) fn can_start_round(&self) -> bool {
+        !self.arrived.is_empty() && self.confirming.is_empty()
     }
 
-    /// Fails all pending reads when this node steps down.
-    pub(super) fn fail_reads(&mut self, successor: Option<NodeId>, fx: &mut Fx) {
-        let error = RequestError::NotLeader(successor);
-        let ReadIndex { arrived, confirming, confirmed, .. } = std::mem::take(&mut self.reads);
-        let confirming = confirming.into_iter().flat_map(|(_, reads)| reads);
+    pub(super) fn read_seq(&self) -> u64 {
+        self.read_seq
+    }
+
+    /// Fails all pending reads, and forgets all confirmations, when this node steps down.
+    pub(super) fn stop(&mut self, successor: Option<NodeId>, fx: &mut Fx) {
+        let Self { arrived, confirming, confirmed, lease_reads, .. } = std::mem::take(self);
+        self.lease_reads = lease_reads;
         for read in arrived.into_iter().chain(confirming).chain(confirmed) {
-            fx.reply_immediately(read.responder, LocalReply::Error(error));
+            refuse(read.responder, RequestError::NotLeader(successor), fx);
         }
     }
 }

@@ -2,16 +2,12 @@
 //!
 //! A call that times out is sent again from its first byte, so a timeout that is too short stops a
 //! group on a slow link for good. The timeouts here are therefore generous. That does not delay
-//! failover: the shorter timers in [`Config`](crate::Config) detect a failed leader.
+//! failover: the shorter timers in [`Config`] detect a failed leader.
 
 use std::time::Duration;
 
-use protocol::mutants;
-
-use crate::{
-    Config,
-    core::{Accept, Request},
-};
+use super::{Accept, PeerRequest, Request};
+use crate::Config;
 
 /// The timeout of a small message that does not wait for a disk.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,17 +22,11 @@ const MAX_DOUBLINGS: u32 = 3;
 
 /// Returns the time allowed for sending `kib` KiB.
 pub(crate) fn transfer_time(kib: usize) -> Duration {
-    if kib == 0 || mutants::is_enabled("timeouts-ignore-size") {
-        return Duration::ZERO;
-    }
     Duration::from_millis(kib as u64 * MILLIS_PER_KIB)
 }
 
 /// Doubles `timeout` for each failure, at most [`MAX_DOUBLINGS`] times.
 pub(crate) fn with_backoff(timeout: Duration, failures: u32) -> Duration {
-    if mutants::is_enabled("timeouts-never-double") {
-        return timeout;
-    }
     timeout * (1 << failures.min(MAX_DOUBLINGS))
 }
 
@@ -53,13 +43,15 @@ impl Request {
     /// Returns how long a driver should wait for a peer's reply before it reports a failed call.
     #[must_use]
     pub fn timeout(&self) -> Duration {
-        match self {
-            Self::Prepare(_) if mutants::is_enabled("short-prepare-timeout") => CONTROL_TIMEOUT,
-            Self::Prepare(_) => PREPARE_TIMEOUT,
-            Self::Accept(accept) => DATA_TIMEOUT + transfer_time(accept.in_flight_kib),
-            Self::Fetch(fetch) => with_backoff(DATA_TIMEOUT, fetch.failures),
+        let Self::Peer(request) = self else { return CONTROL_TIMEOUT };
+        match request {
+            PeerRequest::Prepare(..) => PREPARE_TIMEOUT,
+            PeerRequest::Accept(accept) => DATA_TIMEOUT + transfer_time(accept.in_flight_kib),
+            PeerRequest::Fetch(fetch) => with_backoff(DATA_TIMEOUT, fetch.failures),
             // The value travels to the leader, to the acceptors, and back in the reply.
-            Self::Forward(forward) => DATA_TIMEOUT + 3 * transfer_time(forward.value.len() / 1024),
+            PeerRequest::Forward(forward) => {
+                DATA_TIMEOUT + 3 * transfer_time(forward.value.size() / 1024)
+            }
             _ => CONTROL_TIMEOUT,
         }
     }

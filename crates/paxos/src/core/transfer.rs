@@ -1,21 +1,19 @@
-//! Leadership transfer, on request or to a peer of higher priority (Raft thesis, section 3.10).
+//! Leadership transfer on request (Raft thesis, section 3.10).
 //!
 //! Once the successor has nearly caught up, the leader stops proposing. When the successor has
 //! committed every proposal, the leader steps down, which gives up its lease, and sends
 //! [`TimeoutNow`]. The successor then campaigns at once. Both steps wait for a heartbeat reply from
 //! the successor, so a dead or lagging successor does not interrupt the leader.
 
-use protocol::{NodeId, Responder, Time, mutants};
+use protocol::{NodeId, Responder, Time};
 
-use super::{Fx, HeartbeatReply, LocalReply, Paxos, Probe, RoleChangeReason, TimeoutNow};
-use crate::{Ballot, RequestError};
+use super::{Fx, HeartbeatReply, Paxos, Probe, RequestError, RoleChangeReason, TimeoutNow};
+use crate::Ballot;
 
 /// The leader stops proposing once its successor lacks at most this many committed slots.
 const MAX_SUCCESSOR_LAG_SLOTS: u64 = 64;
 /// The time allowed for each of the two steps, in election timeouts.
 const STEP_TIMEOUTS: u32 = 2;
-/// The time before a priority may repeat a transfer, in election timeouts.
-const RETRY_TIMEOUTS: u32 = 60;
 
 /// A transfer that the leader has started.
 #[derive(Clone, Copy, Debug)]
@@ -29,17 +27,16 @@ pub(super) struct Transfer {
 
 impl Paxos {
     /// Starts a transfer in place of any other one. A transfer to the leader itself only cancels.
-    pub(super) fn on_transfer(&mut self, now: Time, responder: Responder, to: NodeId, fx: &mut Fx) {
-        let reply = if self.members.position(to).is_none() {
-            LocalReply::Error(RequestError::Malformed)
-        } else if self.is_leader() {
-            self.replication.transfer = (to != self.config.me).then(|| self.new_transfer(now, to));
-            self.replication.heartbeat_at = now;
-            LocalReply::Ack
-        } else {
-            LocalReply::Error(RequestError::NotLeader(self.leader()))
-        };
-        fx.reply_immediately(responder, reply);
+    pub(super) fn on_transfer(&mut self, now: Time, to: NodeId) -> Result<(), RequestError> {
+        if !self.members.contains(to) {
+            return Err(RequestError::Malformed);
+        }
+        if !self.is_leader() {
+            return Err(RequestError::NotLeader(self.leader()));
+        }
+        self.replication.transfer = (to != self.config.me).then(|| self.new_transfer(now, to));
+        self.replication.heartbeat_at = now;
+        Ok(())
     }
 
     fn new_transfer(&self, now: Time, to: NodeId) -> Transfer {
@@ -49,14 +46,10 @@ impl Paxos {
 
     /// Abandons an overdue transfer. This needs no deadline, because heartbeats wake the leader.
     pub(super) fn tick_transfer(&mut self, now: Time) {
-        if self.replication.transfer.take_if(|transfer| now >= transfer.deadline).is_some()
-            && !mutants::is_enabled("failed-transfer-repeats")
-        {
-            self.priorities_ignored_until = now.plus(self.config.election_timeout * RETRY_TIMEOUTS);
-        }
+        self.replication.transfer.take_if(|transfer| now >= transfer.deadline);
     }
 
-    /// Takes the next step of a transfer if the sender of `reply` should lead.
+    /// Takes the next step of a transfer to the sender of `reply`.
     pub(super) fn advance_transfer(
         &mut self,
         now: Time,
@@ -64,42 +57,31 @@ impl Paxos {
         reply: &HeartbeatReply,
         fx: &mut Fx,
     ) {
-        let Some(priority) = reply.priority else { return };
-        let is_successor = match self.replication.transfer {
-            Some(transfer) => transfer.to == from,
-            None => priority > self.config.priority && now >= self.priorities_ignored_until,
-        };
-        let lag = self.acceptor.committed.0.saturating_sub(reply.committed.0);
-        if !is_successor || lag > MAX_SUCCESSOR_LAG_SLOTS {
+        let Some(transfer) = self.replication.transfer else { return };
+        let lag = self.learner.committed().0.saturating_sub(reply.committed.0);
+        if transfer.to != from || !reply.can_take_over || lag > MAX_SUCCESSOR_LAG_SLOTS {
             return;
         }
         if lag == 0 && self.replication.undecided.is_empty() {
-            if !mutants::is_enabled("transfer-keeps-lease") {
-                self.step_down(RoleChangeReason::Transferred, Some(from), fx);
-            }
+            self.step_down(RoleChangeReason::Transferred, Some(from), fx);
             fx.send_immediately(from, TimeoutNow { ballot: reply.ballot });
-            self.own_priority_withheld_until = Time::ZERO;
             // If the successor does not campaign, this node does. The successor's `Prepare` takes a
             // round trip and a sync to arrive, and a campaign before then would compete with it.
             self.election.timeout_at = now.plus(self.config.election_timeout);
-        } else if self.replication.transfer.is_none_or(|transfer| !transfer.is_draining) {
+        } else if !transfer.is_draining {
             let transfer = Transfer { is_draining: true, ..self.new_transfer(now, from) };
             self.replication.transfer = Some(transfer);
         }
     }
 
-    /// Returns the priority that this follower reports to the leader of `ballot`, or `None` if it
-    /// could not take over now.
-    pub(super) fn successor_priority(&self, now: Time, ballot: Ballot) -> Option<u8> {
-        let can_take_over = self.healthy_leader(now) == Some(ballot)
+    /// Returns whether this follower could take over from the leader of `ballot` now.
+    pub(super) fn can_take_over(&self, now: Time, ballot: Ballot) -> bool {
+        self.healthy_leader(now) == Some(ballot)
             && self.known_votes.can_vote_for(now, self.config.me)
             && self.election.is_disk_healthy
-            && !self.is_delivery_paused
-            && self.next_needed() >= self.acceptor.floor
-            && now >= self.grants.end(Some(ballot));
-        let priority =
-            if now < self.own_priority_withheld_until { 0 } else { self.config.priority };
-        can_take_over.then_some(priority)
+            && !self.delivery.is_paused
+            && self.next_needed() >= self.learner.floor()
+            && now >= self.leases.grants_end(Some(ballot))
     }
 
     /// Campaigns without a pre-vote, unless the group has moved on to another ballot.
@@ -110,10 +92,7 @@ impl Paxos {
         TimeoutNow { ballot }: TimeoutNow,
         fx: &mut Fx,
     ) {
-        if self.successor_priority(now, ballot).is_some() {
-            // A node that cannot win or cannot lead must not displace one leader after another.
-            self.own_priority_withheld_until =
-                now.plus(self.config.election_timeout * RETRY_TIMEOUTS);
+        if self.can_take_over(now, ballot) {
             self.election.released = Some(ballot);
             self.campaign(now, fx);
         }

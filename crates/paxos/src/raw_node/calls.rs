@@ -14,7 +14,7 @@ use protocol::{CallId, NodeId, Time};
 use super::RawNode;
 use crate::{
     Fate,
-    core::{Accept, Reply, Request},
+    core::{Accept, PeerRequest, Reply, Request},
     message::{Body, UniqueId},
 };
 
@@ -60,7 +60,7 @@ impl<C> RawNode<C> {
 
     fn send_call(&mut self, now: Time, to: NodeId, call: CallId, fails_at: Time, request: Request) {
         let mut outgoing = Outgoing { to, deadline: fails_at, fails_at, accept: None };
-        if let Request::Accept(accept) = &request {
+        if let Request::Peer(PeerRequest::Accept(accept)) = &request {
             outgoing.deadline = fails_at.min(now.plus(accept.resend_interval(self.config())));
             outgoing.accept = Some(accept.clone());
         }

@@ -13,7 +13,7 @@ use super::RawNode;
 use crate::{
     Event, RequestError, Slot,
     config::MAX_BATCH_COMMANDS,
-    core::{Output, Request},
+    core::{LocalRequest, Output},
 };
 
 /// The low bits of an index, which hold the command's place in its batch.
@@ -75,9 +75,10 @@ impl<C> RawNode<C> {
             match self.delivery.outputs.pop_front() {
                 Some(Output::Decided { slot, value, responders }) => {
                     // Only a faulty leader proposes a malformed batch. All nodes skip it alike.
-                    let commands = value.commands().unwrap_or_default().into_owned();
+                    let commands = value.commands().unwrap_or_default();
                     let indexes = ((slot.0 << PLACE_BITS) + 1..).take(MAX_BATCH_COMMANDS);
-                    let responders = responders.into_iter().chain(iter::repeat_with(|| None));
+                    let responders =
+                        responders.into_iter().map(Some).chain(iter::repeat_with(|| None));
                     self.delivery.commands.extend(indexes.zip(commands).zip(responders));
                 }
                 Some(Output::ReadReady { responder, .. }) => {
@@ -94,7 +95,7 @@ impl<C> RawNode<C> {
     pub(super) fn submit_compaction(&mut self) {
         let delivered = self.core().delivered();
         if let Some(slot) = self.delivery.compact_below.take_if(|slot| *slot <= delivered) {
-            self.submit(Request::Compact(slot));
+            self.submit(LocalRequest::Compact(slot));
         }
     }
 

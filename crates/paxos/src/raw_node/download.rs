@@ -10,7 +10,7 @@ use protocol::{NodeId, Time};
 use super::{RawNode, slot_of};
 use crate::{
     Event, SnapshotChunk,
-    core::Request,
+    core::LocalRequest,
     message::{Body, ChunkReply, UniqueId},
 };
 
@@ -76,7 +76,7 @@ impl<C> RawNode<C> {
         let applied = slot_of(self.delivery.applied);
         if applied > self.core().delivered() {
             // The state is ahead of the log, and may already cover the missing slots.
-            self.submit(Request::Install(applied));
+            self.submit(LocalRequest::Install(applied));
         } else if matches!(self.download, Download::Idle { until } if until <= now) {
             self.download = Download::Running(Transfer {
                 id: self.next_id(),
@@ -141,7 +141,7 @@ impl<C> RawNode<C> {
         }
         if chunk.is_last {
             self.download = Download::Installing(chunk.index);
-            self.submit(Request::PauseDelivery);
+            self.submit(LocalRequest::PauseDelivery);
         }
         Some(Event::SnapshotChunk(chunk))
     }

@@ -14,7 +14,7 @@ use crate::{Error, Storage, StoredRecord, core, error::invalid_data};
 /// The content of a [`StoredRecord`].
 #[derive(Serialize, Deserialize)]
 enum Content {
-    Core(core::Record),
+    Core(core::NodeRecord),
     Identity { roster: Box<Roster>, first_needed: u64 },
 }
 
@@ -75,7 +75,7 @@ impl Log {
     pub(super) fn recover(
         new: Roster,
         records: Vec<StoredRecord>,
-    ) -> Result<(Self, Vec<(Lsn, core::Record)>), Error> {
+    ) -> Result<(Self, Vec<(Lsn, core::NodeRecord)>), Error> {
         let (mut identity, mut core_records, mut loaded) = (None, Vec::new(), Vec::new());
         for StoredRecord { number, data } in records {
             let damaged = |error| invalid_data(format!("record {number} is unreadable: {error}"));

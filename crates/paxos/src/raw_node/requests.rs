@@ -6,7 +6,7 @@ use bytes::Bytes;
 use protocol::Time;
 
 use super::RawNode;
-use crate::{Event, RequestError, config::MAX_COMMAND_BYTES, core::Request};
+use crate::{Event, RequestError, config::MAX_COMMAND_BYTES, core::LocalRequest};
 
 /// The requests whose clients have not come back in an event.
 pub(super) struct Requests<C> {
@@ -56,10 +56,10 @@ impl<C> Requests<C> {
         Some(Event::Failed { client, error })
     }
 
-    fn dequeue(&mut self) -> Option<(u64, Request)> {
+    fn dequeue(&mut self) -> Option<(u64, LocalRequest)> {
         let (id, command) = self.queue.pop_front()?;
         self.queue_bytes -= command.as_ref().map_or(0, Bytes::len);
-        Some((id, command.map_or(Request::ReadIndex(Bytes::new()), Request::Propose)))
+        Some((id, command.map_or(LocalRequest::ReadIndex(Bytes::new()), LocalRequest::Propose)))
     }
 }
 
@@ -95,7 +95,7 @@ impl<C> RawNode<C> {
         while self.leader().is_some()
             && let Some((id, request)) = self.requests.dequeue()
         {
-            self.paxos.on_request(now, id, None, request);
+            self.paxos.on_request(now, id, None, request.into());
         }
     }
 }

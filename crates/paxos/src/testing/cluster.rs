@@ -165,12 +165,11 @@ fn random_configs(rng: &mut Rng) -> Vec<Config> {
     config.max_batch_commands = pick(rng, &[2, config.max_batch_commands]);
     config.max_queue_commands = pick(rng, &[8, config.max_queue_commands]);
     config.max_page_bytes = pick(rng, &[100, config.max_page_bytes]);
-    let (lease_per_mille, priorities) = (pick(rng, &[0, 700, 1000]), pick(rng, &[1, 1, 3]));
+    let lease_per_mille = pick(rng, &[0, 700, 1000]);
     let member = |me| Config {
         me,
         trailing_slots: pick(rng, &[0, 0, 3, 50]),
         leader_lease: rng.chance(lease_per_mille),
-        priority: rng.below(priorities) as u8,
         ..config.clone()
     };
     members.map(member).collect()

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use paxos::{
-    Ballot, Slot,
+    Ballot, Slot, Value,
+    agreement::{Accepted, Nack, Prepare, Promise, Proposal, Record},
     core::{
-        Accept, Accepted, AcceptedValue, Fetch, FetchReply, Forward, ForwardReply, Heartbeat,
-        HeartbeatReply, KnownVote, Nack, Prepare, Probe, ProbeReply, Promise, Record, Reply,
-        Request, TimeoutNow, Value, Watermark, batch::pack,
+        Accept, Fetch, FetchReply, Forward, ForwardReply, Heartbeat, HeartbeatReply, KnownVote,
+        LocalReply, LocalRequest, NodeRecord, PeerRequest, Probe, ProbeReply, Reply, Request,
+        TimeoutNow, Watermark,
     },
 };
 use protocol::{NodeId, Time, codec};
@@ -19,36 +20,38 @@ fn ballot() -> Ballot {
 }
 
 fn data() -> Value {
-    Value::data(pack([Bytes::from_static(b"a"), Bytes::from_static(b"bcd")].iter()))
+    Value::batch(&[Bytes::from_static(b"a"), Bytes::from_static(b"bcd")])
 }
 
 #[test]
 fn records_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/records.txt");
-    golden.section("a version byte, then the record; a value is a no-op, a batch or one command");
+    golden.section("a version byte, then the record; a value is a no-op or a batch");
     let (ballot, slot, committed) = (ballot(), Slot(70_000), Slot(5));
     let values = [
         Record::Promised { ballot },
         Record::Accepted { ballot, slot, value: data(), committed },
         Record::Accepted { ballot, slot: Slot(0), value: Value::Noop, committed: Slot(0) },
         Record::Learned { slot, value: data() },
-        Record::Learned { slot, value: Value::Command(Bytes::from("a").into()) },
         Record::Checkpoint { promised: ballot, floor: Slot(4), committed },
         Record::Checkpoint { promised: Ballot::NONE, floor: Slot(4), committed },
-        Record::Lease { length: Duration::from_millis(500) },
-        Record::VotesLost,
-        Record::KnownVotes(vec![KnownVote { voter: NodeId(2), ballot, slot }]),
     ];
-    let variants = sim::variants!(Record:
-        "promised" => Record::Promised { .. },
-        "accepted" => Record::Accepted { .. },
-        "learned" => Record::Learned { .. },
-        "votes lost" => Record::VotesLost,
-        "checkpoint" => Record::Checkpoint { .. },
-        "lease" => Record::Lease { .. },
-        "known votes" => Record::KnownVotes(_),
+    let others = [
+        NodeRecord::Lease(Duration::from_millis(500)),
+        NodeRecord::VotesLost,
+        NodeRecord::KnownVotes(vec![KnownVote { voter: NodeId(2), ballot, slot }]),
+    ];
+    let values = Vec::from_iter(values.map(NodeRecord::from).into_iter().chain(others));
+    let variants = sim::variants!(NodeRecord:
+        "promised" => NodeRecord::Agreement(Record::Promised { .. }),
+        "accepted" => NodeRecord::Agreement(Record::Accepted { .. }),
+        "learned" => NodeRecord::Agreement(Record::Learned { .. }),
+        "votes lost" => NodeRecord::VotesLost,
+        "checkpoint" => NodeRecord::Agreement(Record::Checkpoint { .. }),
+        "lease" => NodeRecord::Lease(_),
+        "known votes" => NodeRecord::KnownVotes(_),
     );
-    let encode = |record: &Record| {
+    let encode = |record: &NodeRecord| {
         let mut bytes = Vec::new();
         protocol::record::encode(record, &mut bytes);
         bytes
@@ -62,45 +65,48 @@ fn records_match_golden_bytes() {
 fn peer_messages_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/calls.txt");
     let (ballot, slot, value) = (ballot(), Slot(70_000), data());
-    let watermark = Watermark { start: Slot(1), end: Slot(3), ranges: [(Slot(5), Slot(7))].into() };
+    let watermark = Watermark {
+        start: Slot(1),
+        end: Slot(3),
+        ranges: vec![Slot(5)..Slot(7), Slot(8)..Slot(9)],
+    };
     let done = vec![(NodeId(1), Slot(2))];
     let votes = vec![KnownVote { voter: NodeId(1), ballot, slot }];
     golden.section("requests");
     let accept =
         Accept { ballot, slot, value: data(), watermark: watermark.clone(), in_flight_kib: 0 };
     let requests = [
-        Request::Prepare(Prepare { ballot, from: slot, released: Some(ballot) }),
-        Request::Accept(accept),
-        Request::Heartbeat(Heartbeat {
+        PeerRequest::Prepare(Prepare { ballot, slots: slot..Slot::END }, Some(ballot)),
+        PeerRequest::Accept(accept),
+        PeerRequest::Heartbeat(Heartbeat {
             ballot,
             watermark,
             read_seq: 9,
             sent_at: Some(Time(8)),
             done,
         }),
-        Request::Probe(Probe { is_pre_vote: true, votes }),
-        Request::Fetch(Fetch { from: slot, failures: 0 }),
-        Request::Forward(Forward { slot, value: value.clone() }),
-        Request::TimeoutNow(TimeoutNow { ballot }),
+        PeerRequest::Probe(Probe { votes }),
+        PeerRequest::Fetch(Fetch { from: slot, failures: 0 }),
+        PeerRequest::Forward(Forward { slot, value: value.clone() }),
+        PeerRequest::TimeoutNow(TimeoutNow { ballot }),
     ];
-    let (name_of, names) = sim::variants!(Request:
-        "prepare" => Request::Prepare(_),
-        "accept" => Request::Accept(_),
-        "heartbeat" => Request::Heartbeat(_),
-        "probe" => Request::Probe(_),
-        "fetch" => Request::Fetch(_),
-        "forward" => Request::Forward(_),
-        "timeout now" => Request::TimeoutNow(_),
-        "local" => Request::Append(_) | Request::Propose(_) | Request::ReadBarrier
-            | Request::ReadIndex(_) | Request::Start(..) | Request::Done(_)
-            | Request::Compact(_) | Request::Install(_) | Request::Status
-            | Request::Transfer(_) | Request::PauseDelivery,
+    let variants = sim::variants!(PeerRequest:
+        "prepare" => PeerRequest::Prepare(..),
+        "accept" => PeerRequest::Accept(_),
+        "heartbeat" => PeerRequest::Heartbeat(_),
+        "probe" => PeerRequest::Probe(_),
+        "fetch" => PeerRequest::Fetch(_),
+        "forward" => PeerRequest::Forward(_),
+        "timeout now" => PeerRequest::TimeoutNow(_),
     );
-    // The slice leaves out "local", the last name: those variants have no encoding.
-    golden.add_messages(&requests, (name_of, &names[..requests.len()]));
+    golden.add_messages(&requests, variants);
     add_replies(&mut golden);
     golden.finish();
-    assert!(codec::encode(&Request::Status, 100).is_err(), "local requests must not be encodable");
+    let local = Request::from(LocalRequest::PauseDelivery);
+    assert!(codec::encode(&local, 100).is_err(), "local requests must not be encodable");
+    let [bare, wrapped] =
+        [codec::encode(&requests[0], 100), codec::encode(&Request::from(requests[0].clone()), 100)];
+    assert_eq!(bare.unwrap(), wrapped.unwrap());
 }
 
 fn add_replies(golden: &mut Golden) {
@@ -108,17 +114,22 @@ fn add_replies(golden: &mut Golden) {
     let done = vec![(NodeId(1), Slot(2))];
     golden.section("replies");
     let votes = vec![KnownVote { voter: NodeId(1), ballot, slot }];
-    let vote = AcceptedValue { slot, ballot, value: value.clone(), is_chosen: true };
+    let vote = Proposal { slot, ballot, value: value.clone() };
     let (healthy_leader, floor, is_campaigning) = (Some(ballot), committed, true);
     let replies = [
-        Reply::Promise(Promise { ballot, committed, accepted: vec![vote], next_page: Some(slot) }),
-        Reply::Nack(Nack { promised: ballot, committed, chosen: Some((slot, value.clone())) }),
-        Reply::Accepted(Accepted { ballot, slot, committed }),
+        Reply::Promise(Promise {
+            ballot,
+            committed,
+            votes: vec![vote],
+            slots: committed..slot.next(),
+        }),
+        Reply::Nack(Nack { promised: ballot, committed }),
+        Reply::Accepted(Accepted { ballot, slot }),
         Reply::HeartbeatReply(HeartbeatReply {
             ballot,
             read_seq: 9,
             lease_until: Some(Time(8)),
-            priority: Some(3),
+            can_take_over: true,
             committed,
             is_disk_healthy: true,
             done,
@@ -140,8 +151,10 @@ fn add_replies(golden: &mut Golden) {
         Reply::ForwardReply(ForwardReply::Chosen(slot, value)),
         Reply::ForwardReply(ForwardReply::Forgotten(slot)),
         Reply::ForwardReply(ForwardReply::NotLeader(Some(NodeId(3)))),
+        Reply::LocalReply(LocalReply::Ack),
+        Reply::Durable,
     ];
-    let (name_of, names) = sim::variants!(Reply:
+    let variants = sim::variants!(Reply:
         "promise" => Reply::Promise(_),
         "nack" => Reply::Nack(_),
         "accepted" => Reply::Accepted(_),
@@ -152,6 +165,7 @@ fn add_replies(golden: &mut Golden) {
         "forgotten" => Reply::ForwardReply(ForwardReply::Forgotten(_)),
         "not leader" => Reply::ForwardReply(ForwardReply::NotLeader(_)),
         "local" => Reply::LocalReply(_),
+        "durable" => Reply::Durable,
     );
-    golden.add_messages(&replies, (name_of, &names[..replies.len()]));
+    golden.add_messages(&replies, variants);
 }

@@ -1,10 +1,10 @@
-//! Simulations of leader leases, transfers and priorities.
+//! Simulations of leader leases and transfers.
 
 use std::time::Duration;
 
 use paxos::{
-    Config, Mode, RequestError,
-    core::{LocalReply, MAX_CLOCK_DRIFT_PERCENT, Request, RoleChangeReason},
+    Bytes, Config, Mode, RequestError,
+    core::{LocalReply, LocalRequest, MAX_CLOCK_DRIFT_PERCENT, RoleChangeReason},
 };
 use protocol::{NodeId, Rng};
 use sim::{Fault, FaultPlan, World};
@@ -44,28 +44,13 @@ fn transfer_waits_for_no_lease_and_leaves_no_outcome_unknown() {
         let mut world = start(seed, |config| config.leader_lease = true);
         for successor in (1..=5).map(NodeId) {
             let old = leader(&world).expect("a leader");
-            world.submit(old, REQUEST_ID, Request::Transfer(successor));
+            world.submit(old, REQUEST_ID, LocalRequest::Transfer(successor).into());
             run_millis(&mut world, 30);
             assert_eq!(leader(&world), Some(successor));
             run_millis(&mut world, 200);
         }
         let unknown = LocalReply::Error(RequestError::OutcomeUnknown);
         assert!(world.system.replies.values().all(|reply| *reply != unknown));
-    });
-}
-
-#[test]
-fn running_node_of_highest_priority_leads() {
-    sim::seeds(5, |seed| {
-        let mut world = start(seed, |config| {
-            (config.leader_lease, config.priority) = (true, config.me.0 as u8);
-        });
-        assert_eq!(leader(&world), Some(NodeId(5)));
-        for (fault, expected) in [(Fault::Crash(NodeId(5)), 4), (Fault::Restart(NodeId(5)), 5)] {
-            world.inject(&fault);
-            run_millis(&mut world, 2000);
-            assert_eq!(leader(&world), Some(NodeId(expected)));
-        }
     });
 }
 
@@ -96,7 +81,7 @@ fn disturb(world: &mut World<SimCluster>, rng: &mut Rng, leader: NodeId) {
                 world.inject(&Fault::Restart(peer));
             }
         }
-        3 | 4 => world.submit(leader, REQUEST_ID, Request::Transfer(peer)),
+        3 | 4 => world.submit(leader, REQUEST_ID, LocalRequest::Transfer(peer).into()),
         5 | 6 => world.inject(&Fault::Heal),
         7 => world.inject(&Fault::Drift(peer, rng.below(MAX_DRIFT.into()) as u32)),
         _ => {}
@@ -120,7 +105,9 @@ fn leases_and_transfers_survive_random_faults() {
         world.start();
         while world.now() < end {
             run_millis(&mut world, 10);
-            nodes.iter().for_each(|node| world.submit(*node, REQUEST_ID, Request::ReadBarrier));
+            nodes.iter().for_each(|node| {
+                world.submit(*node, REQUEST_ID, LocalRequest::ReadIndex(Bytes::new()).into())
+            });
             if let Some(leader) = leader(&world) {
                 disturb(&mut world, &mut rng, leader);
             }

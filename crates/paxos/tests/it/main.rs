@@ -4,8 +4,8 @@
 mod examples;
 mod golden;
 mod instances;
+mod interleavings;
 mod leadership;
-mod model_check;
 mod node;
 mod random_runs;
 mod replica;

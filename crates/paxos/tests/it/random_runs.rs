@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use paxos::{
-    Mode,
-    core::{RoleChangeReason, Value},
-};
+use paxos::{Mode, Value, core::RoleChangeReason};
 use sim::{FaultPlan, World};
 
 use crate::sim_cluster::{SimCluster, WORKLOAD_COMMANDS, check_logs};
@@ -18,7 +15,7 @@ const RARE_STATES: [&str; 7] = [
     "a value was chosen by a second leader",
     "a gap was filled with a no-op",
     "a promise had several pages",
-    "a nack carried a chosen value",
+    "the current leader was refused",
     "a leader's catch-up stalled",
     "a node caught up by fetching",
     "a campaign failed",
@@ -63,7 +60,7 @@ pub fn check_validity(world: &World<SimCluster>) {
     for (slot, value) in cluster.checker.decisions().filter(|_| cluster.mode == Mode::Explicit) {
         let Value::Data(bytes) = value else { panic!("a no-op in slot {slot}") };
         assert!(
-            cluster.started.contains(&(slot, (**bytes).clone())),
+            cluster.started.contains(&(slot, bytes.clone())),
             "{value:?} was chosen in slot {slot}, but never started there"
         );
     }
@@ -86,7 +83,7 @@ fn log_survives_random_faults() {
             cluster.checker.recovered_slots > 0,
             cluster.checker.decisions().any(|(_, value)| *value == Value::Noop),
             cluster.paged_promises > 0,
-            cluster.nacks_with_value > 0,
+            cluster.refused_slots > 0,
             has_role_change(RoleChangeReason::CatchUpStalled),
             cluster.successful_fetches > 0,
             has_role_change(RoleChangeReason::CampaignFailed),

@@ -1,7 +1,6 @@
 //! Tests of a single core whose peers are played by the test, and their shared harness.
 
 mod catch_up;
-mod data_structures;
 mod elections;
 mod flow_control;
 mod instances;
@@ -21,10 +20,11 @@ use bytes::Bytes;
 use protocol::{CallId, DurableCore, Lsn, NodeId};
 
 use paxos::{
-    Ballot, Config, Mode, RequestError, Slot,
+    Ballot, Config, Mode, RequestError, Slot, Value,
+    agreement::{Accepted, Nack, Prepare, Promise, Proposal, Record},
     core::{
-        Accept, Accepted, AcceptedValue, FetchReply, Heartbeat, HeartbeatReply, LocalReply, Nack,
-        Output, Paxos, Prepare, ProbeReply, Promise, Record, Reply, Request, Value, Watermark,
+        Accept, FetchReply, Heartbeat, HeartbeatReply, LocalReply, LocalRequest, NodeRecord,
+        Output, Paxos, PeerRequest, ProbeReply, Reply, Request, Watermark,
     },
 };
 use sim::Driver;
@@ -38,16 +38,16 @@ fn ballot(round: u64, node: NodeId) -> Ballot {
 }
 
 fn value(text: &str) -> Value {
-    Value::data(Bytes::copy_from_slice(text.as_bytes()))
+    Value::Data(Bytes::copy_from_slice(text.as_bytes()))
 }
 
-fn accepted_value(slot: u64, ballot: Ballot, text: &str) -> AcceptedValue {
-    AcceptedValue { slot: Slot(slot), ballot, value: value(text), is_chosen: false }
+fn proposal(slot: u64, ballot: Ballot, text: &str) -> Proposal {
+    Proposal { slot: Slot(slot), ballot, value: value(text) }
 }
 
 fn accept(ballot: Ballot, slot: u64, text: &str) -> Request {
     let watermark = Watermark::default();
-    Request::Accept(Accept {
+    Request::from(Accept {
         ballot,
         slot: Slot(slot),
         value: value(text),
@@ -57,7 +57,7 @@ fn accept(ballot: Ballot, slot: u64, text: &str) -> Request {
 }
 
 fn prepare(ballot: Ballot) -> Request {
-    Request::Prepare(Prepare { ballot, from: Slot(0), released: None })
+    PeerRequest::Prepare(Prepare { ballot, slots: Slot(0)..Slot::END }, None).into()
 }
 
 /// Returns a heartbeat which announces that the slots below `end` are chosen.
@@ -71,11 +71,11 @@ fn heartbeat_reply(ballot: Ballot, read_seq: u64) -> HeartbeatReply {
 }
 
 fn promise(ballot: Ballot, committed: u64) -> Promise {
-    Promise { ballot, committed: Slot(committed), accepted: Vec::new(), next_page: None }
+    Promise { ballot, slots: Slot(0)..Slot::END, votes: Vec::new(), committed: Slot(committed) }
 }
 
 fn vote(ballot: Ballot, slot: u64) -> Accepted {
-    Accepted { ballot, slot: Slot(slot), committed: Slot(0) }
+    Accepted { ballot, slot: Slot(slot) }
 }
 
 /// Returns a reply to `Fetch` with a chosen value for each of `slots`.
@@ -90,23 +90,23 @@ fn error(error: RequestError) -> Reply {
 }
 
 fn is_prepare(request: &Request) -> bool {
-    matches!(request, Request::Prepare(_))
+    matches!(request, Request::Peer(PeerRequest::Prepare(..)))
 }
 
 fn is_accept(request: &Request) -> bool {
-    matches!(request, Request::Accept(_))
+    matches!(request, Request::Peer(PeerRequest::Accept(_)))
 }
 
 fn is_heartbeat(request: &Request) -> bool {
-    matches!(request, Request::Heartbeat(_))
+    matches!(request, Request::Peer(PeerRequest::Heartbeat(_)))
 }
 
 fn is_probe(request: &Request) -> bool {
-    matches!(request, Request::Probe(_))
+    matches!(request, Request::Peer(PeerRequest::Probe(_)))
 }
 
 fn is_fetch(request: &Request) -> bool {
-    matches!(request, Request::Fetch(_))
+    matches!(request, Request::Peer(PeerRequest::Fetch(_)))
 }
 
 /// Drives node 1 of a group, and records its messages and log records.
@@ -122,11 +122,11 @@ impl Harness {
         Self::recover(config(mode), Vec::new())
     }
 
-    fn recover(config: Config, records: Vec<Record>) -> Self {
+    fn recover(config: Config, records: Vec<NodeRecord>) -> Self {
         Self::recover_with_snapshot(config, Slot(0), records)
     }
 
-    fn recover_with_snapshot(config: Config, applied: Slot, records: Vec<Record>) -> Self {
+    fn recover_with_snapshot(config: Config, applied: Slot, records: Vec<NodeRecord>) -> Self {
         let mut node = Self::start(config, applied, records);
         node.answer_first_probes();
         node
@@ -141,7 +141,7 @@ impl Harness {
     }
 
     /// Returns a node that has just started, and that no peer has answered yet.
-    fn start(config: Config, applied: Slot, records: Vec<Record>) -> Self {
+    fn start(config: Config, applied: Slot, records: Vec<NodeRecord>) -> Self {
         let saved = Lsn(records.len() as u64);
         let seed = 7;
         let core = Paxos::recover(config, seed, applied, (1..).map(Lsn).zip(records));
@@ -171,8 +171,8 @@ impl Harness {
 
     /// Delivers a request from a peer, or a local one if `from` is `None`. Returns the reply if
     /// there already is one.
-    fn call(&mut self, from: Option<NodeId>, request: Request) -> Option<Reply> {
-        self.last_request_id = self.driver.submit(from, request);
+    fn call(&mut self, from: Option<NodeId>, request: impl Into<Request>) -> Option<Reply> {
+        self.last_request_id = self.driver.submit(from, request.into());
         self.drain();
         self.reply_to(self.last_request_id)
     }
@@ -181,7 +181,7 @@ impl Harness {
         self.driver.replies.iter().find(|(id, _)| *id == request_id).map(|(_, reply)| reply.clone())
     }
 
-    fn call_local(&mut self, request: Request) -> Option<LocalReply> {
+    fn call_local(&mut self, request: LocalRequest) -> Option<LocalReply> {
         match self.call(None, request)? {
             Reply::LocalReply(reply) => Some(reply),
             other => panic!("expected a local reply, got {other:?}"),
@@ -219,9 +219,21 @@ impl Harness {
 
     /// Submits a command of `bytes` bytes, lets the leader propose it, and returns the request id.
     fn append(&mut self, bytes: usize) -> u64 {
-        self.call(None, Request::Append(Bytes::from(vec![0; bytes])));
+        self.call(None, LocalRequest::Propose(Bytes::from(vec![0; bytes])));
         self.wake(Duration::ZERO);
         self.last_request_id
+    }
+
+    /// Returns whether the application has got this request back, with its command committed or its
+    /// read ready.
+    fn is_ready(&self, request_id: u64) -> bool {
+        self.driver.outputs.iter().any(|output| match output {
+            Output::Decided { responders, .. } => {
+                responders.iter().any(|responder| responder.request_id() == Some(request_id))
+            }
+            Output::ReadReady { responder, .. } => responder.request_id() == Some(request_id),
+            _ => false,
+        })
     }
 
     /// Returns the slots that the node has delivered, in order.
@@ -249,9 +261,9 @@ impl Harness {
     }
 
     /// Elects the node with a promise from node 2 that reports `accepted`.
-    fn become_leader(&mut self, accepted: Vec<AcceptedValue>) -> Ballot {
+    fn become_leader(&mut self, accepted: Vec<Proposal>) -> Ballot {
         let ballot = self.campaign();
-        let promise = Promise { ballot, committed: Slot(0), accepted, next_page: None };
+        let promise = Promise { votes: accepted, ..promise(ballot, 0) };
         self.reply(N2, is_prepare, promise);
         assert!(self.core().is_leader(), "two of three promised");
         self.wake(Duration::ZERO);
@@ -263,7 +275,9 @@ impl Harness {
         let to_n2 = self.driver.sent.iter().filter(|(to, _, _)| *to == N2);
         to_n2
             .filter_map(|(_, _, request)| match request {
-                Request::Accept(accept) => Some((accept.slot, accept.value.clone())),
+                Request::Peer(PeerRequest::Accept(accept)) => {
+                    Some((accept.slot, accept.value.clone()))
+                }
                 _ => None,
             })
             .collect()

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use paxos::{Mode, core::Record};
+use paxos::{Mode, agreement::Record, core::NodeRecord};
 use protocol::Rng;
 use sim::{Fault, FaultPlan, World};
 
@@ -68,8 +68,12 @@ fn restored_node_stops_after_a_restart_of_all_nodes() {
         run_millis(&mut world, 500);
         assert_eq!(world.system.restored, None, "the restored node still runs");
         let view = world.view();
-        let is_vote =
-            |record: &Record| matches!(record, Record::Promised { .. } | Record::Accepted { .. });
+        let is_vote = |record: &NodeRecord| {
+            matches!(
+                record,
+                NodeRecord::Agreement(Record::Promised { .. } | Record::Accepted { .. })
+            )
+        };
         assert!(!view.durable(restored)[copy.len()..].iter().any(|(_, record)| is_vote(record)));
         check_logs(&world);
     });

@@ -9,8 +9,8 @@ use std::{
 
 use bytes::Bytes;
 use paxos::{
-    Config, Fate, Mode, Slot,
-    core::{Paxos, Request, Value},
+    Config, Fate, Mode, Slot, Value,
+    core::{LocalRequest, Paxos},
 };
 use protocol::{DurableCore, Lsn, NodeId, Rng, Time};
 use sim::{Fault, FaultPlan, LinkProfile, World};
@@ -48,16 +48,16 @@ impl Scenario {
         self.world.run_until(end).expect("every invariant holds");
     }
 
-    fn submit(&mut self, node: u16, request: Request) {
+    fn submit(&mut self, node: u16, request: LocalRequest) {
         self.last_request_id += 1;
-        self.world.submit(NodeId(node), self.last_request_id, request);
+        self.world.submit(NodeId(node), self.last_request_id, request.into());
     }
 
     /// Asks `node` to start agreement on `text` in `slot`.
     fn start(&mut self, node: u16, slot: u64, text: &str) {
         let value = Bytes::copy_from_slice(text.as_bytes());
         self.world.system.started.insert((Slot(slot), value.clone()));
-        self.submit(node, Request::Start(Slot(slot), value));
+        self.submit(node, LocalRequest::Start(Slot(slot), value));
     }
 
     fn inject(&mut self, fault: &Fault) {
@@ -72,7 +72,7 @@ impl Scenario {
     fn min_and_max(&self, node: u16) -> (Slot, Option<Slot>) {
         let view = self.world.view();
         let core = view.core(NodeId(node)).expect("the node is up");
-        (core.acceptor().floor(), core.max_slot())
+        (core.learner().floor(), core.max_slot())
     }
 
     fn live_nodes(&self) -> Vec<u16> {
@@ -83,7 +83,7 @@ impl Scenario {
     fn decided_nodes(&self, slot: u64) -> Vec<(u16, Value)> {
         let decided =
             self.live_nodes().into_iter().filter_map(|node| match fate(&self.world, node, slot) {
-                Fate::Decided(value) => Some((node, Value::data(value))),
+                Fate::Decided(value) => Some((node, Value::Data(value))),
                 Fate::Pending | Fate::Forgotten => None,
             });
         decided.collect()
@@ -115,16 +115,18 @@ impl Scenario {
     }
 
     fn min_slot(&self, node: u16) -> u64 {
-        self.world.view().core(NodeId(node)).map_or(0, |core| core.acceptor().floor().0)
+        self.world.view().core(NodeId(node)).map_or(0, |core| core.learner().floor().0)
     }
 
     /// Returns the total size of the values stored on all nodes.
     fn retained_bytes(&self) -> usize {
         let view = self.world.view();
-        let value_bytes = |acceptor: &paxos::core::AcceptorState| -> usize {
-            acceptor.entries_from(Slot(0)).map(|(_, entry)| entry.value.len()).sum()
+        let value_bytes = |core: &Paxos| -> usize {
+            let votes = core.acceptor().votes(Slot(0)..Slot::END).map(|vote| &vote.value);
+            let chosen = core.learner().values_from(Slot(0)).map(|(_, value)| value);
+            votes.chain(chosen).map(Value::size).sum()
         };
-        view.cores().map(|(_, core)| value_bytes(core.acceptor())).sum()
+        view.cores().map(|(_, core)| value_bytes(core)).sum()
     }
 }
 
@@ -234,10 +236,10 @@ fn min_advances_only_when_all_nodes_are_done() {
                 (1..=6).all(|node| scenario.min_slot(node) == 0),
                 "Min is 0 until all are done"
             );
-            scenario.submit(node, Request::Done(Slot(0)));
+            scenario.submit(node, LocalRequest::Done(Slot(0)));
             // Node 6 never releases slot 1.
             if node < 6 {
-                scenario.submit(node, Request::Done(Slot(1)));
+                scenario.submit(node, LocalRequest::Done(Slot(1)));
             }
             scenario.run_millis(200);
         }
@@ -264,7 +266,7 @@ fn forgetting_frees_memory() {
         (0..10).for_each(|slot| drop(scenario.wait_decided(slot, 3, 10_000)));
         assert!(scenario.retained_bytes() >= 30_000_000);
         (1..=3).for_each(|node| {
-            scenario.submit(node, Request::Done(Slot(10)));
+            scenario.submit(node, LocalRequest::Done(Slot(10)));
         });
         (0..3).for_each(|slot| scenario.start(slot as u16 + 1, 11 + slot, "tiny"));
         scenario.run_millis(3000);
@@ -286,7 +288,7 @@ fn max_is_kept_after_slots_are_forgotten() {
         (0..=10).for_each(|slot| scenario.start(1, slot, "v"));
         (0..=10).for_each(|slot| drop(scenario.wait_decided(slot, 3, 10_000)));
         (1..=3).for_each(|node| {
-            scenario.submit(node, Request::Done(Slot(10)));
+            scenario.submit(node, LocalRequest::Done(Slot(10)));
         });
         scenario.run_millis(1000);
         for node in 1..=3 {
@@ -393,7 +395,12 @@ fn timing_start_returns_immediately() {
         .map(|slot| {
             let value = Bytes::from_static(b"a value that stays pending");
             let before = Instant::now();
-            durable_core.on_request(Time(slot), slot, None, Request::Start(Slot(slot), value));
+            durable_core.on_request(
+                Time(slot),
+                slot,
+                None,
+                LocalRequest::Start(Slot(slot), value).into(),
+            );
             assert_eq!(durable_core.core().fate(Slot(slot)), Fate::Pending);
             before.elapsed()
         })
@@ -412,7 +419,7 @@ fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
             scenario.world.view().cores().find(|(_, core)| core.is_leader()).map(|(node, _)| node);
         if let Some(node) = leader {
             scenario.world.system.proposed.insert(Bytes::from(format!("r{round}")));
-            scenario.submit(node.0, Request::Append(Bytes::from(format!("r{round}"))));
+            scenario.submit(node.0, LocalRequest::Propose(Bytes::from(format!("r{round}"))));
         }
         let pause =
             if scenario.rng.chance(100) { scenario.rng.below(500) } else { scenario.rng.below(13) };
@@ -444,7 +451,7 @@ fn depose_leaders(scenario: &mut Scenario, rounds: u64) {
     scenario.world.heal_all();
     scenario.run_millis(10_000);
     let committed: Vec<Slot> =
-        scenario.world.view().cores().map(|(_, core)| core.acceptor().committed()).collect();
+        scenario.world.view().cores().map(|(_, core)| core.learner().committed()).collect();
     assert!(committed.iter().all(|slot| *slot == committed[0]), "all agree after healing");
 }
 
@@ -483,7 +490,7 @@ fn single_node_commits_without_messages() {
         let records = scenario.world.durable_count(NodeId(1));
         let command = Bytes::from(format!("c{number}"));
         scenario.world.system.proposed.insert(command.clone());
-        scenario.submit(1, Request::Append(command));
+        scenario.submit(1, LocalRequest::Propose(command));
         scenario.run_millis(2);
         assert!(scenario.world.durable_count(NodeId(1)) == records + 1, "one record per command");
         let chosen = scenario.world.system.checker.chosen_count();

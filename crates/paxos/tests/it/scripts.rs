@@ -2,15 +2,16 @@
 //!
 //! A script lists commands above each `---` and their expected output below it.
 
-use std::{error::Error, fmt::Write as _, time::Duration};
+use std::{collections::BTreeMap, error::Error, fmt::Write as _, time::Duration};
 
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
 use paxos::{
-    Ballot, Config, Mode, Slot,
+    Ballot, Config, Mode, Slot, Value,
+    agreement::{Accepted, Prepare, Promise},
     core::{
-        Accept, Accepted, Forward, Heartbeat, Ignored, Paxos, Prepare, Promise, Reply, Request,
-        Value, Watermark,
+        Accept, Forward, Heartbeat, Ignored, LocalRequest, Paxos, PeerRequest, Reply, Request,
+        Watermark,
     },
 };
 use protocol::{CallId, NodeId};
@@ -25,7 +26,7 @@ fn is_hidden(text: &str) -> bool {
 
 /// Shortens `Debug` output for the scripts.
 fn abbreviate(text: &str) -> String {
-    let mut text = text.replace("Watermark ", "");
+    let mut text = hide_responders(text.replace("Watermark ", "").replace("Proposal ", ""));
     for (long, short) in [
         ("Prepare(Prepare {", "Prepare {"),
         ("Promise(Promise {", "Promise {"),
@@ -42,15 +43,42 @@ fn abbreviate(text: &str) -> String {
         (" })", " }"),
         (", in_flight_kib: 0", ""),
         (", failures: 0", ""),
-        (", released: None", ""),
+        (" }, None)", " }"),
+        (&format!("..{}", Slot::END), ".."),
         (", sent_at: None", ""),
         (", lease_until: None", ""),
-        (", priority: None", ""),
-        (", priority: Some(0)", ""),
+        (", can_take_over: false", ""),
+        (", can_take_over: true", ""),
         (", responders: []", ""),
+        (", query: b\"\"", ""),
         ("[b\"", "[\""),
     ] {
         text = text.replace(long, short);
+    }
+    text
+}
+
+/// Describes a node's promise, its chosen values, and its votes in the other slots.
+fn describe(core: &Paxos) -> String {
+    let (promised, learner) = (core.acceptor().promised(), core.learner());
+    let votes = core.acceptor().votes(Slot(0)..Slot::END);
+    let votes = votes.map(|vote| (vote.slot, format!("{:?}@{}", vote.value, vote.ballot)));
+    let chosen =
+        learner.values_from(Slot(0)).map(|(slot, value)| (slot, format!("{value:?} chosen")));
+    let (floor, committed) = (learner.floor(), learner.committed());
+    let mut line = format!("promised {promised}, floor {floor}, committed {committed}:");
+    for (slot, text) in BTreeMap::from_iter(votes.chain(chosen)) {
+        let _ = write!(line, " {slot}={text}");
+    }
+    line
+}
+
+/// Replaces each responder in `text` by the word `client`.
+fn hide_responders(mut text: String) -> String {
+    while let Some(start) = text.find("Responder(")
+        && let Some(length) = text[start..].find("})")
+    {
+        text.replace_range(start..start + length + 2, "client");
     }
     text
 }
@@ -156,14 +184,14 @@ impl PaxosScript {
         };
         let value = Bytes::from(args.next_pos().unwrap_or("v").to_owned());
         let request = match command.name.as_str() {
-            "start" => Request::Start(slot, value),
-            "propose" => Request::Append(value),
-            "compact" => Request::Compact(slot),
-            "done" => Request::Done(slot),
-            "transfer" => Request::Transfer(NodeId(str::from_utf8(&value)?.parse()?)),
-            _ => Request::ReadBarrier,
+            "start" => LocalRequest::Start(slot, value),
+            "propose" => LocalRequest::Propose(value),
+            "compact" => LocalRequest::Compact(slot),
+            "done" => LocalRequest::Done(slot),
+            "transfer" => LocalRequest::Transfer(NodeId(str::from_utf8(&value)?.parse()?)),
+            _ => LocalRequest::ReadIndex(Bytes::new()),
         };
-        self.runner.submit(node, request);
+        self.runner.submit(node, request.into());
         if matches!(command.name.as_str(), "start" | "propose" | "read" | "transfer") {
             self.runner.wake(node, Duration::ZERO);
         }
@@ -200,25 +228,8 @@ impl PaxosScript {
             "auto-sync" => self.runner.set_auto_sync(node, true),
             "sync" => self.runner.sync(node),
             "state" => {
-                let line = self.runner.core(node).map_or_else(
-                    || format!("{node} is down"),
-                    |core| {
-                        let acceptor = core.acceptor();
-                        let mut line = format!("{node} promised {}", acceptor.promised());
-                        let _ = write!(
-                            line,
-                            ", floor {}, committed {}:",
-                            acceptor.floor(),
-                            acceptor.committed()
-                        );
-                        for (slot, entry) in acceptor.entries_from(Slot(0)) {
-                            let mark = if entry.is_chosen { " chosen" } else { "" };
-                            let _ =
-                                write!(line, " {slot}={:?}@{}{mark}", entry.value, entry.ballot);
-                        }
-                        line
-                    },
-                );
+                let state = self.runner.core(node).map_or("is down".to_owned(), describe);
+                let line = format!("{node} {state}");
                 self.runner.print(&line);
             }
             other => return Err(format!("unknown command {other}").into()),
@@ -273,19 +284,18 @@ impl PaxosScript {
         let (round, node) = fields[3].split_once('.').ok_or("a ballot is missing")?;
         let ballot = Ballot { round: round.parse()?, node: NodeId(node.parse()?) };
         let slot = Slot(fields.get(4).map_or(Ok(0), |slot| slot.parse())?);
-        let value = Value::data(Bytes::from(fields.get(5).unwrap_or(&"x").to_string()));
-        let watermark = Watermark::default();
+        let value = Value::Data(Bytes::from(fields.get(5).unwrap_or(&"x").to_string()));
+        let (watermark, slots) = (Watermark::default(), slot..Slot::END);
         if command.name == "reply" {
             let reply: Reply = match fields[2] {
-                "accepted" => Accepted { ballot, slot, committed: Slot(0) }.into(),
+                "accepted" => Accepted { ballot, slot }.into(),
                 "fetch" => {
                     let (committed, floor) = (Slot(0), Slot(0));
                     let chosen = vec![(slot, value)];
                     paxos::core::FetchReply { chosen, committed, floor, snapshot: None }.into()
                 }
                 "promise" => {
-                    Promise { ballot, committed: Slot(0), accepted: Vec::new(), next_page: None }
-                        .into()
+                    Promise { ballot, slots, votes: Vec::new(), committed: Slot(0) }.into()
                 }
                 other => return Err(format!("unknown reply {other}").into()),
             };
@@ -293,11 +303,11 @@ impl PaxosScript {
             return Ok(());
         }
         let request: Request = match fields[2] {
-            "prepare" => Prepare { ballot, from: slot, released: None }.into(),
+            "prepare" => PeerRequest::Prepare(Prepare { ballot, slots }, None).into(),
             "accept" => Accept { ballot, slot, value, watermark, in_flight_kib: 0 }.into(),
             "forward" => Forward { slot, value }.into(),
             "watermark" => {
-                let watermark = Watermark { start: Slot(0), end: slot, ranges: Box::default() };
+                let watermark = Watermark { start: Slot(0), end: slot, ranges: Vec::new() };
                 Heartbeat { ballot, watermark, ..Heartbeat::default() }.into()
             }
             other => return Err(format!("unknown request {other}").into()),

@@ -7,13 +7,14 @@ use std::{
 
 use bytes::Bytes;
 use paxos::{
-    Config, Fate, Mode, Slot,
+    Config, Fate, Mode, Slot, Value,
     core::{
-        LocalReply, Output, Paxos, Record, Reply, Request, RoleChangeReason, Value,
+        LocalReply, LocalRequest, NodeRecord, Output, Paxos, PeerRequest, Reply, Request,
+        RoleChangeReason,
         invariants::{InvariantChecker, check_reply_is_durable, check_request_is_durable},
     },
 };
-use protocol::{Action, Lsn, NodeId};
+use protocol::{Action, Lsn, NodeId, Responder};
 use sim::{CheckResult, ClusterView, FaultPlan, Io, SystemUnderTest, World};
 
 /// The number of commands in a random run.
@@ -37,6 +38,7 @@ pub struct SimCluster {
     /// The highest ballot that has won an election.
     elected: paxos::Ballot,
     pub role_changes: Vec<(NodeId, RoleChangeReason)>,
+    /// The core's own replies to local requests. It sends none for a command or read that succeeds.
     pub replies: BTreeMap<u64, LocalReply>,
     pending_appends: BTreeMap<u64, Bytes>,
     /// The slot after the highest one that a client has seen.
@@ -49,7 +51,7 @@ pub struct SimCluster {
     pub mean_interval: Duration,
     /// This counter and the next two show that a run reached rare code paths.
     pub paged_promises: u64,
-    pub nacks_with_value: u64,
+    pub refused_slots: u64,
     pub successful_fetches: u64,
     /// The number of reads that a lease confirmed, by node and incarnation.
     pub lease_reads: BTreeMap<(NodeId, u64), u64>,
@@ -63,7 +65,7 @@ pub struct SimCluster {
     pub configure: fn(&mut Config),
     /// Overrides the default election timeout. A short one causes frequent elections.
     pub election_timeout: Option<Duration>,
-    /// If set, each start of a node draws its priority and its length of a lease, and may have leases
+    /// If set, each start of a node draws its length of a lease, and may have leases
     /// turned off.
     pub has_random_leases: bool,
 }
@@ -88,7 +90,7 @@ impl SimCluster {
             remaining_commands: 0,
             mean_interval: Duration::from_millis(10),
             paged_promises: 0,
-            nacks_with_value: 0,
+            refused_slots: 0,
             successful_fetches: 0,
             lease_reads: BTreeMap::new(),
             restored: None,
@@ -110,7 +112,7 @@ impl SimCluster {
 impl SystemUnderTest for SimCluster {
     type Core = Paxos;
 
-    fn recover(&mut self, node: NodeId, seed: u64, records: Vec<(Lsn, Record)>) -> Paxos {
+    fn recover(&mut self, node: NodeId, seed: u64, records: Vec<(Lsn, NodeRecord)>) -> Paxos {
         self.checker.on_crash(node);
         *self.incarnations.entry(node).or_default() += 1;
         let mut config = match self.mode {
@@ -127,7 +129,6 @@ impl SystemUnderTest for SimCluster {
             let mut rng = protocol::Rng::new(seed).fork(1);
             config.leader_lease = rng.chance(850);
             config.election_timeout *= 1 + u32::from(rng.chance(300));
-            config.priority = u8::from(rng.chance(200));
         }
         self.logs.insert(node, Vec::new());
         Paxos::recover(config, seed, Slot(0), records).expect("valid configuration")
@@ -135,7 +136,20 @@ impl SystemUnderTest for SimCluster {
 
     fn on_output(&mut self, node: NodeId, output: Output, _: &mut Io<Paxos>) {
         match output {
-            Output::Decided { slot, value, .. } => {
+            Output::ReadReady { responder, .. } => {
+                let end = Slot(self.logs[&node].len() as u64);
+                let required = responder.request_id().and_then(|id| self.pending_reads.remove(&id));
+                if let Some(required) = required.filter(|required| end < *required) {
+                    self.violation =
+                        Some(format!("linearizability: a read misses slots {end}..{required}"));
+                }
+                self.observed_end = self.observed_end.max(end);
+            }
+            Output::Decided { slot, value, responders } => {
+                for request_id in responders.iter().filter_map(Responder::request_id) {
+                    self.acknowledged.extend(self.pending_appends.remove(&request_id));
+                    self.observed_end = self.observed_end.max(slot.next());
+                }
                 self.unchecked_decisions.push((node, slot, value.clone()));
                 self.logs.entry(node).or_default().push((slot, value));
             }
@@ -159,21 +173,6 @@ impl SystemUnderTest for SimCluster {
 
     fn on_reply(&mut self, request_id: u64, reply: Reply, _: &mut Io<Paxos>) {
         let Reply::LocalReply(local_reply) = reply else { return };
-        if let Some(command) = self.pending_appends.remove(&request_id)
-            && matches!(local_reply, LocalReply::Appended(_))
-        {
-            self.acknowledged.insert(command);
-        }
-        let required = self.pending_reads.remove(&request_id).unwrap_or_default();
-        match local_reply {
-            LocalReply::ReadReady(end) if end < required => {
-                self.violation =
-                    Some(format!("linearizability: a read misses slots {end}..{required}"));
-            }
-            LocalReply::ReadReady(end) => self.observed_end = self.observed_end.max(end),
-            LocalReply::Appended(slot) => self.observed_end = self.observed_end.max(slot.next()),
-            _ => {}
-        }
         self.replies.insert(request_id, local_reply);
     }
 
@@ -190,9 +189,14 @@ impl SystemUnderTest for SimCluster {
         match self.mode {
             Mode::Append => {
                 self.pending_appends.insert(request_id, command.clone());
-                io.request(Duration::ZERO, node, request_id, Request::Append(command));
+                io.request(Duration::ZERO, node, request_id, LocalRequest::Propose(command).into());
                 self.pending_reads.insert(FIRST_READ_ID + number, self.observed_end);
-                io.request(Duration::ZERO, node, FIRST_READ_ID + number, Request::ReadBarrier);
+                io.request(
+                    Duration::ZERO,
+                    node,
+                    FIRST_READ_ID + number,
+                    LocalRequest::ReadIndex(Bytes::new()).into(),
+                );
             }
             Mode::Explicit => {
                 // Pick from a window of 8 slots that advances with every fourth command, so that
@@ -200,7 +204,12 @@ impl SystemUnderTest for SimCluster {
                 let submitted = WORKLOAD_COMMANDS.saturating_sub(number);
                 let slot = Slot(submitted / 4 + io.rng.below(8));
                 self.started.insert((slot, command.clone()));
-                io.request(Duration::ZERO, node, request_id, Request::Start(slot, command));
+                io.request(
+                    Duration::ZERO,
+                    node,
+                    request_id,
+                    LocalRequest::Start(slot, command).into(),
+                );
             }
         }
         let pause = io.rng.between(Duration::ZERO, self.mean_interval * 2);
@@ -219,15 +228,18 @@ impl SystemUnderTest for SimCluster {
         &mut self,
         node: NodeId,
         action: &Action<Paxos>,
-        durable: &[(Lsn, Record)],
+        durable: &[(Lsn, NodeRecord)],
     ) -> CheckResult {
         match action {
             Action::Reply { reply, .. } => {
                 match reply {
                     Reply::Promise(promise) => {
-                        self.paged_promises += u64::from(promise.next_page.is_some())
+                        self.paged_promises += u64::from(promise.slots.end < Slot::END)
                     }
-                    Reply::Nack(nack) => self.nacks_with_value += u64::from(nack.chosen.is_some()),
+                    Reply::Nack(nack) => {
+                        self.refused_slots +=
+                            u64::from(nack.committed > Slot(0) && nack.promised == self.elected)
+                    }
                     Reply::FetchReply(page) => {
                         self.successful_fetches += u64::from(!page.chosen.is_empty())
                     }
@@ -236,7 +248,7 @@ impl SystemUnderTest for SimCluster {
                 check_reply_is_durable(node, reply, durable)
             }
             Action::Send { request, .. } => {
-                if let Request::Prepare(prepare) = request {
+                if let Request::Peer(PeerRequest::Prepare(prepare, _)) = request {
                     let incarnation = self.incarnations.get(&node).copied().unwrap_or_default();
                     self.checker.check_prepare(node, incarnation, prepare.ballot)?;
                 }
@@ -280,7 +292,7 @@ impl SystemUnderTest for SimCluster {
         match self.mode {
             Mode::Append => {
                 let committed: BTreeSet<Slot> =
-                    view.cores().map(|(_, core)| core.acceptor().committed()).collect();
+                    view.cores().map(|(_, core)| core.learner().committed()).collect();
                 if committed.len() != 1 {
                     return Err(format!("committed prefixes differ: {committed:?}"));
                 }
@@ -289,9 +301,9 @@ impl SystemUnderTest for SimCluster {
                 let slots: BTreeSet<Slot> = self.started.iter().map(|(slot, _)| *slot).collect();
                 for slot in slots {
                     for (node, core) in view.cores() {
-                        let is_known = core.acceptor().chosen(slot).is_some();
+                        let is_known = core.learner().value(slot).is_some();
                         if !is_known
-                            && slot >= core.acceptor().floor()
+                            && slot >= core.learner().floor()
                             && self.checker.value(slot).is_some()
                         {
                             return Err(format!("{node} does not know slot {slot}"));
@@ -310,7 +322,7 @@ pub fn check_logs(world: &World<SimCluster>) {
     let cluster = &world.system;
     let mut commands = BTreeMap::<Bytes, u64>::new();
     for (_, value) in cluster.checker.decisions() {
-        for command in value.commands().expect("a batch").into_owned() {
+        for command in value.commands().expect("a batch") {
             *commands.entry(command).or_default() += 1;
         }
     }

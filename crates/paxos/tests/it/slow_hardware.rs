@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use paxos::{
     Mode, Slot,
-    core::{LocalReply, Request},
+    core::{LocalRequest, Request},
 };
 use protocol::NodeId;
 use sim::{Fault, FaultPlan, Hardware, World};
@@ -58,7 +58,7 @@ fn wait_for_leader(group: &mut Group, seconds: u64) -> NodeId {
 }
 
 fn large_command() -> Request {
-    Request::Append(Bytes::from(vec![0; 1 << 20]))
+    LocalRequest::Propose(Bytes::from(vec![0; 1 << 20])).into()
 }
 
 fn has_delivered(group: &Group, slots: u64) -> bool {
@@ -72,7 +72,7 @@ fn dead_leader_is_replaced_over_long_links_and_slow_disks() {
             let (mut group, leader) = start(seed, round_trip, 1000, sync);
             group.inject(&Fault::Crash(leader));
             let leader = wait_for_leader(&mut group, 5);
-            group.submit(leader, 1, Request::Append(Bytes::new()));
+            group.submit(leader, 1, LocalRequest::Propose(Bytes::new()).into());
             wait_until(&mut group, 2, &|group| has_delivered(group, 1));
         }
     });
@@ -84,7 +84,9 @@ fn large_promise_arrives_over_a_narrow_link() {
         let (mut group, leader) = start(seed, 20, 8, 1);
         group.submit(leader, 1, large_command());
         wait_until(&mut group, 2, &|group| {
-            group.view().cores().all(|(_, core)| core.acceptor().entry(Slot(0)).is_some())
+            group.view().cores().all(|(_, core)| {
+                core.acceptor().vote(Slot(0)).is_some() || core.delivered() > Slot(0)
+            })
         });
         group.inject(&Fault::Crash(leader));
         wait_until(&mut group, 10, &|group| has_delivered(group, 1));
@@ -99,9 +101,7 @@ fn large_values_on_a_narrow_link_do_not_depose_the_leader() {
         (1..=10).for_each(|request_id| group.submit(leader, request_id, large_command()));
         // Sending the ten values takes 10.5 s, so the limit leaves almost no time for resending.
         wait_until(&mut group, 12, &|group| has_delivered(group, 10));
-        assert!(
-            group.system.replies.values().all(|reply| matches!(reply, LocalReply::Appended(_)))
-        );
+        assert!(group.system.replies.is_empty(), "no command has failed");
         assert_eq!(group.system.elections, elections);
     });
 }

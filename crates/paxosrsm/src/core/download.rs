@@ -244,12 +244,17 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if upto <= self.applied {
             self.downloader.download = None;
             self.snapshots.on_durable(upto, size);
-            return self.request_consensus(now, responder, consensus::Request::Compact(upto), fx);
+            return self.request_consensus(
+                now,
+                responder,
+                consensus::LocalRequest::Compact(upto),
+                fx,
+            );
         }
         self.downloader.download =
             Some(Download { upto, phase: Phase::Decoding, ..Download::default() });
         fx.output_immediately(Output::Job(Job::Decode(upto, self.application.take_machine())));
-        self.request_consensus(now, responder, consensus::Request::PauseDelivery, fx);
+        self.request_consensus(now, responder, consensus::LocalRequest::PauseDelivery, fx);
     }
 
     /// Installs a decoded state, and applies the later entries that are already committed.
@@ -272,6 +277,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         // A leader's scheduler must be running before `Install` releases entries and reads.
         self.application.tick(now);
         self.check_leadership(fx);
-        self.request_consensus(now, responder, consensus::Request::Install(upto), fx);
+        self.request_consensus(now, responder, consensus::LocalRequest::Install(upto), fx);
     }
 }

@@ -231,7 +231,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         // snapshot and the log since then.
         let has_peers = self.consensus.has_peers();
         let upto = if has_peers { self.snapshots.durable } else { self.snapshots.previous };
-        self.request_consensus(now, responder, consensus::Request::Compact(upto), fx);
+        self.request_consensus(now, responder, consensus::LocalRequest::Compact(upto), fx);
     }
 
     /// Stops offering a corrupt or unreadable snapshot, and replaces it from the state in memory.

@@ -19,7 +19,7 @@ pub(crate) fn members(count: u16) -> Vec<NodeId> {
 pub(crate) fn paxos_factory(
     members: &[NodeId],
     max_batch_commands: usize,
-) -> impl Fn(NodeId, u64, Slot, Vec<(Lsn, paxos::core::Record)>) -> Result<paxos::core::Paxos, String>
+) -> impl Fn(NodeId, u64, Slot, Vec<(Lsn, paxos::core::NodeRecord)>) -> Result<paxos::core::Paxos, String>
 {
     move |me, seed, applied, records| {
         let config = Config {

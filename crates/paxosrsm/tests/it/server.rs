@@ -9,7 +9,7 @@ use net::{
 };
 use paxos::{
     Ballot,
-    core::{Fetch, Heartbeat, ProbeReply, Watermark},
+    core::{Fetch, Heartbeat, PeerRequest, ProbeReply, Watermark},
 };
 use paxosrsm::{
     Config, RequestError, Restored, Slot,
@@ -114,7 +114,10 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let answers_only_probes = RpcService::from_fn(
         ConnectionLimits::PEER,
         move |_, (_, request): GroupRequest<paxos::Config>| {
-            let is_probe = matches!(request, Request::Consensus(paxos::core::Request::Probe(_)));
+            let is_probe = matches!(
+                request,
+                Request::Consensus(paxos::core::Request::Peer(PeerRequest::Probe(_)))
+            );
             let _ = request_tx.send(request);
             let healthy = ProbeReply { healthy_leader: Some(ballot), ..ProbeReply::default() };
             let reply = paxos::core::Reply::from(healthy);
@@ -150,7 +153,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
         send_heartbeat(Slot(1)).await;
         while !matches!(
             request_rx.recv().await,
-            Some(Request::Consensus(paxos::core::Request::Fetch(_)))
+            Some(Request::Consensus(paxos::core::Request::Peer(PeerRequest::Fetch(_))))
         ) {}
     };
     timeout(Duration::from_millis(500), fetched).await.expect("the missing slot is fetched");

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use paxos::{
-    Ballot,
-    core::{FetchReply, Heartbeat, Paxos, Value, Watermark},
+    Ballot, Value,
+    core::{FetchReply, Heartbeat, Paxos, PeerRequest, Watermark},
 };
 use paxosrsm::{
     Config, Replica, RequestError, Restored, Slot,
@@ -76,10 +76,11 @@ impl Follower {
         self.0.call(Some(LEADER), Request::Consensus(heartbeat.into()));
         self.wait(100);
         let mut requests = self.0.sent.iter().map(|(_, _, request)| request);
-        let fetch =
-            requests.position(|r| matches!(r, Request::Consensus(paxos::core::Request::Fetch(_))));
+        let fetch = requests.position(|r| {
+            matches!(r, Request::Consensus(paxos::core::Request::Peer(PeerRequest::Fetch(_))))
+        });
         let (peer, call, _) = self.0.sent.remove(fetch.expect("the replica fetches"));
-        let value = Value::data(paxos::core::batch::pack([Bytes::from("a")].iter()));
+        let value = Value::batch(&[Bytes::from("a")]);
         let chosen = (floor.0..end.0).map(|slot| (Slot(slot), value.clone())).collect();
         let reply = FetchReply { chosen, committed: end, floor, snapshot: Some(floor) };
         (peer, call, Reply::Consensus(reply.into()))

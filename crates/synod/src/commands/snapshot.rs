@@ -14,7 +14,8 @@ use kvpaxos::{Client, Connections, Query, Store};
 use net::TcpNetwork;
 use paxos::{
     Ballot,
-    core::{Paxos, Record},
+    agreement::Record,
+    core::{NodeRecord, Paxos},
 };
 use paxosrsm::{
     ClientRequest, Codec, Restored, Sessions, Slot, StateMachine, clerk::AttemptResult,
@@ -264,14 +265,14 @@ fn apply_chosen(state: &mut State, log: wal::RecoveredStream, id: NodeId) -> Res
     let Ok(paxos) = paxos.inspect_err(|error| eprintln!("skipped the log: {error}")) else {
         return Ok(());
     };
-    while let Some(value) = paxos.acceptor().chosen(state.applied) {
+    while let Some(value) = paxos.learner().value(state.applied) {
         for command in value.commands().unwrap_or_default().iter().filter_map(Codec::decode) {
             state.machine.apply(command);
         }
         state.applied_hash = fingerprint(state.applied_hash, value.as_bytes());
         state.applied.0 += 1;
     }
-    let omitted = paxos.acceptor().entries_from(state.applied).count();
+    let omitted = paxos.acceptor().votes(state.applied..Slot::END).count();
     if omitted > 0 {
         eprintln!("omitted {omitted} later slots of the log, which may hold acknowledged writes");
     }
@@ -461,7 +462,7 @@ fn write_initial_state(mut storage: NodeStorage, state: &State) -> io::Result<()
     storage.snapshots.save(&id, state.to_payload().into_payload())?;
     let checkpoint = Record::Checkpoint { promised: Ballot::NONE, floor, committed: floor };
     let mut bytes = Vec::new();
-    record::encode(&checkpoint, &mut bytes);
+    record::encode(&NodeRecord::from(checkpoint), &mut bytes);
     storage.log.append(&bytes);
     storage.log.submit();
     wal::conformance::await_durable(&mut storage.log, Lsn(1)).map(drop)

@@ -12,7 +12,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use histcheck::bytes_to_json;
-use paxos::core::{Record, Value};
+use paxos::{Value, agreement::Record, core::NodeRecord};
 use paxosrsm::{Codec, sessions::Command};
 use protocol::{
     RosterStore,
@@ -160,7 +160,7 @@ fn scan_log(dir: &Path) -> Result<(Inspection, BTreeMap<StreamId, u64>), CliErro
     let report = wal::inspect_dir(dir, &mut |entry| {
         if is_paxos
             && let RecordBody::Data { stream, payload, .. } = entry.body
-            && let Ok(Record::Checkpoint { floor, .. }) = decode(payload)
+            && let Ok(NodeRecord::Agreement(Record::Checkpoint { floor, .. })) = decode(payload)
         {
             let highest = floors.entry(stream).or_default();
             *highest = floor.0.max(*highest);
@@ -346,7 +346,11 @@ fn format_record(service: &str, bytes: &[u8]) -> Option<String> {
 
 /// Formats a Paxos record, with its value decoded as a batch of commands `C`.
 fn format_paxos_record<C: Codec + Debug>(bytes: &[u8]) -> Option<String> {
-    let (fields, value) = match decode(bytes).ok()? {
+    let record = match decode(bytes).ok()? {
+        NodeRecord::Agreement(record) => record,
+        other => return Some(format!("{other:?}")),
+    };
+    let (fields, value) = match record {
         Record::Accepted { ballot, slot, committed, value } if value != Value::Noop => (
             format!("Accepted {{ ballot: {ballot:?}, slot: {slot:?}, committed: {committed:?}"),
             value,

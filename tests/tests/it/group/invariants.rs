@@ -145,11 +145,11 @@ impl ReplicaChecker {
         probes: &mut CodeProbes,
     ) -> Result<Option<NodeId>, String> {
         for (node, slot) in self.newly_applied.drain(..) {
-            if let Some(value) = core.consensus().acceptor().chosen(slot) {
+            if let Some(value) = core.consensus().learner().value(slot) {
                 paxos_checker.check_decision(node, slot, value)?;
                 let observed = self.replicas.entry(node).or_default();
                 if observed.pending_writes == 0 {
-                    observed.unsaved_bytes += value.len() as u64;
+                    observed.unsaved_bytes += value.size() as u64;
                 }
             }
         }
@@ -166,7 +166,7 @@ impl ReplicaChecker {
         probes: &mut CodeProbes,
     ) -> CheckResult {
         let observed = self.replicas.entry(node).or_default();
-        let (applied, floor) = (core.applied(), core.consensus().acceptor().floor());
+        let (applied, floor) = (core.applied(), core.consensus().learner().floor());
         let delivered = core.consensus().delivered();
         if applied < observed.applied || applied != observed.reported {
             return Err(format!(
@@ -205,12 +205,12 @@ impl ReplicaChecker {
     ) -> Option<NodeId> {
         let read_arrived = self.pending_read.take_if(|target| *target == node).is_some();
         let Role::Leader(leader) = paxos.role() else { return None };
-        if read_arrived && paxos.delivered() < leader.recovery_end {
+        if read_arrived && paxos.delivered() < leader.recovery_end() {
             probes.hit("read arrived during leader recovery");
         }
-        if self.leader_ballot >= Some(leader.ballot) {
+        if self.leader_ballot >= Some(leader.ballot()) {
             return None;
         }
-        self.leader_ballot.replace(leader.ballot).map(|old| old.node)
+        self.leader_ballot.replace(leader.ballot()).map(|old| old.node)
     }
 }

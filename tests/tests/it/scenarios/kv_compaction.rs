@@ -28,8 +28,8 @@ fn compacting_cluster(snapshot_bytes: u64, loss: u64, seed: u64) -> KvCluster {
 /// and its version byte.
 fn log_bytes(cluster: &KvCluster, node: u16) -> u64 {
     let view = cluster.world.view();
-    let bytes = |record: &paxos::core::Record| {
-        1 + codec::encode(record, paxos::core::message::MAX_RECORD).expect("within its limit").len()
+    let bytes = |record: &paxos::core::NodeRecord| {
+        1 + codec::encode(record, paxos::core::MAX_RECORD).expect("within its limit").len()
     };
     view.durable(NodeId(node)).iter().map(|(_, record)| bytes(record) as u64).sum()
 }

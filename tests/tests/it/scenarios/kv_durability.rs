@@ -171,6 +171,6 @@ fn slots_covered_by_local_snapshot_are_committed() {
     let paxos = Paxos::recover(config, seed, snapshot_end, []).expect("a valid configuration");
     let mut durable_core = DurableCore::new(NodeId(1), paxos, Lsn(0));
     durable_core.wake(Time(1));
-    assert_eq!(durable_core.core().acceptor().committed(), snapshot_end);
+    assert_eq!(durable_core.core().learner().committed(), snapshot_end);
     assert_eq!(durable_core.drain_records().count(), 1, "recovery logs one checkpoint record");
 }

@@ -82,9 +82,9 @@ fn migration_survives_restart_of_all_groups() {
 fn disk_usage(cluster: &ShardedCluster) -> Vec<(NodeId, u64, u64)> {
     let view = cluster.world.view();
     let nodes = (1..=3).flat_map(|gid| (1..=3).map(move |node| NodeId(10 * gid + node)));
-    let bytes = |record: &paxos::core::Record| {
+    let bytes = |record: &paxos::core::NodeRecord| {
         // Each record is stored with a version byte.
-        1 + codec::encode(record, paxos::core::message::MAX_RECORD).expect("within its limit").len()
+        1 + codec::encode(record, paxos::core::MAX_RECORD).expect("within its limit").len()
     };
     let of_node = |node: NodeId| {
         let log: usize = view.durable(node).iter().map(|(_, record)| bytes(record)).sum();

@@ -4,11 +4,11 @@ use super::*;
 use paxos::{ConfigError, core::Fetch};
 
 /// Returns a log that was truncated below slot 5, and has that slot's chosen value.
-fn truncated_log() -> Vec<Record> {
+fn truncated_log() -> Vec<NodeRecord> {
     let (promised, floor) = (ballot(1, N2), Slot(5));
     vec![
-        Record::Checkpoint { promised, floor, committed: floor },
-        Record::Learned { slot: floor, value: value("v") },
+        Record::Checkpoint { promised, floor, committed: floor }.into(),
+        Record::Learned { slot: floor, value: value("v") }.into(),
     ]
 }
 
@@ -51,7 +51,7 @@ fn fetch_returns_only_chosen_values_and_none_below_the_floor() {
     for (from, slots) in [(5, 5..6), (4, 6..6)] {
         let reply = FetchReply { floor: Slot(5), snapshot: Some(Slot(5)), ..page(slots) };
         assert_eq!(
-            node.call(Some(N3), Fetch { from: Slot(from), failures: 0 }.into()),
+            node.call(Some(N3), Fetch { from: Slot(from), failures: 0 }),
             Some(reply.into())
         );
     }
@@ -78,12 +78,9 @@ fn state_older_than_the_log_is_refused_without_peers() {
 fn state_older_than_the_log_is_completed_from_a_peers_log() {
     let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(2), truncated_log());
     let leader = ballot(1, N2);
-    assert_eq!(
-        node.call(Some(N2), accept(leader, 6, "v")),
-        Some(Accepted { committed: Slot(6), ..vote(leader, 6) }.into())
-    );
+    assert_eq!(node.call(Some(N2), accept(leader, 6, "v")), Some(vote(leader, 6).into()));
     let offer = FetchReply { floor: Slot(5), snapshot: Some(Slot(2)), ..page(6..6) };
-    let reply = node.call(Some(N3), Fetch { from: Slot(0), failures: 0 }.into());
+    let reply = node.call(Some(N3), Fetch { from: Slot(0), failures: 0 });
     assert_eq!(reply, Some(offer.into()), "the node offers the older snapshot that it still has");
     for slots in [2..4, 4..5] {
         node.run_millis(10);
@@ -98,7 +95,7 @@ fn state_older_than_the_log_is_replaced_by_a_peers_snapshot() {
     assert_eq!(node.pre_vote(&ProbeReply::default()), None, "the node postpones its campaign");
     node.reply(N2, is_fetch, FetchReply { floor: Slot(4), snapshot: Some(Slot(5)), ..page(6..6) });
     assert!(matches!(node.driver.outputs[..], [Output::NeedSnapshot { from: N2, upto: Slot(5) }]));
-    node.call(None, Request::Install(Slot(5)));
+    node.call(None, LocalRequest::Install(Slot(5)));
     assert_eq!(node.decided(), [5]);
 }
 
@@ -106,11 +103,11 @@ fn state_older_than_the_log_is_replaced_by_a_peers_snapshot() {
 fn node_does_not_lead_while_it_loads_a_snapshot() {
     let mut node = Harness::new(Mode::Append);
     node.become_leader(Vec::new());
-    node.call(None, Request::PauseDelivery);
+    node.call(None, LocalRequest::PauseDelivery);
     node.run_millis(80);
     assert!(!node.core().is_leader());
     node.wake(Duration::from_millis(800));
     (0..5).for_each(|_| assert_eq!(node.pre_vote(&ProbeReply::default()), None));
-    node.call(None, Request::Install(Slot(5)));
+    node.call(None, LocalRequest::Install(Slot(5)));
     node.campaign();
 }

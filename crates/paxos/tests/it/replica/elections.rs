@@ -51,7 +51,7 @@ fn leader_that_cannot_catch_up_yields() {
         assert_eq!(node.core().role().ballot(), None);
         if mode == Mode::Explicit {
             // A pending instance would otherwise bring the next election forward.
-            node.call(None, Request::Start(Slot(20), Bytes::new()));
+            node.call(None, LocalRequest::Start(Slot(20), Bytes::new()));
         }
         node.driver.sent.clear();
         node.run_millis(800);
@@ -72,7 +72,7 @@ fn isolated_leader_releases_its_clients() {
     let not_leader = Some(error(RequestError::NotLeader(None)));
     assert_eq!(node.reply_to(proposed), Some(error(RequestError::OutcomeUnknown)));
     assert_eq!(node.reply_to(queued), not_leader);
-    assert_eq!(node.call(None, Request::Append(Bytes::new())), not_leader);
+    assert_eq!(node.call(None, LocalRequest::Propose(Bytes::new())), not_leader);
 }
 
 #[test]
@@ -92,13 +92,13 @@ fn deposed_leader_names_its_successor() {
     for is_told_by_successor in [true, false] {
         let mut node = Harness::new(Mode::Append);
         node.become_leader(Vec::new());
-        let requests = [Request::Append(Bytes::new()), Request::ReadBarrier];
-        let request_ids = requests.map(|request| node.driver.submit(None, request));
+        let requests = [LocalRequest::Propose(Bytes::new()), LocalRequest::ReadIndex(Bytes::new())];
+        let request_ids = requests.map(|request| node.driver.submit(None, request.into()));
         let promised = ballot(9, N3);
         if is_told_by_successor {
             node.call(Some(N3), prepare(promised));
         } else {
-            node.reply(N2, is_heartbeat, Nack { promised, committed: Slot(0), chosen: None });
+            node.reply(N2, is_heartbeat, Nack { promised, committed: Slot(0) });
         }
         for request_id in request_ids {
             assert_eq!(node.reply_to(request_id), Some(error(RequestError::NotLeader(Some(N3)))));
@@ -168,7 +168,7 @@ fn leader_with_stalled_proposal_reports_itself_unhealthy() {
         let healthy_leader = is_healthy.then_some(ballot);
         let votes = vec![paxos::core::KnownVote { voter: N1, ballot, slot: Slot(0) }];
         let reply = ProbeReply { ballot, healthy_leader, votes, ..ProbeReply::default() };
-        assert_eq!(node.call(Some(N2), paxos::core::Probe::default().into()), Some(reply.into()));
+        assert_eq!(node.call(Some(N2), paxos::core::Probe::default()), Some(reply.into()));
     }
 }
 

@@ -78,12 +78,12 @@ fn rejected_heartbeats_do_not_pile_up_behind_a_stalled_disk() {
 /// The node lacks slot 0, and no snapshot arrives.
 #[test]
 fn node_that_cannot_deliver_stops_voting() {
-    let (ballot, value) = (ballot(1, N2), Value::data(Bytes::from(vec![0; 1 << 20])));
+    let (ballot, value) = (ballot(1, N2), Value::Data(Bytes::from(vec![0; 1 << 20])));
     let votes = |node: &mut Harness, slot, committed| {
         let watermark = Watermark { end: Slot(committed), ..Watermark::default() };
         let accept =
             Accept { ballot, slot: Slot(slot), value: value.clone(), watermark, in_flight_kib: 0 };
-        matches!(node.call(Some(N2), accept.into()), Some(Reply::Accepted(_)))
+        matches!(node.call(Some(N2), accept), Some(Reply::Accepted(_)))
     };
     let mut node = Harness::new(Mode::Append);
     assert_eq!((1..600).filter(|slot| votes(&mut node, *slot, *slot)).count(), 512);
@@ -93,7 +93,7 @@ fn node_that_cannot_deliver_stops_voting() {
     let mut node = Harness::recover(config(Mode::Append), node.driver.records);
     assert!(!votes(&mut node, 600, 600), "the backlog survives a restart");
     assert!(votes(&mut node, 601, 0), "the leader has yet to commit slot 0");
-    node.call(None, Request::Install(Slot(1)));
+    node.call(None, LocalRequest::Install(Slot(1)));
     assert!(votes(&mut node, 600, 600));
 }
 
@@ -108,7 +108,9 @@ fn heartbeat_does_not_announce_a_large_value_in_transit() {
         }
         let announced = |node: &Harness, peer| {
             node.driver.sent.iter().rev().find_map(|(to, _, request)| match request {
-                Request::Heartbeat(heartbeat) if *to == peer => Some(heartbeat.watermark.end.0),
+                Request::Peer(PeerRequest::Heartbeat(heartbeat)) if *to == peer => {
+                    Some(heartbeat.watermark.end.0)
+                }
                 _ => None,
             })
         };

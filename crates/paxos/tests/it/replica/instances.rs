@@ -21,7 +21,7 @@ fn waiting_forwards_are_bounded() {
     node.reply(N2, is_prepare, promise(ballot, 10));
     for slot in (0..10).cycle().take(50) {
         for peer in [N2, N3] {
-            node.call(Some(peer), Forward { slot: Slot(slot), value: value("new") }.into());
+            node.call(Some(peer), Forward { slot: Slot(slot), value: value("new") });
         }
     }
     assert_eq!(100 - node.driver.replies.len(), 8, "two peers wait for four slots");
@@ -38,7 +38,9 @@ fn waiting_forwards_are_bounded() {
 
 #[test]
 fn highest_slot_does_not_invalidate_heartbeats() {
-    for request in [Request::Done(Slot(u64::MAX)), Request::Start(Slot::MAX, Bytes::new())] {
+    for request in
+        [LocalRequest::Done(Slot(u64::MAX)), LocalRequest::Start(Slot::MAX, Bytes::new())]
+    {
         let mut leader = Harness::new(Mode::Explicit);
         let ballot = leader.become_leader(Vec::new());
         leader.call(None, request);
@@ -53,17 +55,19 @@ fn highest_slot_does_not_invalidate_heartbeats() {
 }
 
 #[test]
-fn values_reported_as_chosen_are_announced_without_new_votes() {
+fn recovered_values_above_a_gap_are_announced_as_ranges() {
     let mut node = Harness::new(Mode::Explicit);
-    let reported =
-        |slot| AcceptedValue { is_chosen: slot != 3, ..accepted_value(slot, ballot(1, N3), "old") };
-    node.call(None, Request::Start(Slot(2), Bytes::from_static(b"new")));
-    let ballot = node.become_leader([1, 2, 3, 4, 7].map(reported).to_vec());
-    assert_eq!(node.proposals(), [(Slot(3), value("old"))]);
-    node.reply(N2, is_accept, vote(ballot, 3));
-    assert_eq!(node.decided(), [1, 2, 4, 7, 3]);
-    let Request::Heartbeat(heartbeat) = last_heartbeat(&mut node) else { unreachable!() };
-    assert_eq!(*heartbeat.watermark.ranges, [(Slot(1), Slot(5)), (Slot(7), Slot(8))]);
+    node.call(None, LocalRequest::Start(Slot(2), Bytes::from_static(b"new")));
+    let slots = [1, 2, 3, 4, 7];
+    let ballot =
+        node.become_leader(slots.map(|slot| proposal(slot, ballot(1, N3), "old")).to_vec());
+    assert!(node.proposals().iter().all(|(_, proposed)| *proposed == value("old")));
+    slots.into_iter().for_each(|slot| node.reply(N2, is_accept, vote(ballot, slot)));
+    assert_eq!(node.decided(), slots);
+    let Request::Peer(PeerRequest::Heartbeat(heartbeat)) = last_heartbeat(&mut node) else {
+        unreachable!()
+    };
+    assert_eq!(heartbeat.watermark.ranges, [Slot(1)..Slot(5), Slot(7)..Slot(8)]);
 }
 
 /// The follower never learns slot 0. The test compares the time per slot in the first and the last
@@ -84,8 +88,8 @@ fn timing_cost_of_a_slot_does_not_grow_above_a_gap() {
             follower.driver.replies.clear();
             let started_at = Instant::now();
             let request = match mode {
-                Mode::Explicit => Request::Start(Slot(slot), Bytes::new()),
-                Mode::Append => Request::Append(Bytes::new()),
+                Mode::Explicit => LocalRequest::Start(Slot(slot), Bytes::new()),
+                Mode::Append => LocalRequest::Propose(Bytes::new()),
             };
             leader.call(None, request);
             leader.wake(Duration::ZERO);
@@ -94,7 +98,7 @@ fn timing_cost_of_a_slot_does_not_grow_above_a_gap() {
             started_at.elapsed()
         };
         let times: Vec<Duration> = (1..=10_000).map(decide).collect();
-        assert!(follower.core().acceptor().chosen(Slot(9_999)).is_some());
+        assert!(follower.core().learner().value(Slot(9_999)).is_some());
         let [first, last] =
             [&times[..100], &times[9_900..]].map(|part| *part.iter().min().expect("times"));
         assert!(last < first * 5, "{mode:?}: the time per slot grew from {first:?} to {last:?}");

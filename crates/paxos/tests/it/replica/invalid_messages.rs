@@ -8,44 +8,47 @@ const EXTREME_VALUES: [u64; 6] = [0, 1, 1 << 48, 1 << 62, u64::MAX - 1, u64::MAX
 
 fn extreme_watermark(number: u64) -> Watermark {
     let slot = Slot(number);
-    Watermark {
-        start: slot,
-        end: slot,
-        ranges: [(Slot(0), slot), (slot, slot), (slot, Slot(0))].into(),
-    }
+    Watermark { start: slot, end: slot, ranges: vec![Slot(0)..slot, slot..slot] }
 }
 
 /// Returns peer requests with `number` as their slots and rounds.
 fn requests(number: u64) -> Vec<Request> {
     let (ballot, slot) = (ballot(number, N2), Slot(number));
     let (watermark, done) = (extreme_watermark(number), vec![(N1, slot), (N2, slot), (N3, slot)]);
-    let huge = Value::data(Bytes::from(vec![0; 5 << 20]));
+    let huge = Value::Data(Bytes::from(vec![0; 5 << 20]));
     vec![
-        Request::Prepare(Prepare { ballot, from: slot, released: None }),
-        Request::Prepare(Prepare { ballot: super::ballot(7, N1), from: slot, released: None }),
-        Request::Accept(Accept {
+        PeerRequest::Prepare(Prepare { ballot, slots: slot..Slot::END }, None).into(),
+        PeerRequest::Prepare(Prepare { ballot, slots: slot..Slot(0) }, None).into(),
+        prepare(super::ballot(7, N1)),
+        Heartbeat {
+            ballot,
+            watermark: Watermark { ranges: vec![slot..Slot(0); 2], ..watermark.clone() },
+            ..Heartbeat::default()
+        }
+        .into(),
+        Request::from(Accept {
             ballot,
             slot,
             value: value("x"),
             watermark: watermark.clone(),
             in_flight_kib: 0,
         }),
-        Request::Accept(Accept {
+        Request::from(Accept {
             ballot,
             slot,
             value: huge,
             watermark: watermark.clone(),
             in_flight_kib: 0,
         }),
-        Request::Heartbeat(Heartbeat {
+        Request::from(Heartbeat {
             ballot,
             watermark,
             read_seq: number,
             sent_at: Some(protocol::Time(number)),
             done,
         }),
-        Request::Fetch(paxos::core::Fetch { from: slot, failures: 0 }),
-        Request::Forward(Forward { slot, value: value("x") }),
+        Request::from(paxos::core::Fetch { from: slot, failures: 0 }),
+        Request::from(Forward { slot, value: value("x") }),
     ]
 }
 
@@ -53,15 +56,15 @@ fn replies(number: u64) -> Vec<Reply> {
     let (ballot, slot) = (ballot(number, N2), Slot(number));
     let committed = slot;
     let done = vec![(N2, slot)];
-    let accepted = vec![accepted_value(number, ballot, "x")];
+    let accepted = vec![proposal(number, ballot, "x")];
     vec![
-        Promise { ballot, committed, accepted: accepted.clone(), next_page: None }.into(),
-        Promise { ballot, committed: Slot(0), accepted, next_page: Some(slot) }.into(),
-        Accepted { ballot, slot, committed }.into(),
+        Promise { ballot, committed, votes: accepted.clone(), slots: Slot(0)..Slot::END }.into(),
+        Promise { ballot, committed: Slot(0), votes: accepted, slots: Slot(0)..slot }.into(),
+        Accepted { ballot, slot }.into(),
         HeartbeatReply { ballot, read_seq: number, committed, done, ..HeartbeatReply::default() }
             .into(),
-        Nack { promised: Ballot::NONE, committed, chosen: Some((slot, value("x"))) }.into(),
-        Nack { promised: ballot, committed, chosen: None }.into(),
+        Nack { promised: Ballot::NONE, committed }.into(),
+        Nack { promised: ballot, committed }.into(),
         ProbeReply {
             ballot,
             healthy_leader: Some(ballot),
@@ -90,7 +93,7 @@ fn extreme_numbers_cause_no_panic_or_hang() {
             for is_leader in [false, true] {
                 let mut node = Harness::new(mode);
                 if is_leader {
-                    node.become_leader(vec![accepted_value(3, ballot(1, N3), "x")]);
+                    node.become_leader(vec![proposal(3, ballot(1, N3), "x")]);
                 }
                 for request in requests(number) {
                     node.call(Some(N2), request);
@@ -103,8 +106,8 @@ fn extreme_numbers_cause_no_panic_or_hang() {
                 for _ in 0..20 {
                     node.wake(Duration::from_millis(100));
                 }
-                node.call(None, Request::Start(Slot(number), Bytes::new()));
-                node.call(None, Request::Done(Slot(number)));
+                node.call(None, LocalRequest::Start(Slot(number), Bytes::new()));
+                node.call(None, LocalRequest::Done(Slot(number)));
                 _ = node.core().fate(Slot(number));
                 node.wake(Duration::from_millis(100));
             }
@@ -119,11 +122,11 @@ fn ballot_of_another_node_is_ignored() {
     assert_eq!(node.call(Some(N2), prepare(ballot(9, N1))), None);
     assert_eq!(node.call(Some(N2), accept(ballot(9, N3), 0, "x")), None);
     assert_eq!(node.call(None, prepare(ballot(9, N3))), None);
-    assert_eq!(node.ignored(), [Ignored::Invalid; 3]);
+    assert_eq!(node.ignored(), [Ignored::Invalid, Ignored::Invalid, Ignored::NotAMember]);
     assert_eq!(node.core().acceptor().promised(), Ballot::NONE);
 }
 
-/// A large promise arrives in pages, each naming the first slot of the next. If that slot does not
+/// A large promise arrives in pages, each naming the slots that it covers. If their end does not
 /// advance, the candidate stops asking this peer and can still win with another one.
 #[test]
 fn candidate_stops_paging_without_progress() {
@@ -134,7 +137,7 @@ fn candidate_stops_paging_without_progress() {
             node.reply(
                 N2,
                 is_prepare,
-                Promise { next_page: Some(Slot(*next)), ..promise(ballot, 0) },
+                Promise { slots: Slot(0)..Slot(*next), ..promise(ballot, 0) },
             );
         }
         let requests = node.recipients(is_prepare).into_iter().filter(|to| *to == N2).count();
@@ -152,8 +155,8 @@ fn candidate_stops_paging_without_progress() {
 fn candidate_gives_up_on_huge_log_gap() {
     let mut node = Harness::new(Mode::Append);
     let ballot = node.campaign();
-    let accepted = vec![accepted_value(1 << 60, super::ballot(1, N3), "x")];
-    let promise = Promise { ballot, committed: Slot(0), accepted, next_page: None };
+    let accepted = vec![proposal(1 << 60, super::ballot(1, N3), "x")];
+    let promise = Promise { votes: accepted, ..promise(ballot, 0) };
     node.reply(N2, is_prepare, promise);
     assert!(!node.core().is_leader() && node.core().role().ballot().is_none());
 }
@@ -163,14 +166,10 @@ fn candidate_gives_up_on_huge_log_gap() {
 fn duplicate_promise_page_triggers_no_request() {
     let mut node = Harness::new(Mode::Explicit);
     let ballot = node.campaign();
-    let call = node
-        .driver
-        .sent
-        .iter()
-        .rfind(|(to, _, request)| *to == N2 && matches!(request, Request::Prepare(_)));
+    let call = node.driver.sent.iter().rfind(|(to, _, request)| *to == N2 && is_prepare(request));
     let (call, sent_before) = (call.expect("Prepare was sent").1, node.driver.sent.len());
-    let accepted = vec![accepted_value(3, super::ballot(1, N3), "x")];
-    let page = Promise { ballot, committed: Slot(0), accepted, next_page: Some(Slot(4)) };
+    let accepted = vec![proposal(3, super::ballot(1, N3), "x")];
+    let page = Promise { ballot, committed: Slot(0), votes: accepted, slots: Slot(0)..Slot(4) };
     for _ in 0..3 {
         node.driver.durable_core.on_reply(node.driver.now, N2, call, page.clone().into());
         node.drain();

@@ -10,25 +10,21 @@ use paxos::core::{Forward, ForwardReply};
 #[test]
 fn p2c_recovered_value_wins_over_started_value() {
     let mut node = Harness::new(Mode::Explicit);
-    node.call(None, Request::Start(Slot(5), Bytes::from_static(b"new")));
-    node.become_leader(vec![accepted_value(5, ballot(1, N3), "old")]);
+    node.call(None, LocalRequest::Start(Slot(5), Bytes::from_static(b"new")));
+    node.become_leader(vec![proposal(5, ballot(1, N3), "old")]);
     assert_eq!(node.proposals(), [(Slot(5), value("old"))], "Start must not replace the value");
 
     let mut node = Harness::new(Mode::Explicit);
     let ballot = node.campaign();
-    let accepted = vec![accepted_value(5, super::ballot(1, N3), "old")];
-    let promise = Promise { ballot, committed: Slot(0), accepted, next_page: None };
+    let accepted = vec![proposal(5, super::ballot(1, N3), "old")];
+    let promise = Promise { votes: accepted, ..promise(ballot, 0) };
     node.reply(N2, is_prepare, promise);
     let forward = Forward { slot: Slot(5), value: value("new") };
-    assert_eq!(
-        node.call(Some(N3), Request::Forward(forward)),
-        None,
-        "the reply waits for the decision"
-    );
+    assert_eq!(node.call(Some(N3), forward), None, "the reply waits for the decision");
     let forward_id = node.last_request_id;
     node.wake(Duration::ZERO);
     assert_eq!(node.proposals(), [(Slot(5), value("old"))], "Forward must not replace the value");
-    let accepted = Accepted { ballot, slot: Slot(5), committed: Slot(0) };
+    let accepted = Accepted { ballot, slot: Slot(5) };
     node.reply(N2, is_accept, accepted);
     let reply = ForwardReply::Chosen(Slot(5), value("old"));
     assert_eq!(node.reply_to(forward_id), Some(reply.into()), "the peer learns the chosen value");
@@ -45,12 +41,11 @@ fn p2c_vote_far_ahead_of_candidate_is_recovered() {
     let page = Promise {
         ballot,
         committed: Slot(0),
-        accepted: vec![accepted_value(far_slot, super::ballot(1, N3), "chosen")],
-        next_page: Some(Slot(far_slot + 1)),
+        votes: vec![proposal(far_slot, super::ballot(1, N3), "chosen")],
+        slots: Slot(0)..Slot(far_slot + 1),
     };
     node.reply(N2, is_prepare, page);
-    let page =
-        Promise { ballot, committed: Slot(far_slot - 1), accepted: Vec::new(), next_page: None };
+    let page = Promise { slots: Slot(far_slot + 1)..Slot::END, ..promise(ballot, far_slot - 1) };
     node.reply(N2, is_prepare, page);
     node.wake(Duration::ZERO);
     let proposals = node.proposals();
@@ -69,15 +64,15 @@ fn proposal_that_the_own_acceptor_refuses_fails_its_client() {
 
     let client = node.append(1);
     assert_eq!(node.reply_to(client), Some(error(RequestError::OutcomeUnknown)));
-    assert_eq!(node.core().acceptor().chosen(Slot(0)), Some(&value("v")));
+    assert_eq!(node.core().learner().value(Slot(0)), Some(&value("v")));
     assert_eq!(node.core().status().undecided, 0);
 }
 
 /// A node that waits for a snapshot keeps voting while its committed prefix stands still.
 #[test]
 fn candidate_wins_however_many_votes_it_must_recover() {
-    let vote = accepted_value(0, ballot(1, N3), "v");
-    let votes = (0..(1 << 20) + 10).map(|slot| AcceptedValue { slot: Slot(slot), ..vote.clone() });
+    let vote = proposal(0, ballot(1, N3), "v");
+    let votes = (0..(1 << 20) + 10).map(|slot| Proposal { slot: Slot(slot), ..vote.clone() });
     Harness::new(Mode::Append).become_leader(votes.collect());
 }
 
@@ -85,8 +80,8 @@ fn candidate_wins_however_many_votes_it_must_recover() {
 fn recovery_fills_the_window_of_slots_or_of_bytes() {
     for (bytes, window) in [(1, 1024), (64 << 10, 32), (1 << 20, 2)] {
         let mut node = Harness::new(Mode::Append);
-        let old = accepted_value(0, ballot(1, N3), &"v".repeat(bytes));
-        let votes = (0..2000).map(|slot| AcceptedValue { slot: Slot(slot), ..old.clone() });
+        let old = proposal(0, ballot(1, N3), &"v".repeat(bytes));
+        let votes = (0..2000).map(|slot| Proposal { slot: Slot(slot), ..old.clone() });
         let ballot = node.become_leader(votes.collect());
         assert_eq!(node.proposals().len(), window, "{bytes} bytes");
         let first = node.driver.sent.iter().position(|(to, _, sent)| *to == N2 && is_accept(sent));

@@ -20,7 +20,7 @@ pub(super) fn lease_config() -> Config {
 /// Delivers a heartbeat that asks for a lease.
 fn ask(node: &mut Harness, ballot: Ballot) -> HeartbeatReply {
     let heartbeat = Heartbeat { ballot, sent_at: Some(SENT_AT), ..Heartbeat::default() };
-    match node.call(Some(ballot.node), heartbeat.into()) {
+    match node.call(Some(ballot.node), heartbeat) {
         Some(Reply::HeartbeatReply(reply)) => reply,
         other => panic!("expected HeartbeatReply, got {other:?}"),
     }
@@ -43,15 +43,15 @@ fn follower() -> Harness {
 }
 
 fn promises(node: &mut Harness, ballot: Ballot, released: Option<Ballot>) -> bool {
-    let prepare = Prepare { ballot, released, ..Prepare::default() };
-    matches!(node.call(Some(ballot.node), prepare.into()), Some(Reply::Promise(_)))
+    let prepare = PeerRequest::Prepare(Prepare { ballot, slots: Slot(0)..Slot::END }, released);
+    matches!(node.call(Some(ballot.node), prepare), Some(Reply::Promise(_)))
 }
 
 /// Returns whether the node answers a read without hearing from a peer.
 pub(super) fn reads_alone(node: &mut Harness) -> bool {
-    node.call(None, Request::ReadBarrier);
+    node.call(None, LocalRequest::ReadIndex(Bytes::new()));
     node.wake(Duration::ZERO);
-    matches!(node.reply_to(node.last_request_id), Some(Reply::LocalReply(LocalReply::ReadReady(_))))
+    node.is_ready(node.last_request_id)
 }
 
 /// Delivers a grant for the next 450 ms.
@@ -97,7 +97,7 @@ fn follower_does_not_campaign_until_its_grant_ends() {
 fn refused_candidate_asks_again() {
     let mut node = Harness::new(Mode::Append);
     node.campaign();
-    node.reply(N2, is_prepare, Nack { promised: Ballot::NONE, committed: Slot(0), chosen: None });
+    node.reply(N2, is_prepare, Nack { promised: Ballot::NONE, committed: Slot(0) });
     node.wake(millis(75));
     assert_eq!(node.recipients(is_prepare), [N2, N3, N2]);
 }
@@ -106,7 +106,7 @@ fn refused_candidate_asks_again() {
 fn restarted_node_waits_one_lease_whatever_its_options() {
     let mut before = follower();
     before.driver.records.clear(); // The truncation removes them.
-    before.call(None, Request::Install(Slot(3)));
+    before.call(None, LocalRequest::Install(Slot(3)));
     let shorter = Config { election_timeout: millis(300), ..lease_config() };
     for config in [lease_config(), shorter, config(Mode::Append)] {
         let mut records = before.driver.records.clone();
@@ -168,9 +168,9 @@ fn leader_reads_alone_while_the_grants_of_a_majority_last() {
 #[test]
 fn read_under_a_lease_waits_for_recovered_values() {
     let mut node = Harness::recover(lease_config(), Vec::new());
-    let ballot = node.become_leader(vec![accepted_value(0, ballot(0, N3), "acknowledged")]);
+    let ballot = node.become_leader(vec![proposal(0, ballot(0, N3), "acknowledged")]);
     grant(&mut node, N2, ballot);
     assert!(!reads_alone(&mut node));
     node.reply(N2, is_accept, vote(ballot, 0));
-    assert_eq!(node.reply_to(node.last_request_id), Some(LocalReply::ReadReady(Slot(1)).into()));
+    assert!(node.is_ready(node.last_request_id));
 }

@@ -12,11 +12,11 @@ fn value_above_size_limit_is_rejected() {
         let big = Bytes::from(vec![7; size]);
         let mut node = Harness::new(Mode::Append);
         node.become_leader(Vec::new());
-        let reply = node.call_local(Request::Append(big.clone()));
+        let reply = node.call_local(LocalRequest::Propose(big.clone()));
         assert_eq!(reply == Some(LocalReply::Error(RequestError::TooLarge)), !fits, "{size} bytes");
         let mut node = Harness::new(Mode::Explicit);
-        let reply = node.call_local(Request::Start(Slot(0), big));
-        assert_eq!(reply == Some(LocalReply::Started), fits, "{size} bytes");
+        let reply = node.call_local(LocalRequest::Start(Slot(0), big));
+        assert_eq!(reply == Some(LocalReply::Ack), fits, "{size} bytes");
     }
 }
 
@@ -31,7 +31,8 @@ fn full_command_queue_returns_busy() {
         node.become_leader(Vec::new());
         let rejected = sizes.iter().filter(|size| {
             let command = Bytes::from(vec![0; **size]);
-            node.call_local(Request::Append(command)) == Some(LocalReply::Error(RequestError::Busy))
+            node.call_local(LocalRequest::Propose(command))
+                == Some(LocalReply::Error(RequestError::Busy))
         });
         assert_eq!(rejected.count(), rejections, "{sizes:?}");
     }
@@ -45,7 +46,7 @@ fn full_read_queue_returns_busy() {
     node.become_leader(Vec::new());
     let busy = Some(Reply::LocalReply(LocalReply::Error(RequestError::Busy)));
     for (size, is_rejected) in [(9, false), (2, true), (1, false), (1, true)] {
-        let reply = node.call(None, Request::ReadIndex(Bytes::from(vec![0; size])));
+        let reply = node.call(None, LocalRequest::ReadIndex(Bytes::from(vec![0; size])));
         assert_eq!(reply == busy, is_rejected, "{size} bytes");
     }
 }
@@ -65,10 +66,10 @@ fn trailing_log_is_bounded_by_slots_and_bytes() {
             let value = value("ten bytes.");
             let accept =
                 Accept { ballot: leader, slot: Slot(slot), value, watermark, in_flight_kib: 0 };
-            node.call(Some(N2), Request::Accept(accept));
+            node.call(Some(N2), accept);
         }
-        assert_eq!(node.call_local(Request::Compact(Slot(6))), Some(LocalReply::Ack));
-        assert_eq!(node.core().acceptor().floor(), Slot(floor), "{slots} slots, {bytes} bytes");
+        assert_eq!(node.call_local(LocalRequest::Compact(Slot(6))), Some(LocalReply::Ack));
+        assert_eq!(node.core().learner().floor(), Slot(floor), "{slots} slots, {bytes} bytes");
     }
 }
 
@@ -78,9 +79,9 @@ fn too_many_pending_starts_return_busy() {
     limited.max_undecided_slots = 2;
     let mut node = Harness::recover(limited, Vec::new());
     let replies: Vec<_> =
-        (0..3).map(|slot| node.call_local(Request::Start(Slot(slot), Bytes::new()))).collect();
+        (0..3).map(|slot| node.call_local(LocalRequest::Start(Slot(slot), Bytes::new()))).collect();
     let busy = LocalReply::Error(RequestError::Busy);
-    assert_eq!(replies, [Some(LocalReply::Started), Some(LocalReply::Started), Some(busy)]);
+    assert_eq!(replies, [Some(LocalReply::Ack), Some(LocalReply::Ack), Some(busy)]);
 }
 
 #[test]
@@ -124,9 +125,9 @@ fn lagging_node_fetches_immediately_with_zero_linger() {
     let mut config = config(Mode::Append);
     config.commit_linger = Duration::ZERO;
     let mut node = Harness::recover(config, Vec::new());
-    let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Box::default() };
+    let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Vec::new() };
     let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, ..Heartbeat::default() };
-    node.call(Some(N2), Request::Heartbeat(heartbeat));
+    node.call(Some(N2), heartbeat);
     node.wake(Duration::ZERO);
-    assert!(node.driver.sent.iter().any(|(_, _, request)| matches!(request, Request::Fetch(_))));
+    assert!(node.driver.sent.iter().any(|(_, _, request)| is_fetch(request)));
 }

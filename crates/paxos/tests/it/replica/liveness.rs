@@ -1,19 +1,19 @@
 //! Liveness: no request waits forever, and no node retries in a tight loop.
 
 use super::*;
-use paxos::core::{Fetch, Forward, ForwardReply, RoleChangeReason};
+use paxos::core::{Forward, ForwardReply, RoleChangeReason};
 
 fn fetch_count(node: &Harness) -> usize {
-    node.driver.sent.iter().filter(|(_, _, request)| matches!(request, Request::Fetch(_))).count()
+    node.driver.sent.iter().filter(|(_, _, request)| is_fetch(request)).count()
 }
 
 #[test]
 fn fetch_without_new_values_backs_off() {
     let mut node = Harness::new(Mode::Append);
     // The heartbeat announces that slots 0 to 4 are chosen, so the node starts to fetch them.
-    let watermark = Watermark { start: Slot(0), end: Slot(5), ranges: Box::default() };
+    let watermark = Watermark { start: Slot(0), end: Slot(5), ranges: Vec::new() };
     let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, ..Heartbeat::default() };
-    node.call(Some(N2), Request::Heartbeat(heartbeat));
+    node.call(Some(N2), heartbeat);
     node.wake(Duration::ZERO);
     node.wake(Duration::from_millis(10));
     // Every reply repeats slot 3 and never contains slot 0.
@@ -25,7 +25,7 @@ fn fetch_without_new_values_backs_off() {
     };
     for _ in 0..50 {
         let (to, call, request) = node.driver.sent.last().cloned().expect("a request was sent");
-        if matches!(request, Request::Fetch(Fetch { .. })) {
+        if is_fetch(&request) {
             node.driver.durable_core.on_reply(node.driver.now, to, call, page.clone().into());
             node.drain();
         }
@@ -39,7 +39,7 @@ fn fetch_without_new_values_backs_off() {
 #[test]
 fn pending_start_does_not_shorten_campaign() {
     let mut node = Harness::new(Mode::Explicit);
-    node.call(None, Request::Start(Slot(0), Bytes::from_static(b"v")));
+    node.call(None, LocalRequest::Start(Slot(0), Bytes::from_static(b"v")));
     node.campaign();
     for _ in 0..40 {
         node.wake(Duration::from_millis(10));
@@ -58,7 +58,7 @@ fn forward_is_answered_when_slot_is_forgotten() {
     let mut node = Harness::new(Mode::Explicit);
     node.become_leader(Vec::new());
     let forward = Forward { slot: Slot(4), value: value("v") };
-    assert_eq!(node.call(Some(N2), Request::Forward(forward)), None);
+    assert_eq!(node.call(Some(N2), forward), None);
     let forward_id = node.last_request_id;
     assert_eq!(node.core().status().undecided, 1);
     let leader_ballot = node.core().role().ballot().expect("the node is the leader");
@@ -84,7 +84,7 @@ fn deposed_leader_does_not_follow_itself() {
     let mut node = Harness::new(Mode::Append);
     let old_ballot = node.become_leader(Vec::new());
     node.wake(Duration::from_millis(100));
-    let nack = Nack { promised: ballot(9, N3), committed: Slot(0), chosen: None };
+    let nack = Nack { promised: ballot(9, N3), committed: Slot(0) };
     node.reply(N2, is_heartbeat, nack);
     assert!(!node.core().is_leader());
     node.call(Some(N1), accept(old_ballot, 0, "late"));

@@ -4,7 +4,7 @@ use super::*;
 use paxos::core::{KnownVote, Probe};
 
 fn probe(voter: NodeId, ballot: Ballot, slot: u64) -> Request {
-    Probe { is_pre_vote: true, votes: vec![KnownVote { voter, ballot, slot: Slot(slot) }] }.into()
+    Probe { votes: vec![KnownVote { voter, ballot, slot: Slot(slot) }] }.into()
 }
 
 fn has_stopped(node: &Harness) -> bool {
@@ -14,11 +14,8 @@ fn has_stopped(node: &Harness) -> bool {
 #[test]
 fn node_that_lacks_its_vote_stops_for_good() {
     let (mut node, leader) = (Harness::new(Mode::Append), ballot(1, N2));
-    // Neither a later vote nor the fetched value hides the loss.
+    // A vote in a later slot does not hide the loss.
     node.call(Some(N2), accept(leader, 3, "v"));
-    node.call(Some(N2), heartbeat(leader, 4));
-    node.run_millis(10);
-    node.reply(N2, is_fetch, page(0..3));
     node.auto_sync = false;
     assert_eq!(node.call(Some(N3), probe(N1, leader, 2)), None);
     assert!(!has_stopped(&node), "the process must not exit before the loss is recorded");
@@ -37,12 +34,13 @@ fn node_that_lacks_its_vote_stops_for_good() {
 }
 
 #[test]
-fn vote_that_was_truncated_or_replaced_is_not_lost() {
+fn vote_that_was_committed_or_replaced_is_not_lost() {
     let (promised, floor) = (ballot(2, N3), Slot(1));
     let records = vec![
-        Record::Learned { slot: Slot(1), value: value("v") },
-        Record::Accepted { ballot: promised, slot: Slot(2), value: value("v"), committed: floor },
-        Record::Checkpoint { promised, floor, committed: floor },
+        Record::Learned { slot: Slot(1), value: value("v") }.into(),
+        Record::Accepted { ballot: promised, slot: Slot(2), value: value("v"), committed: floor }
+            .into(),
+        Record::Checkpoint { promised, floor, committed: floor }.into(),
     ];
     let mut node = Harness::recover_with_snapshot(config(Mode::Append), floor, records);
     for slot in 0..3 {
@@ -110,11 +108,11 @@ fn known_votes_survive_restart_and_truncation() {
     node.run_millis(3000);
     assert_eq!(node.driver.records.len(), records, "an idle node writes nothing");
     let before_truncation = node.driver.records.clone();
-    node.call(None, Request::Install(Slot(5)));
+    node.call(None, LocalRequest::Install(Slot(5)));
     let after_truncation = node.driver.records.split_off(node.driver.first_needed.0 as usize - 1);
     for records in [before_truncation, after_truncation] {
         let mut node = Harness::recover(config(Mode::Append), records);
-        let reply = node.call(Some(N3), Probe::default().into());
+        let reply = node.call(Some(N3), Probe::default());
         let Some(Reply::ProbeReply(reply)) = reply else { panic!("the probe is not answered") };
         assert_eq!(reply.votes, [KnownVote { voter: N3, ballot: leader, slot: Slot(7) }]);
     }

@@ -4,15 +4,15 @@
 use super::*;
 
 /// Elects the node with promises from nodes 2 and 3, which report `accepted`.
-fn elect(node: &mut Harness, accepted: &[AcceptedValue]) -> Ballot {
+fn elect(node: &mut Harness, accepted: &[Proposal]) -> Ballot {
     let ballot = node.campaign();
     for peer in [N2, N3] {
-        node.reply(peer, is_prepare, Promise { accepted: accepted.to_vec(), ..promise(ballot, 0) });
+        node.reply(peer, is_prepare, Promise { votes: accepted.to_vec(), ..promise(ballot, 0) });
     }
     ballot
 }
 
-fn leader_of_five(accepted: &[AcceptedValue]) -> (Harness, Ballot) {
+fn leader_of_five(accepted: &[Proposal]) -> (Harness, Ballot) {
     let mut node = Harness::recover(Config::new(N1, (1..=5).map(NodeId)), Vec::new());
     let ballot = elect(&mut node, accepted);
     (node, ballot)
@@ -20,7 +20,7 @@ fn leader_of_five(accepted: &[AcceptedValue]) -> (Harness, Ballot) {
 
 /// Starts a read and returns its request id.
 fn read(node: &mut Harness) -> u64 {
-    node.call(None, Request::ReadBarrier);
+    node.call(None, LocalRequest::ReadIndex(Bytes::new()));
     node.wake(Duration::ZERO);
     node.last_request_id
 }
@@ -33,16 +33,12 @@ fn confirm(node: &mut Harness, peers: &[u16], ballot: Ballot, read_seq: u64) {
     }
 }
 
-fn ready(delivered: u64) -> Reply {
-    LocalReply::ReadReady(Slot(delivered)).into()
-}
-
 #[test]
 fn half_confirmed_read_fails_when_the_leader_is_deposed() {
     let (mut node, old) = leader_of_five(&[]);
     let request_id = read(&mut node);
     confirm(&mut node, &[2, 2], old, 1);
-    assert_eq!(node.reply_to(request_id), None);
+    assert!(!node.is_ready(request_id));
     node.call(Some(N3), prepare(ballot(2, N3)));
     confirm(&mut node, &[4], old, 1);
     assert_eq!(node.reply_to(request_id), Some(error(RequestError::NotLeader(Some(N3)))));
@@ -56,9 +52,9 @@ fn read_does_not_join_a_round_that_has_started() {
     let second = read(&mut node);
     confirm(&mut node, &[3, 4, 5], ballot, 1);
     confirm(&mut node, &[2], ballot, 2);
-    assert_eq!((node.reply_to(first), node.reply_to(second)), (Some(ready(0)), None));
+    assert!(node.is_ready(first) && !node.is_ready(second));
     confirm(&mut node, &[5], ballot, 2);
-    assert_eq!(node.reply_to(second), Some(ready(0)));
+    assert!(node.is_ready(second));
 }
 
 /// `read_seq` restarts at 1 with each ballot, so replies to the old ballot carry the number that
@@ -73,21 +69,21 @@ fn replies_to_an_earlier_ballot_do_not_confirm_a_read() {
     let request_id = read(&mut node);
     confirm(&mut node, &[4, 5], old, 1);
     confirm(&mut node, &[3], new, 1);
-    assert_eq!(node.reply_to(request_id), None);
+    assert!(!node.is_ready(request_id));
     confirm(&mut node, &[4], new, 1);
-    assert_eq!(node.reply_to(request_id), Some(ready(0)));
+    assert!(node.is_ready(request_id));
 }
 
 #[test]
 fn confirmed_read_waits_for_recovered_values() {
-    let (mut node, ballot) = leader_of_five(&[accepted_value(0, ballot(0, N3), "acknowledged")]);
+    let (mut node, ballot) = leader_of_five(&[proposal(0, ballot(0, N3), "acknowledged")]);
     let request_id = read(&mut node);
     confirm(&mut node, &[2, 3], ballot, 1);
     for peer in [N2, N3] {
-        assert_eq!(node.reply_to(request_id), None);
+        assert!(!node.is_ready(request_id));
         node.reply(peer, is_accept, vote(ballot, 0));
     }
-    assert_eq!(node.reply_to(request_id), Some(ready(1)));
+    assert!(node.is_ready(request_id));
 }
 
 #[test]

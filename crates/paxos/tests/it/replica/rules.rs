@@ -12,10 +12,24 @@ fn p1a_acceptor_rejects_only_ballots_below_promise() {
     assert_eq!(nack.promised, ballot(5, N3));
     for round in [5, 6] {
         let ballot = ballot(round, N3);
-        let vote = Accepted { ballot, slot: Slot(round), committed: Slot(0) };
+        let vote = Accepted { ballot, slot: Slot(round) };
         assert_eq!(node.call(Some(N3), accept(ballot, round, "v")), Some(vote.into()));
     }
     assert_eq!(node.core().acceptor().promised(), ballot(6, N3), "a vote implies a promise");
+}
+
+/// A smaller quorum would not intersect all others; a larger one would cost availability.
+#[test]
+fn candidate_wins_with_smallest_majority() {
+    for count in 2..=9_u16 {
+        let mut node = Harness::recover(Config::new(N1, (1..=count).map(NodeId)), Vec::new());
+        let ballot = node.campaign();
+        // The candidate's own promise is the first, so counting starts at 2.
+        for (promises, peer) in (2..).zip((2..=count).rev()) {
+            node.reply(NodeId(peer), is_prepare, promise(ballot, 0));
+            assert_eq!(node.core().is_leader(), 2 * promises > count, "{promises} of {count}");
+        }
+    }
 }
 
 #[test]
@@ -35,7 +49,7 @@ fn promise_reports_highest_vote_per_slot() {
     node.call(Some(N2), accept(ballot(1, N2), 3, "old"));
     node.call(Some(N3), accept(ballot(2, N3), 3, "new"));
     let promise = expect_promise(node.call(Some(N2), prepare(ballot(3, N2))));
-    assert_eq!(promise.accepted, [accepted_value(3, ballot(2, N3), "new")]);
+    assert_eq!(promise.votes, [proposal(3, ballot(2, N3), "new")]);
 }
 
 /// The order in which the promises arrive must not matter.
@@ -45,15 +59,14 @@ fn p2c_leader_proposes_value_of_highest_vote() {
     for ((own_ballot, own_value), (peer_ballot, peer_value)) in [(old, new), (new, old)] {
         let mut node = Harness::new(Mode::Append);
         node.call(Some(own_ballot.node), accept(own_ballot, 0, own_value));
-        node.become_leader(vec![accepted_value(0, peer_ballot, peer_value)]);
+        node.become_leader(vec![proposal(0, peer_ballot, peer_value)]);
         assert_eq!(node.proposals(), [(Slot(0), value("new"))]);
     }
 }
 
 #[test]
 fn gaps_are_filled_only_in_append_mode() {
-    let accepted =
-        || vec![accepted_value(0, ballot(1, N3), "a"), accepted_value(2, ballot(1, N3), "c")];
+    let accepted = || vec![proposal(0, ballot(1, N3), "a"), proposal(2, ballot(1, N3), "c")];
     let (a, c) = ((Slot(0), value("a")), (Slot(2), value("c")));
     let mut node = Harness::new(Mode::Append);
     node.become_leader(accepted());
@@ -68,16 +81,15 @@ fn value_is_chosen_by_majority_of_durable_votes() {
     let mut node = Harness::new(Mode::Append);
     let ballot = node.become_leader(Vec::new());
     node.auto_sync = false;
-    node.call(None, Request::Append(Bytes::from_static(b"x")));
+    node.call(None, LocalRequest::Propose(Bytes::from_static(b"x")));
     node.wake(Duration::ZERO);
-    let vote = Accepted { ballot, slot: Slot(0), committed: Slot(0) };
+    let vote = Accepted { ballot, slot: Slot(0) };
     for _ in 0..2 {
-        node.reply(N2, is_accept, vote.clone());
+        node.reply(N2, is_accept, vote);
     }
-    assert_eq!(node.core().acceptor().chosen(Slot(0)), None, "a duplicate vote counts once");
-    assert_eq!(node.ignored(), [Ignored::Duplicate]);
+    assert_eq!(node.core().learner().value(Slot(0)), None, "a duplicate vote counts once");
     node.driver.sync();
-    assert!(node.core().acceptor().chosen(Slot(0)).is_some(), "the leader's vote is durable now");
+    assert!(node.core().learner().value(Slot(0)).is_some(), "the leader's vote is durable now");
 }
 
 /// A watermark names the slots chosen at its ballot. An older vote may be for a different value.
@@ -86,12 +98,12 @@ fn watermark_does_not_cover_votes_at_lower_ballots() {
     for (vote_ballot, is_chosen) in [(ballot(1, N3), false), (ballot(2, N2), true)] {
         let mut node = Harness::new(Mode::Append);
         node.call(Some(vote_ballot.node), accept(vote_ballot, 0, "v"));
-        let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Box::default() };
+        let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Vec::new() };
         let (read_seq, done) = (0, Vec::new());
         let heartbeat =
             Heartbeat { ballot: ballot(2, N2), watermark, read_seq, sent_at: None, done };
-        node.call(Some(N2), Request::Heartbeat(heartbeat));
-        assert_eq!(node.core().acceptor().chosen(Slot(0)).is_some(), is_chosen);
+        node.call(Some(N2), heartbeat);
+        assert_eq!(node.core().learner().value(Slot(0)).is_some(), is_chosen);
     }
 }
 
@@ -103,7 +115,7 @@ fn promises_and_votes_survive_restart() {
     let mut node = Harness::recover(config(Mode::Append), node.driver.records);
     assert_eq!(node.core().acceptor().promised(), ballot(7, N3));
     let promise = expect_promise(node.call(Some(N3), prepare(ballot(8, N3))));
-    assert_eq!(promise.accepted, [accepted_value(1, ballot(3, N2), "v")]);
+    assert_eq!(promise.votes, [proposal(1, ballot(3, N2), "v")]);
     assert_eq!(node.campaign(), ballot(9, N1), "the next ballot is above the recovered promise");
 }
 
@@ -112,12 +124,12 @@ fn votes_at_different_ballots_do_not_add_up() {
     let mut node = Harness::new(Mode::Append);
     node.become_leader(Vec::new());
     node.auto_sync = false;
-    node.call(None, Request::Append(Bytes::from_static(b"x")));
+    node.call(None, LocalRequest::Propose(Bytes::from_static(b"x")));
     node.wake(Duration::ZERO);
-    let vote = Accepted { ballot: ballot(0, N2), slot: Slot(0), committed: Slot(0) };
-    node.reply(N2, is_accept, vote.clone());
+    let vote = Accepted { ballot: ballot(0, N2), slot: Slot(0) };
+    node.reply(N2, is_accept, vote);
     node.reply(N3, is_accept, vote);
-    assert_eq!(node.core().acceptor().chosen(Slot(0)), None);
+    assert_eq!(node.core().learner().value(Slot(0)), None);
     assert_eq!(node.ignored(), [Ignored::StaleBallot; 2]);
 }
 
@@ -148,16 +160,16 @@ fn broken_leader_connection_triggers_early_election() {
 fn promise_and_later_votes_survive_truncation() {
     for has_later_vote in [false, true] {
         let mut node = Harness::new(Mode::Append);
-        let later = Vec::from_iter(has_later_vote.then(|| accepted_value(7, ballot(1, N2), "v")));
+        let later = Vec::from_iter(has_later_vote.then(|| proposal(7, ballot(1, N2), "v")));
         node.call(Some(N2), accept(ballot(1, N2), if has_later_vote { 7 } else { 0 }, "v"));
         node.call(Some(N3), prepare(ballot(4, N3)));
-        node.call(None, Request::Install(Slot(5)));
+        node.call(None, LocalRequest::Install(Slot(5)));
         let kept = node.driver.records.split_off(node.driver.first_needed.0 as usize - 1);
         assert_eq!(kept.len(), if has_later_vote { 3 } else { 1 });
         let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(5), kept);
         expect_nack(node.call(Some(N2), prepare(ballot(3, N2))));
         let promise = expect_promise(node.call(Some(N3), prepare(ballot(5, N3))));
-        assert_eq!((promise.committed, promise.accepted), (Slot(5), later));
+        assert_eq!((promise.committed, promise.votes), (Slot(5), later));
         expect_nack(node.call(Some(N3), accept(ballot(5, N3), 4, "truncated")));
     }
 }
@@ -173,7 +185,7 @@ fn fetched_value_replaces_an_older_vote_on_disk() {
     node.reply(N2, is_fetch, page(0..1));
     node.call(Some(N2), accept(ballot(2, N2), 1, "next"));
     let node = Harness::recover(config(Mode::Append), node.driver.records);
-    assert_eq!(node.core().acceptor().chosen(Slot(0)), Some(&value("v")));
+    assert_eq!(node.core().learner().value(Slot(0)), Some(&value("v")));
     assert_eq!(node.decided(), [0]);
 }
 
@@ -196,14 +208,14 @@ fn leader_proposes_and_announces_only_above_committed_slots() {
     let ballot = node.campaign();
     node.reply(N2, is_prepare, promise(ballot, 5));
     let overtaken = node.append(1);
-    node.reply(N2, is_accept, Nack { promised: ballot, committed: Slot(8), chosen: None });
+    node.reply(N2, is_accept, Nack { promised: ballot, committed: Slot(8) });
     assert_eq!(node.reply_to(overtaken), Some(error(RequestError::OutcomeUnknown)));
     node.append(1);
     assert!(matches!(node.proposals()[..], [(Slot(5), _), (Slot(8), _)]));
     node.reply(N2, is_accept, vote(ballot, 8));
     node.driver.sent.clear();
     node.run_millis(5); // After `commit_linger`, a heartbeat announces the chosen slot.
-    let watermark = Watermark { start: Slot(8), end: Slot(9), ranges: Box::default() };
+    let watermark = Watermark { start: Slot(8), end: Slot(9), ranges: Vec::new() };
     assert_eq!(
         node.driver.sent[0].2,
         Heartbeat { ballot, watermark, ..Heartbeat::default() }.into()

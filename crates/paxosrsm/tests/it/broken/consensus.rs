@@ -1,9 +1,9 @@
 //! Consensus implementations that each violate one rule of the contract.
 
 use paxos::{
-    Slot,
+    Slot, Value,
     config::MAX_VALUE,
-    core::{LocalReply, Output, Paxos, Record, Reply, Request, Value},
+    core::{LocalReply, LocalRequest, NodeRecord, Output, Paxos, Reply, Request},
 };
 use paxosrsm::{Consensus, RequestError, conformance, consensus::Status};
 use protocol::{Core, Effects, Input, MessageMap, NodeId, Responder, Time};
@@ -31,7 +31,7 @@ struct FlawedPaxos {
 }
 
 impl FlawedPaxos {
-    fn commit(&mut self, value: Value, responders: Vec<Option<Responder>>, fx: &mut Effects<Self>) {
+    fn commit(&mut self, value: Value, responders: Vec<Responder>, fx: &mut Effects<Self>) {
         fx.output_immediately(Output::Decided { slot: self.next, value, responders });
         self.next.0 += 1;
     }
@@ -40,25 +40,30 @@ impl FlawedPaxos {
 impl Core for FlawedPaxos {
     type Request = Request;
     type Reply = Reply;
-    type Record = Record;
+    type Record = NodeRecord;
     type Output = Output;
 
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
         let input = match input {
             Input::Request { responder, request } => match (self.flaw, request) {
-                (Flaw::CommitsBeforeDurable, Request::Propose(command))
+                (Flaw::CommitsBeforeDurable, Request::Local(LocalRequest::Propose(command)))
                     if self.paxos.is_leader() =>
                 {
-                    let value = Value::Command(command.into());
-                    return self.commit(value, vec![Some(responder)], fx);
+                    let value = Value::batch(&[command]);
+                    return self.commit(value, vec![responder], fx);
                 }
-                (Flaw::AcceptsAnySize, Request::Propose(command)) if command.len() > MAX_VALUE => {
-                    Input::Request { responder, request: Request::Propose(command.slice(..1)) }
+                (Flaw::AcceptsAnySize, Request::Local(LocalRequest::Propose(command)))
+                    if command.len() > MAX_VALUE =>
+                {
+                    Input::Request {
+                        responder,
+                        request: Request::Local(LocalRequest::Propose(command.slice(..1))),
+                    }
                 }
-                (Flaw::NeverTruncatesLog, Request::Compact(_)) => {
+                (Flaw::NeverTruncatesLog, Request::Local(LocalRequest::Compact(_))) => {
                     return fx.reply_immediately(responder, LocalReply::Ack);
                 }
-                (Flaw::ReadsLocally, Request::ReadIndex(query)) => {
+                (Flaw::ReadsLocally, Request::Local(LocalRequest::ReadIndex(query))) => {
                     return fx.output_immediately(Output::ReadReady { responder, query });
                 }
                 (_, request) => Input::Request { responder, request },

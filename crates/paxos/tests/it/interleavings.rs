@@ -1,4 +1,5 @@
-//! Model check of the real core: explores the interleavings of messages and timers on three nodes.
+//! Searches over the interleavings of messages and timers on three whole cores, in a few situations
+//! and without crashes. `model_check.rs` has the complete check of agreement.
 //!
 //! Cores cannot be cloned, so each state is rebuilt by replaying the choices that led to it.
 //! `World::key` defines which states count as equal.
@@ -12,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use paxos::{
     Config, Mode, Slot,
-    core::{LocalReply, Output, Paxos, Reply, Request, Role},
+    core::{LocalRequest, Output, Paxos, Reply, Request, Role},
 };
 use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
 
@@ -51,7 +52,8 @@ struct World {
     /// The caller and call id of each unanswered peer request, by request id.
     pending_calls: BTreeMap<u64, (usize, CallId)>,
     last_request_id: u64,
-    local_replies: BTreeMap<u64, LocalReply>,
+    /// The slot of each acknowledged command, by request id.
+    acknowledged: BTreeMap<u64, Slot>,
     /// The values that each node has delivered, as `Debug` text.
     logs: Vec<Vec<(Slot, String)>>,
     /// The index of the node that is cut off.
@@ -84,7 +86,7 @@ impl World {
             in_flight: Vec::new(),
             pending_calls: BTreeMap::new(),
             last_request_id: 100, // Above the ids of local requests.
-            local_replies: BTreeMap::new(),
+            acknowledged: BTreeMap::new(),
             logs: vec![Vec::new(); NODES],
             isolated: None,
             failed_calls: Vec::new(),
@@ -128,16 +130,14 @@ impl World {
                 Action::Send { to, call, request } => {
                     self.send(node, usize::from(to.0) - 1, call, Payload::Request(request));
                 }
-                Action::Reply { request_id, reply } => match self.pending_calls.remove(&request_id)
-                {
-                    Some((caller, call)) => self.send(node, caller, call, Payload::Reply(reply)),
-                    None => {
-                        if let Reply::LocalReply(local_reply) = reply {
-                            self.local_replies.insert(request_id, local_reply);
-                        }
+                Action::Reply { request_id, reply } => {
+                    if let Some((caller, call)) = self.pending_calls.remove(&request_id) {
+                        self.send(node, caller, call, Payload::Reply(reply));
                     }
-                },
-                Action::Output(Output::Decided { slot, value, .. }) => {
+                }
+                Action::Output(Output::Decided { slot, value, responders }) => {
+                    let request_ids = responders.iter().filter_map(|client| client.request_id());
+                    self.acknowledged.extend(request_ids.map(|request_id| (request_id, slot)));
                     self.logs[node].push((slot, format!("{value:?}")));
                 }
                 Action::Output(_) | Action::TruncateLog(_) => {}
@@ -188,11 +188,11 @@ impl World {
 
     fn append(&mut self, node: usize, request_id: u64, command: &'static str) {
         let command = Bytes::from_static(command.as_bytes());
-        self.submit(node, request_id, Request::Append(command));
+        self.submit(node, request_id, LocalRequest::Propose(command));
     }
 
-    fn submit(&mut self, node: usize, request_id: u64, request: Request) {
-        self.durable_cores[node].on_request(self.now, request_id, None, request);
+    fn submit(&mut self, node: usize, request_id: u64, request: LocalRequest) {
+        self.durable_cores[node].on_request(self.now, request_id, None, request.into());
         self.process_actions(node);
     }
 
@@ -214,16 +214,14 @@ impl World {
 
     /// Returns the slot in which the request was acknowledged, if it was.
     fn acked_slot(&self, request_id: u64) -> Option<Slot> {
-        match self.local_replies.get(&request_id) {
-            Some(LocalReply::Appended(slot)) => Some(*slot),
-            _ => None,
-        }
+        self.acknowledged.get(&request_id).copied()
     }
 
     fn key(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         for durable_core in &self.durable_cores {
             durable_core.core().acceptor().hash(&mut hasher);
+            durable_core.core().learner().hash(&mut hasher);
             durable_core.core().role().hash(&mut hasher);
             durable_core
                 .deadline()
@@ -237,7 +235,7 @@ impl World {
         let mut messages: Vec<String> = messages.collect();
         messages.sort_unstable();
         messages.hash(&mut hasher);
-        format!("{:?}", self.local_replies).hash(&mut hasher);
+        self.acknowledged.hash(&mut hasher);
         (self.has_second_command, self.isolated, self.wake_counts, &self.logs).hash(&mut hasher);
         hasher.finish()
     }
@@ -247,8 +245,8 @@ impl World {
     fn check(&self) -> Result<(), String> {
         let mut chosen = BTreeMap::new();
         for durable_core in &self.durable_cores {
-            for (slot, entry) in durable_core.core().acceptor().entries_from(Slot(0)) {
-                if entry.is_chosen && *chosen.entry(slot).or_insert(&entry.value) != &entry.value {
+            for (slot, value) in durable_core.core().learner().values_from(Slot(0)) {
+                if *chosen.entry(slot).or_insert(value) != value {
                     return Err(format!("agreement: two values in slot {slot}"));
                 }
             }
@@ -355,7 +353,7 @@ fn first_command_in_flight() -> World {
 }
 
 #[test]
-fn overlapping_majorities_agree_in_every_interleaving() {
+fn majority_decides_in_every_order_of_messages() {
     // Without timers, the majority decides in every message order.
     let (path, is_exhaustive) =
         search(&first_command_in_flight, deliveries, |world| world.acked_slot(FIRST).is_some());
@@ -367,8 +365,15 @@ fn overlapping_majorities_agree_in_every_interleaving() {
     let (_, is_exhaustive) =
         search(&same_leader, deliveries, |world| world.acked_slot(SECOND).is_some());
     assert!(is_exhaustive);
-    // With timers and the leader isolated, the other two must elect a leader and keep the command
-    // that only one of them has voted for.
+}
+
+/// With timers and the leader isolated, the other two must elect a leader and keep the command that
+/// only one of them has voted for. Timers make the states endless, so these searches are cut off.
+#[test]
+fn new_leader_keeps_the_command_in_the_first_12000_states() {
+    let (path, _) =
+        search(&first_command_in_flight, deliveries, |world| world.acked_slot(FIRST).is_some());
+    let after_first = || replay(first_command_in_flight(), &path);
     let leader_isolated = || {
         let mut world = after_first();
         world.isolate(0);
@@ -410,7 +415,7 @@ fn deliveries_then_timer(world: &World, nodes: &[usize]) -> Vec<Choice> {
 fn node_that_needs_a_snapshot_does_not_win_the_election() {
     let root = || {
         let mut world = isolate_leader_when_idle(first_command_in_flight());
-        world.submit(1, OTHER, Request::Compact(Slot(1)));
+        world.submit(1, OTHER, LocalRequest::Compact(Slot(1)));
         // Node 2 times out first.
         world.now = world.now.plus(std::time::Duration::from_secs(1));
         world.wake(2);
@@ -430,8 +435,8 @@ fn node_that_needs_a_snapshot_does_not_win_the_election() {
 /// Slot 0 stays unused, and slot 1 is chosen while node 2 is isolated. Node 2 then starts a
 /// different value in slot 1, and must learn the chosen one.
 #[test]
-fn value_reported_as_chosen_reaches_all_nodes() {
-    let start = |text: &'static str| Request::Start(Slot(1), Bytes::from(text));
+fn value_chosen_above_a_gap_reaches_all_nodes() {
+    let start = |text: &'static str| LocalRequest::Start(Slot(1), Bytes::from(text));
     let root = || {
         let mut world = World::new(Mode::Explicit);
         world.isolate(2);

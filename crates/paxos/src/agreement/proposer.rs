@@ -1,0 +1,240 @@
+//! The proposer: a [`Candidate`] in phase 1, and a [`Leader`] in phase 2 (*Paxos Made Simple*,
+//! section 2.2).
+//!
+//! A proposer saves nothing. After a crash, its node starts again with a higher ballot. Any number
+//! of candidates and leaders may exist at once.
+//!
+//! Replies are counted as [`PeerReply`]s, which exist only once the sender's records are durable. A
+//! node's own promise and vote are no exception.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use protocol::{NodeId, PeerReply};
+use rangemap::RangeSet;
+
+use super::{
+    Accepted, Acceptor, AfterSave, Ballot, Chosen, Members, Prepare, Promise, Proposal, Slot,
+};
+use crate::Value;
+
+/// A proposer that collects promises for its ballot.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Candidate {
+    ballot: Ballot,
+    members: Members,
+    /// The highest `committed` of any promise. Votes below it may be forgotten.
+    start: Slot,
+    /// The highest vote reported in each slot.
+    highest: BTreeMap<Slot, Proposal>,
+    /// Each acceptor that has promised, and the slot below which all its votes are reported.
+    reported: BTreeMap<NodeId, Slot>,
+}
+
+/// The error for a reply to another ballot. It says nothing about this ballot, and does not count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StaleBallot;
+
+impl Candidate {
+    /// Returns a candidate with a ballot that node `me` has never used, in a round above `seen`.
+    ///
+    /// The ballot is above the promise of the node's own `acceptor`, which now promises it. That
+    /// promise is durable before any `Prepare` leaves, so not even a restart repeats the ballot.
+    pub fn new(
+        members: Members,
+        me: NodeId,
+        acceptor: &mut Acceptor,
+        seen: u64,
+    ) -> AfterSave<Self> {
+        let ballot = Ballot { round: acceptor.promised().round.max(seen) + 1, node: me };
+        let promise = acceptor.on_prepare(Prepare { ballot, slots: Slot(0)..Slot(0) });
+        promise.expect("the ballot is above the promise").map(|Promise { committed, .. }| Self {
+            ballot,
+            members,
+            start: committed,
+            highest: BTreeMap::new(),
+            reported: BTreeMap::new(),
+        })
+    }
+
+    /// Phase 1a: returns the request for all that `acceptor` has yet to report.
+    #[must_use]
+    pub fn prepare(&self, acceptor: NodeId) -> Prepare {
+        Prepare { ballot: self.ballot, slots: self.first_unreported(acceptor)..Slot::END }
+    }
+
+    /// Counts a promise, and keeps the highest of the reported votes in each slot (P2c).
+    ///
+    /// # Errors
+    ///
+    /// If the promise is for another ballot.
+    pub fn on_promise(&mut self, reply: PeerReply<Promise>) -> Result<(), StaleBallot> {
+        let (origin, Promise { ballot, slots, votes, committed }) = reply.split();
+        if ballot != self.ballot {
+            return Err(StaleBallot);
+        }
+        for vote in votes {
+            if self.highest.get(&vote.slot).is_none_or(|highest| vote.ballot > highest.ballot) {
+                self.highest.insert(vote.slot, vote);
+            }
+        }
+        self.start = self.start.max(committed);
+        // A part of a report counts only if no earlier part is missing.
+        let unreported = self.first_unreported(origin.from());
+        if slots.start <= unreported {
+            self.reported.insert(origin.from(), unreported.max(slots.end));
+        }
+        Ok(())
+    }
+
+    /// Returns whether a quorum has promised the ballot and reported all its votes.
+    #[must_use]
+    pub fn has_won(&self) -> bool {
+        self.members.is_quorum(|acceptor| self.reported.get(&acceptor) == Some(&Slot::END))
+    }
+
+    /// Ends phase 1.
+    ///
+    /// # Panics
+    ///
+    /// Unless the candidate [has won](Self::has_won).
+    #[must_use]
+    pub fn into_leader(mut self) -> Leader {
+        assert!(self.has_won(), "ballot {} lacks the promises of a quorum", self.ballot);
+        let adopted = self.highest.split_off(&self.start);
+        Leader {
+            ballot: self.ballot,
+            members: self.members,
+            start: self.start,
+            recovery_end: adopted.last_key_value().map_or(self.start, |(slot, _)| slot.next()),
+            adopted,
+            open: BTreeMap::new(),
+            chosen: RangeSet::new(),
+        }
+    }
+
+    /// Returns the candidate's ballot.
+    #[must_use]
+    pub fn ballot(&self) -> Ballot {
+        self.ballot
+    }
+
+    fn first_unreported(&self, acceptor: NodeId) -> Slot {
+        self.reported.get(&acceptor).map_or(self.start, |slot| self.start.max(*slot))
+    }
+}
+
+/// A proposer whose ballot a quorum has promised.
+///
+/// Each slot from `start` on is free or `adopted` at first, `open` once it has a proposal, and
+/// `chosen` once a quorum has voted for that proposal.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Leader {
+    ballot: Ballot,
+    members: Members,
+    /// Lower slots are committed on some node, and get no further proposal.
+    start: Slot,
+    /// The end of the slots in which a lower ballot may have chosen a value.
+    recovery_end: Slot,
+    /// The highest votes of phase 1, in the slots that have no proposal yet.
+    adopted: BTreeMap<Slot, Proposal>,
+    /// The proposals that are not chosen yet, each with the acceptors that have voted for it.
+    open: BTreeMap<Slot, (Proposal, BTreeSet<NodeId>)>,
+    chosen: RangeSet<Slot>,
+}
+
+impl Leader {
+    /// Phase 2a: proposes the value that phase 1 adopted for `slot`, or else `value` (P2c).
+    ///
+    /// # Panics
+    ///
+    /// Unless the leader [can propose](Self::can_propose) in `slot`.
+    pub fn propose(&mut self, slot: Slot, value: Value) -> Proposal {
+        assert!(self.can_propose(slot), "ballot {} cannot propose in slot {slot}", self.ballot);
+        let value = self.adopted.remove(&slot).map_or(value, |vote| vote.value);
+        let proposal = Proposal { ballot: self.ballot, slot, value };
+        self.open.insert(slot, (proposal.clone(), BTreeSet::new()));
+        proposal
+    }
+
+    /// Returns whether `slot` has no proposal at this ballot yet, and is not known to be committed.
+    #[must_use]
+    pub fn can_propose(&self, slot: Slot) -> bool {
+        slot >= self.start && !self.open.contains_key(&slot) && !self.has_chosen(slot)
+    }
+
+    /// Counts a vote, and returns a notice if the vote completes a quorum.
+    ///
+    /// # Errors
+    ///
+    /// If the vote is at another ballot, which may have proposed another value.
+    pub fn on_accepted(
+        &mut self,
+        reply: &PeerReply<Accepted>,
+    ) -> Result<Option<Chosen>, StaleBallot> {
+        let Accepted { ballot, slot } = *reply.reply();
+        if ballot != self.ballot {
+            return Err(StaleBallot);
+        }
+        let Some((_, voters)) = self.open.get_mut(&slot) else { return Ok(None) };
+        voters.insert(reply.from());
+        if !self.members.is_quorum(|acceptor| voters.contains(&acceptor)) {
+            return Ok(None);
+        }
+        self.open.remove(&slot);
+        self.chosen.insert(slot..slot.next());
+        Ok(Some(Chosen { ballot: self.ballot, slots: slot..slot.next() }))
+    }
+
+    /// Gives up the slots below `committed`, in which some acceptor no longer votes.
+    pub fn skip_committed(&mut self, committed: Slot) {
+        if committed > self.watermark().slots.end {
+            self.start = committed;
+            self.adopted = self.adopted.split_off(&committed);
+            self.open = self.open.split_off(&committed);
+            self.chosen.remove(Slot(0)..committed);
+        }
+    }
+
+    /// Returns the notice for the consecutive chosen slots from `start` on, like Raft's commit index.
+    #[must_use]
+    pub fn watermark(&self) -> Chosen {
+        let slots = self.chosen.get(&self.start).cloned().unwrap_or(self.start..self.start);
+        Chosen { ballot: self.ballot, slots }
+    }
+
+    /// Returns the notices for all chosen slots, starting with the one that ends after `from`.
+    pub fn chosen_from(&self, from: Slot) -> impl Iterator<Item = Chosen> {
+        let ranges = self.chosen.overlapping(from..Slot::END);
+        ranges.map(|slots| Chosen { ballot: self.ballot, slots: slots.clone() })
+    }
+
+    /// Returns whether this leader's proposal was chosen in `slot`.
+    #[must_use]
+    pub fn has_chosen(&self, slot: Slot) -> bool {
+        self.chosen.contains(&slot)
+    }
+
+    /// Returns the open proposal in `slot`, unless `acceptor` has voted for it.
+    #[must_use]
+    pub fn awaited_vote(&self, slot: Slot, acceptor: NodeId) -> Option<&Proposal> {
+        let (proposal, voters) = self.open.get(&slot)?;
+        (!voters.contains(&acceptor)).then_some(proposal)
+    }
+
+    /// Returns the slots with an adopted value that is not proposed yet, in order.
+    pub fn adopted_slots(&self) -> impl ExactSizeIterator<Item = Slot> {
+        self.adopted.keys().copied()
+    }
+
+    /// Returns the end (exclusive) of the slots in which a lower ballot may have chosen a value.
+    #[must_use]
+    pub fn recovery_end(&self) -> Slot {
+        self.recovery_end
+    }
+
+    /// Returns the leader's ballot.
+    #[must_use]
+    pub fn ballot(&self) -> Ballot {
+        self.ballot
+    }
+}

@@ -1,0 +1,44 @@
+//! The restart of a node from its log (*Paxos Made Simple*, section 2.5).
+//!
+//! The acceptor gets back every promise and vote that it has sent. The learner may know less than
+//! before, and learns the rest again.
+
+use std::collections::BTreeMap;
+
+use super::{Acceptor, Ballot, Learner, Proposal, Record, Slot};
+
+/// Rebuilds a node's acceptor and learner from its records, oldest first. A new node has none.
+pub fn recover(records: impl IntoIterator<Item = Record>) -> (Acceptor, Learner) {
+    let (mut promised, mut votes) = (Ballot::NONE, BTreeMap::new());
+    let (mut learner, mut learned_below) = (Learner::default(), Slot(0));
+    // Ballots and `committed` never decrease along the log, so the last record of each kind wins.
+    for record in records {
+        match record {
+            Record::Promised { ballot } => promised = ballot,
+            Record::Accepted { ballot, slot, value, committed } => {
+                (promised, learned_below) = (ballot, committed);
+                votes.insert(slot, Proposal { ballot, slot, value });
+            }
+            Record::Learned { slot, value } => _ = learner.on_value(slot, value),
+            Record::Checkpoint { promised: ballot, floor, committed } => {
+                (promised, learned_below) = (ballot, committed);
+                learner.truncate_below(floor);
+            }
+        }
+    }
+    // A slot without a `Learned` record was learned from the vote. With one, the vote may differ.
+    for (slot, vote) in votes.range(..learned_below) {
+        _ = learner.on_value(*slot, vote.value.clone());
+    }
+    let mut acceptor = Acceptor::restore(promised, votes);
+    acceptor.forget_committed(&learner);
+    (acceptor, learner)
+}
+
+/// Returns a record that must be durable before the records of truncated slots are deleted. One of
+/// them may be the only trace of the promise.
+#[must_use]
+pub fn checkpoint(acceptor: &Acceptor, learner: &Learner) -> Record {
+    let (floor, committed) = (learner.floor(), learner.committed());
+    Record::Checkpoint { promised: acceptor.promised(), floor, committed }
+}

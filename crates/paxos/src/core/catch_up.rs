@@ -1,0 +1,189 @@
+//! Catch-up: a node fetches the chosen values that it has missed, one page at a time.
+
+use protocol::{CallId, NodeId, PeerReply, Responder, Time};
+
+use super::{Fetch, FetchReply, Fx, Ignored, Output, Paxos, ignore};
+use crate::{Config, Mode, Slot, Value};
+
+/// The estimated bytes that each slot adds to a `Promise` or `FetchReply`, besides its value.
+const PAGE_ENTRY_OVERHEAD: usize = 32;
+
+/// The state of a node's fetches.
+#[derive(Debug, Default)]
+pub(super) struct CatchUp {
+    /// Some member has committed all slots below this one.
+    target: Slot,
+    /// The unanswered fetch and its recipient.
+    in_flight: Option<(CallId, NodeId)>,
+    /// See [`Fetch::failures`].
+    failures: u32,
+    /// Whether a value was already missing at the previous tick.
+    is_gap_noticed: bool,
+    /// The earliest time for the next fetch.
+    not_before: Time,
+    /// The number of unsuccessful fetches. It selects the peer to try next.
+    rotations: usize,
+    /// The longest committed prefix that a peer has reported since the last campaign, and that peer.
+    pub(super) most_advanced: Option<(Slot, NodeId)>,
+}
+
+impl CatchUp {
+    pub(super) fn raise_target(&mut self, committed: Slot) {
+        self.target = self.target.max(committed);
+    }
+
+    pub(super) fn note_committed(&mut self, node: NodeId, committed: Slot, config: &Config) {
+        if node != config.me {
+            self.most_advanced = self.most_advanced.max(Some((committed, node)));
+        }
+    }
+
+    /// Allows the next fetch at the next tick.
+    pub(super) fn skip_delay(&mut self) {
+        self.not_before = Time::ZERO;
+    }
+
+    /// Switches to another peer if `call` was the fetch in flight.
+    pub(super) fn on_failed(&mut self, call: CallId) {
+        if self.finish(call) {
+            self.failures = self.failures.saturating_add(1);
+            self.rotations += 1;
+        }
+    }
+
+    /// Clears the fetch in flight if it is `call`, and returns whether it was.
+    fn finish(&mut self, call: CallId) -> bool {
+        self.in_flight.take_if(|(pending, _)| *pending == call).is_some()
+    }
+}
+
+/// Returns the slot of the first of `values` that does not fit on one page. The first always fits.
+pub(super) fn next_page<'a>(
+    values: impl Iterator<Item = (Slot, &'a Value)>,
+    config: &Config,
+) -> Option<Slot> {
+    let mut bytes = 0;
+    for (slot, value) in values {
+        if bytes > 0 && bytes + value.size() > config.max_page_bytes {
+            return Some(slot);
+        }
+        bytes += value.size() + PAGE_ENTRY_OVERHEAD;
+    }
+    None
+}
+
+impl Paxos {
+    /// Fetches missing values, first from the leader and then from each peer in turn.
+    pub(super) fn tick_catch_up(&mut self, now: Time, fx: &mut Fx) {
+        if self.fetch_deadline().is_none_or(|deadline| now < deadline) {
+            return;
+        }
+        let peers: Vec<_> = self.peers().collect();
+        let Some(from) = self.first_missing().filter(|_| !peers.is_empty()) else {
+            self.catch_up.is_gap_noticed = false;
+            self.catch_up.rotations = 0;
+            self.catch_up.failures = 0;
+            self.catch_up.target = self.catch_up.target.min(self.learner.committed());
+            return;
+        };
+        if !self.catch_up.is_gap_noticed {
+            // Messages can be reordered, so the missing `Accept` may still arrive.
+            self.catch_up.is_gap_noticed = true;
+            self.catch_up.not_before = now.plus(self.config.commit_linger);
+            if self.catch_up.not_before > now {
+                return;
+            }
+        }
+        let preferred = self
+            .preferred_source()
+            .and_then(|node| peers.iter().position(|peer| *peer == node))
+            .unwrap_or(0);
+        let to = peers[(preferred + self.catch_up.rotations) % peers.len()];
+        // Wait until the previous page is durable, or pages would pile up in memory.
+        let call = fx.send(to, Fetch { from, failures: self.catch_up.failures }.into());
+        self.catch_up.in_flight = Some((call, to));
+        self.catch_up.not_before = now.plus(self.config.heartbeat_interval);
+        // Every peer was tried twice: start over with the preferred one.
+        if self.catch_up.rotations > 2 * peers.len() {
+            self.catch_up.rotations = 0;
+        }
+    }
+
+    /// Replies with one page of chosen values.
+    pub(super) fn on_fetch(&mut self, responder: Responder, fetch: &Fetch, fx: &mut Fx) {
+        let (committed, floor) = (self.learner.committed(), self.learner.floor());
+        // Below the floor, the peer needs a snapshot first. Values would only slow that download.
+        let from = if fetch.from < floor { Slot::END } else { fetch.from };
+        let end = next_page(self.learner.values_from(from), &self.config).unwrap_or(Slot::END);
+        let page = self.learner.values_from(from).take_while(|(slot, _)| *slot < end);
+        let chosen = page.map(|(slot, value)| (slot, value.clone())).collect();
+        let snapshot = self.compaction.snapshot;
+        fx.reply_immediately(responder, FetchReply { chosen, committed, floor, snapshot });
+    }
+
+    /// Learns a page of chosen values and schedules the next fetch.
+    pub(super) fn on_fetch_reply(
+        &mut self,
+        origin: &PeerReply<()>,
+        reply: FetchReply,
+        fx: &mut Fx,
+    ) {
+        if !self.catch_up.finish(origin.call()) {
+            return ignore(Ignored::Unsolicited, fx);
+        }
+        let FetchReply { chosen, floor, snapshot, .. } = reply;
+        let is_new = |slot: Slot| slot >= self.next_needed() && self.learner.value(slot).is_none();
+        let has_new_values = chosen.iter().any(|(slot, _)| is_new(*slot));
+        chosen.into_iter().for_each(|(slot, value)| self.learn_value(slot, value, fx));
+        let is_truncated = self.next_needed() < floor;
+        match (self.config.mode, snapshot) {
+            // All members have released these slots with `Done`, so their values are not needed.
+            (Mode::Explicit, _) if is_truncated => self.truncate_log(floor, fx),
+            (Mode::Append, Some(upto)) if is_truncated && upto > self.delivery.next => {
+                fx.output_immediately(Output::NeedSnapshot { from: origin.from(), upto })
+            }
+            _ if has_new_values && !is_truncated => self.catch_up.skip_delay(),
+            // This peer cannot help: try another one after the usual delay.
+            _ => self.fetch_from_next_peer(),
+        }
+    }
+
+    /// Returns the first chosen slot whose value this node lacks.
+    fn first_missing(&self) -> Option<Slot> {
+        let is_behind = self.next_needed() < self.catch_up.target.max(self.learner.floor());
+        is_behind.then(|| self.next_needed()).or_else(|| self.first_missing_instance())
+    }
+
+    /// Returns when `tick_catch_up` must run next.
+    pub(super) fn fetch_deadline(&self) -> Option<Time> {
+        if self.catch_up.in_flight.is_some() || self.delivery.is_paused {
+            return None;
+        }
+        match (self.first_missing(), self.catch_up.is_gap_noticed) {
+            (Some(_), true) => Some(self.catch_up.not_before),
+            // `is_gap_noticed` is out of date: tick now to update it.
+            (Some(_), false) | (None, true) => Some(Time::ZERO),
+            (None, false) => None,
+        }
+    }
+
+    /// Returns the peer that most likely has the missing values.
+    fn preferred_source(&self) -> Option<NodeId> {
+        let leader = self.leader().filter(|leader| *leader != self.config.me);
+        leader.or(self.catch_up.most_advanced.map(|(_, node)| node))
+    }
+
+    /// Abandons the fetch in flight after a change of leader, unless it went to the preferred peer.
+    /// A fetch from a dead leader may take seconds to fail.
+    pub(super) fn redirect_catch_up(&mut self) {
+        let preferred = self.preferred_source();
+        self.catch_up.in_flight.take_if(|(_, to)| Some(*to) != preferred);
+        self.catch_up.rotations = 0;
+    }
+
+    /// Directs the next fetch to another peer, for example because the snapshot of the previous one
+    /// was unusable.
+    pub fn fetch_from_next_peer(&mut self) {
+        self.catch_up.rotations += 1;
+    }
+}

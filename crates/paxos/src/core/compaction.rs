@@ -1,0 +1,101 @@
+//! Compaction: truncates the log once the application has a snapshot.
+
+use std::collections::BTreeMap;
+
+use protocol::Lsn;
+
+use super::{Fx, Paxos, RequestError};
+use crate::{
+    Slot, Value,
+    agreement::{self, Record},
+};
+
+/// What a node needs to know in order to truncate its log.
+#[derive(Debug)]
+pub(super) struct Compaction {
+    /// The LSN of each retained slot's first record.
+    first_records: BTreeMap<Slot, Lsn>,
+    /// The end (exclusive) of the application's latest snapshot.
+    pub(super) snapshot: Option<Slot>,
+}
+
+impl Compaction {
+    pub(super) fn new(applied: Slot) -> Self {
+        Self { first_records: BTreeMap::new(), snapshot: (applied > Slot(0)).then_some(applied) }
+    }
+
+    /// Appends `record` to the log.
+    pub(super) fn save(&mut self, record: Record, fx: &mut Fx) {
+        self.on_saved(fx.save(record.clone().into()), &record);
+    }
+
+    pub(super) fn on_saved(&mut self, lsn: Lsn, record: &Record) {
+        match record {
+            Record::Promised { .. } => {}
+            Record::Accepted { slot, .. } | Record::Learned { slot, .. } => {
+                self.first_records.entry(*slot).or_insert(lsn);
+            }
+            Record::Checkpoint { floor, .. } => {
+                self.first_records = self.first_records.split_off(floor);
+                // The log needs its latest checkpoint, whichever slots it keeps.
+                self.first_records.insert(Slot::END, lsn);
+            }
+        }
+    }
+}
+
+impl Paxos {
+    /// Discards all slots below `floor`. Their records are deleted once a checkpoint is durable.
+    pub(super) fn truncate_log(&mut self, floor: Slot, fx: &mut Fx) {
+        self.learner.truncate_below(floor);
+        self.acceptor.forget_committed(&self.learner);
+        let floor = self.learner.floor();
+        self.skip_committed(floor, fx);
+        self.replication.abandon_below(floor, fx);
+        self.forget_instances(floor, fx);
+        self.compaction.save(agreement::checkpoint(&self.acceptor, &self.learner), fx);
+        self.leases.save_length_again(fx);
+        self.known_votes.save(fx);
+        let first_needed = self.compaction.first_records.values().min();
+        fx.truncate_log(*first_needed.expect("the checkpoint is needed"));
+    }
+
+    /// Truncates the log after the application saved a snapshot of all slots below `upto`. Keeps
+    /// some trailing slots for lagging peers.
+    pub(super) fn on_compact(&mut self, upto: Slot, fx: &mut Fx) -> Result<(), RequestError> {
+        // After a restart, the log may not yet be truncated for the current snapshot.
+        if upto <= self.delivery.next && self.compaction.snapshot <= Some(upto) {
+            self.compaction.snapshot = Some(upto);
+            self.truncate_log(self.first_trailing_slot(upto), fx);
+        }
+        Ok(())
+    }
+
+    /// Returns the first slot to keep when compacting up to `upto`.
+    fn first_trailing_slot(&self, upto: Slot) -> Slot {
+        let lowest =
+            Slot(upto.0.saturating_sub(self.config.trailing_slots)).max(self.learner.floor());
+        let (mut floor, mut budget) = (upto, self.config.trailing_bytes);
+        while floor > lowest {
+            let previous = Slot(floor.0 - 1);
+            let size = self.learner.value(previous).map_or(0, Value::size);
+            let Some(remaining) = budget.checked_sub(size) else { break };
+            (floor, budget) = (previous, remaining);
+        }
+        floor.max(lowest)
+    }
+
+    /// Commits all slots below `upto` after the application installed a snapshot of them. The
+    /// promise and later votes are kept.
+    pub(super) fn on_install(&mut self, upto: Slot, fx: &mut Fx) -> Result<(), RequestError> {
+        self.delivery.is_paused = false;
+        if upto > self.delivery.next {
+            self.compaction.snapshot = Some(upto);
+            self.delivery.next = upto;
+            self.truncate_log(upto, fx);
+            self.catch_up.skip_delay();
+        }
+        self.deliver(fx);
+        Ok(())
+    }
+}

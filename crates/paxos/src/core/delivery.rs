@@ -1,0 +1,124 @@
+//! Delivery: passes what the node hears to its learner, and chosen values on to the application.
+
+use super::{Fx, Output, Paxos, RequestError, Watermark};
+use crate::{
+    Ballot, Mode, Slot, Value,
+    agreement::{Chosen, Contradiction},
+};
+
+/// How far the application has received the log.
+#[derive(Debug)]
+pub(super) struct Delivery {
+    /// All slots below this one were delivered.
+    pub(super) next: Slot,
+    /// See [`LocalRequest::PauseDelivery`](super::LocalRequest::PauseDelivery).
+    pub(super) is_paused: bool,
+    /// The ballot of the latest [`Watermark`], and the slot up to which this node's votes have been
+    /// checked against it. Otherwise a lagging node would examine all its votes for each message.
+    checked: (Ballot, Slot),
+}
+
+impl Delivery {
+    pub(super) fn new(next: Slot) -> Self {
+        Self { next, is_paused: false, checked: Default::default() }
+    }
+
+    /// Makes the next watermark check `slot` again, since a proposal may arrive after its watermark.
+    pub(super) fn on_vote(&mut self, slot: Slot) {
+        self.checked.1 = self.checked.1.min(slot);
+    }
+}
+
+impl Paxos {
+    /// Learns from a leader's watermark, and notes which values must be fetched.
+    pub(super) fn on_watermark(&mut self, ballot: Ballot, watermark: &Watermark, fx: &mut Fx) {
+        let start = match std::mem::replace(&mut self.delivery.checked, (ballot, watermark.end)) {
+            (checked_ballot, end) if checked_ballot == ballot => watermark.start.max(end),
+            _ => watermark.start,
+        };
+        self.catch_up.raise_target(watermark.end);
+        self.learn_from_votes(&Chosen { ballot, slots: start..watermark.end }, fx);
+        self.learn_instances(ballot, &watermark.ranges, fx);
+    }
+
+    /// Learns the values of this node's votes that `chosen` covers.
+    pub(super) fn learn_from_votes(&mut self, chosen: &Chosen, fx: &mut Fx) {
+        let mut learned = Vec::new();
+        for vote in self.acceptor.votes(chosen.slots.clone()) {
+            match self.learner.on_chosen(chosen, vote) {
+                Ok(is_new) => learned.extend(is_new.then_some(vote.slot)),
+                Err(Contradiction) => {
+                    fx.output_immediately(Output::Contradiction { slot: vote.slot })
+                }
+            }
+        }
+        learned.into_iter().for_each(|slot| self.on_learned(slot, fx));
+    }
+
+    /// Learns a chosen value that a peer has sent.
+    pub(super) fn learn_value(&mut self, slot: Slot, value: Value, fx: &mut Fx) {
+        self.instances.observe_slot(slot);
+        if slot < self.learner.floor() && slot == self.next_needed() && !self.delivery.is_paused {
+            // The application restarted from a snapshot that is older than the log.
+            self.delivery.next = slot.next();
+            fx.output_immediately(Output::Decided { slot, value, responders: Vec::new() });
+            return self.deliver(fx);
+        }
+        match self.learner.on_value(slot, value) {
+            Ok(None) => {}
+            Ok(Some(record)) => {
+                self.compaction.save(record, fx);
+                self.on_learned(slot, fx);
+            }
+            Err(Contradiction) => fx.output_immediately(Output::Contradiction { slot }),
+        }
+    }
+
+    fn on_learned(&mut self, slot: Slot, fx: &mut Fx) {
+        self.acceptor.forget_committed(&self.learner);
+        match self.config.mode {
+            Mode::Append => self.deliver(fx),
+            Mode::Explicit => self.deliver_instance(slot, fx),
+        }
+    }
+
+    /// Outputs the committed values that the application lacks, in slot order (`Append` mode).
+    pub(super) fn deliver(&mut self, fx: &mut Fx) {
+        if self.config.mode != Mode::Append || self.delivery.is_paused {
+            return;
+        }
+        while (self.learner.floor()..self.learner.committed()).contains(&self.delivery.next) {
+            let slot = self.delivery.next;
+            self.delivery.next = slot.next();
+            let value = self.learner.value(slot).expect("a committed slot has a value").clone();
+            let responders = self.take_responders(slot, fx);
+            fx.output_immediately(Output::Decided { slot, value, responders });
+        }
+        self.deliver_reads(fx);
+    }
+
+    pub(super) fn on_pause_delivery(&mut self) -> Result<(), RequestError> {
+        self.delivery.is_paused = true;
+        Ok(())
+    }
+
+    /// Returns the first slot whose value the application lacks.
+    pub(super) fn next_needed(&self) -> Slot {
+        match self.config.mode {
+            Mode::Append => self.delivery.next,
+            Mode::Explicit => self.learner.committed(),
+        }
+    }
+
+    /// Returns the first slot not yet delivered to the application.
+    #[must_use]
+    pub fn delivered(&self) -> Slot {
+        self.delivery.next
+    }
+
+    /// Resumes delivery at the end of the committed log if the application's state is ahead of it.
+    /// The first wake-up would otherwise truncate the whole log, which lagging peers may still need.
+    pub(crate) fn rewind_to_log(&mut self) {
+        self.delivery.next = self.delivery.next.min(self.learner.committed());
+    }
+}

@@ -1,0 +1,114 @@
+//! Heartbeats, with which a leader announces chosen slots and learns how its followers are doing.
+//!
+//! They also carry the confirmations of `read_index` and the grants of `lease`.
+
+use protocol::{NodeId, Responder, Time};
+
+use super::{Fx, Heartbeat, HeartbeatReply, Ignored, Paxos, ignore, replication::Progress};
+
+impl Paxos {
+    pub(super) fn broadcast_heartbeat(&mut self, now: Time, fx: &mut Fx) {
+        let heartbeat = self.next_heartbeat(self.config.leader_lease.then_some(now));
+        for (node, peer) in &mut self.replication.peers {
+            let mut heartbeat = heartbeat.clone();
+            peer.limit_watermark(now, &self.config, &mut heartbeat.watermark);
+            fx.send_immediately(*node, heartbeat);
+        }
+        self.replication.heartbeat_at = now.plus(self.config.heartbeat_interval);
+        self.replication.announce_at = None;
+    }
+
+    /// Returns this leader's heartbeat. With `sent_at`, it asks for a lease.
+    pub(super) fn next_heartbeat(&mut self, sent_at: Option<Time>) -> Heartbeat {
+        let ballot = self.role.ballot().expect("only a leader sends heartbeats");
+        let (read_seq, done) = (self.reads.read_seq(), self.instances.done());
+        Heartbeat { ballot, watermark: self.next_watermark(), read_seq, sent_at, done }
+    }
+
+    /// Follows the sender and applies its watermark, unless a higher ballot was promised.
+    pub(super) fn on_heartbeat(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        heartbeat: &Heartbeat,
+        fx: &mut Fx,
+    ) {
+        let ballot = heartbeat.ballot;
+        self.election.observe_ballot(ballot);
+        if !self.can_confirm(ballot) {
+            return self.reject_heartbeat(responder, fx);
+        }
+        self.follow(now, ballot, fx);
+        self.election.last_heartbeat = Some(now);
+        self.merge_done(&heartbeat.done, fx);
+        self.on_watermark(ballot, &heartbeat.watermark, fx);
+        let reply = HeartbeatReply {
+            ballot,
+            read_seq: heartbeat.read_seq,
+            lease_until: self.grant_lease(now, heartbeat),
+            can_take_over: self.can_take_over(now, ballot),
+            committed: self.learner.committed(),
+            is_disk_healthy: self.election.is_disk_healthy && !self.is_backlog_full(),
+            done: self.instances.done(),
+        };
+        fx.reply_immediately(responder, reply);
+    }
+
+    /// Answers a heartbeat whose ballot is below this node's promise.
+    ///
+    /// A `Nack` waits for the disk. Behind a stalled disk, the `Nack`s for all further heartbeats
+    /// would pile up in memory, so the node then sends a reply that the leader ignores.
+    fn reject_heartbeat(&self, responder: Responder, fx: &mut Fx) {
+        if self.election.is_disk_healthy {
+            fx.reply(responder, self.acceptor.nack().into());
+        } else {
+            fx.reply_immediately(responder, HeartbeatReply::default());
+        }
+    }
+
+    /// Confirms reads, updates the peer's progress, and resumes replication to it.
+    pub(super) fn on_heartbeat_reply(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        reply: &HeartbeatReply,
+        fx: &mut Fx,
+    ) {
+        self.merge_done(&reply.done, fx);
+        self.count_confirmation(from, reply, fx);
+        self.count_grant(from, reply);
+        let is_current = self.role.ballot() == Some(reply.ballot);
+        let Some(peer) = self.replication.peers.get_mut(&from).filter(|_| is_current) else {
+            return ignore(Ignored::StaleBallot, fx);
+        };
+        peer.last_reply_at = now;
+        peer.committed = peer.committed.max(reply.committed);
+        peer.is_disk_stalled = !reply.is_disk_healthy;
+        peer.is_paused &= peer.is_disk_stalled;
+        self.send_missing_accepts(from, fx);
+        self.advance_transfer(now, from, reply, fx);
+    }
+
+    /// Returns whether this leader should keep leading.
+    ///
+    /// A quorum must be replying and the leader's disk must work. Proposals must also get chosen in
+    /// time, unless the followers' disks cause the delay: a new leader would not help then.
+    pub(super) fn is_healthy_leader(&self, now: Time) -> bool {
+        let oldest = self.replication.undecided.values().next();
+        let is_stalled =
+            oldest.is_some_and(|value| now.since(value.arrives_by) > self.config.stall_timeout);
+        let is_cause_of_stall =
+            is_stalled && self.has_active_quorum(now, |peer| !peer.is_disk_stalled);
+        self.has_active_quorum(now, |_| true) && self.election.is_disk_healthy && !is_cause_of_stall
+    }
+
+    /// Returns whether enough peers for a quorum have replied recently and satisfy `condition`.
+    pub(super) fn has_active_quorum(&self, now: Time, condition: fn(&Progress) -> bool) -> bool {
+        let is_active = |peer: &Progress| {
+            now < peer.last_reply_at.plus(self.config.election_timeout) && condition(peer)
+        };
+        self.members.is_quorum(|node| {
+            node == self.config.me || self.replication.peers.get(&node).is_some_and(is_active)
+        })
+    }
+}

@@ -1,0 +1,155 @@
+//! Phase 1 between nodes: campaigns, and promises that arrive in pages.
+
+use protocol::{CallId, NodeId, PeerReply, Responder, Time};
+
+use super::{
+    Fx, Ignored, Output, Paxos, PeerRequest, Role, RoleChangeReason, catch_up::next_page, ignore,
+    validation::MAX_ROUND,
+};
+use crate::{
+    Ballot, Mode, Slot,
+    agreement::{Candidate, Prepare, Promise},
+};
+
+/// The maximum number of gaps that a new leader fills with no-ops in `Append` mode.
+///
+/// A leader has few slots in flight, so only a faulty peer's vote leaves more gaps, and filling them
+/// could take forever. Ignoring the vote would be unsafe, because it might be the only trace of a
+/// chosen value. The candidate gives up instead.
+const MAX_NOOPS: u64 = 1 << 20;
+
+/// A candidate's `Prepare` calls.
+#[derive(Debug, Default)]
+pub(super) struct Prepares {
+    /// The unanswered calls, each with its acceptor and the first slot that it asks for.
+    pending: Vec<(CallId, NodeId, Slot)>,
+    /// The acceptors whose call has failed.
+    failed: Vec<NodeId>,
+    /// The time at which to call those again.
+    pub(super) retry_at: Time,
+}
+
+impl Prepares {
+    pub(super) fn on_failed(&mut self, call: CallId) {
+        let failed = self.finish(call);
+        self.failed.extend(failed.map(|(acceptor, _)| acceptor));
+    }
+
+    fn finish(&mut self, call: CallId) -> Option<(NodeId, Slot)> {
+        let index = self.pending.iter().position(|(pending, ..)| *pending == call)?;
+        let (_, acceptor, first) = self.pending.swap_remove(index);
+        Some((acceptor, first))
+    }
+}
+
+impl Paxos {
+    /// Phase 1a: becomes a candidate, and asks all members for their promises.
+    pub(super) fn campaign(&mut self, now: Time, fx: &mut Fx) {
+        let (me, seen) = (self.config.me, self.election.highest_round);
+        if seen >= MAX_ROUND {
+            // Only a faulty peer can exhaust the rounds. This node remains an acceptor.
+            self.election.timeout_at = now.plus(self.config.election_timeout);
+            return;
+        }
+        let candidate = Candidate::new(self.members.clone(), me, &mut self.acceptor, seen)
+            .save(|record| self.compaction.save(record, fx));
+        let (ballot, reason) = (candidate.ballot(), RoleChangeReason::CampaignStarted);
+        self.role = Role::Candidate(candidate);
+        self.election.on_campaign(now, ballot, &self.config);
+        self.catch_up.most_advanced = None;
+        fx.output_immediately(Output::RoleChanged { ballot, is_leader: false, reason });
+        self.prepares = Prepares { failed: self.members.iter().collect(), ..Prepares::default() };
+        self.retry_prepares(now, fx);
+    }
+
+    /// Sends `Prepare` to the acceptors that have none in flight and owe a reply.
+    pub(super) fn retry_prepares(&mut self, now: Time, fx: &mut Fx) {
+        self.prepares.retry_at = now.plus(self.config.heartbeat_interval);
+        for acceptor in std::mem::take(&mut self.prepares.failed) {
+            self.send_prepare(acceptor, fx);
+        }
+    }
+
+    fn send_prepare(&mut self, to: NodeId, fx: &mut Fx) {
+        let Role::Candidate(candidate) = &self.role else { return };
+        let prepare = candidate.prepare(to);
+        let first = prepare.slots.start;
+        let call = fx.send(to, PeerRequest::Prepare(prepare, self.election.released).into());
+        self.prepares.pending.push((call, to, first));
+    }
+
+    /// Phase 1b: replies with a promise and one page of votes, unless a lease forbids that.
+    pub(super) fn on_prepare(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        mut prepare: Prepare,
+        released: Option<Ballot>,
+        fx: &mut Fx,
+    ) {
+        let (ballot, is_new) = (prepare.ballot, prepare.ballot > self.acceptor.promised());
+        self.election.observe_ballot(ballot);
+        if self.leases.forbid_promise(now, ballot, released) {
+            return fx.reply(responder, self.acceptor.nack().into());
+        }
+        let votes = self.acceptor.votes(prepare.slots.clone()).map(|vote| (vote.slot, &vote.value));
+        prepare.slots.end = next_page(votes, &self.config).unwrap_or(prepare.slots.end);
+        match self.acceptor.on_prepare(prepare) {
+            Err(nack) => fx.reply(responder, nack.into()),
+            Ok(promise) => {
+                let promise = promise.save(|record| self.compaction.save(record, fx));
+                if is_new {
+                    self.follow(now, ballot, fx);
+                }
+                fx.reply(responder, promise.into());
+            }
+        }
+    }
+
+    /// Counts one page of a promise. Then leads, or asks for the next page.
+    pub(super) fn on_promise(&mut self, now: Time, reply: PeerReply<Promise>, fx: &mut Fx) {
+        let Role::Candidate(candidate) = &mut self.role else {
+            return ignore(Ignored::StaleBallot, fx);
+        };
+        let (from, call) = (reply.from(), reply.call());
+        let (page_end, committed) = (reply.reply().slots.end, reply.reply().committed);
+        if candidate.on_promise(reply).is_err() {
+            return ignore(Ignored::StaleBallot, fx);
+        }
+        self.catch_up.note_committed(from, committed, &self.config);
+        if candidate.has_won() {
+            return self.become_leader(now, fx);
+        }
+        match self.prepares.finish(call) {
+            // Asking for the next page after every duplicate would multiply the pages in flight.
+            None => ignore(Ignored::Duplicate, fx),
+            Some(_) if page_end == Slot::END => {}
+            Some((_, first)) if page_end <= first => ignore(Ignored::Invalid, fx),
+            Some(_) => {
+                // Extend the timeout, so that a promise with many pages can complete.
+                self.election.restart_campaign_timer(now, &self.config);
+                self.send_prepare(from, fx);
+            }
+        }
+    }
+
+    fn become_leader(&mut self, now: Time, fx: &mut Fx) {
+        let Role::Candidate(candidate) = std::mem::replace(&mut self.role, Role::Follower) else {
+            unreachable!("only a candidate wins an election");
+        };
+        let leader = candidate.into_leader();
+        let (ballot, start) = (leader.ballot(), leader.watermark().slots.start);
+        let gaps = leader.recovery_end().0 - start.0 - leader.adopted_slots().len() as u64;
+        self.role = Role::Leader(leader);
+        if self.config.mode == Mode::Append && gaps > MAX_NOOPS {
+            self.step_down(RoleChangeReason::CampaignFailed, None, fx);
+            return self.election.postpone(now, 1, &self.config);
+        }
+        self.start_replication(now, start);
+        self.election.on_elected(now, ballot, self.next_needed());
+        self.catch_up.raise_target(start);
+        self.redirect_catch_up();
+        let reason = RoleChangeReason::Elected;
+        fx.output_immediately(Output::RoleChanged { ballot, is_leader: true, reason });
+    }
+}

@@ -1,0 +1,107 @@
+//! Phase 2 between nodes: proposals, votes and refusals.
+//!
+//! `replication` decides when a leader proposes, and when each peer gets the proposal.
+
+use protocol::{PeerReply, Responder, Time};
+
+use super::{Accept, Fx, Ignored, KnownVote, Output, Paxos, Reply, Role, RoleChangeReason, ignore};
+use crate::{
+    Slot, Value,
+    agreement::{Accepted, Nack, Proposal, StaleBallot},
+};
+
+impl Paxos {
+    /// Phase 2a: proposes in `slot`, sends the proposal to the peers, and votes for it.
+    ///
+    /// The leader's own vote counts only when its reply arrives, which waits for the log like the
+    /// reply to a peer. So the leader's disk works at the same time as those of its followers.
+    pub(super) fn propose(&mut self, now: Time, slot: Slot, value: Value, fx: &mut Fx) {
+        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader proposes") };
+        let proposal = leader.propose(slot, value);
+        let bytes = proposal.value.size();
+        self.replicate(now, &proposal, fx);
+        let reply = self.vote(proposal, fx);
+        self.replication.on_own_vote(fx.reply_to_self(reply), bytes);
+    }
+
+    /// Phase 2b: votes on a leader's proposal, and learns from its watermark.
+    pub(super) fn on_accept(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        accept: Accept,
+        fx: &mut Fx,
+    ) {
+        let Accept { ballot, slot, value, watermark, .. } = accept;
+        let proposal = Proposal { ballot, slot, value };
+        self.election.observe_ballot(ballot);
+        if self.acceptor.is_contradicted_by(&proposal) {
+            return fx.output_immediately(Output::Contradiction { slot });
+        }
+        if self.must_catch_up_first(&watermark) {
+            return fx.reply(responder, self.acceptor.nack().into());
+        }
+        let reply = self.vote(proposal, fx);
+        let has_voted = matches!(reply, Reply::Accepted(_));
+        fx.reply(responder, reply);
+        if has_voted {
+            self.follow(now, ballot, fx);
+            self.on_watermark(ballot, &watermark, fx);
+        }
+    }
+
+    /// Passes a proposal to this node's acceptor, saves the vote, and returns the reply.
+    fn vote(&mut self, proposal: Proposal, fx: &mut Fx) -> Reply {
+        let (slot, bytes) = (proposal.slot, proposal.value.size());
+        self.instances.observe_slot(slot);
+        let save = |record| {
+            self.compaction.save(record, fx);
+            self.backlog.add(self.delivery.next, bytes);
+            self.delivery.on_vote(slot);
+        };
+        self.acceptor.on_proposal(proposal).map_or_else(Reply::Nack, |vote| vote.save(save).into())
+    }
+
+    /// Counts a vote, and learns the value if the vote completes a quorum.
+    pub(super) fn on_accepted(&mut self, now: Time, reply: &PeerReply<Accepted>, fx: &mut Fx) {
+        let (voter, Accepted { ballot, slot }) = (reply.from(), *reply.reply());
+        self.known_votes.insert(KnownVote { voter, ballot, slot });
+        let Role::Leader(leader) = &mut self.role else { return ignore(Ignored::StaleBallot, fx) };
+        self.replication.on_vote(now, voter, reply.call());
+        match leader.on_accepted(reply) {
+            Err(StaleBallot) => ignore(Ignored::StaleBallot, fx),
+            Ok(None) => {}
+            Ok(Some(chosen)) => {
+                self.replication.on_chosen(slot, now.plus(self.config.commit_linger));
+                self.learn_from_votes(&chosen, fx);
+            }
+        }
+        self.send_missing_accepts(voter, fx);
+    }
+
+    /// Handles a refusal: steps down for a higher ballot, or skips the slots that the acceptor has
+    /// committed.
+    pub(super) fn on_nack(&mut self, now: Time, origin: &PeerReply<()>, nack: Nack, fx: &mut Fx) {
+        self.election.observe_ballot(nack.promised);
+        if self.role.ballot().is_some_and(|ballot| nack.promised > ballot) {
+            self.step_down(RoleChangeReason::HigherBallot, Some(nack.promised.node), fx);
+            self.election.shorten_timeout(now);
+        } else if self.is_leader() {
+            self.replication.on_refusal(now, origin.from(), origin.call());
+            self.catch_up.note_committed(origin.from(), nack.committed, &self.config);
+            self.skip_committed(nack.committed, fx);
+        } else {
+            // If this node is a candidate, the acceptor may not promise yet. Ask it again.
+            self.prepares.on_failed(origin.call());
+        }
+    }
+
+    /// Makes a leader give up its proposals below `committed`, and fetch those slots instead.
+    pub(super) fn skip_committed(&mut self, committed: Slot, fx: &mut Fx) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        leader.skip_committed(committed);
+        let start = leader.watermark().slots.start;
+        self.catch_up.raise_target(start);
+        self.replication.abandon_below(start, fx);
+    }
+}
