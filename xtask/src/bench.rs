@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn flags_select_rows_and_only_whole_tables_are_written() -> Result<()> {
-        assert_eq!(plan("core --write --seconds 1")?.cases.len(), 37);
+        assert_eq!(plan("core --write --seconds 1")?.cases.len(), 8);
         assert_eq!(plan("txn --clients 8 --cross 5")?.cases.len(), 2);
         for flags in ["--writers 3", "--size", "--only x", "--rounds 0"] {
             assert!(plan(&format!("peers {flags}")).is_err(), "{flags}");
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn sides_take_turns_and_the_table_shows_medians() -> Result<()> {
-        let plan = plan("core --replicas 3 --window 1 --batch 1 --size 8,64 --mode plain")?;
+        let plan = plan("core --replicas 3 --window 1 --batch 1 --size 8,64")?;
         let mut rates = [2e6, 1e3, 4e3, 1e6, 3e6, 2e3].into_iter().cycle();
         let mut run =
             |_: &[&str]| Ok(json!({ "per_second": rates.next(), "messages_per_entry": 0.04 }));

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{Message, RequestError, Status};
+use crate::{Message, RequestError, SnapshotChunk, Status};
 
 /// Something that the program must do or may want to know.
 ///
@@ -65,21 +65,6 @@ pub enum Event<C> {
     /// A part of a peer's snapshot arrived. After the last part, save the snapshot durably, replace
     /// the state with it, and call [`snapshot_installed`](crate::Node::snapshot_installed).
     SnapshotChunk(SnapshotChunk),
-}
-
-/// A part of a snapshot. Chunks come in order and without gaps.
-///
-/// A transfer may be abandoned at any point, so leave the state unchanged until the last chunk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotChunk {
-    /// The index of the last command in the snapshot.
-    pub index: u64,
-    /// The position of `data` in the snapshot, in bytes. At 0, discard all earlier chunks.
-    pub offset: u64,
-    /// At most 256 KiB. Only the last chunk can be empty.
-    pub data: Bytes,
-    /// Whether this chunk completes the snapshot.
-    pub is_last: bool,
 }
 
 /// The state of a [`Node`](crate::Node) or [`RawNode`](crate::RawNode), for monitoring.

@@ -74,7 +74,7 @@
 //! | testing your state machine under faults | [`testing::simulate`] (feature `testing`) | |
 //!
 //! Run an example with `cargo run -p paxos --example counter`. This crate is the only dependency
-//! that you need, by path or by git. Both features are on by default; without `net`, neither tokio
+//! that you need, by path or by git. The feature `net` is on by default; without it, neither tokio
 //! nor tarpc is built. For the simulator without tokio:
 //!
 //! ```toml
@@ -243,7 +243,7 @@
 #![cfg_attr(not(all(feature = "net", feature = "testing")), allow(rustdoc::broken_intra_doc_links))]
 
 pub mod agreement;
-pub mod config;
+mod config;
 pub mod core;
 mod error;
 mod event;
@@ -265,13 +265,15 @@ mod wal_storage;
 
 pub use agreement::{Ballot, Slot};
 pub use bytes::Bytes;
-pub use config::{Config, ConfigError, Mode};
+pub use config::{
+    Config, ConfigError, MAX_BATCH_COMMANDS, MAX_COMMAND_BYTES, MAX_MEMBERS, MAX_VALUE, Mode,
+};
 pub use core::{Fate, RequestError, Status};
 pub use error::Error;
-pub use event::{Event, NodeStatus, SnapshotChunk};
+pub use event::{Event, NodeStatus};
 pub use file_storage::FileStorage;
 pub use instances::Instances;
-pub use message::Message;
+pub use message::{Message, SnapshotChunk};
 pub use node::Node;
 pub use protocol::{NodeId, Rng, Time};
 pub use raw_node::{DiskDone, DiskJob, RawNode, Work};

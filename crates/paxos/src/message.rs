@@ -2,11 +2,11 @@
 
 use std::io::{self, Read, Write};
 
+use bytes::Bytes;
 use protocol::{DiskId, NodeId, Roster, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    SnapshotChunk,
     core::{PeerRequest, Reply, Request},
     error::invalid_data,
 };
@@ -43,6 +43,21 @@ pub(crate) enum Body {
     FetchChunk { download: UniqueId, offset: u64 },
     /// The reply to `FetchChunk`.
     FetchChunkReply { download: UniqueId, reply: ChunkReply },
+}
+
+/// A part of a snapshot. Chunks come in order and without gaps.
+///
+/// A transfer may be abandoned at any point, so leave the state unchanged until the last chunk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotChunk {
+    /// The index of the last command in the snapshot.
+    pub index: u64,
+    /// The position of `data` in the snapshot, in bytes. At 0, discard all earlier chunks.
+    pub offset: u64,
+    /// At most 256 KiB. Only the last chunk can be empty.
+    pub data: Bytes,
+    /// Whether this chunk completes the snapshot.
+    pub is_last: bool,
 }
 
 /// A node's answer to a peer that downloads its snapshot.

@@ -51,6 +51,7 @@
 mod cluster;
 mod history;
 mod replica;
+mod world;
 
 use std::{
     any::Any,

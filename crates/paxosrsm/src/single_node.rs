@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::consensus::{Consensus, RequestError, Slot, Status};
 
 /// The maximum size of a command in bytes. It matches Multi-Paxos, so the two are interchangeable.
-pub const MAX_COMMAND: usize = paxos::config::MAX_VALUE;
+pub const MAX_COMMAND: usize = paxos::MAX_VALUE;
 
 /// A consensus core that commits a command as soon as it is durable locally.
 #[derive(Debug)]

@@ -13,8 +13,8 @@ use protocol::{NodeId, Rng, Time};
 
 use super::{
     State,
-    cluster::{Schedule, World, pick},
     history::ProposalId,
+    world::{Schedule, World, pick},
 };
 use crate::{
     Ballot, Config, DiskJob, Error, Event, Message, RawNode, RequestError, SnapshotChunk, Storage,

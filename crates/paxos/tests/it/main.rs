@@ -17,5 +17,4 @@ mod server;
 mod sim_cluster;
 mod slow_hardware;
 mod storages;
-#[cfg(feature = "testing")]
 mod testing;

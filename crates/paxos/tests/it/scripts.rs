@@ -44,6 +44,7 @@ fn abbreviate(text: &str) -> String {
         (", in_flight_kib: 0", ""),
         (", failures: 0", ""),
         (" }, None)", " }"),
+        (" }, Some(1.1))", " }, released: 1.1"),
         (&format!("..{}", Slot::END), ".."),
         (", sent_at: None", ""),
         (", lease_until: None", ""),

@@ -1,10 +1,7 @@
 //! Behavior just below, at and above each limit.
 
 use super::*;
-use paxos::{
-    ConfigError,
-    config::{MAX_MEMBERS, MAX_VALUE},
-};
+use paxos::{ConfigError, MAX_MEMBERS, MAX_VALUE};
 
 #[test]
 fn value_above_size_limit_is_rejected() {

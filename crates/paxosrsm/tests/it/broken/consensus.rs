@@ -1,8 +1,7 @@
 //! Consensus implementations that each violate one rule of the contract.
 
 use paxos::{
-    Slot, Value,
-    config::MAX_VALUE,
+    MAX_VALUE, Slot, Value,
     core::{LocalReply, LocalRequest, NodeRecord, Output, Paxos, Reply, Request},
 };
 use paxosrsm::{Consensus, RequestError, conformance, consensus::Status};

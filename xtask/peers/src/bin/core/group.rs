@@ -14,20 +14,9 @@ pub(crate) struct Params {
     pub(crate) batch: usize,
     /// The size of one entry, in bytes.
     pub(crate) size: usize,
-    /// Whether `omnipaxos` gets byte strings even if an entry fits into a `u64`.
-    pub(crate) forces_bytes: bool,
-    /// Whether all replicas must learn that a window is decided before the next is proposed.
-    pub(crate) waits_for_followers: bool,
-    /// Whether each replica reads every decided entry, as a state machine would.
-    pub(crate) reads_entries: bool,
 }
 
 impl Params {
-    /// Returns whether the entries of `omnipaxos` are integers, its best case.
-    pub(crate) fn uses_integers(&self) -> bool {
-        self.size == 8 && !self.forces_bytes
-    }
-
     /// Returns the number of entries after which the harness starts a new group. This bounds
     /// memory, since no log is truncated.
     pub(crate) fn max_entries(&self) -> u64 {

@@ -1,4 +1,4 @@
-//! Compares the core of `paxos` with `omnipaxos`: one thread, no network, no disk.
+//! Compares `paxos::RawNode` with `omnipaxos`: one thread, no network, no disk.
 //!
 //! The harness proposes a window of entries at the leader, delivers messages until none is in
 //! flight, and repeats. It measures the thread's CPU time, without elections. See
@@ -28,16 +28,12 @@ fn main() -> Result<()> {
         let mut again = Command::new(std::env::current_exe()?);
         return Err(again.args(std::env::args_os().skip(1)).envs(MALLOC_SETTINGS).exec().into());
     }
-    let (mode, time): (String, _) = (flag("--mode")?, seconds("--seconds")?);
-    ensure!(["plain", "bytes", "all-know", "read"].contains(&&mode[..]), "unknown --mode {mode}");
+    let time = seconds("--seconds")?;
     let params = Params {
         replicas: flag("--replicas")?,
         window: flag("--window")?,
         batch: flag("--batch")?,
         size: flag("--size")?,
-        forces_bytes: mode == "bytes",
-        waits_for_followers: mode == "all-know",
-        reads_entries: mode == "read",
     };
     ensure!(
         (2..=9).contains(&params.replicas) && params.window > 0,
@@ -45,8 +41,7 @@ fn main() -> Result<()> {
     );
     let run = match &flag::<String>("--side")?[..] {
         "synod" => run::<synod::Replicas>,
-        _ if params.uses_integers() => run::<omni::Replicas<u64>>,
-        _ => run::<omni::Replicas<Vec<u8>>>,
+        _ => run::<omni::Replicas>,
     };
     // The first group warms up caches and the allocator, so it runs to its full size.
     run(&params, Duration::MAX, &mut Totals::default());

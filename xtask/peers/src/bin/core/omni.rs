@@ -11,50 +11,27 @@ use omnipaxos_storage::memory_storage::MemoryStorage;
 
 use crate::group::{Group, Params, RunQueue};
 
-/// An entry of a given size.
-pub(crate) trait SizedEntry: Entry {
-    fn with_size(size: usize) -> Self;
-}
-
 /// The entry type, which `omnipaxos` leaves to its user.
 #[derive(Clone, Debug)]
-pub(crate) struct Payload<T>(T);
+struct Payload(#[expect(dead_code, reason = "the bytes are only carried")] Vec<u8>);
 
-impl<T: Clone + std::fmt::Debug> Entry for Payload<T> {
+impl Entry for Payload {
     type Snapshot = NoSnapshot;
 }
 
-impl SizedEntry for Payload<u64> {
-    fn with_size(_: usize) -> Self {
-        Self(7)
-    }
-}
-
-impl SizedEntry for Payload<Vec<u8>> {
-    fn with_size(size: usize) -> Self {
-        Self(vec![7; size])
-    }
-}
-
 /// The replicas of one group.
-pub(crate) struct Replicas<T>
-where
-    Payload<T>: SizedEntry,
-{
-    nodes: Vec<OmniPaxos<Payload<T>, MemoryStorage<Payload<T>>>>,
+pub(crate) struct Replicas {
+    nodes: Vec<OmniPaxos<Payload, MemoryStorage<Payload>>>,
     leader: usize,
     size: usize,
-    /// The number of entries that each replica has read. Empty if the replicas do not read.
+    /// The number of entries that each replica has read.
     read: Vec<usize>,
     run_queue: RunQueue,
-    outbox: Vec<Message<Payload<T>>>,
+    outbox: Vec<Message<Payload>>,
     messages: u64,
 }
 
-impl<T> Group for Replicas<T>
-where
-    Payload<T>: SizedEntry,
-{
+impl Group for Replicas {
     fn with_leader(params: &Params) -> Self {
         let ids: Vec<u64> = (1..=params.replicas as u64).collect();
         let build = |pid: u64| {
@@ -70,7 +47,7 @@ where
             nodes,
             leader: 0,
             size: params.size,
-            read: vec![0; if params.reads_entries { params.replicas } else { 0 }],
+            read: vec![0; params.replicas],
             run_queue: RunQueue::default(),
             outbox: Vec::new(),
             messages: 0,
@@ -90,7 +67,7 @@ where
 
     fn propose(&mut self, entries: usize) {
         for _ in 0..entries {
-            let entry = Payload::<T>::with_size(self.size);
+            let entry = Payload(vec![7; self.size]);
             self.nodes[self.leader].append(entry).expect("no reconfiguration is under way");
         }
         self.run_queue.push(self.leader);
