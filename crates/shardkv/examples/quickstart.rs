@@ -46,7 +46,7 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
             network_config,
             master,
             snapshot_bytes: 1 << 20,
-            resolver: Arc::new(shardkv::NoResolver),
+            resolver: Arc::new(shardkv::server::NoResolver),
         };
         nodes.insert(
             gid,

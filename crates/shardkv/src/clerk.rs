@@ -14,8 +14,8 @@ use protocol::{NodeId, Rng};
 use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
 
 use crate::{
-    Command, MAX_PARTICIPANTS, Map, MiniTransaction, Query, QueryResult, Response, StartTimestamp,
-    TxnId, TxnStart, command::WrongGroup,
+    Command, MAX_PARTICIPANTS, Map, MiniTransaction, ParticipantCommand, Query, QueryResult,
+    Response, StartTimestamp, TxnId, TxnStart, command::WrongGroup,
 };
 
 /// The initial backoff between attempts.
@@ -152,7 +152,10 @@ impl PendingRequest {
     /// Returns whether the leader may queue the request until a key is unlocked.
     pub(crate) fn may_wait_for_key(&self) -> bool {
         match &self.request {
-            ShardRequest::Command(_, Command::Exec { .. } | Command::Prepare { .. })
+            ShardRequest::Command(
+                _,
+                Command::Exec { .. } | Command::Participant(ParticipantCommand::Prepare { .. }),
+            )
             | ShardRequest::Query(_, Query::Read(_) | Query::Validate(_) | Query::Scan(..)) => true,
             ShardRequest::Query(_, Query::ReadForUpdate(.., keys)) => !keys.is_empty(),
             _ => false,
@@ -164,7 +167,8 @@ impl PendingRequest {
     fn skip_clock_check(&mut self) {
         if let ShardRequest::Command(
             _,
-            Command::Exec { start, .. } | Command::Prepare { start, .. },
+            Command::Exec { start, .. }
+            | Command::Participant(ParticipantCommand::Prepare { start, .. }),
         )
         | ShardRequest::Query(_, Query::ReadForUpdate(_, start, _)) = &mut self.request
         {
@@ -424,7 +428,11 @@ impl Clerk {
         let (bytes, is_command) = match &mut pending.request {
             ShardRequest::Command(_, command) => {
                 if let Command::Exec { id, first_incomplete, .. }
-                | Command::Prepare { id, first_incomplete, .. } = command
+                | Command::Participant(ParticipantCommand::Prepare {
+                    id,
+                    first_incomplete,
+                    ..
+                }) = command
                 {
                     // The lowest open sequence number under the same client id.
                     let mut open = self.open_txns.range(TxnId { seq: SeqNum(0), ..*id }..=*id);

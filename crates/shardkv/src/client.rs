@@ -11,11 +11,10 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvpaxos::{Expect, Version};
-pub use net::deadline_after;
-use net::{Addr, Network, Retries};
+use net::{Addr, Network, Retries, deadline_after};
 use paxosrsm::{ClientId, Codec, RetryingClient, clerk};
 use protocol::{Gid, NodeId};
-use shardmaster::{ConfigNum, GroupIdentity, JoiningGroup, ShardId, ShardMap};
+use shardmaster::{ConfigNum, GroupIdentity, GroupMembers, JoiningGroup, ShardId, ShardMap};
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep, timeout, timeout_at},
@@ -25,8 +24,7 @@ use crate::{
     AbortReason, Clerk, Command, Compare, Group, MiniTransaction, Op, OpResult, Query, QueryResult,
     ReadResult, Response, StartTimestamp, TxnId, TxnStart,
     clerk::{Attempt, MAX_MAP_WAIT, PendingRequest, RefusalReason, ShardReply, ShardRequest, Step},
-    clock::{Correction, wall_clock},
-    server::addrs,
+    participant::{Correction, wall_clock},
     session::RequestOutcome,
 };
 
@@ -602,4 +600,9 @@ fn written_version(result: OpResult) -> Result<Version, Error> {
         OpResult::Written(version) => Ok(version),
         _ => Err(Error::OutcomeUnknown),
     }
+}
+
+/// Returns the addresses of a group's members.
+pub(crate) fn addrs(members: &GroupMembers) -> BTreeMap<NodeId, Addr> {
+    members.iter().map(|(node, addr)| (*node, Addr::from(addr.as_str()))).collect()
 }

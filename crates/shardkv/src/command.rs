@@ -1,32 +1,28 @@
 //! The commands and queries of a group, and their results.
+//!
+//! The scheduler, the limits, the space check and the access check have no default case. A new
+//! command gets the answer of its nested enum, or does not compile until it has its own.
 
 use bytes::Bytes;
 use kvpaxos::Version;
 use lockmgr::StartTimestamp;
 use paxosrsm::{SeqNum, impl_codec};
+use protocol::codec;
 use serde::{Deserialize, Serialize};
 use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupMembers, ShardId, ShardMap};
+use strum::EnumDiscriminants;
 
 use crate::{
     MiniTransaction, ReadResult, TxnId, TxnStart,
+    participant::{TxnStatus, Vote},
     session::RequestOutcome,
     transfer::{TransferChunk, TransferCursor},
     txn::MAX_PARTICIPANTS,
-    votes::{TxnStatus, Vote},
 };
 
-// The first byte of an encoded command or query is the index of its variant.
-const EXEC_TAG: u8 = 0;
-const FENCE_TAG: u8 = 3;
-const READ_FOR_UPDATE_TAG: u8 = 6;
-const SET_CLOCK_TAG: u8 = 11;
-
 /// A change to a group's state.
-///
-/// `Exec` is a client request. `Prepare`, `Decide`, `Fence` and `Forget` implement two-phase
-/// commit. An administrator sends `Identify` before adding the group. The rest come from
-/// [migrators](crate::migrator).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
+#[strum_discriminants(name(CommandKind), vis(pub(crate)), derive(Deserialize))]
 pub enum Command {
     /// Executes a transaction whose keys are all in this group.
     Exec {
@@ -39,6 +35,21 @@ pub enum Command {
         /// The start timestamp, the same in every retry. Older requests get contended keys first.
         start: TxnStart,
     },
+    /// A step of two-phase commit.
+    Participant(ParticipantCommand),
+    /// Discards the records of expired clients' transactions. Sent after every participant has
+    /// applied the decision.
+    Forget(Vec<(TxnId, ShardId)>),
+    /// A change of the configuration or of a shard's ownership.
+    Migrator(MigratorCommand),
+    /// Gives the group this identity, unless it already has one. Returns the identity in effect. An
+    /// administrator sends this before adding the group.
+    Identify(GroupIdentity),
+}
+
+/// A step of two-phase commit, sent by a coordinator or a resolver.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ParticipantCommand {
     /// Phase 1: each shard that `body` touches votes on the transaction.
     Prepare {
         /// The transaction.
@@ -63,9 +74,11 @@ pub enum Command {
         /// All shards of the transaction, sorted.
         participants: Vec<ShardId>,
     },
-    /// Discards the records of expired clients' transactions. Sent after every participant has
-    /// applied the decision.
-    Forget(Vec<(TxnId, ShardId)>),
+}
+
+/// A command that a [`Migrator`](crate::migrator::Migrator) sends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MigratorCommand {
     /// Advances the group to the next configuration.
     Reconfigure(Box<ShardMap>),
     /// These client ids have expired: the group refuses them and forgets their responses.
@@ -112,8 +125,6 @@ pub enum Command {
         /// The configuration that assigned the shard to this group.
         config: ConfigNum,
     },
-    /// Gives the group this identity, unless it already has one. Returns the identity in effect.
-    Identify(GroupIdentity),
 }
 
 /// A transaction's commit or abort decision, addressed to one shard.
@@ -130,17 +141,9 @@ pub struct Decision {
 }
 
 impl Command {
-    /// Returns whether `bytes` encode an `Exec`, without decoding them.
-    #[must_use]
-    pub fn is_exec(bytes: &Bytes) -> bool {
-        bytes.first() == Some(&EXEC_TAG)
-    }
-
-    /// Returns whether `bytes` encode an `Exec`, `Prepare`, `Decide` or `Fence`. This lets the
-    /// scheduler pass on a large `Install` without decoding it.
-    #[must_use]
-    pub fn affects_locks(bytes: &Bytes) -> bool {
-        bytes.first().is_some_and(|tag| *tag <= FENCE_TAG)
+    /// Returns the variant that `bytes` encode, without decoding its fields.
+    pub(crate) fn peek(mut bytes: &[u8]) -> Option<CommandKind> {
+        codec::decode_prefix(&mut bytes).ok()
     }
 
     /// Returns whether the command's ids, participant list and sizes are valid.
@@ -155,17 +158,26 @@ impl Command {
             Self::Exec { id, first_incomplete, body, .. } => {
                 is_valid_id(id) && *first_incomplete <= id.seq && body.is_within_limits()
             }
-            Self::Prepare { id, first_incomplete, body, participants, .. } => {
+            Self::Participant(ParticipantCommand::Prepare {
+                id,
+                first_incomplete,
+                body,
+                participants,
+                ..
+            }) => {
                 is_valid_id(id)
                     && *first_incomplete <= id.seq
                     && body.is_within_limits()
                     && is_valid_set(participants)
             }
-            Self::Decide(decisions) => decisions
+            Self::Participant(ParticipantCommand::Decide(decisions)) => decisions
                 .iter()
                 .all(|decision| is_valid_id(&decision.id) && is_valid_set(&decision.participants)),
-            Self::Fence { id, participants, .. } => is_valid_id(id) && is_valid_set(participants),
-            _ => true,
+            Self::Participant(ParticipantCommand::Fence { id, participants, .. }) => {
+                is_valid_id(id) && is_valid_set(participants)
+            }
+            // These create no record from a client's input. `Install` checks its own chunk.
+            Self::Forget(_) | Self::Migrator(_) | Self::Identify(_) => true,
         }
     }
 }
@@ -215,7 +227,8 @@ pub struct WrongGroup {
 }
 
 /// A read-only request to a group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
+#[strum_discriminants(name(QueryKind), vis(pub(crate)), derive(Deserialize))]
 pub enum Query {
     /// Reads these keys atomically.
     Read(Vec<Bytes>),
@@ -361,6 +374,11 @@ pub struct GroupOverview {
 }
 
 impl Query {
+    /// Returns the variant that `bytes` encode, without decoding its fields.
+    pub(crate) fn peek(mut bytes: &[u8]) -> Option<QueryKind> {
+        codec::decode_prefix(&mut bytes).ok()
+    }
+
     /// Returns whether the query reads several keys, which overlapping transactions could keep
     /// locked indefinitely.
     pub(crate) fn can_starve(&self) -> bool {
@@ -369,12 +387,6 @@ impl Query {
             Self::Validate(expected) => expected.len() > 1,
             _ => false,
         }
-    }
-
-    /// Returns whether `bytes` encode a `ReadForUpdate` or `SetClock`, without decoding them.
-    #[must_use]
-    pub fn is_for_scheduler(bytes: &Bytes) -> bool {
-        matches!(bytes.first(), Some(&(READ_FOR_UPDATE_TAG | SET_CLOCK_TAG)))
     }
 }
 

@@ -38,39 +38,50 @@
 //!
 //! # Where to start reading
 //!
-//! - A request: [`txn`], [`command`], [`clerk`], [`state_machine`], [`shard`], [`session`].
-//! - A migration: [`migrator`], `state_machine/migration.rs`, [`transfer`].
-//! - A cross-group transaction: [`votes`], [`txn_scheduler`], [`clock`].
+//! - A migration: `group/migration.rs` has the rules, `transfer.rs` copies, [`migrator`] drives.
+//! - A request: `txn.rs`, `command.rs`, `group/execute.rs`, `session.rs`, `clerk.rs`.
+//! - A cross-group transaction: `participant/`, beginning with `votes.rs`.
 //!
-//! [`client`] and [`server`] add the I/O. `docs/shardkv.md` explains the design.
+//! [`Client`] and [`server`] add the I/O. `docs/shardkv.md` explains the design.
 
-pub mod clerk;
-pub mod client;
-pub mod clock;
-pub mod command;
+mod clerk;
+mod client;
+mod command;
+mod group;
 pub mod migrator;
+mod participant;
 pub mod server;
-pub mod session;
-pub mod shard;
-pub mod state_machine;
-pub mod transfer;
-pub mod txn;
-pub mod txn_scheduler;
-pub mod votes;
+mod session;
+mod shard;
+mod state_machine;
+mod transfer;
+mod txn;
 
-pub use clerk::Clerk;
-pub use client::{Client, Connections, Error};
-pub use clock::TxnStart;
-pub use command::{Command, Query, QueryResult, Response};
+pub use clerk::{
+    Attempt, Clerk, MAX_MAP_WAIT, PendingRequest, RefusalReason, ShardReply, ShardRequest, Step,
+};
+pub use client::{Client, Connections, Error, MAX_WAITING_CALLS, MultipleGroups};
+pub use command::{
+    Command, Decision, GroupOverview, IncomingShard, MigratorCommand, ParticipantCommand,
+    PendingMigrations, PreparedTxn, Query, QueryResult, Response, WrongGroup,
+};
+pub use group::{Group, OwnedShard, Phase, RetiredShard};
 pub use kvpaxos::Version;
-pub use lockmgr::StartTimestamp;
+pub use lockmgr::{StartTimestamp, Token};
+pub use net::deadline_after;
+pub use participant::{
+    Intent, QUEUE_TIMEOUT, StuckTxn, TxnScheduler, TxnStart, TxnStatus, Vote, wall_clock,
+};
 pub use paxosrsm::{ClientId, SeqNum};
-pub use server::{IntentResolver, NoResolver};
+pub use session::{
+    MAX_KEPT_READ_BYTES, MAX_RECORDS, RequestOutcome, RequestRecord, SessionState, ShardSessions,
+};
+pub use shard::Shard;
 pub use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
-pub use state_machine::Group;
+pub use transfer::{MAX_CHUNK_BYTES, TransferChunk, TransferCursor, TransferItem};
 pub use txn::{
     AbortReason, Compare, MAX_BYTES_PER_GROUP, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction,
-    Op, OpResult, ReadResult, TxnId,
+    Op, OpResult, Plan, ReadResult, StoredValue, TxnId, Write, plan,
 };
 
 /// A hash map whose order depends only on its insertions and removals. It generates much less

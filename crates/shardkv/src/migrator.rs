@@ -28,7 +28,7 @@ use shardmaster::{
 };
 
 use crate::{
-    Map,
+    Map, MigratorCommand,
     command::{Command, IncomingShard, PendingMigrations, Query, QueryResult, Response},
     transfer::{TransferChunk, TransferCursor},
 };
@@ -228,7 +228,9 @@ impl Migrator {
                 MigratorReply::NextConfig(map, expired),
             ) => {
                 if expired > known {
-                    let expire = MigratorRequest::LocalCommand(Command::ExpireClients(expired));
+                    let expire = MigratorRequest::LocalCommand(Command::Migrator(
+                        MigratorCommand::ExpireClients(expired),
+                    ));
                     self.send(Purpose::Reconfigure, expire, &mut requests);
                 }
                 // A group that has left, drained and joined again starts over, so shards that were
@@ -236,8 +238,9 @@ impl Migrator {
                 if let Some(map) = map
                     && (can_reconfigure || map.since(self.gid) == Some(map.num))
                 {
-                    let reconfigure =
-                        MigratorRequest::LocalCommand(Command::Reconfigure(Box::new(map)));
+                    let reconfigure = MigratorRequest::LocalCommand(Command::Migrator(
+                        MigratorCommand::Reconfigure(Box::new(map)),
+                    ));
                     self.send(Purpose::Reconfigure, reconfigure, &mut requests);
                 }
             }
@@ -246,7 +249,9 @@ impl Migrator {
                     migrations.into_iter().zip(installed)
                 {
                     if is_installed {
-                        let drop = MigratorRequest::LocalCommand(Command::Drop { shard, config });
+                        let drop = MigratorRequest::LocalCommand(Command::Migrator(
+                            MigratorCommand::Drop { shard, config },
+                        ));
                         self.send(Purpose::Drop, drop, &mut requests);
                     }
                 }
@@ -333,7 +338,9 @@ impl Migrator {
         for (shard, config) in migrations.dropped {
             let purpose = Purpose::FreeDropped(MigrationId { shard, config });
             if !self.is_in_flight(&purpose) {
-                let free = MigratorRequest::LocalCommand(Command::FreeDropped { shard, config });
+                let free = MigratorRequest::LocalCommand(Command::Migrator(
+                    MigratorCommand::FreeDropped { shard, config },
+                ));
                 self.send(purpose, free, requests);
             }
         }
@@ -427,7 +434,10 @@ impl Migrator {
                 self.on_fetched(source, chunk, requests);
             }
             (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::Superseded)) => {
-                let abandon = Command::Abandon { shard: source.shard, config: source.config };
+                let abandon = Command::Migrator(MigratorCommand::Abandon {
+                    shard: source.shard,
+                    config: source.config,
+                });
                 // Handle the reply like that to the last `Install`, which also ends the pull.
                 let purpose = Purpose::Pull(pull_id, PullStep::Install(TransferCursor::End, false));
                 self.send(purpose, MigratorRequest::LocalCommand(abandon), requests);
@@ -476,7 +486,12 @@ impl Migrator {
         let should_freeze = chunk.is_caught_up || pull.catch_up_rounds == MAX_CATCH_UP_ROUNDS;
         (pull.cursor, pull.is_installing) = (next, true);
         let pull_id = PullId { source, attempt: pull.attempt };
-        let install = Command::Install { shard: source.shard, config: source.config, from, chunk };
+        let install = Command::Migrator(MigratorCommand::Install {
+            shard: source.shard,
+            config: source.config,
+            from,
+            chunk,
+        });
         self.send(
             Purpose::Pull(pull_id, PullStep::Install(next, should_freeze)),
             MigratorRequest::LocalCommand(install),
@@ -509,7 +524,10 @@ impl Migrator {
 
     fn freeze_old_owner(&mut self, source: Source, requests: &mut Requests) {
         let Some(pull) = self.pulls.get(&source) else { return };
-        let freeze = Command::Freeze { shard: source.shard, config: source.config };
+        let freeze = Command::Migrator(MigratorCommand::Freeze {
+            shard: source.shard,
+            config: source.config,
+        });
         let (pull_id, members) = (PullId { source, attempt: pull.attempt }, pull.members.clone());
         let request = MigratorRequest::RemoteCommand(source.gid, members, freeze);
         self.send(Purpose::Pull(pull_id, PullStep::Freeze), request, requests);

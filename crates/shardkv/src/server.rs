@@ -24,17 +24,17 @@ use paxosrsm::{
     storage::NodeStorage,
 };
 use protocol::{Gid, NodeId, Rng, Time};
-use shardmaster::GroupMembers;
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until},
 };
 
 use crate::{
-    Command, Connections, Group, Query,
+    Command, Connections, Group, MigratorCommand, Query,
+    client::addrs,
     migrator::{Migrator, MigratorReply, MigratorRequest, MigratorRequestId},
+    participant::{StuckTxn, wall_clock},
     txn::MAX_OPERATIONS,
-    txn_scheduler::StuckTxn,
 };
 
 /// The timeout of one migrator request with its retries: enough for large chunks on a slow link.
@@ -126,13 +126,11 @@ impl RequestValidator for Group {
         let command = Command::decode(bytes).ok_or(RequestError::Malformed)?;
         let is_allowed = match &command {
             Command::Exec { .. }
-            | Command::Prepare { .. }
-            | Command::Decide(_)
-            | Command::Fence { .. }
-            | Command::Identify(_)
-            | Command::Forget(_) => true,
-            Command::Freeze { .. } => node.is_some(),
-            _ => false,
+            | Command::Participant(_)
+            | Command::Forget(_)
+            | Command::Identify(_) => true,
+            Command::Migrator(MigratorCommand::Freeze { .. }) => node.is_some(),
+            Command::Migrator(_) => false,
         };
         match (is_allowed, command.is_within_limits()) {
             (true, true) => Ok(()),
@@ -154,7 +152,16 @@ impl RequestValidator for Group {
                 Err(RequestError::TooLarge)
             }
             Query::PendingMigrations | Query::SetClock(_) => Err(RequestError::Malformed),
-            _ => Ok(()),
+            Query::Read(_)
+            | Query::Scan(..)
+            | Query::TxnStatus(..)
+            | Query::Chunk { .. }
+            | Query::Overview
+            | Query::ReadForUpdate(..)
+            | Query::Validate(_)
+            | Query::Participants(_)
+            | Query::OrphanedTxns(_)
+            | Query::PreparedTxns => Ok(()),
         }
     }
 }
@@ -225,7 +232,7 @@ struct MigratorTransport<E: ConsensusEngine> {
 /// read a clock.
 fn run_clock<E: ConsensusEngine>(handle: ReplicaHandle<E>, me: NodeId) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let query = || Request::query(Query::SetClock(crate::clock::wall_clock()).to_bytes());
+        let query = || Request::query(Query::SetClock(wall_clock()).to_bytes());
         // Naming a node as the sender keeps a follower from forwarding the query to the leader.
         while handle.request(Some(me), query()).await.is_ok() {
             tokio::time::sleep(CLOCK_INTERVAL).await;
@@ -325,9 +332,4 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
         let mut client = RetryingClient::new(self.master.clone(), seed);
         client.query(query.to_bytes(), REQUEST_TIMEOUT).await.ok()
     }
-}
-
-/// Returns the addresses of a group's members.
-pub(crate) fn addrs(members: &GroupMembers) -> BTreeMap<NodeId, Addr> {
-    members.iter().map(|(node, addr)| (*node, Addr::from(addr.as_str()))).collect()
 }

@@ -4,7 +4,7 @@
 //! its writes, and a key's version is the clock at its last write.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    collections::{BTreeMap, btree_map::Entry},
     ops::Bound::{Excluded, Unbounded},
     sync::{
         Arc,
@@ -14,40 +14,15 @@ use std::{
 
 use bytes::Bytes;
 use kvpaxos::Version;
-use lockmgr::StartTimestamp;
 use paxosrsm::PagedMap;
 use serde::{Deserialize, Serialize};
-use shardmaster::ShardId;
 
 use crate::{
-    OpResult, TxnId,
+    TxnId,
+    participant::{Intent, KeyLocks},
     session::ShardSessions,
     txn::{StoredValue, Write, append_bytes},
 };
-
-/// One shard's part of a prepared transaction. Its keys stay locked until the decision.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Intent {
-    /// All shards of the transaction, sorted.
-    pub participants: Vec<ShardId>,
-    /// The start timestamp, for wound-wait.
-    pub start_ts: StartTimestamp,
-    /// The writes to apply on commit. Their keys are locked exclusively.
-    pub writes: Vec<(Bytes, Write)>,
-    /// The keys that are only read or compared. They have shared locks.
-    pub reads: Vec<Bytes>,
-    /// The operations' results, computed at prepare time.
-    pub results: Vec<OpResult>,
-}
-
-/// The lock that prepared transactions hold on a key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum KeyLock {
-    /// A write lock, which blocks other reads and writes.
-    Exclusive(TxnId),
-    /// Read locks, which block other writes.
-    Shared(BTreeSet<TxnId>),
-}
 
 /// The keys written or deleted since the shard began to migrate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,7 +115,7 @@ pub struct Shard {
     /// The records that deduplicate requests and store votes.
     pub sessions: ShardSessions,
     pub(crate) intents: BTreeMap<TxnId, Intent>,
-    locks: BTreeMap<Bytes, KeyLock>,
+    pub(crate) locks: KeyLocks,
     /// `Some` once the shard has begun to migrate away.
     pub(crate) changes: Option<ChangeTracker>,
     #[serde(skip)]
@@ -172,8 +147,8 @@ impl Shard {
     }
 
     /// Formats all migrating state in a canonical order, so that tests can compare two copies.
+    #[cfg(feature = "testing")]
     #[must_use]
-    #[inline] // Compiled only into the tests that call it.
     pub fn debug_dump(&self) -> String {
         let entries: BTreeMap<_, _> = self.entries.iter().collect();
         let Self { clock, last_deletion, sessions, intents, locks, .. } = self;
@@ -227,56 +202,16 @@ impl Shard {
         self.changes = Some(ChangeTracker { since: self.clock, ..ChangeTracker::default() });
     }
 
-    /// Returns a transaction other than `id` whose lock conflicts with this access to `key`.
-    pub(crate) fn conflicting_txn(&self, key: &Bytes, is_write: bool, id: TxnId) -> Option<TxnId> {
-        match self.locks.get(key)? {
-            KeyLock::Exclusive(holder) => Some(*holder).filter(|holder| *holder != id),
-            KeyLock::Shared(holders) => {
-                holders.iter().copied().find(|holder| is_write && *holder != id)
-            }
-        }
-    }
-
-    /// Returns a transaction that holds a write lock on a key that starts with `prefix`.
-    pub(crate) fn writer_of_prefix(&self, prefix: &[u8]) -> Option<TxnId> {
-        self.locks.iter().find_map(|(key, lock)| match lock {
-            KeyLock::Exclusive(id) if key.starts_with(prefix) => Some(*id),
-            _ => None,
-        })
-    }
-
     /// Stores an intent and locks its keys.
     pub(crate) fn prepare(&mut self, id: TxnId, intent: Intent) {
-        for (key, _) in &intent.writes {
-            self.locks.insert(key.clone(), KeyLock::Exclusive(id));
-        }
-        for key in &intent.reads {
-            match self.locks.get_mut(key) {
-                Some(KeyLock::Shared(holders)) => drop(holders.insert(id)),
-                // The transaction's own write lock covers the read.
-                Some(KeyLock::Exclusive(_)) => {}
-                None => drop(self.locks.insert(key.clone(), KeyLock::Shared([id].into()))),
-            }
-        }
+        self.locks.acquire(id, &intent);
         self.intents.insert(id, intent);
     }
 
     /// Removes a transaction's intent and releases its locks.
     pub(crate) fn release(&mut self, id: TxnId) -> Option<Intent> {
         let intent = self.intents.remove(&id)?;
-        for key in intent.writes.iter().map(|(key, _)| key).chain(&intent.reads) {
-            let is_unlocked = match self.locks.get_mut(key) {
-                Some(KeyLock::Exclusive(holder)) => *holder == id,
-                Some(KeyLock::Shared(holders)) => {
-                    holders.remove(&id);
-                    holders.is_empty()
-                }
-                None => false,
-            };
-            if is_unlocked {
-                self.locks.remove(key);
-            }
-        }
+        self.locks.release(id, &intent);
         Some(intent)
     }
 

@@ -17,11 +17,7 @@ use protocol::codec;
 use serde::{Deserialize, Serialize};
 use shardmaster::ExpiredClients;
 
-use crate::{
-    TxnId,
-    session::RequestRecord,
-    shard::{Intent, Shard},
-};
+use crate::{TxnId, participant::Intent, session::RequestRecord, shard::Shard};
 
 /// The maximum size of a chunk. A larger item gets a chunk of its own.
 ///

@@ -73,7 +73,20 @@ impl Op {
     /// Returns whether the operation never writes.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
-        matches!(self, Self::Get)
+        match self {
+            Self::Get => true,
+            Self::Put(_) | Self::Append(_) | Self::Delete | Self::Add { .. } | Self::Token(_) => {
+                false
+            }
+        }
+    }
+
+    /// Returns whether the operation can make the store larger.
+    pub(crate) fn needs_space(&self) -> bool {
+        match self {
+            Self::Put(_) | Self::Append(_) | Self::Add { .. } | Self::Token(_) => true,
+            Self::Get | Self::Delete => false,
+        }
     }
 
     fn size(&self) -> usize {

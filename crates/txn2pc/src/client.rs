@@ -13,9 +13,8 @@ use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use protocol::Rng;
 use shardkv::{
     AbortReason, Connections, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction, Op, OpResult,
-    Query, QueryResult, ReadResult, ShardId, ShardMap, TxnId, TxnStart,
-    clerk::{ShardReply, ShardRequest},
-    client::deadline_after,
+    Query, QueryResult, ReadResult, ShardId, ShardMap, ShardReply, ShardRequest, TxnId, TxnStart,
+    deadline_after,
 };
 use tokio::{
     sync::{oneshot, watch},

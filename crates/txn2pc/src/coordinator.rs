@@ -1,6 +1,8 @@
 //! The coordinator of one transaction: collects the votes and distributes the decision. Does no
 //! I/O.
 //!
+//! A transaction commits if all its shards vote yes, and aborts if one votes no.
+//!
 //! The coordinator has no log. Each vote is stored in its group's log with the list of
 //! participants, so after a crash any [`Resolver`] reaches the same decision. To *fence* a shard is
 //! to make it log a no vote, unless it has already voted.
@@ -15,10 +17,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use shardkv::{
-    AbortReason, Command, MiniTransaction, OpResult, Response, ShardId, ShardMap, TxnId, TxnStart,
-    clerk::{ShardReply, ShardRequest},
-    session::RequestOutcome,
-    votes::Vote,
+    AbortReason, Command, MiniTransaction, OpResult, ParticipantCommand, RequestOutcome, Response,
+    ShardId, ShardMap, ShardReply, ShardRequest, TxnId, TxnStart, Vote,
 };
 
 use crate::{
@@ -94,59 +94,17 @@ impl Coordinator {
         }
     }
 
-    /// Returns the transaction's id.
-    #[must_use]
-    pub fn id(&self) -> TxnId {
-        self.id
-    }
-
-    /// Returns all shards of the transaction, sorted.
-    #[must_use]
-    pub fn participants(&self) -> &[ShardId] {
-        &self.participants
-    }
-
-    /// Returns the outcome once it may be reported to the client.
-    #[must_use]
-    pub fn outcome(&self) -> Option<&Outcome> {
-        self.outcome
-            .as_ref()
-            .filter(|_| !self.resolver.as_ref().is_some_and(Resolver::is_logging_decision))
-    }
-
-    /// Stops waiting for votes and resolves the transaction, which aborts unless every shard has
-    /// voted yes.
-    pub fn on_deadline(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
-        if self.is_voting() { self.resolve(by_owner) } else { Vec::new() }
-    }
-
-    fn is_voting(&self) -> bool {
-        self.resolver.is_none() && self.outcome.is_none()
-    }
-
-    /// Returns the compares and operations that belong to `shards`.
-    fn body_for(&self, shards: &[ShardId]) -> MiniTransaction {
-        let (compare_shards, op_shards) = self.key_shards.split_at(self.body.compares.len());
-        let is_included = |shard: &ShardId| shards.binary_search(shard).is_ok();
-        let compares =
-            self.body.compares.iter().zip(compare_shards).filter(|(_, shard)| is_included(shard));
-        let ops = self.body.ops.iter().zip(op_shards).filter(|(_, shard)| is_included(shard));
-        MiniTransaction {
-            compares: compares.map(|(compare, _)| compare.clone()).collect(),
-            ops: ops.map(|(op, _)| op.clone()).collect(),
-        }
-    }
-
+    /// Phase 1: asks `shards` for their votes, in one request for each group.
     fn prepare(&mut self, shards: &[ShardId], by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
         let mut requests = Vec::new();
         for group_shards in by_owner(shards) {
-            let command = Command::Prepare {
+            let command = Command::Participant(ParticipantCommand::Prepare {
                 id: self.id,
                 first_incomplete: self.id.seq,
                 body: self.body_for(&group_shards),
                 participants: self.participants.clone(),
                 start: self.start,
-            };
+            });
             let purpose = Purpose::Prepare(group_shards.clone());
             requests.push(self.pending.issue(
                 purpose,
@@ -157,30 +115,8 @@ impl Coordinator {
         requests
     }
 
-    fn on_exec_result(
-        &mut self,
-        result: RequestResult,
-        by_owner: GroupByOwner<'_>,
-    ) -> Vec<OutgoingRequest> {
-        self.outcome = Some(match result {
-            RequestResult::Reply(ShardReply::Response(Response::Outcome(outcome))) => match outcome
-            {
-                RequestOutcome::Committed(results) => Outcome::Committed(results),
-                RequestOutcome::Aborted(reason) => Outcome::Aborted(reason),
-            },
-            RequestResult::Reply(ShardReply::Response(Response::ClientExpired)) => {
-                Outcome::ClientExpired
-            }
-            // A migration split the shards. If the `Exec` was applied first, the votes will report
-            // that.
-            RequestResult::Reply(ShardReply::Split) => {
-                return self.prepare(&self.participants.clone(), by_owner);
-            }
-            _ => return self.resolve(by_owner),
-        });
-        Vec::new()
-    }
-
+    /// Counts votes: commits once all shards have voted yes, and aborts at the first no. Any other
+    /// reply decides nothing, so the shard is asked again or the transaction is resolved.
     fn on_prepare_result(
         &mut self,
         shards: Vec<ShardId>,
@@ -226,15 +162,6 @@ impl Coordinator {
         Vec::new()
     }
 
-    /// Merges the per-shard results into operation order.
-    fn results(&self) -> Vec<OpResult> {
-        let mut by_shard: BTreeMap<_, _> =
-            self.votes.iter().map(|(shard, results)| (*shard, results.iter())).collect();
-        let key_shards = &self.key_shards[self.body.compares.len()..];
-        let next = |shard| by_shard.get_mut(shard).and_then(Iterator::next).cloned();
-        key_shards.iter().filter_map(next).collect()
-    }
-
     /// Records the outcome and starts phase 2.
     fn decide(&mut self, outcome: Outcome, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
         let commit = matches!(outcome, Outcome::Committed(_));
@@ -255,6 +182,82 @@ impl Coordinator {
         let should_fence = true;
         let resolver = Resolver::new(self.id, self.participants.clone(), should_fence);
         self.start_resolver(resolver, by_owner)
+    }
+
+    /// Stops waiting for votes and resolves the transaction, which aborts unless every shard has
+    /// voted yes.
+    pub fn on_deadline(&mut self, by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
+        if self.is_voting() { self.resolve(by_owner) } else { Vec::new() }
+    }
+
+    /// Returns the transaction's id.
+    #[must_use]
+    pub fn id(&self) -> TxnId {
+        self.id
+    }
+
+    /// Returns all shards of the transaction, sorted.
+    #[must_use]
+    pub fn participants(&self) -> &[ShardId] {
+        &self.participants
+    }
+
+    /// Returns the outcome once it may be reported to the client.
+    #[must_use]
+    pub fn outcome(&self) -> Option<&Outcome> {
+        self.outcome
+            .as_ref()
+            .filter(|_| !self.resolver.as_ref().is_some_and(Resolver::is_logging_decision))
+    }
+
+    fn is_voting(&self) -> bool {
+        self.resolver.is_none() && self.outcome.is_none()
+    }
+
+    /// Returns the compares and operations that belong to `shards`.
+    fn body_for(&self, shards: &[ShardId]) -> MiniTransaction {
+        let (compare_shards, op_shards) = self.key_shards.split_at(self.body.compares.len());
+        let is_included = |shard: &ShardId| shards.binary_search(shard).is_ok();
+        let compares =
+            self.body.compares.iter().zip(compare_shards).filter(|(_, shard)| is_included(shard));
+        let ops = self.body.ops.iter().zip(op_shards).filter(|(_, shard)| is_included(shard));
+        MiniTransaction {
+            compares: compares.map(|(compare, _)| compare.clone()).collect(),
+            ops: ops.map(|(op, _)| op.clone()).collect(),
+        }
+    }
+
+    fn on_exec_result(
+        &mut self,
+        result: RequestResult,
+        by_owner: GroupByOwner<'_>,
+    ) -> Vec<OutgoingRequest> {
+        self.outcome = Some(match result {
+            RequestResult::Reply(ShardReply::Response(Response::Outcome(outcome))) => match outcome
+            {
+                RequestOutcome::Committed(results) => Outcome::Committed(results),
+                RequestOutcome::Aborted(reason) => Outcome::Aborted(reason),
+            },
+            RequestResult::Reply(ShardReply::Response(Response::ClientExpired)) => {
+                Outcome::ClientExpired
+            }
+            // A migration split the shards. If the `Exec` was applied first, the votes will report
+            // that.
+            RequestResult::Reply(ShardReply::Split) => {
+                return self.prepare(&self.participants.clone(), by_owner);
+            }
+            _ => return self.resolve(by_owner),
+        });
+        Vec::new()
+    }
+
+    /// Merges the per-shard results into operation order.
+    fn results(&self) -> Vec<OpResult> {
+        let mut by_shard: BTreeMap<_, _> =
+            self.votes.iter().map(|(shard, results)| (*shard, results.iter())).collect();
+        let key_shards = &self.key_shards[self.body.compares.len()..];
+        let next = |shard| by_shard.get_mut(shard).and_then(Iterator::next).cloned();
+        key_shards.iter().filter_map(next).collect()
     }
 
     fn start_resolver(

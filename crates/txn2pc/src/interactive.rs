@@ -10,13 +10,9 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use lockmgr::Token;
 use shardkv::{
     AbortReason, Compare, MiniTransaction, Op, OpResult, Query, QueryResult, ReadResult, ShardId,
-    TxnId, TxnStart, Version,
-    clerk::{ShardReply, ShardRequest},
-    client::deadline_after,
-    txn::plan,
+    ShardReply, ShardRequest, Token, TxnId, TxnStart, Version, deadline_after, plan,
 };
 use tokio::time::Instant;
 

@@ -30,7 +30,7 @@
 //!
 //! # Assumptions
 //!
-//! - A shard votes once, and its votes migrate with it ([`shardkv::votes`]).
+//! - A shard votes once, and its votes migrate with it ([`shardkv::Vote`]).
 //! - Every node is started with [`RecoveryRunner`], which runs a [`RecoveryManager`] for each replica.
 //! - Clocks only set priorities in conflicts. A wrong clock affects waiting times, not safety.
 //!
@@ -41,22 +41,21 @@
 //!
 //! # Where to start reading
 //!
-//! [`message`] for the types, [`coordinator`] for the normal case, [`recovery`] for coordinator
-//! failures, then [`snapshot_read`] and [`interactive`]. [`client`] and [`server`] add the I/O.
-//! `docs/txn2pc.md` explains the design.
+//! `coordinator.rs` for the normal case, `recovery.rs` for coordinator failures, then
+//! `snapshot_read.rs` and `interactive.rs`. `client.rs` and `server.rs` add the I/O. The participant
+//! and its locks are in `shardkv/src/participant/`. `docs/txn2pc.md` explains the design.
 
-pub mod client;
-pub mod coordinator;
-pub mod interactive;
-pub mod message;
-pub mod recovery;
-pub mod server;
-pub mod snapshot_read;
+mod client;
+mod coordinator;
+mod interactive;
+mod message;
+mod recovery;
+mod server;
+mod snapshot_read;
 
-pub use client::{Client, Error};
+pub use client::{Client, Error, FINISH_TIMEOUT, MAX_BYTES, MAX_UNKNOWN};
 pub use coordinator::Coordinator;
 pub use interactive::{OpenTxn, Txn};
-pub use lockmgr::Token;
 pub use message::{
     AckAt, GlobalTxnStatus, GroupByOwner, Outcome, OutgoingRequest, RequestDriver, RequestResult,
     TxnHandle, TxnRequestId,
@@ -65,6 +64,6 @@ pub use recovery::{RecoveryManager, Resolver};
 pub use server::RecoveryRunner;
 pub use shardkv::{
     AbortReason, Compare, Connections, MiniTransaction, Op, OpResult, ReadResult, ShardId,
-    StartTimestamp, TxnId, Version,
+    StartTimestamp, Token, TxnId, Version,
 };
 pub use snapshot_read::{SnapshotRead, SnapshotReadResult};

@@ -3,10 +3,7 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
-use shardkv::{
-    AbortReason, ClientId, OpResult, SeqNum, ShardId, TxnId,
-    clerk::{ShardReply, ShardRequest},
-};
+use shardkv::{AbortReason, ClientId, OpResult, SeqNum, ShardId, ShardReply, ShardRequest, TxnId};
 
 /// The outcome of one attempt at a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -25,11 +25,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use protocol::Time;
 use shardkv::{
-    Command, Gid, Query, QueryResult, Response, ShardId, TxnId,
-    clerk::{ShardReply, ShardRequest},
-    command::Decision,
-    txn_scheduler::StuckTxn,
-    votes::TxnStatus,
+    Command, Decision, Gid, ParticipantCommand, Query, QueryResult, Response, ShardId, ShardReply,
+    ShardRequest, StuckTxn, TxnId, TxnStatus,
 };
 
 use crate::{
@@ -41,10 +38,10 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The maximum number of concurrent resolvers. A transaction that is skipped is reported again
 /// later.
-pub const MAX_RESOLVERS: usize = 256;
+const MAX_RESOLVERS: usize = 256;
 /// How often the leader looks for *orphans*: decided transactions whose records are still stored
 /// because their client has expired.
-pub const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
+const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The context needed to handle the result of a resolver's request.
 #[derive(Clone, Debug)]
@@ -148,7 +145,8 @@ impl Resolver {
         let send = |shard: &ShardId| {
             self.statuses.remove(shard);
             let (id, participants) = (self.id, self.participants.clone());
-            let command = Command::Fence { id, shard: *shard, participants };
+            let command =
+                Command::Participant(ParticipantCommand::Fence { id, shard: *shard, participants });
             let request = ShardRequest::Command(vec![*shard], command);
             self.pending.issue(Purpose::Status(*shard), delay, request)
         };
@@ -246,7 +244,9 @@ impl Resolver {
         let send = |group_shards: Vec<ShardId>| {
             let decision =
                 |&shard| Decision { id, shard, commit, participants: self.participants.clone() };
-            let command = Command::Decide(group_shards.iter().map(decision).collect());
+            let command = Command::Participant(ParticipantCommand::Decide(
+                group_shards.iter().map(decision).collect(),
+            ));
             self.pending.issue(
                 Purpose::Decide(group_shards.clone()),
                 delay,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use protocol::Time;
-use shardkv::{IntentResolver, server::ResolverContext};
+use shardkv::server::{IntentResolver, ResolverContext};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{OutgoingRequest, RecoveryManager, RequestResult, TxnRequestId};

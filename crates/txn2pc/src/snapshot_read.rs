@@ -16,10 +16,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use shardkv::{
-    Query, QueryResult, ReadResult, ShardId, ShardMap,
-    clerk::{ShardReply, ShardRequest},
-};
+use shardkv::{Query, QueryResult, ReadResult, ShardId, ShardMap, ShardReply, ShardRequest};
 
 use crate::{
     OutgoingRequest, RequestResult, TxnRequestId,

@@ -26,7 +26,7 @@ use paxosrsm::{
     message::{Output, Reply, Request},
 };
 use protocol::{Action, Gid, NodeId, Rng, Time};
-use shardkv::{Group, migrator::Migrator, txn_scheduler::StuckTxn};
+use shardkv::{Group, StuckTxn, migrator::Migrator};
 use shardmaster::ShardMaster;
 use sim::{
     CheckResult, ClusterView, Fault, FaultPlan, LinkProfile, SystemUnderTest, World, world::Record,

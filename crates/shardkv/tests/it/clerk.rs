@@ -10,10 +10,9 @@ use protocol::NodeId;
 use shardmaster::{Scheme, ShardId};
 
 use shardkv::{
-    Clerk, Command, ConfigNum, Gid, MiniTransaction, Op, Query, QueryResult, ReadResult, Response,
-    ShardMap, StartTimestamp, TxnId, Version,
-    clerk::{Attempt, RefusalReason, ShardReply, ShardRequest, Step},
-    command::WrongGroup,
+    Attempt, Clerk, Command, ConfigNum, Gid, MiniTransaction, Op, Query, QueryResult, ReadResult,
+    RefusalReason, Response, ShardMap, ShardReply, ShardRequest, StartTimestamp, Step, TxnId,
+    Version, WrongGroup,
 };
 
 use crate::{

@@ -7,8 +7,8 @@ use kvpaxos::{Expect, MAX_VALUE};
 use net::TcpNetwork;
 use protocol::NodeId;
 use shardkv::{
-    Client, Command, Error, Gid, MiniTransaction, Op, ShardId, TxnId, clerk::ShardRequest,
-    command::Decision, txn_scheduler::QUEUE_TIMEOUT,
+    Client, Command, Decision, Error, Gid, MiniTransaction, Op, ParticipantCommand, QUEUE_TIMEOUT,
+    ShardId, ShardRequest, TxnId,
 };
 
 use crate::{
@@ -37,10 +37,7 @@ async fn keys_stay_available_as_groups_join_and_leave() {
     assert!(current.num > first.num);
     assert!((5..=6).contains(&current.shards_of(Gid(1)).count()));
     let keys = |text: &str| (0..20).map(|number| b(&format!("{text}{number}"))).collect::<Vec<_>>();
-    assert_eq!(
-        client.get_many(keys("key/")).await,
-        Err(Error::Refused(shardkv::client::MultipleGroups))
-    );
+    assert_eq!(client.get_many(keys("key/")).await, Err(Error::Refused(shardkv::MultipleGroups)));
     for key in keys("{7}/") {
         client.put(key, b("v")).await.expect("put");
     }
@@ -161,7 +158,13 @@ async fn lock_key_a(client: &Client) -> (TxnId, ShardRequest) {
     let prepare = prepare_command(id, append("a", "x"), &[shard.0]);
     client.request(ShardRequest::Command(vec![shard], prepare)).await.expect("a vote");
     let decision = Decision { id, shard, commit: true, participants: vec![shard] };
-    (id, ShardRequest::Command(vec![shard], Command::Decide(vec![decision])))
+    (
+        id,
+        ShardRequest::Command(
+            vec![shard],
+            Command::Participant(ParticipantCommand::Decide(vec![decision])),
+        ),
+    )
 }
 
 #[tokio::test]

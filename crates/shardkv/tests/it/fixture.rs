@@ -5,13 +5,10 @@ use paxosrsm::{ClientId, SeqNum, StateMachine};
 use shardmaster::{Change, ExpiredClients};
 
 use shardkv::{
-    Command, Gid, Group, MiniTransaction, Op, OpResult, Query, QueryResult, Response, ShardId,
-    StartTimestamp, TxnId, Version,
-    command::{IncomingShard, PendingMigrations},
+    Command, Gid, Group, IncomingShard, MigratorCommand, MiniTransaction, Op, OpResult,
+    ParticipantCommand, PendingMigrations, Query, QueryResult, RequestOutcome, Response, Shard,
+    ShardId, StartTimestamp, TransferChunk, TransferCursor, TxnId, Version,
     migrator::{Migrator, MigratorReply, MigratorRequest},
-    session::RequestOutcome,
-    shard::Shard,
-    transfer::{TransferChunk, TransferCursor},
 };
 
 use crate::harness::{Harness, drive};
@@ -44,13 +41,13 @@ pub fn exec_command(id: TxnId, first_incomplete: u64, body: MiniTransaction) -> 
 /// Builds a `Prepare` whose start timestamp is its sequence number.
 pub fn prepare_command(id: TxnId, body: MiniTransaction, participants: &[u16]) -> Command {
     let participants = participants.iter().copied().map(ShardId).collect();
-    Command::Prepare {
+    Command::Participant(ParticipantCommand::Prepare {
         id,
         first_incomplete: SeqNum(1),
         body,
         participants,
         start: StartTimestamp(id.seq.0).into(),
-    }
+    })
 }
 
 pub fn append(key: &str, tail: &str) -> MiniTransaction {
@@ -114,7 +111,10 @@ impl Harness {
             panic!("expected NextConfig")
         };
         let Some(map) = map.filter(|_| can_reconfigure) else { return false };
-        assert_eq!(group.apply(Command::Reconfigure(Box::new(map))), Response::Ok);
+        assert_eq!(
+            group.apply(Command::Migrator(MigratorCommand::Reconfigure(Box::new(map)))),
+            Response::Ok
+        );
         true
     }
 
@@ -139,7 +139,12 @@ impl Harness {
     ) -> Response {
         let IncomingShard { shard, config, cursor, .. } = *incoming;
         let chunk = chunk.clone();
-        self.group(to.0).apply(Command::Install { shard, config, from: cursor, chunk })
+        self.group(to.0).apply(Command::Migrator(MigratorCommand::Install {
+            shard,
+            config,
+            from: cursor,
+            chunk,
+        }))
     }
 
     /// Copies one chunk and returns whether there was one. Freezes the old owner when the copy
@@ -149,7 +154,9 @@ impl Harness {
         assert_eq!(self.install(to, &incoming, &chunk), Response::Ok);
         let IncomingShard { shard, config, from, .. } = incoming;
         if chunk.is_caught_up {
-            let response = self.group(from.0).apply(Command::Freeze { shard, config });
+            let response = self
+                .group(from.0)
+                .apply(Command::Migrator(MigratorCommand::Freeze { shard, config }));
             assert_eq!(response, Response::Ok);
         }
         if chunk.next == TransferCursor::End {

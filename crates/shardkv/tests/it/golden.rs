@@ -9,14 +9,10 @@ use shardmaster::GroupIdentity;
 use sim::golden::Golden;
 
 use shardkv::{
-    AbortReason, Command, Compare, ConfigNum, Gid, Group, MiniTransaction, Op, OpResult, Query,
-    QueryResult, ReadResult, Response, ShardId, Version,
-    command::{Decision, GroupOverview, IncomingShard, PendingMigrations, PreparedTxn, WrongGroup},
-    session::{RequestOutcome, RequestRecord},
-    shard::Intent,
-    transfer::{TransferChunk, TransferCursor, TransferItem},
-    txn::Write,
-    votes::{TxnStatus, Vote},
+    AbortReason, Command, Compare, ConfigNum, Decision, Gid, Group, GroupOverview, IncomingShard,
+    Intent, MigratorCommand, MiniTransaction, Op, OpResult, ParticipantCommand, PendingMigrations,
+    PreparedTxn, Query, QueryResult, ReadResult, RequestOutcome, RequestRecord, Response, ShardId,
+    TransferChunk, TransferCursor, TransferItem, TxnStatus, Version, Vote, Write, WrongGroup,
 };
 
 use crate::{
@@ -142,17 +138,28 @@ fn commands() -> Vec<Command> {
     let map = Harness::new(4, &[1, 2]).master.latest().clone();
     vec![
         Command::Exec { id, first_incomplete, body: body.clone(), start },
-        Command::Prepare { id, first_incomplete, body, participants: participants.clone(), start },
-        Command::Decide(vec![decision]),
-        Command::Fence { id, shard, participants },
+        Command::Participant(ParticipantCommand::Prepare {
+            id,
+            first_incomplete,
+            body,
+            participants: participants.clone(),
+            start,
+        }),
+        Command::Participant(ParticipantCommand::Decide(vec![decision])),
+        Command::Participant(ParticipantCommand::Fence { id, shard, participants }),
         Command::Forget(vec![(id, shard)]),
-        Command::Reconfigure(Box::new(map)),
-        Command::ExpireClients(expired(7)),
-        Command::Freeze { shard, config },
-        Command::Install { shard, config, from: TransferCursor::Start, chunk: chunk() },
-        Command::Drop { shard, config },
-        Command::FreeDropped { shard, config },
-        Command::Abandon { shard, config },
+        Command::Migrator(MigratorCommand::Reconfigure(Box::new(map))),
+        Command::Migrator(MigratorCommand::ExpireClients(expired(7))),
+        Command::Migrator(MigratorCommand::Freeze { shard, config }),
+        Command::Migrator(MigratorCommand::Install {
+            shard,
+            config,
+            from: TransferCursor::Start,
+            chunk: chunk(),
+        }),
+        Command::Migrator(MigratorCommand::Drop { shard, config }),
+        Command::Migrator(MigratorCommand::FreeDropped { shard, config }),
+        Command::Migrator(MigratorCommand::Abandon { shard, config }),
         Command::Identify(GroupIdentity(300)),
     ]
 }
@@ -251,18 +258,18 @@ fn check_commands(golden: &mut Golden) {
     golden.section("commands");
     let variants = sim::variants!(Command:
         "exec" => Command::Exec { .. },
-        "prepare" => Command::Prepare { .. },
-        "decide" => Command::Decide(_),
-        "fence" => Command::Fence { .. },
+        "prepare" => Command::Participant(ParticipantCommand::Prepare { .. }),
+        "decide" => Command::Participant(ParticipantCommand::Decide(_)),
+        "fence" => Command::Participant(ParticipantCommand::Fence { .. }),
         "forget" => Command::Forget(_),
-        "reconfigure" => Command::Reconfigure(_),
-        "expire clients" => Command::ExpireClients(_),
-        "freeze" => Command::Freeze { .. },
-        "install" => Command::Install { .. },
-        "abandon" => Command::Abandon { .. },
+        "reconfigure" => Command::Migrator(MigratorCommand::Reconfigure(_)),
+        "expire clients" => Command::Migrator(MigratorCommand::ExpireClients(_)),
+        "freeze" => Command::Migrator(MigratorCommand::Freeze { .. }),
+        "install" => Command::Migrator(MigratorCommand::Install { .. }),
+        "abandon" => Command::Migrator(MigratorCommand::Abandon { .. }),
         "identify" => Command::Identify(_),
-        "drop" => Command::Drop { .. },
-        "free dropped" => Command::FreeDropped { .. },
+        "drop" => Command::Migrator(MigratorCommand::Drop { .. }),
+        "free dropped" => Command::Migrator(MigratorCommand::FreeDropped { .. }),
     );
     golden.add_messages(&commands(), variants);
     golden.section("responses");
@@ -331,7 +338,7 @@ fn mid_migration() -> Harness {
     let put = |key: &str| MiniTransaction::single(b(key), Op::Put(b("v")));
     exec(harness.group(1), id(300, 1), put("0k"));
     exec(harness.group(1), id(300, 2), put("2k"));
-    harness.group(1).apply(Command::ExpireClients(expired(7)));
+    harness.group(1).apply(Command::Migrator(MigratorCommand::ExpireClients(expired(7))));
     harness.assign(0, 2);
     harness.finish_migrations();
     harness.begin_migration(2);
@@ -368,11 +375,14 @@ fn group_passes_state_machine_conformance_suite() {
     let (shard, config) = (ShardId(2), ConfigNum(3));
     let decision = Decision { id: id(300, 4), shard, commit: true, participants: vec![shard] };
     let mut script = commands();
-    script.extend([Command::Decide(vec![decision]), Command::ExpireClients(expired(301))]);
     script.extend([
-        Command::Freeze { shard, config },
-        Command::Drop { shard, config },
-        Command::FreeDropped { shard, config },
+        Command::Participant(ParticipantCommand::Decide(vec![decision])),
+        Command::Migrator(MigratorCommand::ExpireClients(expired(301))),
+    ]);
+    script.extend([
+        Command::Migrator(MigratorCommand::Freeze { shard, config }),
+        Command::Migrator(MigratorCommand::Drop { shard, config }),
+        Command::Migrator(MigratorCommand::FreeDropped { shard, config }),
     ]);
     let mut queries = all_queries();
     // This query's operation counts are not replicated.
@@ -392,7 +402,9 @@ fn only_commands_that_add_data_need_space() {
     for command in commands() {
         let adds_data = matches!(
             command,
-            Command::Exec { .. } | Command::Prepare { .. } | Command::Install { .. }
+            Command::Exec { .. }
+                | Command::Participant(ParticipantCommand::Prepare { .. })
+                | Command::Migrator(MigratorCommand::Install { .. })
         );
         assert_eq!(group.needs_space(&command), adds_data, "{command:?}");
     }

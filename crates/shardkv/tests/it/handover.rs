@@ -1,7 +1,7 @@
 //! Handing a shard over when its new owner dies, or when a group is replaced.
 
 use paxosrsm::StateMachine;
-use shardkv::{Command, ConfigNum, Gid, Group, Response, ShardId};
+use shardkv::{Command, ConfigNum, Gid, Group, MigratorCommand, Response, ShardId};
 use shardmaster::{Change, GroupIdentity, JoiningGroup};
 
 use crate::{
@@ -10,7 +10,8 @@ use crate::{
 };
 
 /// The freeze that group 2 would send next in [`half_migrated`].
-const FREEZE: Command = Command::Freeze { shard: ShardId(0), config: ConfigNum(2) };
+const FREEZE: Command =
+    Command::Migrator(MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) });
 
 /// Returns three groups and one shard, which group 2 has copied from group 1 but not frozen.
 fn half_migrated() -> Harness {

@@ -3,8 +3,7 @@
 use kvpaxos::MAX_VALUE;
 use paxosrsm::StateMachine;
 use shardkv::{
-    Command, Group, Op, OpResult, Response,
-    session::{MAX_KEPT_READ_BYTES, RequestOutcome},
+    Command, Group, MAX_KEPT_READ_BYTES, MigratorCommand, Op, OpResult, RequestOutcome, Response,
 };
 
 use crate::{
@@ -49,14 +48,14 @@ fn oldest_values_are_discarded_but_request_stays_done() {
 fn closed_and_expired_requests_free_their_share() {
     let mut harness = full_budget([3, 1, 4, 2]);
     let group = harness.group(1);
-    group.apply(Command::ExpireClients(expired(2)));
+    group.apply(Command::Migrator(MigratorCommand::ExpireClients(expired(2))));
     group.apply(exec_command(id(2, 2), 2, append("0 log", "y")));
     assert_eq!([5, 6, 3, 4].map(|client| reply_has_value(group, client)), [true; 4]);
 }
 
 #[test]
 fn snapshot_shares_unchanged_sessions() {
-    let mut sessions = shardkv::session::ShardSessions::default();
+    let mut sessions = shardkv::ShardSessions::default();
     let [none, idle, active] = [0, 1, 2].map(paxosrsm::ClientId::lowest);
     for client in [idle, active] {
         sessions.close_below(client, paxosrsm::SeqNum(1));

@@ -6,13 +6,12 @@ use protocol::Time;
 use shardmaster::{GroupInfo, GroupReport};
 
 use shardkv::{
-    Command, ConfigNum, Gid, Query, QueryResult, Response, ShardId, ShardMap, Version,
-    command::{IncomingShard, PendingMigrations},
+    Command, ConfigNum, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult,
+    Response, ShardId, ShardMap, TransferChunk, TransferCursor, TransferItem, Version,
     migrator::{
         MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest, MigratorRequestId,
         POLL_INTERVAL, Requests,
     },
-    transfer::{TransferChunk, TransferCursor, TransferItem},
 };
 
 use crate::{
@@ -72,11 +71,17 @@ fn fetch(from: TransferCursor) -> MigratorRequest {
 
 fn install(from: TransferCursor, chunk: &TransferChunk) -> MigratorRequest {
     let (shard, config, chunk) = (ShardId(0), ConfigNum(2), chunk.clone());
-    MigratorRequest::LocalCommand(Command::Install { shard, config, from, chunk })
+    MigratorRequest::LocalCommand(Command::Migrator(MigratorCommand::Install {
+        shard,
+        config,
+        from,
+        chunk,
+    }))
 }
 
 fn freeze() -> MigratorRequest {
-    let freeze = Command::Freeze { shard: ShardId(0), config: ConfigNum(2) };
+    let freeze =
+        Command::Migrator(MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) });
     MigratorRequest::RemoteCommand(Gid(1), members(1), freeze)
 }
 
@@ -137,8 +142,11 @@ fn migrator_polls_group_then_requests_next_configuration() {
     let reply = MigratorReply::NextConfig(Some(map.clone()), expired);
     let (ids, requests): (Vec<_>, Vec<_>) =
         migrator.on_reply(NOW, ids[0], reply).into_iter().unzip();
-    let expected = [Command::ExpireClients(expired), Command::Reconfigure(Box::new(map.clone()))]
-        .map(MigratorRequest::LocalCommand);
+    let expected = [
+        Command::Migrator(MigratorCommand::ExpireClients(expired)),
+        Command::Migrator(MigratorCommand::Reconfigure(Box::new(map.clone()))),
+    ]
+    .map(MigratorRequest::LocalCommand);
     assert_eq!(requests, expected);
     assert!(poll(&mut migrator, &migrations).is_empty(), "a reconfiguration is in flight");
     for id in ids {
@@ -336,7 +344,10 @@ fn shard_is_dropped_only_after_new_owner_installs() {
         only(migrator.on_reply(NOW, id, MigratorReply::Installed(vec![false, true])));
     assert_eq!(
         request,
-        MigratorRequest::LocalCommand(Command::Drop { shard: ShardId(1), config: ConfigNum(3) })
+        MigratorRequest::LocalCommand(Command::Migrator(MigratorCommand::Drop {
+            shard: ShardId(1),
+            config: ConfigNum(3)
+        }))
     );
 }
 
@@ -366,7 +377,10 @@ fn dropped_shard_is_freed_in_sequential_steps() {
             .collect()
     };
     let in_flight = commands(poll(&mut migrator, &migrations));
-    let free = MigratorRequest::LocalCommand(Command::FreeDropped { shard, config });
+    let free = MigratorRequest::LocalCommand(Command::Migrator(MigratorCommand::FreeDropped {
+        shard,
+        config,
+    }));
     let expected = [free.clone()];
     assert!(in_flight.iter().map(|(_, request)| request).eq(&expected), "{in_flight:?}");
     assert!(commands(poll(&mut migrator, &migrations)).is_empty());

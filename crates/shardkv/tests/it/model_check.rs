@@ -18,10 +18,8 @@ use paxosrsm::{
 };
 use protocol::Rng;
 use shardkv::{
-    Command, Group, MiniTransaction, Op, Response, TxnId,
+    Command, Group, MiniTransaction, Op, Phase, RequestOutcome, Response, TxnId,
     migrator::{Migrator, MigratorReply, MigratorRequest},
-    session::RequestOutcome,
-    state_machine::Phase,
 };
 use shardmaster::{Change, Gid, ShardId};
 use sim::{Model, explore};

@@ -9,9 +9,8 @@ use goldenscript::{Command as Line, Runner};
 use paxosrsm::StateMachine;
 use protocol::Time;
 use shardkv::{
-    Command, Gid, OpResult, Query, QueryResult, Response,
+    Command, Gid, MigratorCommand, OpResult, Query, QueryResult, RequestOutcome, Response,
     migrator::{Migrator, MigratorReply, MigratorRequest, Requests},
-    session::RequestOutcome,
 };
 
 use crate::{
@@ -71,21 +70,29 @@ fn describe(harness: &Harness, request: &MigratorRequest, reply: &MigratorReply)
             format!("asks {gid} for {shard} from {from:?}: gets {}", items(chunk.items.len()))
         }
         (
-            MigratorRequest::RemoteCommand(gid, _, Command::Freeze { shard, .. }),
+            MigratorRequest::RemoteCommand(
+                gid,
+                _,
+                Command::Migrator(MigratorCommand::Freeze { shard, .. }),
+            ),
             MigratorReply::Response(Response::Ok),
         ) => format!("freezes {shard} in {gid}"),
         (MigratorRequest::LocalCommand(command), MigratorReply::Response(Response::Ok)) => {
             match command {
-                Command::Reconfigure(map) => format!("applies {}", map.num),
-                Command::Install { shard, chunk, .. } => {
+                Command::Migrator(MigratorCommand::Reconfigure(map)) => {
+                    format!("applies {}", map.num)
+                }
+                Command::Migrator(MigratorCommand::Install { shard, chunk, .. }) => {
                     format!(
                         "installs {} of {shard}, up to {:?}",
                         items(chunk.items.len()),
                         chunk.next
                     )
                 }
-                Command::Drop { shard, .. } => format!("drops {shard}"),
-                Command::FreeDropped { shard, .. } => format!("frees {shard}"),
+                Command::Migrator(MigratorCommand::Drop { shard, .. }) => format!("drops {shard}"),
+                Command::Migrator(MigratorCommand::FreeDropped { shard, .. }) => {
+                    format!("frees {shard}")
+                }
                 other => format!("{other:?}"),
             }
         }

@@ -7,12 +7,10 @@ use kvpaxos::{MAX_KEY, MAX_VALUE};
 use paxosrsm::{ClientId, StateMachine};
 
 use shardkv::{
-    AbortReason, Command, Compare, ConfigNum, Gid, Group, MAX_OPERATIONS, MAX_PARTICIPANTS,
-    MiniTransaction, Op, OpResult, Query, QueryResult, ReadResult, Response, ShardId, TxnId,
-    Version,
-    command::{Decision, WrongGroup},
-    session::{MAX_RECORDS, RequestOutcome},
-    votes::{TxnStatus, Vote},
+    AbortReason, Command, Compare, ConfigNum, Decision, Gid, Group, MAX_OPERATIONS,
+    MAX_PARTICIPANTS, MAX_RECORDS, MigratorCommand, MiniTransaction, Op, OpResult,
+    ParticipantCommand, Query, QueryResult, ReadResult, RequestOutcome, Response, ShardId, TxnId,
+    TxnStatus, Version, Vote, WrongGroup,
 };
 
 use crate::{
@@ -50,7 +48,7 @@ fn decide(group: &mut Group, id: TxnId, shard: u16, commit: bool) -> TxnStatus {
         _ => vec![ShardId(0), ShardId(2)],
     };
     let decision = Decision { id, shard: ShardId(shard), commit, participants };
-    match group.apply(Command::Decide(vec![decision])) {
+    match group.apply(Command::Participant(ParticipantCommand::Decide(vec![decision]))) {
         Response::TxnStatus(status) if status.len() == 1 => status[0],
         Response::WrongGroup(_) => TxnStatus::WrongGroup,
         other => panic!("expected one status: {other:?}"),
@@ -110,7 +108,10 @@ fn expired_client_is_refused_and_forgotten() {
     assert_eq!(exec(&mut group, id(5, 1), append("1k", "b")), written(2));
     // The second command is outdated and must not revive any client.
     for below in [5, 1] {
-        assert_eq!(group.apply(Command::ExpireClients(expired(below))), Response::Ok);
+        assert_eq!(
+            group.apply(Command::Migrator(MigratorCommand::ExpireClients(expired(below)))),
+            Response::Ok
+        );
         for client in [1, 4] {
             assert_eq!(exec(&mut group, id(client, 1), append("1k", "a")), Response::ClientExpired);
         }
@@ -340,7 +341,11 @@ fn fence_blocks_prepare_and_is_kept_until_expiry() {
     let (mut group, txn) = (group_with_all_shards(4), id(1, 1));
     assert_eq!(decide(&mut group, txn, 0, true), TxnStatus::Absent, "the shard has not voted");
     let participants = vec![ShardId(0), ShardId(2)];
-    let fence = Command::Fence { id: txn, shard: ShardId(0), participants };
+    let fence = Command::Participant(ParticipantCommand::Fence {
+        id: txn,
+        shard: ShardId(0),
+        participants,
+    });
     assert_eq!(group.apply(fence), Response::TxnStatus(vec![TxnStatus::Aborted]));
     assert_eq!(txn_status(&group, txn, 2), TxnStatus::Absent);
     let ops = [("0a", Op::Put(b("x"))), ("2a", Op::Put(b("y")))];
@@ -354,7 +359,7 @@ fn fence_blocks_prepare_and_is_kept_until_expiry() {
     let forget = || Command::Forget(vec![(txn, ShardId(0)), (txn, ShardId(2))]);
     assert_eq!(group.apply(forget()), Response::Ok);
     assert_eq!(txn_status(&group, txn, 0), TxnStatus::Aborted, "the client may still ask");
-    group.apply(Command::ExpireClients(expired(2)));
+    group.apply(Command::Migrator(MigratorCommand::ExpireClients(expired(2))));
     assert_eq!(txn_status(&group, txn, 0), TxnStatus::Aborted, "a resolver may still ask");
     group.apply(forget());
     assert_eq!([0, 2].map(|shard| txn_status(&group, txn, shard)), [TxnStatus::ClientExpired; 2]);
@@ -369,7 +374,7 @@ fn decision_with_wrong_participants_is_ignored() {
     prepare(&mut group, id(1, 1), &put, &[0, 2]);
     let incomplete =
         Decision { id: id(1, 1), shard: ShardId(0), commit: true, participants: vec![ShardId(0)] };
-    let response = group.apply(Command::Decide(vec![incomplete]));
+    let response = group.apply(Command::Participant(ParticipantCommand::Decide(vec![incomplete])));
     assert_eq!(
         response,
         Response::TxnStatus(vec![TxnStatus::Prepared]),
@@ -388,7 +393,11 @@ fn full_session_still_accepts_fence_and_oldest_request() {
     }
     assert_eq!(group.apply(later(full + 1)), Response::SessionFull);
     let participants = vec![ShardId(0), ShardId(2)];
-    let fence = Command::Fence { id: id(1, 2), shard: ShardId(0), participants };
+    let fence = Command::Participant(ParticipantCommand::Fence {
+        id: id(1, 2),
+        shard: ShardId(0),
+        participants,
+    });
     assert_eq!(group.apply(fence), Response::TxnStatus(vec![TxnStatus::Aborted]));
     let put = [("0w", Op::Put(b("x")))];
     let yes = votes(&[(0, Vote::Yes(vec![OpResult::Written(Version(0))]))]);

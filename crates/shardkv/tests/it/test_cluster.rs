@@ -10,7 +10,10 @@ use bytes::Bytes;
 use net::{Addr, MemoryNetwork, Network};
 use paxosrsm::{Config, consensus::NetworkConfig, paxos, storage::NodeStorage, wal};
 use protocol::{Gid, NodeId};
-use shardkv::{Client, Connections, IntentResolver, NoResolver, server::NodeOptions};
+use shardkv::{
+    Client, Connections,
+    server::{IntentResolver, NoResolver, NodeOptions},
+};
 use shardmaster::{GroupMembers, JoiningGroup, Scheme, ShardMaster};
 use tempfile::TempDir;
 

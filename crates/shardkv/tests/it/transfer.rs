@@ -10,13 +10,10 @@ use protocol::Rng;
 use shardmaster::Change;
 
 use shardkv::{
-    Command, ConfigNum, Gid, Group, MiniTransaction, Op, Query, QueryResult, Response, ShardId,
-    TxnId, Version,
-    command::{Decision, IncomingShard, WrongGroup},
-    session::RequestOutcome,
-    shard::Intent,
-    transfer::{MAX_CHUNK_BYTES, TransferChunk, TransferCursor, TransferItem},
-    txn::Write,
+    Command, ConfigNum, Decision, Gid, Group, IncomingShard, Intent, MAX_CHUNK_BYTES,
+    MigratorCommand, MiniTransaction, Op, ParticipantCommand, Query, QueryResult, RequestOutcome,
+    Response, ShardId, TransferChunk, TransferCursor, TransferItem, TxnId, Version, Write,
+    WrongGroup,
 };
 
 use crate::{
@@ -69,7 +66,13 @@ impl Writers {
         let participants = vec![ShardId(0)];
         if self.rng.chance(200) {
             let (participants, start) = (participants.clone(), StartTimestamp(seq).into());
-            group.apply(Command::Prepare { id, first_incomplete, body, participants, start });
+            group.apply(Command::Participant(ParticipantCommand::Prepare {
+                id,
+                first_incomplete,
+                body,
+                participants,
+                start,
+            }));
             self.prepared.push(id);
         } else {
             group.apply(exec_command(id, first_incomplete.0, body));
@@ -78,7 +81,12 @@ impl Writers {
             && let Some(id) = self.prepared.pop()
         {
             let (shard, commit) = (ShardId(0), self.rng.chance(500));
-            group.apply(Command::Decide(vec![Decision { id, shard, commit, participants }]));
+            group.apply(Command::Participant(ParticipantCommand::Decide(vec![Decision {
+                id,
+                shard,
+                commit,
+                participants,
+            }])));
         }
     }
 }
@@ -123,7 +131,10 @@ fn random_migration(seed: u64, snapshots: bool) -> Harness {
             3 | 4 => fetched.extend(harness.fetch(Gid(2))),
             5 | 6 => install_random_chunk(&mut harness, &fetched, &mut rng),
             _ if rng.chance(400) => {
-                let freeze = Command::Freeze { shard: ShardId(0), config: ConfigNum(2) };
+                let freeze = Command::Migrator(MigratorCommand::Freeze {
+                    shard: ShardId(0),
+                    config: ConfigNum(2),
+                });
                 assert_eq!(harness.group(1).apply(freeze), Response::Ok);
             }
             _ => {}
@@ -198,7 +209,8 @@ fn at_most_one_group_serves_migrating_shard() {
     harness.assign(0, 2);
     assert!(harness.reconfigure(Gid(2)));
     assert!(harness.fetch(Gid(2)).is_none(), "the old owner has not reconfigured");
-    let early = Command::Freeze { shard: ShardId(0), config: ConfigNum(2) };
+    let early =
+        Command::Migrator(MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) });
     assert_eq!(harness.group(1).apply(early), Response::ConfigNotReached);
     assert!(harness.reconfigure(Gid(1)));
     assert_eq!(exec(harness.group(2), id(1, 1), append("0k", "x")), wrong_group(1));
@@ -282,7 +294,7 @@ fn transfer_restarts_after_too_many_deletions() {
 fn client_expiry_migrates_with_shard() {
     let mut harness = Harness::new(1, &[1, 2]);
     exec(harness.group(1), id(1, 1), append("0k", "x"));
-    harness.group(1).apply(Command::ExpireClients(expired(2)));
+    harness.group(1).apply(Command::Migrator(MigratorCommand::ExpireClients(expired(2))));
     harness.assign(0, 2);
     harness.finish_migrations();
     // The record is discarded, so only the expiry prevents a second append.
@@ -311,12 +323,16 @@ fn dropped_shard_is_freed_in_batches() {
         (group.retired().next().map(|(.., retired)| retired.shard.len()), is_dropped)
     };
     assert_eq!(
-        apply(Command::FreeDropped { shard, config }),
+        apply(Command::Migrator(MigratorCommand::FreeDropped { shard, config })),
         (Some(2500), false),
         "not dropped yet"
     );
-    assert_eq!(apply(Command::Drop { shard, config }), (Some(2500), true));
-    let remaining = [(); 3].map(|()| apply(Command::FreeDropped { shard, config }).0);
+    assert_eq!(
+        apply(Command::Migrator(MigratorCommand::Drop { shard, config })),
+        (Some(2500), true)
+    );
+    let remaining = [(); 3]
+        .map(|()| apply(Command::Migrator(MigratorCommand::FreeDropped { shard, config })).0);
     assert_eq!(remaining, [Some(1500), Some(500), None]);
 }
 
@@ -336,7 +352,12 @@ fn install(
     items: Vec<TransferItem>,
 ) -> Response {
     let chunk = TransferChunk { items, next, as_of: Version(3), ..TransferChunk::default() };
-    group.apply(Command::Install { shard: ShardId(0), config: ConfigNum(2), from, chunk })
+    group.apply(Command::Migrator(MigratorCommand::Install {
+        shard: ShardId(0),
+        config: ConfigNum(2),
+        from,
+        chunk,
+    }))
 }
 
 fn key(key: &str, version: u64) -> TransferItem {
@@ -402,16 +423,29 @@ fn replayed_migration_commands_change_nothing() {
     let (shard, config) = (ShardId(0), ConfigNum(2));
     // Record every command of the migration, and replay them at the end.
     let mut sent = vec![
-        (2, Command::Reconfigure(Box::new(old))),
-        (2, Command::Reconfigure(Box::new(harness.master.latest().clone()))),
-        (1, Command::Freeze { shard, config }),
+        (2, Command::Migrator(MigratorCommand::Reconfigure(Box::new(old)))),
+        (
+            2,
+            Command::Migrator(MigratorCommand::Reconfigure(Box::new(
+                harness.master.latest().clone(),
+            ))),
+        ),
+        (1, Command::Migrator(MigratorCommand::Freeze { shard, config })),
     ];
     while let Some((incoming, chunk)) = harness.fetch(Gid(2)) {
-        let install = Command::Install { shard, config, from: incoming.cursor, chunk };
+        let install = Command::Migrator(MigratorCommand::Install {
+            shard,
+            config,
+            from: incoming.cursor,
+            chunk,
+        });
         sent.push((2, install));
         assert!(harness.step_migration(Gid(2)));
     }
-    for command in [Command::Drop { shard, config }, Command::FreeDropped { shard, config }] {
+    for command in [
+        Command::Migrator(MigratorCommand::Drop { shard, config }),
+        Command::Migrator(MigratorCommand::FreeDropped { shard, config }),
+    ] {
         sent.push((1, command.clone()));
         assert_eq!(harness.group(1).apply(command), Response::Ok);
     }
@@ -460,9 +494,9 @@ fn prepared_transaction_survives_client_expiry_and_migration() {
     assert_eq!(exec(group, id(1, 2), append("0j", "y")), Response::ClientExpired);
     let participants = vec![ShardId(0), ShardId(1)];
     let decision = Decision { id: id(1, 1), shard: ShardId(0), commit: true, participants };
-    group.apply(Command::Decide(vec![decision.clone()]));
+    group.apply(Command::Participant(ParticipantCommand::Decide(vec![decision.clone()])));
     assert_eq!(value(group, "0k"), Some(b("x")));
     // The other participant may still ask for the outcome.
-    group.apply(Command::ExpireClients(expired(3)));
+    group.apply(Command::Migrator(MigratorCommand::ExpireClients(expired(3))));
     assert_eq!(group.query(Query::OrphanedTxns(None)), QueryResult::OrphanedTxns(vec![decision]));
 }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use kvpaxos::{MAX_VALUE, Version};
 use lockmgr::Token;
 
-use shardkv::txn::{Plan, Write, plan};
 use shardkv::{AbortReason, Compare, MiniTransaction, Op, OpResult, ReadResult};
+use shardkv::{Plan, Write, plan};
 
 use crate::fixture::b;
 

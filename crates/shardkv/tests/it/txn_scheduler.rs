@@ -8,9 +8,8 @@ use paxosrsm::{
 };
 use protocol::{DurableCore, Lsn, NodeId};
 use shardkv::{
-    Command, Group, Query, QueryResult, ReadResult, Response, ShardId, StartTimestamp, Version,
-    command::Decision,
-    txn_scheduler::{QUEUE_TIMEOUT, StuckTxn},
+    Command, Decision, Group, ParticipantCommand, QUEUE_TIMEOUT, Query, QueryResult, ReadResult,
+    Response, ShardId, StartTimestamp, StuckTxn, Version,
 };
 use sim::Driver;
 
@@ -43,7 +42,7 @@ impl Leader {
     fn commit(&mut self, txn: u64) {
         let shard = ShardId(0);
         let decision = Decision { id: id(1, txn), shard, commit: true, participants: vec![shard] };
-        self.send(&Command::Decide(vec![decision]));
+        self.send(&Command::Participant(ParticipantCommand::Decide(vec![decision])));
     }
 
     /// Starts a read and returns the id to pass to `take_result`.

@@ -488,7 +488,7 @@ fn wait_failed(num: ConfigNum, reason: impl std::fmt::Display) -> CliError {
 async fn group_overview(
     group: paxosrsm::Connections<shardkv::Group>,
     timeout: Duration,
-) -> Option<shardkv::command::GroupOverview> {
+) -> Option<shardkv::GroupOverview> {
     let mut client = RetryingClient::new(group, u64::from(std::process::id()));
     match QueryResult::decode(&client.query(Query::Overview.to_bytes(), timeout).await.ok()?)? {
         QueryResult::Overview(overview) => Some(overview),

@@ -7,10 +7,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use lockmgr::Token;
 use serde_json::{Value, json};
-use shardkv::{
-    Query, QueryResult, ReadResult,
-    clerk::{ShardReply, ShardRequest},
-};
+use shardkv::{Query, QueryResult, ReadResult, ShardReply, ShardRequest};
 use txn2pc::{Client, Compare, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult, Txn};
 
 use crate::{

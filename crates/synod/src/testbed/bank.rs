@@ -16,8 +16,7 @@ use histcheck::{Operation, StepKind, TxnStep, TxnVerdict, check_serializable};
 use protocol::Rng;
 use serde_json::{Value, json};
 use shardkv::{
-    Command, Query, QueryResult, ReadResult,
-    clerk::{ShardReply, ShardRequest},
+    Command, ParticipantCommand, Query, QueryResult, ReadResult, ShardReply, ShardRequest,
 };
 use tokio::task::JoinSet;
 use txn2pc::{Client, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult, Txn, TxnHandle};
@@ -194,7 +193,13 @@ impl Bank {
             let first_incomplete = id.seq;
             let start = client.store().txn_start().timestamp.into();
             let participants = participants.clone();
-            let prepare = Command::Prepare { id, first_incomplete, body, participants, start };
+            let prepare = Command::Participant(ParticipantCommand::Prepare {
+                id,
+                first_incomplete,
+                body,
+                participants,
+                start,
+            });
             store.request(ShardRequest::Command(vec![shard], prepare)).await?;
         }
         let started = Instant::now();

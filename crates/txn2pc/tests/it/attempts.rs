@@ -1,7 +1,7 @@
 //! Coordinators against in-memory groups: late requests, reused ids and the time of acknowledgment.
 //! A key's first digit is its shard.
 
-use shardkv::{Command, clerk::ShardRequest, command::Decision};
+use shardkv::{Command, Decision, ParticipantCommand, ShardRequest};
 use txn2pc::{
     AckAt, Compare, Coordinator, MiniTransaction, Op, Outcome, OutgoingRequest, RequestDriver,
     ShardId, StartTimestamp,
@@ -74,7 +74,10 @@ fn decision_for_unknown_attempt_is_harmless() {
         for shard in participants {
             for commit in [false, true] {
                 let decision = Decision { id, shard, commit, participants: participants.into() };
-                harness.route(ShardRequest::Command(vec![shard], Command::Decide(vec![decision])));
+                harness.route(ShardRequest::Command(
+                    vec![shard],
+                    Command::Participant(ParticipantCommand::Decide(vec![decision])),
+                ));
                 harness
                     .route(ShardRequest::Command(vec![shard], Command::Forget(vec![(id, shard)])));
             }

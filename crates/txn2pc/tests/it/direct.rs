@@ -2,10 +2,7 @@
 
 use bytes::Bytes;
 use paxosrsm::StateMachine;
-use shardkv::{
-    ClientId, Command, Group, SeqNum,
-    clerk::{ShardReply, ShardRequest},
-};
+use shardkv::{ClientId, Command, Group, MigratorCommand, SeqNum, ShardReply, ShardRequest};
 use shardmaster::ExpiredClients;
 use txn2pc::{MiniTransaction, Op, RequestResult, ShardId, TxnId};
 
@@ -42,7 +39,7 @@ pub fn deliver(group: &mut Group, request: ShardRequest) -> RequestResult {
 /// Expires `client` and all older clients in `group`.
 pub fn expire(group: &mut Group, client: ClientId) {
     let below = ClientId::lowest(client.number + 1);
-    group.apply(Command::ExpireClients(ExpiredClients { below }));
+    group.apply(Command::Migrator(MigratorCommand::ExpireClients(ExpiredClients { below })));
 }
 
 /// Returns the stored value of `key`, ignoring locks.

@@ -7,10 +7,8 @@ use futures_util::future::join_all;
 use net::MemoryNetwork;
 use protocol::NodeId;
 use shardkv::{
-    Command, Query, QueryResult, ShardId, StartTimestamp,
-    clerk::{ShardReply, ShardRequest},
-    txn_scheduler::QUEUE_TIMEOUT,
-    votes::TxnStatus,
+    Command, ParticipantCommand, QUEUE_TIMEOUT, Query, QueryResult, ShardId, ShardReply,
+    ShardRequest, StartTimestamp, TxnStatus,
 };
 use tokio::{sync::Barrier, time::Instant};
 use txn2pc::{
@@ -158,13 +156,13 @@ async fn timing_crashed_client_leaves_nothing_locked() {
         for number in [0, other].into_iter().take(prepared_shards) {
             let body = MiniTransaction::single(account(number), Op::Put(b("7")));
             let (first_incomplete, participants) = (id.seq, participants.clone());
-            let prepare = Command::Prepare {
+            let prepare = Command::Participant(ParticipantCommand::Prepare {
                 id,
                 first_incomplete,
                 body,
                 participants,
                 start: store.txn_start().timestamp.into(),
-            };
+            });
             store
                 .request(ShardRequest::Command(vec![shard(number)], prepare))
                 .await
@@ -334,7 +332,7 @@ async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
     store.put(account(0), b("0")).await.expect("the first put registers");
     store.timeout = Duration::from_secs(1);
     let client = Client::from_store(store.clone(), 1);
-    let mut handles = time_out_writes(&mut cluster, &client, txn2pc::client::MAX_UNKNOWN + 1).await;
+    let mut handles = time_out_writes(&mut cluster, &client, txn2pc::MAX_UNKNOWN + 1).await;
     handles.sort_by_key(|handle| handle.id);
     for node in MAJORITY {
         cluster.start(node).await;
@@ -409,13 +407,13 @@ async fn blocked_read_too_large_for_transaction_is_retried() {
     let shards = vec![store.map().expect("a map").shard_of(b"a")];
     let (body, participants) =
         (MiniTransaction::single(b("a"), Op::Put(large.clone())), shards.clone());
-    let prepare = Command::Prepare {
+    let prepare = Command::Participant(ParticipantCommand::Prepare {
         id,
         first_incomplete: id.seq,
         body,
         participants,
         start: StartTimestamp(1).into(),
-    };
+    });
     store.request(ShardRequest::Command(shards.clone(), prepare)).await.expect("a vote");
     let (read, _) = tokio::join!(client.get_many(vec![b("a"); 20]), async {
         tokio::time::sleep(2 * QUEUE_TIMEOUT).await;

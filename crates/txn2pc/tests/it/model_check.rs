@@ -11,9 +11,8 @@ use paxosrsm::{
     state_machine::{encode, fingerprint},
 };
 use shardkv::{
-    Command, Group, Query, QueryResult, Response,
-    clerk::{ShardReply, ShardRequest},
-    votes::TxnStatus,
+    Command, Group, ParticipantCommand, Query, QueryResult, Response, ShardReply, ShardRequest,
+    TxnStatus,
 };
 use sim::{Model, explore};
 use txn2pc::{
@@ -262,7 +261,13 @@ impl Model for World {
         }
         for (index, outgoing) in self.pending(Sender::Coordinator).iter().enumerate() {
             if self.limits.refusals > 0
-                && matches!(outgoing.request, ShardRequest::Command(_, Command::Prepare { .. }))
+                && matches!(
+                    outgoing.request,
+                    ShardRequest::Command(
+                        _,
+                        Command::Participant(ParticipantCommand::Prepare { .. })
+                    )
+                )
             {
                 let refusals = [Response::ClockBehind(StartTimestamp(2)), Response::SessionFull];
                 actions.extend(refusals.map(|response| Action::Refuse(index, response)));

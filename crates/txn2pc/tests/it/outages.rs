@@ -5,15 +5,12 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, future::join_all};
 use paxosrsm::StateMachine;
-use shardkv::{
-    ClientId, Gid, Query, QueryResult, clerk::ShardRequest, txn_scheduler::StuckTxn,
-    votes::TxnStatus,
-};
+use shardkv::{ClientId, Gid, Query, QueryResult, ShardRequest, StuckTxn, TxnStatus};
 use shardmaster::{Change, Scheme};
 use tokio::time::{Instant, sleep};
 use txn2pc::{
-    AckAt, Client, Coordinator, Error, GlobalTxnStatus, Op, OutgoingRequest, RecoveryManager,
-    RequestDriver, RequestResult, ShardId, StartTimestamp, TxnHandle, client::FINISH_TIMEOUT,
+    AckAt, Client, Coordinator, Error, FINISH_TIMEOUT, GlobalTxnStatus, Op, OutgoingRequest,
+    RecoveryManager, RequestDriver, RequestResult, ShardId, StartTimestamp, TxnHandle,
 };
 
 use crate::{

@@ -10,9 +10,8 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Command as Line, Runner};
 use paxosrsm::StateMachine;
 use shardkv::{
-    Command, Gid, MiniTransaction, Op, QueryResult, Response, ShardId, StartTimestamp, TxnId,
-    clerk::{ShardReply, ShardRequest},
-    votes::Vote,
+    Command, Gid, MiniTransaction, Op, ParticipantCommand, QueryResult, Response, ShardId,
+    ShardReply, ShardRequest, StartTimestamp, TxnId, Vote,
 };
 use shardmaster::Change;
 use txn2pc::{
@@ -42,14 +41,16 @@ struct ScriptRunner {
 
 fn describe_request(request: &ShardRequest) -> &'static str {
     match request {
-        ShardRequest::Command(_, Command::Prepare { .. }) => "prepare",
-        ShardRequest::Command(_, Command::Decide(decisions))
+        ShardRequest::Command(_, Command::Participant(ParticipantCommand::Prepare { .. })) => {
+            "prepare"
+        }
+        ShardRequest::Command(_, Command::Participant(ParticipantCommand::Decide(decisions)))
             if decisions.iter().all(|decision| decision.commit) =>
         {
             "commit"
         }
-        ShardRequest::Command(_, Command::Decide(_)) => "abort",
-        ShardRequest::Command(_, Command::Fence { .. }) => "fence",
+        ShardRequest::Command(_, Command::Participant(ParticipantCommand::Decide(_))) => "abort",
+        ShardRequest::Command(_, Command::Participant(ParticipantCommand::Fence { .. })) => "fence",
         ShardRequest::Query(..) => "status",
         _ => "?",
     }

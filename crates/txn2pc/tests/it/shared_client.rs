@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt, future::join_all};
-use shardkv::{client::MAX_WAITING_CALLS, clock::wall_clock, session::MAX_RECORDS};
+use shardkv::{MAX_RECORDS, MAX_WAITING_CALLS, wall_clock};
 use txn2pc::{Client, Op, StartTimestamp};
 
 use crate::{

@@ -6,9 +6,8 @@ use histcheck::Invocation;
 use paxosrsm::{ClientRequest, Codec, clerk::Attempt, sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{
-    AbortReason, Clerk, Compare, MiniTransaction, Op, OpResult, Response, StartTimestamp, Version,
-    clerk::{MAX_MAP_WAIT, PendingRequest, RefusalReason, ShardReply, Step},
-    session::RequestOutcome,
+    AbortReason, Clerk, Compare, MAX_MAP_WAIT, MiniTransaction, Op, OpResult, PendingRequest,
+    RefusalReason, RequestOutcome, Response, ShardReply, StartTimestamp, Step, Version,
 };
 use shardmaster::{Command, Query, QueryResult};
 use txn2pc::{

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use histcheck::{TxnVerdict, check_serializable};
 use paxosrsm::Slot;
 use protocol::Gid;
-use shardkv::{ConfigNum, Group, ShardId, Version, state_machine::Phase};
+use shardkv::{ConfigNum, Group, Phase, ShardId, Version};
 use shardmaster::ShardMap;
 use sim::{CheckResult, ClusterView, World};
 

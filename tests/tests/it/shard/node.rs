@@ -9,9 +9,7 @@ use paxosrsm::{
     state_machine::fingerprint,
 };
 use protocol::{Gid, NodeId, Responder, Time};
-use shardkv::{
-    Command, ConfigNum, Group, ShardId, TxnId, shard::Shard, txn_scheduler::TxnScheduler,
-};
+use shardkv::{Command, ConfigNum, Group, MigratorCommand, Shard, ShardId, TxnId, TxnScheduler};
 use shardmaster::ShardMaster;
 
 /// An encoded command, query or result, passed through unchanged.
@@ -70,9 +68,10 @@ impl ObservedGroup {
                 self.retries_after_migration += u64::from(self.migrated_requests.contains(&id));
                 None
             }
-            Some(Command::Freeze { shard, config } | Command::Install { shard, config, .. }) => {
-                Some((shard, config, self.is_serving(shard)))
-            }
+            Some(
+                Command::Migrator(MigratorCommand::Freeze { shard, config })
+                | Command::Migrator(MigratorCommand::Install { shard, config, .. }),
+            ) => Some((shard, config, self.is_serving(shard))),
             _ => None,
         };
         let response = apply(&mut self.group, bytes);

@@ -19,10 +19,11 @@
 use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
+use super::Intent;
 use crate::{
     AbortReason, OpResult, TxnId,
     session::{RequestOutcome, RequestRecord},
-    shard::{Intent, Shard},
+    shard::Shard,
 };
 
 /// A shard's reply to a prepare.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 /// How far the timestamp of a new transaction may be behind the leader's clock on arrival.
-pub const MAX_CLOCK_LAG: Duration = Duration::from_millis(250);
+pub(super) const MAX_CLOCK_LAG: Duration = Duration::from_millis(250);
 
 /// How long a client uses a correction. The time is limited because the client's or the leader's
 /// clock may be adjusted.

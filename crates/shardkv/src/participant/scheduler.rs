@@ -15,7 +15,7 @@
 //!
 //! A request asks for all its locks at once, so requests cannot deadlock within a group. Across
 //! groups they can. The scheduler therefore reports a prepared transaction that blocks others as a
-//! [`StuckTxn`] to the [`IntentResolver`](crate::IntentResolver). If the waiter is older, the
+//! [`StuckTxn`] to the [`IntentResolver`](crate::server::IntentResolver). If the waiter is older, the
 //! blocker is aborted unless it is already prepared everywhere (wound-wait).
 //!
 //! # Reads
@@ -47,9 +47,11 @@ use protocol::{Responder, Time};
 use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
+use super::{Vote, clock::MAX_CLOCK_LAG};
 use crate::{
-    AbortReason, Command, Group, Map, Query, QueryResult, Response, TxnId, TxnStart,
-    clock::MAX_CLOCK_LAG, votes::Vote,
+    AbortReason, Command, Group, Map, ParticipantCommand, Query, QueryResult, Response, TxnId,
+    TxnStart,
+    command::{CommandKind, Decision, QueryKind},
 };
 use lock_queue::{lock_owner, lock_specs, merge_specs};
 
@@ -57,16 +59,16 @@ use lock_queue::{lock_owner, lock_specs, merge_specs};
 /// timeout for one attempt.
 pub const QUEUE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long after a prepare the leader first checks whether the transaction blocks other requests.
-pub const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// The minimum age at which a prepared transaction is considered abandoned. Most are decided within
 /// a few milliseconds.
-pub const ABANDON_TIMEOUT: Duration = Duration::from_millis(300);
+const ABANDON_TIMEOUT: Duration = Duration::from_millis(300);
 /// The upper limit of the abandon timeout, which grows with the time since a transaction's first
 /// attempt. With a fixed timeout, a prepare that is slow to reach another group would be fenced in
 /// every attempt. Half of this limit applies while the transaction blocks a request.
 const MAX_ABANDON_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long an idle client keeps the locks of a [`Query::ReadForUpdate`].
-pub const LOCK_LEASE: Duration = Duration::from_secs(3);
+const LOCK_LEASE: Duration = Duration::from_secs(3);
 /// The longest interval between two checks of a transaction that blocks a request.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -240,8 +242,13 @@ impl Scheduler<Group> for TxnScheduler {
         responder: Responder,
         command: Bytes,
     ) -> Option<(Responder, Bytes)> {
-        let is_uncontended = self.is_idle() && Command::is_exec(&command);
-        if is_uncontended || !Command::affects_locks(&command) {
+        // Neither an uncontended write nor a large `Install` is decoded here.
+        let affects_locks = Command::peek(&command).is_some_and(|kind| match kind {
+            CommandKind::Exec => !self.is_idle(),
+            CommandKind::Participant => true,
+            CommandKind::Forget | CommandKind::Migrator | CommandKind::Identify => false,
+        });
+        if !affects_locks {
             return Some((responder, command));
         }
         match Command::decode(&command) {
@@ -254,34 +261,36 @@ impl Scheduler<Group> for TxnScheduler {
                     responder,
                     command,
                 ),
-            Some(Command::Prepare { id, body, participants, start, .. })
-                if !self.prepared.contains_key(&id) && !group.has_record(id, &body) =>
-            {
+            Some(Command::Participant(ParticipantCommand::Prepare {
+                id,
+                body,
+                participants,
+                start,
+                ..
+            })) if !self.prepared.contains_key(&id) && !group.has_record(id, &body) => {
                 let kind = RequestKind::Prepare(participants, start.timestamp);
                 self.admit_or_queue(id, start, kind, lock_specs(&body), responder, command)
             }
-            Some(Command::Decide(decisions)) => {
-                let txns = decisions.iter().map(|decision| (decision.id, &decision.participants));
-                for (id, participants) in BTreeSet::from_iter(txns) {
-                    let is_decided = |shard| {
-                        decisions
-                            .iter()
-                            .any(|decision| decision.id == id && decision.shard == shard)
-                    };
-                    let stays_prepared =
-                        |&shard| !is_decided(shard) && group.is_prepared_in(id, shard);
-                    if !participants.iter().any(stays_prepared) {
-                        self.deciding.insert(id, self.now.plus(PROPOSAL_TIMEOUT));
-                        self.release(id);
-                    }
-                }
+            Some(Command::Participant(ParticipantCommand::Decide(decisions))) => {
+                self.on_decide_proposed(group, &decisions);
                 Some((responder, command))
             }
-            Some(Command::Fence { id, .. }) if !self.prepared.contains_key(&id) => {
+            Some(Command::Participant(ParticipantCommand::Fence { id, .. }))
+                if !self.prepared.contains_key(&id) =>
+            {
                 self.release(id);
                 Some((responder, command))
             }
-            _ => Some((responder, command)),
+            // A retry takes no new locks, and a fence releases none of a prepared transaction.
+            Some(
+                Command::Exec { .. }
+                | Command::Participant(
+                    ParticipantCommand::Prepare { .. } | ParticipantCommand::Fence { .. },
+                ),
+            ) => Some((responder, command)),
+            Some(Command::Forget(_) | Command::Migrator(_) | Command::Identify(_)) | None => {
+                Some((responder, command))
+            }
         }
     }
 
@@ -309,7 +318,8 @@ impl Scheduler<Group> for TxnScheduler {
             }
             Response::Votes(votes) => {
                 if !votes.iter().any(|(_, vote)| matches!(vote, Vote::Yes(_)))
-                    && let Some(Command::Prepare { id, .. }) = Command::decode(command)
+                    && let Some(Command::Participant(ParticipantCommand::Prepare { id, .. })) =
+                        Command::decode(command)
                 {
                     self.release(id);
                 }
@@ -327,7 +337,9 @@ impl Scheduler<Group> for TxnScheduler {
                 }
             }
             Response::TxnStatus(_) => {
-                if let Some(Command::Decide(decisions)) = Command::decode(command) {
+                if let Some(Command::Participant(ParticipantCommand::Decide(decisions))) =
+                    Command::decode(command)
+                {
                     decisions.iter().for_each(|decision| self.on_decided(group, decision.id));
                 }
             }
@@ -342,7 +354,7 @@ impl Scheduler<Group> for TxnScheduler {
         responder: Responder,
         query: Bytes,
     ) -> Option<(Responder, Bytes)> {
-        if !Query::is_for_scheduler(&query) {
+        if !matches!(Query::peek(&query), Some(QueryKind::ReadForUpdate | QueryKind::SetClock)) {
             return Some((responder, query));
         }
         match Query::decode(&query) {
@@ -422,6 +434,22 @@ impl Scheduler<Group> for TxnScheduler {
 }
 
 impl TxnScheduler {
+    /// Releases the queue's locks of each transaction that `decisions` end in this group, so that
+    /// its waiters follow the decision into the log.
+    fn on_decide_proposed(&mut self, group: &Group, decisions: &[Decision]) {
+        let txns = decisions.iter().map(|decision| (decision.id, &decision.participants));
+        for (id, participants) in BTreeSet::from_iter(txns) {
+            let is_decided = |shard| {
+                decisions.iter().any(|decision| decision.id == id && decision.shard == shard)
+            };
+            let stays_prepared = |&shard| !is_decided(shard) && group.is_prepared_in(id, shard);
+            if !participants.iter().any(stays_prepared) {
+                self.deciding.insert(id, self.now.plus(PROPOSAL_TIMEOUT));
+                self.release(id);
+            }
+        }
+    }
+
     /// Discards outdated bookkeeping and starts tracking any unknown prepared transactions.
     fn sweep(&mut self, group: &Group) {
         let now = self.now;

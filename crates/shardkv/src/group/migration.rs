@@ -1,7 +1,12 @@
-//! Ownership changes: reconfigure, freeze, install, abandon and drop.
+//! Ownership changes: at most one group serves a shard, and it serves the latest state.
 //!
-//! A group starts and stops serving a shard only through entries in its log, so safety does not
-//! depend on clocks.
+//! ```text
+//!   old owner:  Serving ─ Reconfigure ─▶ Outgoing ─ Freeze ─▶ frozen ─ Drop ─▶ dropped
+//!   new owner:            Reconfigure ─▶ Incoming ─ last Install ─▶ Serving
+//! ```
+//!
+//! The old owner stops serving at `Freeze`. The new owner starts with the last chunk, which only a
+//! frozen shard provides. Both steps are log entries, so safety does not depend on clocks.
 //!
 //! The old owner's log decides who gets a shard. Suppose that a configuration assigns it to group
 //! B. If B's `Freeze` is logged first, only B can receive the shard. If a later configuration that
@@ -12,7 +17,7 @@ use shardmaster::{ConfigNum, ExpiredClients, Gid, ShardAssignment, ShardId, Shar
 
 use super::{Group, OwnedShard, Phase, RetiredShard};
 use crate::{
-    command::Response,
+    command::{MigratorCommand, Response},
     shard::Shard,
     transfer::{TransferChunk, TransferCursor},
 };
@@ -21,18 +26,23 @@ use crate::{
 const KEYS_FREED_PER_STEP: usize = 1000;
 
 impl Group {
-    /// Returns whether no shard is incoming. Outgoing shards do not hold the group back, because
-    /// their new owner may be dead.
-    pub(super) fn can_reconfigure(&self) -> bool {
-        self.owned.values().all(|owned| match owned.phase {
-            Phase::Outgoing { .. } => true,
-            phase => phase.is_serving(),
-        })
+    pub(crate) fn apply_migrator(&mut self, command: MigratorCommand) -> Response {
+        match command {
+            MigratorCommand::Reconfigure(map) => self.reconfigure(*map),
+            MigratorCommand::Freeze { shard, config } => self.freeze_shard(shard, config),
+            MigratorCommand::Install { shard, config, from, chunk } => {
+                self.install(shard, config, from, &chunk)
+            }
+            MigratorCommand::Drop { shard, config } => self.drop_shard(shard, config),
+            MigratorCommand::FreeDropped { shard, config } => self.free_dropped(shard, config),
+            MigratorCommand::Abandon { shard, config } => self.abandon(shard, config),
+            MigratorCommand::ExpireClients(expired) => self.expire_clients(expired),
+        }
     }
 
-    /// Advances to the next configuration. A group that serves no shard may skip ahead to the
-    /// configuration in which it joined.
-    pub(super) fn reconfigure(&mut self, map: ShardMap) -> Response {
+    /// Adopts configurations one at a time, and only while no shard is incoming. A group that serves
+    /// no shard may skip ahead to the configuration in which it joined.
+    fn reconfigure(&mut self, map: ShardMap) -> Response {
         if map.num <= self.map.num {
             return Response::Ok;
         }
@@ -57,6 +67,12 @@ impl Group {
             }
         }
         Response::Ok
+    }
+
+    /// Returns whether no shard is incoming. Outgoing shards do not hold the group back, because
+    /// their new owner may be dead.
+    pub(super) fn can_reconfigure(&self) -> bool {
+        self.owned.values().all(|owned| owned.phase.is_serving())
     }
 
     /// Handles a shard whose owner changes in the new configuration.
@@ -86,37 +102,8 @@ impl Group {
         }
     }
 
-    /// Returns whether this group held `shard`, unfrozen, when a configuration after `config`
-    /// reassigned it.
-    pub(super) fn is_superseded(&self, shard: ShardId, config: ConfigNum) -> bool {
-        self.last_held.get(&shard).is_some_and(|held| *held > config)
-    }
-
-    /// Stops waiting for a shard that has skipped this group.
-    pub(super) fn abandon(&mut self, shard: ShardId, config: ConfigNum) -> Response {
-        // Incoming shards always belong to the current configuration.
-        if config == self.map.num && !self.is_serving(shard) {
-            self.retire(shard, Gid::NONE, config, true);
-        }
-        Response::Ok
-    }
-
-    /// Removes and returns the copy of `shard` that was kept while it had no owner.
-    fn take_unassigned(&mut self, shard: ShardId) -> Option<RetiredShard> {
-        let mut copies = self.retired.range((shard, ConfigNum(0))..=(shard, ConfigNum(u64::MAX)));
-        let key = *copies.find(|(_, retired)| retired.to == Gid::NONE && !retired.is_dropped)?.0;
-        self.retired.remove(&key)
-    }
-
-    fn retire(&mut self, shard: ShardId, to: Gid, config: ConfigNum, is_dropped: bool) {
-        if let Some(owned) = self.owned.remove(&shard) {
-            self.retired
-                .insert((shard, config), RetiredShard { to, shard: owned.shard, is_dropped });
-        }
-    }
-
     /// Stops serving an outgoing shard, so that the new owner can copy its final state.
-    pub(super) fn freeze_shard(&mut self, shard: ShardId, config: ConfigNum) -> Response {
+    fn freeze_shard(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         if config > self.map.num {
             return Response::ConfigNotReached;
         }
@@ -134,7 +121,7 @@ impl Group {
     }
 
     /// Adds a chunk to an incoming shard. The last chunk atomically starts serving it.
-    pub(super) fn install(
+    fn install(
         &mut self,
         shard: ShardId,
         config: ConfigNum,
@@ -180,7 +167,7 @@ impl Group {
     }
 
     /// Marks a frozen shard for deletion. The new owner has durably installed it.
-    pub(super) fn drop_shard(&mut self, shard: ShardId, config: ConfigNum) -> Response {
+    fn drop_shard(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         if config > self.map.num {
             return Response::ConfigNotReached;
         }
@@ -191,7 +178,7 @@ impl Group {
     }
 
     /// Frees one batch of keys. Freeing a large shard at once would delay other commands.
-    pub(super) fn free_dropped(&mut self, shard: ShardId, config: ConfigNum) -> Response {
+    fn free_dropped(&mut self, shard: ShardId, config: ConfigNum) -> Response {
         if let Some(retired) = self.retired.get_mut(&(shard, config))
             && retired.is_dropped
         {
@@ -203,9 +190,38 @@ impl Group {
         Response::Ok
     }
 
+    /// Stops waiting for a shard that has skipped this group.
+    fn abandon(&mut self, shard: ShardId, config: ConfigNum) -> Response {
+        // Incoming shards always belong to the current configuration.
+        if config == self.map.num && !self.is_serving(shard) {
+            self.retire(shard, Gid::NONE, config, true);
+        }
+        Response::Ok
+    }
+
+    /// Returns whether this group held `shard`, unfrozen, when a configuration after `config`
+    /// reassigned it.
+    pub(super) fn is_superseded(&self, shard: ShardId, config: ConfigNum) -> bool {
+        self.last_held.get(&shard).is_some_and(|held| *held > config)
+    }
+
+    /// Removes and returns the copy of `shard` that was kept while it had no owner.
+    fn take_unassigned(&mut self, shard: ShardId) -> Option<RetiredShard> {
+        let mut copies = self.retired.range((shard, ConfigNum(0))..=(shard, ConfigNum(u64::MAX)));
+        let key = *copies.find(|(_, retired)| retired.to == Gid::NONE && !retired.is_dropped)?.0;
+        self.retired.remove(&key)
+    }
+
+    fn retire(&mut self, shard: ShardId, to: Gid, config: ConfigNum, is_dropped: bool) {
+        if let Some(owned) = self.owned.remove(&shard) {
+            self.retired
+                .insert((shard, config), RetiredShard { to, shard: owned.shard, is_dropped });
+        }
+    }
+
     /// Refuses these clients from now on and discards their sessions in every served shard. A shard
     /// that arrives later is cleaned up at the next expiry.
-    pub(super) fn expire_clients(&mut self, expired: ExpiredClients) -> Response {
+    fn expire_clients(&mut self, expired: ExpiredClients) -> Response {
         if expired > self.expired {
             self.expired = expired;
             for owned in self.owned.values_mut().filter(|owned| owned.phase.is_serving()) {

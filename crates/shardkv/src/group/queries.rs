@@ -1,0 +1,179 @@
+//! The read path: reads, scans and validation for clients, and the queries of migrators.
+
+use bytes::Bytes;
+use kvpaxos::Version;
+use paxosrsm::state_machine::fingerprint;
+use shardmaster::{ConfigNum, Gid, ShardId};
+
+use super::{Group, MAX_LISTED, OwnedShard, Phase};
+use crate::{
+    Map, ReadResult, TxnId,
+    command::{GroupOverview, IncomingShard, PendingMigrations, QueryResult},
+    transfer::TransferCursor,
+    txn::MAX_OPERATIONS,
+};
+
+/// The maximum total size of the values in one read result. A single value always fits.
+const MAX_RESULT_BYTES: usize = 2 << 20;
+/// The maximum number of keys examined for one page of a scan.
+const MAX_SCANNED_KEYS: usize = 4096;
+/// The size at which a page ends. The last entry may exceed it.
+const MAX_PAGE_BYTES: usize = 256 << 10;
+
+impl Group {
+    /// Reads `keys`, ignoring the locks held by transaction `id`.
+    pub(crate) fn read(&self, keys: &[Bytes], id: TxnId) -> QueryResult {
+        if keys.len() > MAX_OPERATIONS {
+            return QueryResult::TooLarge;
+        }
+        let shards = self.map.shards_of_keys(keys.iter());
+        if let Some(wrong_group) = self.wrong_group(&shards) {
+            return QueryResult::WrongGroup(wrong_group);
+        }
+        let (mut found, mut bytes_left) = (Vec::with_capacity(keys.len()), MAX_RESULT_BYTES);
+        for key in keys {
+            let shard = &self.owned[&self.map.shard_of(key)].shard;
+            shard.op_count.increment();
+            // Shared locks do not block reads.
+            if let Some(blocker) = shard.locks.conflicting_txn(key, false, id) {
+                return QueryResult::Blocked(blocker);
+            }
+            let (value, version) = shard.get(key);
+            let size = value.map_or(0, Bytes::len);
+            let Some(remaining) = bytes_left.checked_sub(size) else {
+                return QueryResult::TooLarge;
+            };
+            bytes_left = remaining;
+            found.push(ReadResult { value: value.cloned(), version });
+        }
+        QueryResult::Read(found)
+    }
+
+    /// Scans backwards, like a [transfer](crate::transfer), so that concurrent deletions cannot
+    /// hide a key.
+    pub(crate) fn scan(&self, shard: ShardId, prefix: &[u8], from: Option<u64>) -> QueryResult {
+        if let Some(wrong_group) = self.wrong_group(&[shard]) {
+            return QueryResult::WrongGroup(wrong_group);
+        }
+        // Migration reorders the keys, so a cursor from another owner restarts the scan.
+        let epoch = self.ownership_epoch(shard);
+        let shard = &self.owned[&shard].shard;
+        if let Some(blocker) = shard.locks.writer_of_prefix(prefix) {
+            return QueryResult::Blocked(blocker);
+        }
+        let entries = &shard.entries;
+        // A cursor holds the epoch in its upper 32 bits and the index in its lower 32 bits.
+        let position =
+            from.filter(|from| from >> 32 == epoch).map(|from| from & u64::from(u32::MAX));
+        let position = position.and_then(|from| usize::try_from(from).ok()).unwrap_or(usize::MAX);
+        let start = position.min(entries.len());
+        let (mut found, mut size, mut index) = (Vec::new(), 0, start);
+        while index > start.saturating_sub(MAX_SCANNED_KEYS) && size < MAX_PAGE_BYTES {
+            index -= 1;
+            let Some((key, (value, version))) = entries.get_index(index) else { break };
+            if key.starts_with(prefix) {
+                size += key.len() + value.len();
+                found.push((
+                    key.clone(),
+                    ReadResult { value: Some(value.clone()), version: *version },
+                ));
+            }
+        }
+        QueryResult::Page(found, (index > 0).then_some(epoch << 32 | index as u64))
+    }
+
+    /// Returns a 32-bit hash that almost certainly changes whenever the shard changes owner.
+    fn ownership_epoch(&self, shard: ShardId) -> u64 {
+        let since = self.map.assignment(shard).unwrap_or_default().since;
+        fingerprint(u64::from(self.gid.0), &since.0.to_le_bytes()) >> 32
+    }
+
+    /// Checks that the keys are unchanged and not write-locked. Returns the current values if any
+    /// has changed.
+    pub(crate) fn validate(&self, expected: &[(Bytes, bool, Version)]) -> QueryResult {
+        if let Some(wrong_group) =
+            self.wrong_group(&self.map.shards_of_keys(expected.iter().map(|(key, ..)| key)))
+        {
+            return QueryResult::WrongGroup(wrong_group);
+        }
+        let mut is_unchanged = true;
+        for (key, existed, version) in expected {
+            let shard = &self.owned[&self.map.shard_of(key)].shard;
+            if let Some(blocker) = shard.locks.conflicting_txn(key, false, TxnId::NONE) {
+                return QueryResult::Blocked(blocker);
+            }
+            let (value, current) = shard.get(key);
+            is_unchanged &= (value.is_some(), current) == (*existed, *version);
+        }
+        if is_unchanged {
+            return QueryResult::Unchanged;
+        }
+        let keys: Vec<Bytes> = expected.iter().map(|(key, ..)| key.clone()).collect();
+        self.read(&keys, TxnId::NONE)
+    }
+
+    /// Reads a chunk of an outgoing or frozen shard for its new owner.
+    pub(crate) fn transfer_chunk(
+        &self,
+        shard: ShardId,
+        config: ConfigNum,
+        from: TransferCursor,
+    ) -> QueryResult {
+        if config > self.map.num {
+            return QueryResult::ConfigNotReached;
+        }
+        if let Some(retired) =
+            self.retired.get(&(shard, config)).filter(|retired| !retired.is_dropped)
+        {
+            return QueryResult::Chunk(retired.shard.chunk(from, true, self.expired));
+        }
+        match self.owned.get(&shard) {
+            Some(OwnedShard { phase: Phase::Outgoing { config: expected, .. }, shard })
+                if *expected == config =>
+            {
+                QueryResult::Chunk(shard.chunk(from, false, self.expired))
+            }
+            _ if self.is_superseded(shard, config) => QueryResult::Superseded,
+            _ => QueryResult::NoSuchShard,
+        }
+    }
+
+    pub(crate) fn pending_migrations(&self) -> PendingMigrations {
+        let mut listed: Map<Gid, usize> = Map::default();
+        let mut incoming = Vec::new();
+        for (shard, owned) in self.owned() {
+            let Phase::Incoming { config, cursor, .. } = owned.phase else { continue };
+            for from in self.map.sources(shard) {
+                // Limit per old owner, so that one unreachable group cannot stall the other pulls.
+                let count = listed.entry(from).or_default();
+                *count += 1;
+                if *count <= MAX_LISTED {
+                    let members = self.map.members(from).cloned().unwrap_or_default();
+                    incoming.push(IncomingShard { shard, config, from, members, cursor });
+                }
+            }
+        }
+        let dropped = self.retired.iter().filter(|(_, copy)| copy.is_dropped);
+        let frozen = self.retired.iter().filter(|(_, copy)| !copy.is_dropped && copy.to.is_some());
+        PendingMigrations {
+            identity: self.identity,
+            config: self.map.num,
+            expired: self.expired,
+            can_reconfigure: self.can_reconfigure(),
+            incoming,
+            frozen: frozen
+                .map(|((shard, config), retired)| (*shard, *config, retired.to))
+                .collect(),
+            dropped: dropped.map(|(key, _)| *key).take(MAX_LISTED).collect(),
+            op_counts: self
+                .served_shards()
+                .map(|(shard_id, shard)| (shard_id, shard.op_count.total()))
+                .collect(),
+        }
+    }
+
+    pub(crate) fn overview(&self) -> GroupOverview {
+        let serving = self.served_shards().map(|(shard_id, shard)| (shard_id, shard.len() as u64));
+        GroupOverview { config: self.map.num, serving: serving.collect() }
+    }
+}
