@@ -40,20 +40,20 @@
 //!
 //! # Where to start reading
 //!
-//! [`history`] for the input and [`linearizable`] for the verdict. `problem.rs` preprocesses one
-//! key's operations, and `search.rs` looks for a linearization. [`serializable`] and
-//! [`exactly_once`] are independent checkers. [`mod@file`] stores a history and [`mod@timeline`]
-//! renders it.
+//! `history.rs` for the input and `linearizable.rs` for the verdict. `problem.rs` preprocesses one
+//! key's operations, and `search.rs` looks for a linearization. `serializable.rs` and
+//! `exactly_once.rs` are independent checkers. `file.rs` stores a history and `timeline.rs` renders
+//! it.
 
-pub mod exactly_once;
-pub mod file;
-pub mod history;
-pub mod linearizable;
+mod exactly_once;
+mod file;
+mod history;
+mod linearizable;
 mod prefix_tree;
 mod problem;
 mod search;
-pub mod serializable;
-pub mod timeline;
+mod serializable;
+mod timeline;
 
 #[cfg(test)]
 extern crate self as histcheck;
@@ -62,10 +62,12 @@ extern crate self as histcheck;
 #[path = "../tests/it/main.rs"]
 mod it;
 
+pub use exactly_once::check_appends;
 pub use file::{
-    Error, History, HistoryHeader, Mark, MarkKind, Writer, bytes_from_json, bytes_to_json, read,
+    Error, FORMAT_VERSION, History, HistoryHeader, MAX_LINE_LEN, Mark, MarkKind, Writer,
+    bytes_from_json, bytes_to_json, read,
 };
 pub use history::{ByteString, Completion, Invocation, Operation, ReturnValue, StepKind, TxnStep};
 pub use linearizable::{CheckReport, Counterexample, Counts, LimitExceeded, Verdict, check};
-pub use serializable::{TxnVerdict, check_serializable};
-pub use timeline::timeline;
+pub use serializable::{Dependency, TxnVerdict, check_serializable};
+pub use timeline::{MAX_DISPLAYED_OPERATIONS, timeline};

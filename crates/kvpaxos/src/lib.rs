@@ -40,17 +40,18 @@
 //!
 //! # Where to start reading
 //!
-//! [`command`] for the operations, [`state_machine`] for the map, then [`server`] and [`client`].
+//! `state_machine.rs` for the map, `command.rs` for the operations, then [`server`] and [`Client`].
 //! `docs/kvpaxos.md` explains the design.
 
-pub mod client;
-pub mod command;
+mod client;
+mod command;
 pub mod server;
-pub mod state_machine;
+mod state_machine;
 
 pub use client::{Client, Connections, Error};
 pub use command::{
-    Command, Cursor, Expect, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES, MAX_VALUE,
-    Page, Projection, Query, QueryResult, Response, ScanEntry, Version, VersionedValue,
+    Command, Cursor, Expect, MAX_COMMAND, MAX_KEY, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES,
+    MAX_SCAN_BYTES, MAX_SCAN_KEYS, MAX_VALUE, Page, Projection, Query, QueryResult, Response,
+    ScanEntry, Version, VersionedValue,
 };
 pub use state_machine::Store;

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use lockmgr::{
-    Acquire, Command, LockMode, LockRequestId, LockSpec, Owner, OwnerOptions, Policy, SeqNum,
-    Table, Token, WaitPolicy, policy::DEADLOCK_SEARCH_DELAY,
+    Acquire, Command, DEADLOCK_SEARCH_DELAY, LockMode, LockRequestId, LockSpec, Owner,
+    OwnerOptions, Policy, SeqNum, Table, Token, WaitPolicy,
 };
 use protocol::Time;
 

@@ -50,8 +50,8 @@
 //!
 //! # Where to start reading
 //!
-//! [`command`] and [`table`] for the table, [`state_machine`] and [`leader`] for the service,
-//! [`session`] for the client. `docs/lockmgr.md` explains the design.
+//! `table/lock.rs` and `table/grant.rs` for the table, `state_machine/leader.rs` for leases,
+//! `session.rs` for the client. `docs/lockmgr.md` explains the design.
 //!
 //! ```text
 //!   Session ── acquire, release ──▶ replicated log ──▶ TableState, on every replica
@@ -61,15 +61,14 @@
 //!      └────── renew (not logged) ─────▶ Timers, on the leader only
 //! ```
 
-pub mod client;
-pub mod command;
-pub mod leader;
-pub mod message;
-pub mod policy;
+mod client;
+mod command;
+mod message;
+mod policy;
 pub mod server;
-pub mod session;
-pub mod state_machine;
-pub mod table;
+mod session;
+mod state_machine;
+mod table;
 
 pub use client::{Connections, Error};
 pub use command::{
@@ -78,8 +77,11 @@ pub use command::{
     MAX_OWNERS, MAX_REPORTED_EDGES, Name, Owner, OwnerOptions, Refusal, Release, Reply,
     StartTimestamp, TableLimit, Token, WaitEdge, WaitPolicy,
 };
-pub use policy::Policy;
+pub use message::{LockServiceReply, LogEntry, Query};
+pub use policy::{DEADLOCK_SEARCH_DELAY, POLICIES, Policy, Priority};
 pub use protocol::SeqNum;
 pub use session::{LockLoss, Session};
-pub use state_machine::LockStateMachine;
-pub use table::{Table, TableState, TableView};
+pub use state_machine::{Applied, LockScheduler, LockStateMachine, Response};
+pub use table::{
+    HolderView, LockView, MAX_LOCKS_SHOWN, Table, TableState, TableView, Timers, WaiterView,
+};

@@ -2,14 +2,16 @@
 
 #![deny(clippy::disallowed_methods)]
 
+mod leader;
+
 use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     Command, LockEvent, Policy, Refusal, Reply, TableState,
-    leader::LockScheduler,
     message::{LockServiceReply, LogEntry, Query},
 };
+pub use leader::LockScheduler;
 
 /// The maximum number of deadlock victims in one reply.
 const MAX_VICTIMS: usize = 16;
@@ -19,12 +21,12 @@ const FORMAT_VERSION: u8 = 2;
 /// The state of one replica of the lock service.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockStateMachine {
-    pub(crate) state: TableState,
+    state: TableState,
     /// The current epoch: the number of times that a leader has restarted all timers with
     /// [`LogEntry::NewEpoch`].
-    pub(crate) epoch: u64,
+    epoch: u64,
     /// The number of entries applied. The leader uses it to detect that its timers missed an entry.
-    pub(crate) applied: u64,
+    applied: u64,
 }
 
 /// One command and its effects.

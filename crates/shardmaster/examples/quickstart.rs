@@ -10,8 +10,8 @@ use net::{Addr, MemoryNetwork, Network};
 use paxosrsm::{Config, consensus::NetworkConfig, paxos, storage::NodeStorage};
 use protocol::{Gid, NodeId};
 use shardmaster::{
-    Client, Connections, GroupIdentity, GroupMembers, JoiningGroup, Scheme, ShardId, ShardMaster,
-    state_machine::shards_by_group,
+    Client, Connections, GroupIdentity, GroupMembers, JoiningGroup, Scheme, ShardId, ShardMap,
+    ShardMaster,
 };
 
 const SHARDS: u16 = 12;
@@ -65,4 +65,8 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
         server.shutdown().await?;
     }
     Ok(())
+}
+
+fn shards_by_group(map: &ShardMap) -> BTreeMap<Gid, Vec<shardmaster::ShardId>> {
+    map.groups.keys().map(|gid| (*gid, map.shards_of(*gid).collect())).collect()
 }

@@ -33,7 +33,7 @@ pub enum Change {
     Move(ShardId, Gid),
     /// Sets the partitioning scheme and the number of shards. Valid only before the first join.
     SetSharding(Scheme, u16),
-    /// Moves up to four shards from busy groups to idle ones; see [`rebalance`](crate::rebalance).
+    /// Moves up to four shards from busy groups to idle ones.
     Rebalance,
 }
 
@@ -60,7 +60,7 @@ pub enum Command {
         /// A random number, which becomes part of the id.
         nonce: u64,
     },
-    /// Advances the replicated clock by [`TICK_INTERVAL`](crate::TICK_INTERVAL).
+    /// Advances the replicated clock by [`TICK_INTERVAL`](crate::server::TICK_INTERVAL).
     Tick,
 }
 

@@ -42,31 +42,29 @@
 //!
 //! # Where to start reading
 //!
-//! [`shard_map`] for one configuration, [`command`] for the operations, [`state_machine`] for their
-//! rules, [`rebalance`] for the choice of shards. `docs/shardmaster.md` explains the design.
+//! `state_machine.rs` for the rules, `shard_map.rs` for one configuration, `rebalance.rs` for the
+//! choice of shards, `command.rs` for the operations. `docs/shardmaster.md` explains the design.
 
-pub mod client;
-pub mod client_registry;
-pub mod command;
-pub mod partition;
-pub mod rebalance;
+mod client;
+mod client_registry;
+mod command;
+mod partition;
+mod rebalance;
 pub mod server;
-pub mod shard_map;
-pub mod state_machine;
+mod shard_map;
+mod state_machine;
 
 pub use client::{Client, Connections, Error};
-pub use client_registry::ExpiredClients;
+pub use client_registry::{ExpiredClients, LIFETIME_TICKS, MAX_CLIENTS};
 pub use command::{
     Change, Command, GroupReport, JoiningGroup, NoRebalance, Overview, Query, QueryResult, Refusal,
     Response,
 };
-pub use partition::{Partitioner, Scheme};
+pub use partition::{Scheme, ShardId};
 pub use protocol::Gid;
-pub use rebalance::balance;
-pub use server::TICK_INTERVAL;
+pub use rebalance::{MAX_MOVES, balance};
 pub use shard_map::{
     ConfigNum, DEFAULT_SHARDS, GroupIdentity, GroupInfo, GroupMembers, MAX_ADDRESS_LEN, MAX_GID,
-    MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, RemovedGroup, ShardAssignment, ShardId,
-    ShardMap,
+    MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, RemovedGroup, ShardAssignment, ShardMap,
 };
-pub use state_machine::ShardMaster;
+pub use state_machine::{MAX_CONFIGS, MIN_RETAINED_CONFIGS, ShardMaster};

@@ -2,15 +2,16 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ShardId;
+/// The id of a shard: a subset of the keys, and the unit of migration.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct ShardId(pub u16);
 
-/// Maps keys to shards. The mapping must never change, or stored keys become unreachable.
-pub trait Partitioner {
-    /// Returns the shard of `key`, in `0..shards`. `shards` is at least 1.
-    fn shard(&self, key: &[u8], shards: u16) -> ShardId;
-}
+protocol::display_newtype!(ShardId, "shard {}");
 
-/// The built-in partitioners. Every configuration names one, so clients and groups cannot disagree.
+/// The function that maps keys to shards. Every configuration names one, so clients and groups
+/// cannot disagree. A mapping must never change, or stored keys become unreachable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Scheme {
     /// Partitions by the CRC-32C of the key's hash tag, or of the whole key if it has none.
@@ -23,8 +24,10 @@ pub enum Scheme {
     FirstByte,
 }
 
-impl Partitioner for Scheme {
-    fn shard(&self, key: &[u8], shards: u16) -> ShardId {
+impl Scheme {
+    /// Returns the shard of `key`, in `0..shards`.
+    #[must_use]
+    pub fn shard(self, key: &[u8], shards: u16) -> ShardId {
         let shards = u32::from(shards.max(1));
         let hash = match self {
             Self::HashTag => crc32c::crc32c(hash_tag(key)),
@@ -43,30 +46,4 @@ fn hash_tag(key: &[u8]) -> &[u8] {
         Some(close) if close > 0 => &after_open[..close],
         _ => key,
     }
-}
-
-/// Tests that a partitioner is deterministic and returns only valid shard ids.
-///
-/// # Errors
-///
-/// A description of the first violation.
-pub fn conformance(partitioner: &impl Partitioner) -> Result<(), String> {
-    let keys = (0..2000_u32).map(|number| match number % 4 {
-        0 => number.to_le_bytes().to_vec(),
-        1 => format!("{{{}}}/{number}", number % 100).into_bytes(),
-        2 => vec![number as u8; number as usize % 1024],
-        _ => format!("key {number}").into_bytes(),
-    });
-    for key in keys {
-        for shards in [1, 2, 7, 256, u16::MAX] {
-            let shard = partitioner.shard(&key, shards);
-            if shard.0 >= shards {
-                return Err(format!("{key:?} maps to {shard}, out of range for {shards} shards"));
-            }
-            if partitioner.shard(&key, shards) != shard {
-                return Err(format!("{key:?} does not always map to {shard}"));
-            }
-        }
-    }
-    Ok(())
 }

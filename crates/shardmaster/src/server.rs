@@ -63,7 +63,7 @@ async fn propose_ticks<E: ConsensusEngine>(me: NodeId, handle: ReplicaHandle<E>)
 }
 
 /// The maximum size of a command in bytes, enough for a join of many groups.
-pub const MAX_COMMAND: usize = 256 << 10;
+const MAX_COMMAND: usize = 256 << 10;
 
 impl RequestValidator for ShardMaster {
     const SERVICE: &'static str = "master";

@@ -11,16 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Gid,
-    partition::{Partitioner, Scheme},
+    partition::{Scheme, ShardId},
 };
-
-/// The id of a shard: a subset of the keys, and the unit of migration.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct ShardId(pub u16);
-
-protocol::display_newtype!(ShardId, "shard {}");
 
 /// The number of a configuration. Configuration 0 has no groups.
 #[derive(

@@ -1,5 +1,9 @@
 //! The shardmaster's state machine, which creates, retains and discards configurations.
 //!
+//! 1. An accepted change appends one configuration, and a configuration never changes.
+//! 2. A group gets every configuration since it joined, in order.
+//! 3. A configuration is discarded only when no current or draining group needs it.
+//!
 //! A group has *installed* a configuration once it has received all shards assigned to it. A group
 //! that has left is *draining* while other groups may still need its data.
 
@@ -15,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Change, Command, ConfigNum, Gid, GroupIdentity, GroupInfo, GroupReport, JoiningGroup,
     MAX_ADDRESS_LEN, MAX_GID, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Overview, Query,
-    QueryResult, Refusal, Response, Scheme, ShardId, ShardMap, balance,
-    client_registry::ClientRegistry, rebalance::LoadBalancer,
+    QueryResult, Refusal, Response, Scheme, ShardMap, balance, client_registry::ClientRegistry,
+    rebalance::LoadBalancer,
 };
 
 /// The maximum number of configurations retained for a lagging group. At this limit, only
@@ -46,6 +50,75 @@ pub struct ShardMaster {
     /// A group's report of a configuration that did not exist here. It proves that this state was
     /// restored from an old copy.
     lost_config: Option<(Gid, ConfigNum)>,
+}
+
+impl StateMachine for ShardMaster {
+    type Command = Command;
+    type Response = Response;
+    type Query = Query;
+    type QueryResult = QueryResult;
+    type Scheduler = ();
+
+    fn apply(&mut self, command: Command) -> Response {
+        let response = match command {
+            Command::Change(change) => {
+                self.apply_change(change).map_or_else(Response::Refused, Response::Changed)
+            }
+            Command::Register { nonce } => Response::Registered(self.clients.register(nonce)),
+            Command::SetAutoRebalance(is_enabled) => {
+                self.is_auto_rebalance_on = is_enabled;
+                Response::Ok
+            }
+            Command::Report(report) => {
+                self.on_report(&report);
+                Response::Ok
+            }
+            Command::Tick => {
+                self.tick();
+                Response::Ok
+            }
+        };
+        self.discard_old_configs();
+        response
+    }
+
+    fn query(&self, query: Query) -> QueryResult {
+        match query {
+            Query::Map(num) => {
+                let latest = self.latest();
+                let num = num.map_or(latest.num, |num| num.min(latest.num));
+                self.map(num).map_or_else(
+                    || QueryResult::ConfigDiscarded(self.oldest()),
+                    |map| QueryResult::Map(map.clone()),
+                )
+            }
+            Query::NextConfig { gid, current, identity } => QueryResult::NextConfig(
+                self.next_config(gid, current).filter(|_| self.is_listed(gid, identity)).cloned(),
+                self.clients.expired(),
+            ),
+            Query::Installed(groups) => QueryResult::Installed(
+                groups.into_iter().map(|(gid, num)| self.has_installed(gid, num)).collect(),
+            ),
+            Query::Overview => QueryResult::Overview(self.overview()),
+            Query::LocalMap => QueryResult::Map(self.latest().clone()),
+        }
+    }
+
+    fn allows_stale_read(query: &Bytes) -> bool {
+        decode(query) == Some(Query::LocalMap)
+    }
+
+    fn snapshot(&self) -> LazySnapshot {
+        LazySnapshot::from_serde(FORMAT_VERSION, self.clone())
+    }
+
+    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
+        let master: Self = read_serde(FORMAT_VERSION, input)?;
+        let mut pairs = master.maps.iter().zip(master.maps.iter().skip(1));
+        let is_contiguous = pairs.all(|(previous, next)| previous.num.next() == next.num);
+        let has_shards = master.maps.front().is_some_and(|map| !map.assignments.is_empty());
+        (has_shards && is_contiguous).then_some(master)
+    }
 }
 
 impl ShardMaster {
@@ -83,18 +156,10 @@ impl ShardMaster {
         self.maps.get(usize::try_from(index).ok()?)
     }
 
+    /// Appends the configuration that results from `change`, or refuses and changes nothing.
     fn apply_change(&mut self, change: Change) -> Result<ConfigNum, Refusal> {
-        if let Some((gid, num)) = self.lost_config {
-            return Err(Refusal::OldCopy(gid, num));
-        }
+        self.check_can_append(&change)?;
         let latest = self.latest();
-        // A full history must not keep the lagging group itself from leaving.
-        if self.maps.len() >= MAX_CONFIGS
-            && !matches!(change, Change::Leave { .. })
-            && let Some((_, gid)) = self.slowest_group()
-        {
-            return Err(Refusal::HistoryFull(gid));
-        }
         let mut owners: Vec<Gid> =
             latest.assignments.iter().map(|assignment| assignment.gid).collect();
         let mut groups = latest.groups.clone();
@@ -148,6 +213,21 @@ impl ShardMaster {
             }
         }
         self.append_config(&owners, groups)
+    }
+
+    /// Refuses a change if this state is an old copy, or if the history is full.
+    fn check_can_append(&self, change: &Change) -> Result<(), Refusal> {
+        if let Some((gid, num)) = self.lost_config {
+            return Err(Refusal::OldCopy(gid, num));
+        }
+        // A full history must not keep the lagging group itself from leaving.
+        if self.maps.len() >= MAX_CONFIGS
+            && !matches!(change, Change::Leave { .. })
+            && let Some((_, gid)) = self.slowest_group()
+        {
+            return Err(Refusal::HistoryFull(gid));
+        }
+        Ok(())
     }
 
     /// Validates the `joining` groups and adds them to `groups`, or updates their addresses there.
@@ -229,6 +309,7 @@ impl ShardMaster {
         }
         self.installed = installed;
         let num = next.num;
+        assert_eq!(num, self.latest().num.next(), "configurations are numbered without gaps");
         self.maps.push_back(next);
         Ok(num)
     }
@@ -251,6 +332,7 @@ impl ShardMaster {
         }
     }
 
+    /// Records a group's progress and load. Progress never goes back.
     fn on_report(&mut self, report: &GroupReport) {
         let GroupReport { gid, identity, adopted, installed, expired, load } = report;
         self.clients.skip(*expired);
@@ -315,80 +397,4 @@ impl ShardMaster {
             map,
         }
     }
-}
-
-impl StateMachine for ShardMaster {
-    type Command = Command;
-    type Response = Response;
-    type Query = Query;
-    type QueryResult = QueryResult;
-    type Scheduler = ();
-
-    fn apply(&mut self, command: Command) -> Response {
-        let response = match command {
-            Command::Change(change) => {
-                self.apply_change(change).map_or_else(Response::Refused, Response::Changed)
-            }
-            Command::Register { nonce } => Response::Registered(self.clients.register(nonce)),
-            Command::SetAutoRebalance(is_enabled) => {
-                self.is_auto_rebalance_on = is_enabled;
-                Response::Ok
-            }
-            Command::Report(report) => {
-                self.on_report(&report);
-                Response::Ok
-            }
-            Command::Tick => {
-                self.tick();
-                Response::Ok
-            }
-        };
-        self.discard_old_configs();
-        response
-    }
-
-    fn query(&self, query: Query) -> QueryResult {
-        match query {
-            Query::Map(num) => {
-                let latest = self.latest();
-                let num = num.map_or(latest.num, |num| num.min(latest.num));
-                self.map(num).map_or_else(
-                    || QueryResult::ConfigDiscarded(self.oldest()),
-                    |map| QueryResult::Map(map.clone()),
-                )
-            }
-            Query::NextConfig { gid, current, identity } => QueryResult::NextConfig(
-                self.next_config(gid, current).filter(|_| self.is_listed(gid, identity)).cloned(),
-                self.clients.expired(),
-            ),
-            Query::Installed(groups) => QueryResult::Installed(
-                groups.into_iter().map(|(gid, num)| self.has_installed(gid, num)).collect(),
-            ),
-            Query::Overview => QueryResult::Overview(self.overview()),
-            Query::LocalMap => QueryResult::Map(self.latest().clone()),
-        }
-    }
-
-    fn allows_stale_read(query: &Bytes) -> bool {
-        decode(query) == Some(Query::LocalMap)
-    }
-
-    fn snapshot(&self) -> LazySnapshot {
-        LazySnapshot::from_serde(FORMAT_VERSION, self.clone())
-    }
-
-    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
-        let master: Self = read_serde(FORMAT_VERSION, input)?;
-        let mut pairs = master.maps.iter().zip(master.maps.iter().skip(1));
-        let is_contiguous = pairs.all(|(previous, next)| previous.num.next() == next.num);
-        let has_shards = master.maps.front().is_some_and(|map| !map.assignments.is_empty());
-        (has_shards && is_contiguous).then_some(master)
-    }
-}
-
-/// Returns the shards of each group.
-#[must_use]
-pub fn shards_by_group(map: &ShardMap) -> BTreeMap<Gid, Vec<ShardId>> {
-    let entry = |gid: &Gid| (*gid, map.shards_of(*gid).collect());
-    map.groups.keys().map(entry).collect()
 }

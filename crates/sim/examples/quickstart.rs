@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use protocol::{Action, Core, Effects, Input, Lsn, NodeId, Time};
-use sim::{CheckResult, ClusterView, FaultPlan, Io, SystemUnderTest, World, world::Record};
+use sim::{CheckResult, ClusterView, FaultPlan, Io, Record, SystemUnderTest, World};
 
 /// A core that increments its count for each request and replies with it.
 struct Counter {

@@ -44,26 +44,29 @@
 //!
 //! # Where to start reading
 //!
-//! [`world`] for the simulator and [`fault_plan`] for its faults. The other tools do not use the
-//! simulator: [`script_runner`] for golden scripts, [`golden`] for golden bytes, [`runner`] for
+//! [`World`] for the simulator and [`FaultPlan`] for its faults. The other tools do not use the
+//! simulator: [`ScriptRunner`] for golden scripts, [`Golden`] for golden bytes, [`seeds`] for
 //! seeds, [`Driver`] for a single core, and [`explore()`] for model checks.
 
 mod driver;
 mod explore;
-pub mod fault_plan;
-pub mod golden;
+mod fault_plan;
+mod golden;
 mod hardware;
-pub mod runner;
-pub mod script_runner;
-pub mod world;
+mod runner;
+mod script_runner;
+mod world;
 
 pub use driver::Driver;
 pub use explore::{Model, explore};
-pub use fault_plan::{Fault, FaultPlan, LinkProfile, shrink};
+pub use fault_plan::{
+    Fault, FaultPlan, LONG_DELAY, LinkProfile, SLOWDOWN, random_partition, shrink,
+};
+pub use golden::Golden;
 pub use hardware::Hardware;
-pub use runner::{in_own_process, is_replay, is_soak, is_tracing, seeds};
+pub use runner::{in_own_process, is_replay, is_soak, is_tracing, panic_message, run_test, seeds};
 pub use script_runner::{ScriptRunner, run_scripts};
 pub use world::{
-    CheckResult, ClusterView, FaultStats, Io, Payload, SystemUnderTest, Violation,
-    WATCHDOG_TIMEOUT, World,
+    CheckResult, ClusterView, FaultStats, Io, Output, Payload, Record, Reply, SystemUnderTest,
+    Violation, WATCHDOG_TIMEOUT, World,
 };

@@ -6,7 +6,7 @@
 //! those meant for an earlier incarnation are dropped.
 
 mod nodes;
-pub mod system;
+mod system;
 mod watchdog;
 
 use std::{
@@ -21,7 +21,7 @@ use crate::{Fault, FaultPlan};
 
 pub use nodes::FaultStats;
 pub(crate) use nodes::SimNode;
-pub use system::{CheckResult, ClusterView, Io, Output, Payload, Record, Reply, SystemUnderTest};
+pub use system::{CheckResult, Io, Output, Payload, Record, Reply, SystemUnderTest};
 pub use watchdog::WATCHDOG_TIMEOUT;
 
 /// A violated invariant, or a run that stopped making progress.
@@ -33,6 +33,40 @@ pub struct Violation {
     pub node: NodeId,
     /// A description of the violation.
     pub message: String,
+}
+
+/// A read-only view of all nodes.
+pub struct ClusterView<'a, C: Core> {
+    nodes: &'a BTreeMap<NodeId, SimNode<C>>,
+    /// The virtual time.
+    pub now: Time,
+}
+
+impl<C: Core> ClusterView<'_, C> {
+    /// Returns the core of `node`, if it is up.
+    #[must_use]
+    pub fn core(&self, node: NodeId) -> Option<&C> {
+        self.nodes.get(&node)?.durable_core.as_ref().map(DurableCore::core)
+    }
+
+    /// Returns the cores of all nodes that are up.
+    pub fn cores(&self) -> impl Iterator<Item = (NodeId, &C)> {
+        self.nodes
+            .iter()
+            .filter_map(|(node, state)| Some((*node, state.durable_core.as_ref()?.core())))
+    }
+
+    /// Returns the durable records of `node`.
+    #[must_use]
+    pub fn durable(&self, node: NodeId) -> &[Record<C>] {
+        self.nodes.get(&node).map_or(&[], |state| &state.durable)
+    }
+
+    /// Returns whether every node is up.
+    #[must_use]
+    pub fn are_all_up(&self) -> bool {
+        self.nodes.values().all(|node| node.durable_core.is_some())
+    }
 }
 
 enum Event<C: Core> {

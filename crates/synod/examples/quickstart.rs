@@ -8,10 +8,7 @@
 use std::{error::Error, path::Path, process::ExitCode};
 
 use histcheck::{Invocation, check};
-use synod::{
-    store::Connections,
-    testbed::{Recorder, RecordingClient, cluster, processes::Processes},
-};
+use testbed::{Connections, Processes, Recorder, RecordingClient, cluster};
 
 #[cfg_attr(test, allow(dead_code, reason = "the test calls `quickstart`"))]
 fn main() -> Result<ExitCode, Box<dyn Error>> {

@@ -1,74 +1,16 @@
-//! Parses settings and addresses. Flags override environment variables, which override the TOML
+//! Parses settings. Flags override environment variables, which override the TOML
 //! file, which overrides the settings noted in a node's data directory.
 
 use std::{
-    collections::BTreeMap,
     ffi::OsString,
     path::{Path, PathBuf},
-    str::FromStr,
 };
 
 use anyhow::Context;
 use clap::{Arg, ArgMatches, Command, Id, error::ErrorKind, parser::ValueSource};
-use net::Addr;
-use protocol::NodeId;
 use toml::{Table, Value};
 
 use crate::{data_dir, error::CliError, membership};
-
-/// The address of one node: `127.0.0.1:7100`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HostPort(pub Addr);
-
-impl FromStr for HostPort {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let text = text.trim();
-        match text.rsplit_once(':') {
-            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
-                Ok(Self(Addr::from(text)))
-            }
-            _ => Err(format!("invalid address {text:?}: expected HOST:PORT")),
-        }
-    }
-}
-
-/// Nodes and their addresses: `1=127.0.0.1:7001,2=127.0.0.1:7002`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Addresses(pub BTreeMap<NodeId, Addr>);
-
-impl FromStr for Addresses {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let mut addresses = BTreeMap::new();
-        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-            let (id, addr) = part.split_once('=').ok_or_else(|| {
-                format!("{part:?} is not ID=ADDRESS, for example 1=127.0.0.1:7001")
-            })?;
-            let id: u16 = id.trim().parse().map_err(|_| {
-                format!("invalid node id {id:?}: expected a number from 0 to {}", u16::MAX)
-            })?;
-            let HostPort(addr) = addr.parse()?;
-            if addresses.insert(NodeId(id), addr).is_some() {
-                return Err(format!("node {id} is listed twice"));
-            }
-        }
-        if addresses.is_empty() {
-            return Err("the list of nodes is empty: expected ID=HOST:PORT,...".to_owned());
-        }
-        Ok(Self(addresses))
-    }
-}
-
-impl std::fmt::Display for Addresses {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let parts: Vec<String> =
-            self.0.iter().map(|(id, addr)| format!("{}={addr}", id.0)).collect();
-        f.write_str(&parts.join(","))
-    }
-}
 
 /// Parses a command line, or exits with a usage error.
 ///
@@ -103,7 +45,7 @@ pub(crate) fn parse(
         let (_, flags) = leaf_subcommand(&root, &matches);
         let given = flags.ids().filter_map(|id| flags.try_get_raw(id.as_str()).ok()?).flatten();
         noted.given = given.map(ToOwned::to_owned).collect();
-        noted.file = dir.join(membership::FILE_NAME);
+        noted.file = dir.join(data_dir::SETTINGS_FILE);
         let file = membership::noted_flags(dir, &service)?;
         noted.used =
             insert_settings(&mut root, &mut parse_leniently, &mut args, &file, &noted.file)?;

@@ -14,6 +14,9 @@ use wal::{
 
 use crate::error::{CliError, Exit};
 
+/// The settings file. It has the format of a `--config` file, with the additional key `service`.
+pub(crate) const SETTINGS_FILE: &str = "settings.toml";
+
 /// A locked data directory. Dropping it before [`keep`](Self::keep) removes what it has created.
 pub(crate) struct DataDir {
     pub(crate) path: PathBuf,
@@ -90,7 +93,7 @@ impl Drop for DataDir {
 }
 
 fn is_node_file(name: &str) -> bool {
-    let prefixes = [IDENTITY_FILE, ROSTER_FILE, crate::membership::FILE_NAME, "snap-", "wal-"];
+    let prefixes = [IDENTITY_FILE, ROSTER_FILE, SETTINGS_FILE, "snap-", "wal-"];
     prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 

@@ -17,10 +17,9 @@ use crate::{
         cluster, demo, kv, load, lock, node, shell, snapshot, status, txn, wal,
     },
     config,
-    error::CliError,
+    error::{CliError, Exit},
     flags::{StoreFlags, StoreKind, typed_store},
     logging, output, supervisor,
-    testbed::processes,
 };
 
 /// The soft limit of open files is raised to this number, if the hard limit allows it.
@@ -29,7 +28,7 @@ const OPEN_FILE_LIMIT: u64 = 65_536;
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
-    processes::exit_with_parent();
+    testbed::exit_with_parent(Exit::HungUp as i32);
     let result = supervisor::run_if_supervisor().unwrap_or_else(|| run().map(|()| 0));
     let result = result.inspect_err(CliError::report);
     logging::flush();
@@ -37,7 +36,7 @@ pub fn main() -> ExitCode {
 }
 
 fn run() -> Result<(), CliError> {
-    logging::init()?;
+    logging::init().map_err(CliError::usage)?;
 
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let limit = maximum.map_or(OPEN_FILE_LIMIT, |maximum| maximum.min(OPEN_FILE_LIMIT));

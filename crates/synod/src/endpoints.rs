@@ -10,7 +10,7 @@ use net::{
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    config::{Addresses, HostPort},
+    addresses::{Addresses, HostPort},
     error::{CliError, Exit},
 };
 

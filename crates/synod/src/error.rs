@@ -4,8 +4,9 @@ use std::fmt;
 
 use kvpaxos::{MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE};
 use net::ClientError;
+use testbed::ErrorKind;
 
-use crate::output::{self, Color};
+use crate::color::{Color, colorize};
 
 /// The exit code of the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +65,7 @@ impl CliError {
     /// Prints the message, if any, to standard error.
     pub fn report(&self) {
         if !self.message.is_empty() {
-            let prefix = output::colorize(&std::io::stderr(), Color::Red, "synod:");
+            let prefix = colorize(&std::io::stderr(), Color::Red, "synod:");
             eprintln!("{prefix} {}", self.message);
         }
     }
@@ -179,6 +180,31 @@ impl From<shardmaster::Error> for CliError {
 impl From<lockmgr::Error> for CliError {
     fn from(error: lockmgr::Error) -> Self {
         from_client_error(&error, |refusal| matches!(refusal, lockmgr::Refusal::NotHeld(_)))
+    }
+}
+
+impl From<testbed::Error> for CliError {
+    fn from(testbed::Error { kind, message }: testbed::Error) -> Self {
+        let exit = match kind {
+            ErrorKind::CheckFailed => Exit::CheckFailed,
+            ErrorKind::Refused => Exit::Refused,
+            ErrorKind::OutcomeUnknown => Exit::Unknown,
+            ErrorKind::Environment => Exit::Environment,
+        };
+        Self { exit, message }
+    }
+}
+
+/// Lets `bench` count the errors of its requests.
+impl From<CliError> for testbed::Error {
+    fn from(CliError { exit, message }: CliError) -> Self {
+        let kind = match exit {
+            Exit::CheckFailed => ErrorKind::CheckFailed,
+            Exit::Unknown => ErrorKind::OutcomeUnknown,
+            Exit::Environment => ErrorKind::Environment,
+            _ => ErrorKind::Refused,
+        };
+        Self { kind, message }
     }
 }
 

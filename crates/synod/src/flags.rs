@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Id, ValueEnum, value_parser};
 
-use crate::{config::HostPort, endpoints::Endpoints, error::CliError};
+use crate::{addresses::HostPort, endpoints::Endpoints, error::CliError};
 
 /// The longest run of `bench` or `chaos`, in seconds.
 const MAX_SECONDS: f64 = 86_400.0;
@@ -22,7 +22,7 @@ pub enum Format {
 
 /// The kind of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum StoreKind {
+pub(crate) enum StoreKind {
     /// Use a single Paxos group (`synod kv`).
     Kv,
     /// Use a primary and a backup (`synod pb`). Supports put, append, get, delete, load, shell

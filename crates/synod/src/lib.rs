@@ -7,7 +7,7 @@
 //!
 //! # Guarantees
 //!
-//! - **Explicit outcomes.** The [exit code](error::Exit) says whether a request was applied, was
+//! - **Explicit outcomes.** The [exit code](Exit) says whether a request was applied, was
 //!   not applied, or has an unknown outcome.
 //! - **Scriptable.** Results go to standard output, as a table, plain text or JSON. Progress and
 //!   errors go to standard error. A closed output pipe is not an error.
@@ -27,9 +27,10 @@
 //!
 //! # Where to start reading
 //!
-//! [`cli`] lists the commands, and `dispatch` calls their modules in [`commands`].
-//! [`commands::node`] runs servers, and [`store`] is the client for all kinds of store. [`testbed`]
-//! runs the local clusters of `demo`, `chaos` and `bench`. This crate contains no protocol logic.
+//! `cli.rs` lists the commands, and `dispatch.rs` calls their modules in `commands/`.
+//! `commands/node.rs` runs servers, and `store.rs` is the client for all kinds of store. The crate
+//! [`testbed`] runs the local clusters of `demo`, `chaos` and `bench`. This crate contains no
+//! protocol logic.
 
 /// Replaces `std::eprintln!`, which panics if standard error is closed, and blocks if nothing
 /// reads standard error.
@@ -39,24 +40,35 @@ macro_rules! eprintln {
     };
 }
 
-pub mod cli;
-pub mod commands;
-pub mod config;
+mod addresses;
+mod cli;
+mod color;
+mod commands;
+mod config;
 mod data_dir;
 mod dispatch;
-pub mod endpoints;
-pub mod error;
-pub mod flags;
+mod endpoints;
+mod error;
+mod flags;
 mod line_editor;
+mod local_cluster;
 mod logging;
 mod membership;
-pub mod output;
+mod output;
 mod output_file;
-pub mod store;
+mod store;
 mod supervisor;
-pub mod testbed;
 
+pub use addresses::Addresses;
+pub use cli::command;
+pub use commands::{node::NodeFlags, status::health};
 pub use dispatch::main;
+pub use endpoints::Endpoints;
+pub use error::{CliError, Exit};
+pub use flags::Format;
+pub use local_cluster::supervise;
+pub use output::format_ranges;
+pub use store::{Client, Connections};
 
 /// Compiles the README's Rust example as a doctest.
 #[cfg(doctest)]

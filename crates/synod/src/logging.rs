@@ -12,7 +12,7 @@ use std::{
 
 use tracing_subscriber::{filter::Targets, prelude::*};
 
-use crate::{error::CliError, output};
+use crate::color;
 
 /// The default of `SYNOD_LOG`.
 const DEFAULT_FILTER: &str = "info,tarpc=off";
@@ -38,12 +38,11 @@ fn lock_queue() -> MutexGuard<'static, Option<Queue>> {
 }
 
 /// Sends the events that `SYNOD_LOG` selects to standard error.
-pub(crate) fn init() -> Result<(), CliError> {
+pub(crate) fn init() -> Result<(), String> {
     let filter = std::env::var("SYNOD_LOG").unwrap_or_else(|_| DEFAULT_FILTER.to_owned());
-    let filter: Targets =
-        filter.parse().map_err(|error| CliError::usage(format!("SYNOD_LOG: {error}")))?;
+    let filter: Targets = filter.parse().map_err(|error| format!("SYNOD_LOG: {error}"))?;
     let log = tracing_subscriber::fmt::layer()
-        .with_ansi(output::supports_color(&io::stderr()))
+        .with_ansi(color::supports_color(&io::stderr()))
         .with_writer(|| EventWriter);
     tracing_subscriber::registry().with(log).with(filter).init();
     Ok(())

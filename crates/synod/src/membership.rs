@@ -10,14 +10,12 @@ use protocol::{NodeId, Roster};
 use toml::Table;
 
 use crate::{
-    data_dir::DataDir,
+    data_dir::{DataDir, SETTINGS_FILE},
     error::{CliError, Exit},
     output,
     output_file::OutputFile,
 };
 
-/// The settings file. It has the format of a `--config` file, with the additional key `service`.
-pub(crate) const FILE_NAME: &str = "settings.toml";
 const SERVICE_KEY: &str = "service";
 
 // The service names, which are the commands that run them. Part of the disk format.
@@ -38,7 +36,7 @@ pub(crate) type Settings = Vec<(&'static str, Option<String>)>;
 
 /// Reads the file. The result is empty before the node's first start.
 pub(crate) fn read(dir: &Path) -> Result<Table, CliError> {
-    let path = dir.join(FILE_NAME);
+    let path = dir.join(SETTINGS_FILE);
     if !path.exists() {
         return Ok(Table::new());
     }
@@ -104,6 +102,6 @@ pub(crate) fn write(dir: &DataDir, settings: &Table) -> Result<(), CliError> {
     let text: String = settings.iter().map(line).collect();
     // Not through `dir.disk`, which would stop the node if an editor replaced the file.
     let can_replace = true;
-    OutputFile::open(&dir.path.join(FILE_NAME), can_replace)?
+    OutputFile::open(&dir.path.join(SETTINGS_FILE), can_replace)?
         .write(|file| file.write_all(text.as_bytes()))
 }

@@ -14,7 +14,7 @@ use crate::{
 
 /// Returns the requested format. The default is a table on a terminal, otherwise plain text.
 #[must_use]
-pub fn resolve_format(requested: Option<Format>) -> Format {
+pub(crate) fn resolve_format(requested: Option<Format>) -> Format {
     requested
         .unwrap_or_else(|| if io::stdout().is_terminal() { Format::Table } else { Format::Plain })
 }
@@ -80,7 +80,7 @@ pub(crate) fn print_bytes(bytes: &[u8]) -> Result<(), CliError> {
 }
 
 /// Prints `bytes` and a newline in a single write.
-pub fn print_line(bytes: impl AsRef<[u8]>) -> Result<(), CliError> {
+pub(crate) fn print_line(bytes: impl AsRef<[u8]>) -> Result<(), CliError> {
     print_bytes(&[bytes.as_ref(), b"\n"].concat())
 }
 
@@ -94,19 +94,19 @@ pub(crate) fn print_data(bytes: &[u8]) -> Result<(), CliError> {
 }
 
 /// Prints a JSON value on one line.
-pub fn print_json(value: &Value) -> Result<(), CliError> {
+pub(crate) fn print_json(value: &Value) -> Result<(), CliError> {
     print_line(value.to_string())
 }
 
 /// Converts bytes to text, replacing invalid UTF-8.
 #[must_use]
-pub fn lossy_text(bytes: &[u8]) -> String {
+pub(crate) fn lossy_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Converts bytes to a table cell, escaping control characters.
 #[must_use]
-pub fn escape_cell(bytes: &[u8]) -> String {
+pub(crate) fn escape_cell(bytes: &[u8]) -> String {
     escape_except(bytes, "")
 }
 
@@ -123,7 +123,11 @@ fn escape_except(bytes: &[u8], allowed: &str) -> String {
 
 /// Prints rows in aligned columns under a heading, or as plain tab-separated cells. Prints nothing
 /// if the format is JSON.
-pub fn print_table(format: Format, heading: &[&str], rows: &[Vec<String>]) -> Result<(), CliError> {
+pub(crate) fn print_table(
+    format: Format,
+    heading: &[&str],
+    rows: &[Vec<String>],
+) -> Result<(), CliError> {
     match format {
         Format::Json => return Ok(()),
         Format::Plain => return rows.iter().try_for_each(|row| print_line(row.join("\t"))),
@@ -142,34 +146,4 @@ pub fn print_table(format: Format, heading: &[&str], rows: &[Vec<String>]) -> Re
         print_line(padded.join("  ").trim_end())?;
     }
     Ok(())
-}
-
-/// A terminal color. The colored text must also make sense without it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Color {
-    /// Success.
-    Green,
-    /// Failure.
-    Red,
-}
-
-/// Returns `text` in `color`, or unchanged if `stream` does not support color.
-#[must_use]
-pub fn colorize(stream: &impl IsTerminal, color: Color, text: &str) -> String {
-    if !supports_color(stream) {
-        return text.to_owned();
-    }
-    let code = match color {
-        Color::Green => 32,
-        Color::Red => 31,
-    };
-    format!("\u{1b}[{code}m{text}\u{1b}[0m")
-}
-
-/// Returns whether `stream` is a terminal and neither `NO_COLOR` nor `TERM` disables color.
-#[must_use]
-pub fn supports_color(stream: &impl IsTerminal) -> bool {
-    let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let is_dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
-    stream.is_terminal() && !is_disabled && !is_dumb
 }

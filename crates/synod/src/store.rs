@@ -10,7 +10,7 @@ use shardkv::ShardId;
 use txn2pc::{MiniTransaction, Op, OpResult};
 
 use crate::{
-    config::Addresses,
+    addresses::Addresses,
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{StoreFlags, StoreKind},
@@ -27,7 +27,7 @@ const DELETE_CLIENTS: usize = 32;
 
 /// The kind and address of a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StoreAddr {
+pub(crate) enum StoreAddr {
     /// A single Paxos group.
     Kv {
         /// The replicas.
@@ -97,14 +97,14 @@ impl fmt::Display for StoreAddr {
 
 /// Returns the usage error for a feature that requires a single-group store.
 #[must_use]
-pub fn unsupported_by_sharded(feature: &str) -> CliError {
+pub(crate) fn unsupported_by_sharded(feature: &str) -> CliError {
     let message = format!("a sharded store does not support {feature}: only --store kv does");
     CliError::new(Exit::Usage, message)
 }
 
 /// Returns the usage error for a feature that a primary/backup store lacks.
 #[must_use]
-pub fn unsupported_by_pb(feature: &str) -> CliError {
+pub(crate) fn unsupported_by_pb(feature: &str) -> CliError {
     let message = format!(
         "a primary/backup store does not support {feature}: only put, append, get, delete, load, \
          shell and status"
@@ -121,6 +121,16 @@ pub enum Connections {
     Pb(pbservice::Connections),
     /// Connections to a sharded store.
     Shard(shardkv::Connections),
+}
+
+impl From<testbed::Connections> for Connections {
+    fn from(connections: testbed::Connections) -> Self {
+        match connections {
+            testbed::Connections::Kv(group) => Self::Kv(group),
+            testbed::Connections::Pb(store) => Self::Pb(store),
+            testbed::Connections::Shard(store) => Self::Shard(store),
+        }
+    }
 }
 
 impl Connections {

@@ -18,7 +18,7 @@ use paxosrsm::{
     snapshot::{Job, JobResult},
 };
 use protocol::{Action, NodeId};
-use sim::{CheckResult, ClusterView, Io, world::Record};
+use sim::{CheckResult, ClusterView, Io, Record};
 
 use crate::{
     code_probes::CodeProbes,

@@ -6,9 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use histcheck::{
-    Completion, Invocation, Operation, ReturnValue, Verdict, exactly_once::check_appends,
-};
+use histcheck::{Completion, Invocation, Operation, ReturnValue, Verdict, check_appends};
 use protocol::Rng;
 
 /// The time limit of the linearizability check. It usually takes a few milliseconds.

@@ -17,7 +17,7 @@ use paxosrsm::{
     sessions,
 };
 use protocol::{Action, NodeId, Time};
-use sim::{CheckResult, ClusterView, FaultPlan, Io, SystemUnderTest, World, world::Record};
+use sim::{CheckResult, ClusterView, FaultPlan, Io, Record, SystemUnderTest, World};
 
 use crate::{
     clients::Clients,

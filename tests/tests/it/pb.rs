@@ -11,9 +11,7 @@ use std::time::Duration;
 
 use pbservice::{Replica, Reply, Request, ServerRole};
 use protocol::{Action, NodeId, Time};
-use sim::{
-    CheckResult, ClusterView, FaultPlan, Io, SystemUnderTest, World, world::Record as LogEntry,
-};
+use sim::{CheckResult, ClusterView, FaultPlan, Io, Record as LogEntry, SystemUnderTest, World};
 use viewservice::{RequestError, SERVICE_NODE, ViewService};
 
 pub use disks::ShadowDisks;

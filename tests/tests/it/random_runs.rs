@@ -280,6 +280,6 @@ fn same_seed_gives_same_run_in_another_process() {
         return assert_eq!(runs, expected);
     }
     let test = "random_runs::same_seed_gives_same_run_in_another_process";
-    let (passed, printed) = sim::runner::run_test(test, EXPECTED, &runs);
+    let (passed, printed) = sim::run_test(test, EXPECTED, &runs);
     assert!(passed, "{printed}");
 }

@@ -29,7 +29,7 @@ use protocol::{Action, Gid, NodeId, Rng, Time};
 use shardkv::{Group, migrator::Migrator, txn_scheduler::StuckTxn};
 use shardmaster::ShardMaster;
 use sim::{
-    CheckResult, ClusterView, Fault, FaultPlan, LinkProfile, SystemUnderTest, World, world::Record,
+    CheckResult, ClusterView, Fault, FaultPlan, LinkProfile, Record, SystemUnderTest, World,
 };
 use txn2pc::RecoveryManager;
 

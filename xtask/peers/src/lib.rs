@@ -26,13 +26,13 @@ pub fn seconds(name: &str) -> Result<Duration> {
 pub async fn run(
     measure: impl AsyncFnOnce(&std::path::Path) -> Result<serde_json::Value>,
 ) -> Result<()> {
-    let measuring = synod::testbed::supervise(None, async |dir| {
+    let measuring = synod::supervise(None, async |dir| {
         let report = measure(dir)
             .await
-            .map_err(|error| synod::testbed::check_failed(format!("{error:#}")))?;
+            .map_err(|error| testbed::check_failed(format!("{error:#}")))?;
         // More failures than this share of the successes invalidate a measurement.
         if report["errors"].as_f64() > report["ops"].as_f64().map(|ops| ops * 0.01) {
-            return Err(synod::testbed::check_failed(&report["first_error"]));
+            return Err(testbed::check_failed(&report["first_error"]).into());
         }
         println!("{report}");
         Ok(())

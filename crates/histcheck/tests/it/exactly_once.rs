@@ -1,6 +1,6 @@
 //! Each acknowledged append is in the final value exactly once.
 
-use histcheck::{Completion, Invocation, Operation, ReturnValue, exactly_once::check_appends};
+use histcheck::{Completion, Invocation, Operation, ReturnValue, check_appends};
 
 fn append(id: u64, token: &str, outcome: Completion) -> Operation {
     let action = Invocation::Append { key: b"k".to_vec(), value: token.into() };

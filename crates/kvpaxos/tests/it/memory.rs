@@ -47,7 +47,7 @@ async fn replicas_need_at_most_twice_their_data() {
         ("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072:glibc.malloc.arena_max=1");
     if std::env::var_os(variable).is_none() {
         let test = "memory::replicas_need_at_most_twice_their_data";
-        let (passed, printed) = sim::runner::run_test(test, variable, setting);
+        let (passed, printed) = sim::run_test(test, variable, setting);
         return assert!(passed, "{printed}");
     }
     let cluster = on_disk(1 << 20).await;

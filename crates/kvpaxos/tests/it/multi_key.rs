@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvpaxos::{
-    Command, Cursor, Expect, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES, MAX_VALUE, Page, Projection,
-    Query, QueryResult, Response, Store, Version,
-    command::{MAX_SCAN_BYTES, MAX_SCAN_KEYS},
+    Command, Cursor, Expect, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES, MAX_SCAN_BYTES, MAX_SCAN_KEYS,
+    MAX_VALUE, Page, Projection, Query, QueryResult, Response, Store, Version,
 };
 use paxosrsm::StateMachine;
 use protocol::Rng;

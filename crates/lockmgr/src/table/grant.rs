@@ -1,8 +1,9 @@
-//! Decides whether a request is granted, queued or refused, and applies wound-wait and wait-die.
+//! Grants a request when it has no blocker on any of its locks. Until then it holds none of them.
 //!
 //! A request has one [`Claim`] for each of its locks. A claim is *uncovered* unless the owner
 //! already holds that lock in a sufficient mode. Its *blockers* are the conflicting holders and the
-//! conflicting requests ahead of it in the queue.
+//! conflicting requests ahead of it in the queue. The holders give mutual exclusion, and the queue
+//! prevents starvation. Wound-wait and wait-die, at the end of the file, only restrict who may wait.
 
 use std::{mem, ops::Bound};
 
@@ -19,23 +20,14 @@ use crate::{
 type Conflict = (Name, Owner);
 
 impl TableState {
+    /// Grants a request that has no blocker. Otherwise queues it, if it may wait.
     pub(super) fn acquire(
         &mut self,
         acquire: &Acquire,
         events: &mut Vec<LockEvent>,
     ) -> Result<Reply, Refusal> {
         let owner = acquire.request_id.owner;
-        let phase = &self.owners[&owner].phase;
-        if *phase != Phase::Active {
-            if *phase == Phase::Shrinking {
-                self.abort(owner, &Refusal::Shrinking(owner), events);
-            }
-            return Err(Refusal::Shrinking(owner));
-        }
-        let claims = self.new_claims(owner, &acquire.specs);
-        if self.locks.entries + uncovered(&claims).count() > MAX_ENTRIES {
-            return Err(Refusal::TableFull(TableLimit::Entries));
-        }
+        let claims = self.admit(owner, &acquire.specs, events)?;
         // An older owner or an upgrade enters a queue ahead of others, which must then wait for it.
         let overtaken = self.forbidden_waiters(owner, &claims);
         let conflict = self.blockers(&claims).next().map(|(name, by)| (name.clone(), by));
@@ -53,6 +45,27 @@ impl TableState {
             }
         }
         Ok(Reply::Granted(self.grant(owner, claims)))
+    }
+
+    /// Returns the claims of a request, unless its owner may acquire no more or the table is full.
+    fn admit(
+        &mut self,
+        owner: Owner,
+        specs: &[LockSpec],
+        events: &mut Vec<LockEvent>,
+    ) -> Result<Vec<Claim>, Refusal> {
+        let phase = &self.owners[&owner].phase;
+        if *phase != Phase::Active {
+            if *phase == Phase::Shrinking {
+                self.abort(owner, &Refusal::Shrinking(owner), events);
+            }
+            return Err(Refusal::Shrinking(owner));
+        }
+        let claims = self.new_claims(owner, specs);
+        if self.locks.entries + uncovered(&claims).count() > MAX_ENTRIES {
+            return Err(Refusal::TableFull(TableLimit::Entries));
+        }
+        Ok(claims)
     }
 
     fn new_claims(&mut self, owner: Owner, specs: &[LockSpec]) -> Vec<Claim> {
@@ -81,6 +94,73 @@ impl TableState {
         })
     }
 
+    fn enqueue(&mut self, acquire: &Acquire, claims: Vec<Claim>) {
+        for claim in uncovered(&claims) {
+            self.locks.update(&claim.name, |lock| lock.queue.insert(claim.position, claim.mode));
+        }
+        let state = self.owner_mut(acquire.request_id.owner);
+        state.claims = claims;
+        state.timeout = acquire.wait_policy.timeout();
+    }
+
+    /// Makes `owner` a holder of all its claims. Each new hold gets the next fencing token.
+    fn grant(&mut self, owner: Owner, claims: Vec<Claim>) -> Vec<Grant> {
+        let mut grants = Vec::with_capacity(claims.len());
+        for claim in &claims {
+            let Hold { mode, token } = claim.covering_hold().unwrap_or_else(|| {
+                self.last_token = self.last_token.map(|latest| Token(latest.0.saturating_add(1)));
+                let hold = Hold { mode: claim.mode, token: self.last_token };
+                self.set_hold(owner, &claim.name, Some(hold));
+                hold
+            });
+            grants.push(Grant { name: claim.name.clone(), mode, token });
+        }
+        self.owner_mut(owner).claims = claims;
+        grants
+    }
+
+    /// Grants the queued requests that are no longer blocked. Runs at the end of every command.
+    ///
+    /// One pass suffices, because a grant unblocks nothing: the new holder conflicts with the same
+    /// requests as it did in the queue.
+    pub(super) fn grant_unblocked(&mut self, events: &mut Vec<LockEvent>) {
+        while let Some(name) = self.freed.pop_first() {
+            let mut after = Bound::Unbounded;
+            while let Some(position) = self.next_unblocked(&name, after) {
+                after = Bound::Excluded(position);
+                let owner = position.owner;
+                let claims = mem::take(&mut self.owner_mut(owner).claims);
+                for claim in &claims {
+                    self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.position));
+                }
+                let grants = self.grant(owner, claims);
+                let state = self.owner_mut(owner);
+                state.reply = Reply::Granted(grants.clone());
+                events.push(LockEvent::Granted(LockRequestId { owner, seq: state.seq }, grants));
+            }
+        }
+    }
+
+    /// Returns the next request in the queue of `name` that has no blocker on any of its locks.
+    fn next_unblocked(&self, name: &Name, after: Bound<QueuePosition>) -> Option<QueuePosition> {
+        let lock = self.locks.by_name.get(name)?;
+        if lock.holders.values().next() == Some(&LockMode::X) {
+            return None;
+        }
+        for (position, mode) in lock.queue.range((after, Bound::Unbounded)) {
+            if self.blockers(&self.owners[&position.owner].claims).next().is_none() {
+                return Some(*position);
+            }
+            if *mode == LockMode::X {
+                break;
+            }
+        }
+        None
+    }
+}
+
+// Deadlock prevention: wound-wait and wait-die.
+impl TableState {
     fn allows_wait(&self, waiter: Owner, blocker: Owner) -> bool {
         self.policy.allows_wait(self.priority(waiter), self.priority(blocker))
     }
@@ -163,68 +243,5 @@ impl TableState {
             }
         }
         Ok(())
-    }
-
-    fn enqueue(&mut self, acquire: &Acquire, claims: Vec<Claim>) {
-        for claim in uncovered(&claims) {
-            self.locks.update(&claim.name, |lock| lock.queue.insert(claim.position, claim.mode));
-        }
-        let state = self.owner_mut(acquire.request_id.owner);
-        state.claims = claims;
-        state.timeout = acquire.wait_policy.timeout();
-    }
-
-    fn grant(&mut self, owner: Owner, claims: Vec<Claim>) -> Vec<Grant> {
-        let mut grants = Vec::with_capacity(claims.len());
-        for claim in &claims {
-            let Hold { mode, token } = claim.covering_hold().unwrap_or_else(|| {
-                self.last_token = self.last_token.map(|latest| Token(latest.0.saturating_add(1)));
-                let hold = Hold { mode: claim.mode, token: self.last_token };
-                self.set_hold(owner, &claim.name, Some(hold));
-                hold
-            });
-            grants.push(Grant { name: claim.name.clone(), mode, token });
-        }
-        self.owner_mut(owner).claims = claims;
-        grants
-    }
-
-    /// Grants the queued requests that are no longer blocked. Runs at the end of every command.
-    ///
-    /// One pass suffices, because a grant unblocks nothing: the new holder conflicts with the same
-    /// requests as it did in the queue.
-    pub(super) fn grant_unblocked(&mut self, events: &mut Vec<LockEvent>) {
-        while let Some(name) = self.freed.pop_first() {
-            let mut after = Bound::Unbounded;
-            while let Some(position) = self.next_unblocked(&name, after) {
-                after = Bound::Excluded(position);
-                let owner = position.owner;
-                let claims = mem::take(&mut self.owner_mut(owner).claims);
-                for claim in &claims {
-                    self.locks.update(&claim.name, |lock| lock.queue.remove(&claim.position));
-                }
-                let grants = self.grant(owner, claims);
-                let state = self.owner_mut(owner);
-                state.reply = Reply::Granted(grants.clone());
-                events.push(LockEvent::Granted(LockRequestId { owner, seq: state.seq }, grants));
-            }
-        }
-    }
-
-    /// Returns the next request in the queue of `name` that has no blocker on any of its locks.
-    fn next_unblocked(&self, name: &Name, after: Bound<QueuePosition>) -> Option<QueuePosition> {
-        let lock = self.locks.by_name.get(name)?;
-        if lock.holders.values().next() == Some(&LockMode::X) {
-            return None;
-        }
-        for (position, mode) in lock.queue.range((after, Bound::Unbounded)) {
-            if self.blockers(&self.owners[&position.owner].claims).next().is_none() {
-                return Some(*position);
-            }
-            if *mode == LockMode::X {
-                break;
-            }
-        }
-        None
     }
 }

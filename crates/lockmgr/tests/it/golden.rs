@@ -1,11 +1,11 @@
 //! Golden bytes of log entries, queries, replies and a snapshot.
 
 use lockmgr::{
-    CancelReason, Command, LockStateMachine, MAX_DURATION, Owner, OwnerOptions, Policy,
-    message::{LockServiceReply, LogEntry, Query},
+    CancelReason, Command, LockServiceReply, LockStateMachine, LogEntry, MAX_DURATION, Owner,
+    OwnerOptions, Policy, Query,
 };
 use paxosrsm::StateMachine;
-use sim::{golden::Golden, variants};
+use sim::{Golden, variants};
 
 use crate::commands::{acquire, exclusive, release, request_id};
 

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lockmgr::{
-    Command, LockStateMachine, MAX_DURATION, Owner, OwnerOptions, Policy, Refusal, Reply, Token,
-    leader::LockScheduler,
-    message::{LockServiceReply, LogEntry, Query},
+    Command, LockScheduler, LockServiceReply, LockStateMachine, LogEntry, MAX_DURATION, Owner,
+    OwnerOptions, Policy, Query, Refusal, Reply, Token,
 };
 use paxosrsm::{
     Codec, Config, Replica, Restored, Scheduler, SingleNode, StateMachine,

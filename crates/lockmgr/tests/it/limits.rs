@@ -3,11 +3,10 @@
 use std::time::{Duration, Instant};
 
 use lockmgr::{
-    Command, InvalidCommand, LockEvent, LockMode, LockSpec, MAX_DURATION, MAX_ENTRIES,
-    MAX_LOCKS_PER_REQUEST, MAX_NAME_LEN, MAX_OWNERS, MAX_REPORTED_EDGES, Owner, OwnerOptions,
-    Policy, Refusal, Reply, StartTimestamp, Table, TableLimit,
-    policy::DEADLOCK_SEARCH_DELAY,
-    table::{MAX_LOCKS_SHOWN, Timers},
+    Command, DEADLOCK_SEARCH_DELAY, InvalidCommand, LockEvent, LockMode, LockSpec, MAX_DURATION,
+    MAX_ENTRIES, MAX_LOCKS_PER_REQUEST, MAX_LOCKS_SHOWN, MAX_NAME_LEN, MAX_OWNERS,
+    MAX_REPORTED_EDGES, Owner, OwnerOptions, Policy, Refusal, Reply, StartTimestamp, Table,
+    TableLimit, Timers,
 };
 use protocol::Time;
 
@@ -208,7 +207,7 @@ fn timing_long_queue_is_not_scanned_by_each_waiter() {
 /// The replica waits while a snapshot is captured, but not while it is serialized.
 #[test]
 fn timing_snapshot_does_not_copy_locks() {
-    use lockmgr::{message::LogEntry, state_machine::LockStateMachine};
+    use lockmgr::{LockStateMachine, LogEntry};
     use paxosrsm::StateMachine;
 
     let mut machine = LockStateMachine::default();

@@ -3,12 +3,10 @@
 use std::{collections::BTreeSet, fmt::Debug, time::Duration};
 
 use lockmgr::{
-    Acquire, CancelReason, Command, Discipline, LockEvent, LockMode, LockRequestId, LockSpec,
-    LockStateMachine, Name, Owner, OwnerOptions, Release, Reply, SeqNum, StartTimestamp, Token,
+    Acquire, CancelReason, Command, DEADLOCK_SEARCH_DELAY, Discipline, LockEvent, LockMode,
+    LockRequestId, LockServiceReply, LockSpec, LockStateMachine, LogEntry, Name, Owner,
+    OwnerOptions, POLICIES, Query, Release, Reply, SeqNum, StartTimestamp, Timers, Token,
     WaitPolicy,
-    message::{LockServiceReply, LogEntry, Query},
-    policy::{DEADLOCK_SEARCH_DELAY, POLICIES},
-    table::Timers,
 };
 use paxosrsm::StateMachine;
 use protocol::Rng;

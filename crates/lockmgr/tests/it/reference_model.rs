@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use lockmgr::{
-    Acquire, CancelReason, Command, Discipline, Grant, LockEvent, LockMode, LockRequestId,
+    Acquire, Applied, CancelReason, Command, Discipline, Grant, LockEvent, LockMode, LockRequestId,
     LockSpec, Name, Owner, OwnerOptions, Policy, Refusal, Release, Reply, SeqNum, StartTimestamp,
-    Token, WaitEdge, WaitPolicy, state_machine::Applied,
+    Token, WaitEdge, WaitPolicy,
 };
 use protocol::Time;
 

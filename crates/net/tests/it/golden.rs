@@ -8,7 +8,7 @@ use net::{
     },
 };
 use protocol::{ClusterId, DiskId, NodeId, Roster};
-use sim::golden::Golden;
+use sim::Golden;
 use tarpc::{ClientMessage, Response, trace};
 use tokio_util::codec::{Decoder, Encoder};
 

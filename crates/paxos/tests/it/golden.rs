@@ -12,7 +12,7 @@ use paxos::{
     },
 };
 use protocol::{NodeId, Time, codec};
-use sim::golden::Golden;
+use sim::Golden;
 
 fn ballot() -> Ballot {
     Ballot { round: 300, node: NodeId(2) }

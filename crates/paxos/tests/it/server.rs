@@ -22,7 +22,7 @@ use crate::examples::{TEST_TIMEOUT, free_addrs};
 /// Runs `test` alone. A child that another test starts would briefly hold its ports.
 fn run(test: impl Future<Output = ()>) {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    sim::runner::in_own_process(|| runtime().block_on(test));
+    sim::in_own_process(|| runtime().block_on(test));
 }
 
 struct Server {

@@ -309,7 +309,7 @@ fn corrupt_snapshot_is_never_read_to_its_end() {
 
 #[test]
 fn files_stay_in_place_when_the_working_directory_changes() {
-    sim::runner::in_own_process(|| {
+    sim::in_own_process(|| {
         let (dir, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
         std::env::set_current_dir(&dir).unwrap();
         let mut storage = FileStorage::open("log").unwrap();
@@ -328,7 +328,7 @@ fn files_stay_in_place_when_the_working_directory_changes() {
 #[test]
 fn file_formats_are_stable() {
     let (dir, path) = temporary_file();
-    let mut golden = sim::golden::Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/files.txt");
+    let mut golden = sim::Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/files.txt");
     golden.add("FileStorage", &append(&dir.path().join("log"), &records(1..=2, 3)));
     write(&mut SnapshotFile::open(&path).unwrap(), 5, "five");
     golden.add("SnapshotFile", &fs::read(&path).unwrap());

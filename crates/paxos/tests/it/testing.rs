@@ -6,7 +6,7 @@ use paxos::{
     Rng,
     testing::{Coverage, simulate},
 };
-use sim::runner::panic_message;
+use sim::panic_message;
 
 /// The number of random runs.
 const SEEDS: u64 = 150;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use protocol::{NodeId, Rng, SeqNum};
-use sim::golden::Golden;
+use sim::Golden;
 
 use paxosrsm::{
     conformance::CommandRecorder,

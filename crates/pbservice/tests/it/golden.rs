@@ -6,7 +6,7 @@ use pbservice::{
     message::{ForwardAck, ForwardBatch, Get, NodeStatus, OpenSession, SessionRow, Submit},
 };
 use protocol::{NodeId, codec};
-use sim::golden::Golden;
+use sim::Golden;
 use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
 
 use super::test_cluster::b;

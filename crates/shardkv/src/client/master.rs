@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::BoxFuture;
 use paxosrsm::ClientId;
-use shardmaster::{ConfigNum, Gid, TICK_INTERVAL, client_registry::LIFETIME_TICKS};
+use shardmaster::{ConfigNum, Gid, LIFETIME_TICKS, server::TICK_INTERVAL};
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep, timeout, timeout_at},

@@ -6,8 +6,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use lockmgr::{
     Acquire, CancelReason, Command as LockCommand, Discipline, LockEvent, LockMode, LockRequestId,
-    LockSpec, Name, Owner, OwnerOptions, Refusal, Reply, StartTimestamp, WaitPolicy,
-    policy::Priority,
+    LockSpec, Name, Owner, OwnerOptions, Priority, Refusal, Reply, StartTimestamp, WaitPolicy,
 };
 use paxosrsm::{ClientId, Scheduled, SeqNum};
 use protocol::{Responder, Rng, Time};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use lockmgr::{StartTimestamp, Token};
 use paxosrsm::{ClientId, SeqNum, StateMachine, conformance};
 use shardmaster::GroupIdentity;
-use sim::golden::Golden;
+use sim::Golden;
 
 use shardkv::{
     AbortReason, Command, Compare, ConfigNum, Gid, Group, MiniTransaction, Op, OpResult, Query,

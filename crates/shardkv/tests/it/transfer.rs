@@ -451,7 +451,7 @@ fn prepared_transaction_survives_client_expiry_and_migration() {
     let mut harness = Harness::new(2, &[1, 2]);
     harness.master.apply(shardmaster::Command::Register { nonce: 0 });
     harness.group(1).apply(prepare_command(id(1, 1), append("0k", "x"), &[0, 1]));
-    for _ in 0..=shardmaster::client_registry::LIFETIME_TICKS {
+    for _ in 0..=shardmaster::LIFETIME_TICKS {
         harness.master.apply(shardmaster::Command::Tick);
     }
     harness.assign(0, 2);

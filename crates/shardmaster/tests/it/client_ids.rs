@@ -2,9 +2,8 @@
 
 use paxosrsm::{ClientId, StateMachine};
 use shardmaster::{
-    Command, ConfigNum, ExpiredClients, Gid, GroupReport, Query, QueryResult, Response, Scheme,
-    ShardMaster,
-    client_registry::{LIFETIME_TICKS, MAX_CLIENTS},
+    Command, ConfigNum, ExpiredClients, Gid, GroupReport, LIFETIME_TICKS, MAX_CLIENTS, Query,
+    QueryResult, Response, Scheme, ShardMaster,
 };
 
 /// Advances the clock by `ticks`, and returns the ids that have expired by then.

@@ -12,9 +12,9 @@ use crate::fixture::{
     IDENTITY, assert_applied, assert_refused, group, join, leave, members, report,
 };
 use shardmaster::{
-    Change, Command, ConfigNum, GroupIdentity, GroupMembers, GroupReport, JoiningGroup, Query,
-    QueryResult, Refusal, Scheme, ShardId, ShardMap, ShardMaster,
-    state_machine::{MAX_CONFIGS, MIN_RETAINED_CONFIGS},
+    Change, Command, ConfigNum, GroupIdentity, GroupMembers, GroupReport, JoiningGroup,
+    MAX_CONFIGS, MIN_RETAINED_CONFIGS, Query, QueryResult, Refusal, Scheme, ShardId, ShardMap,
+    ShardMaster,
 };
 
 #[test]

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use paxosrsm::{ClientId, StateMachine, conformance};
 use protocol::{Gid, NodeId};
-use sim::golden::Golden;
+use sim::Golden;
 
 use crate::fixture::{assert_applied, join, leave, report};
 use shardmaster::{
@@ -195,6 +195,6 @@ fn encodings_match_golden_bytes() {
 fn shardmaster_passes_state_machine_suite() {
     let mut all = vec![Command::Change(join(&[3])), Command::Change(leave(&[1]))];
     all.extend(commands());
-    all.extend(vec![Command::Tick; shardmaster::client_registry::LIFETIME_TICKS as usize]);
+    all.extend(vec![Command::Tick; shardmaster::LIFETIME_TICKS as usize]);
     conformance::state_machine(master, &all, &queries());
 }

@@ -2,37 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use shardmaster::ShardId;
-use shardmaster::partition::{Partitioner, Scheme, conformance};
-
-/// A partitioner that returns a different shard on each call.
-#[derive(Default)]
-struct Nondeterministic(std::cell::Cell<u16>);
-
-impl Partitioner for Nondeterministic {
-    fn shard(&self, _: &[u8], shards: u16) -> ShardId {
-        self.0.set(self.0.get().wrapping_add(1));
-        ShardId(self.0.get() % shards)
-    }
-}
-
-struct OutOfRange;
-
-impl Partitioner for OutOfRange {
-    fn shard(&self, key: &[u8], _: u16) -> ShardId {
-        ShardId(key.len() as u16)
-    }
-}
+use shardmaster::{Scheme, ShardId};
 
 #[test]
-fn suite_accepts_schemes_and_rejects_broken_partitioners() {
-    assert_eq!(conformance(&Scheme::HashTag), Ok(()));
-    assert_eq!(conformance(&Scheme::FirstByte), Ok(()));
-    assert!(
-        conformance(&Nondeterministic::default())
-            .is_err_and(|reason| reason.contains("not always"))
-    );
-    assert!(conformance(&OutOfRange).is_err_and(|reason| reason.contains("out of range")));
+fn every_key_maps_to_existing_shard() {
+    for scheme in [Scheme::HashTag, Scheme::FirstByte] {
+        for shards in [1, 2, 7, 256, u16::MAX] {
+            for key in (0..2000_u32).map(u32::to_le_bytes) {
+                assert!(scheme.shard(&key, shards).0 < shards, "{scheme:?} {key:?} {shards}");
+            }
+        }
+    }
 }
 
 /// Only the first `{...}` counts. If it is empty or not closed, the whole key is hashed.

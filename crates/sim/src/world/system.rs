@@ -1,11 +1,11 @@
 //! The interface between the simulator and the system under test.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use protocol::{Action, Core, DurableCore, Lsn, NodeId, Rng, Time, codec};
+use protocol::{Action, Core, Lsn, NodeId, Rng, Time, codec};
 use serde::Serialize;
 
-use super::SimNode;
+use super::ClusterView;
 
 /// Supplies the cores, the workload and the invariants of a simulation.
 pub trait SystemUnderTest {
@@ -157,39 +157,5 @@ impl<C: Core> Io<C> {
     /// Schedules a call of [`SystemUnderTest::on_timer`] with `token` after `delay`.
     pub fn set_timer(&mut self, delay: Duration, token: u64) {
         self.timers.push((delay, token));
-    }
-}
-
-/// A read-only view of all nodes.
-pub struct ClusterView<'a, C: Core> {
-    pub(super) nodes: &'a BTreeMap<NodeId, SimNode<C>>,
-    /// The virtual time.
-    pub now: Time,
-}
-
-impl<C: Core> ClusterView<'_, C> {
-    /// Returns the core of `node`, if it is up.
-    #[must_use]
-    pub fn core(&self, node: NodeId) -> Option<&C> {
-        self.nodes.get(&node)?.durable_core.as_ref().map(DurableCore::core)
-    }
-
-    /// Returns the cores of all nodes that are up.
-    pub fn cores(&self) -> impl Iterator<Item = (NodeId, &C)> {
-        self.nodes
-            .iter()
-            .filter_map(|(node, state)| Some((*node, state.durable_core.as_ref()?.core())))
-    }
-
-    /// Returns the durable records of `node`.
-    #[must_use]
-    pub fn durable(&self, node: NodeId) -> &[Record<C>] {
-        self.nodes.get(&node).map_or(&[], |state| &state.durable)
-    }
-
-    /// Returns whether every node is up.
-    #[must_use]
-    pub fn are_all_up(&self) -> bool {
-        self.nodes.values().all(|node| node.durable_core.is_some())
     }
 }

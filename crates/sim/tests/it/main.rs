@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use protocol::{Action, Core, Effects, Immediate, Input, Lsn, NodeId, Responder, Time};
 
-use sim::{
-    CheckResult, ClusterView, Fault, FaultPlan, Io, SystemUnderTest, World, shrink, world::Record,
-};
+use sim::{CheckResult, ClusterView, Fault, FaultPlan, Io, Record, SystemUnderTest, World, shrink};
 
 /// A counter that broadcasts each increment. With `replies_early`, it replies before the count is
 /// durable.
@@ -243,7 +241,7 @@ fn quickstart_runs() {
 #[should_panic(expected = "no golden bytes")]
 fn variant_without_golden_bytes_is_detected() {
     let variants = sim::variants!(Option<u8>: "some" => Some(_), "none" => None);
-    sim::golden::Golden::new("", "never").add_messages(&[Some(1)], variants);
+    sim::Golden::new("", "never").add_messages(&[Some(1)], variants);
 }
 
 #[test]

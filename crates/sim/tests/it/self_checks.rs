@@ -11,8 +11,8 @@ use protocol::{Action, Core, Effects, Input, Lsn, NodeId, Time};
 
 use super::Count;
 use sim::{
-    CheckResult, ClusterView, Fault, FaultPlan, Io, SystemUnderTest, WATCHDOG_TIMEOUT, World,
-    world::Record,
+    CheckResult, ClusterView, Fault, FaultPlan, Io, Record, SystemUnderTest, WATCHDOG_TIMEOUT,
+    World,
 };
 
 /// A source of nondeterminism: a core and its twin get different values.

@@ -9,21 +9,17 @@ use net::TcpNetwork;
 use protocol::Rng;
 use serde_json::{Value, json};
 use shardkv::ShardMap;
+use testbed::{NodeAddrs, Processes, REPLICAS, Topology, check_failed, cluster, measure};
 use tokio::task::JoinSet;
 use txn2pc::{AckAt, MiniTransaction, Op};
 
 use crate::{
-    config::Addresses,
+    addresses::Addresses,
     error::{CliError, Exit},
     flags::{Format, StoreKind, parse_seconds, value_name},
+    local_cluster::{pass_or_fail, supervise},
     output,
     store::{Client, Connections},
-    testbed::{
-        check_failed, cluster,
-        measure::measure,
-        processes::{Processes, REPLICAS, Topology},
-        supervise, verdict,
-    },
 };
 
 /// The default number of clients that share a connection. A server allows this many requests in
@@ -155,7 +151,7 @@ pub(crate) async fn run(
         // The first four keys are shared with the reports of `demo`, `chaos` and `check`; the rest
         // repeat the flags.
         let fields = json!({
-            "verdict": verdict::pass_or_fail(report["errors"] == 0),
+            "verdict": pass_or_fail(report["errors"] == 0),
             "seed": flags.seed,
             "checks": {},
             "max_unavailable_ms": report["max_ms"],
@@ -182,7 +178,7 @@ pub(crate) async fn run(
         });
         let first_error = report["first_error"].as_str();
         first_error.map_or(printed, |error| {
-            Err(check_failed(format!("requests failed; the first: {error}")))
+            Err(check_failed(format!("requests failed; the first: {error}")).into())
         })
     })
     .await
@@ -237,7 +233,8 @@ async fn run_workload(
     if flags.peers.is_none() {
         cluster::start(&mut nodes, flags.groups.unwrap_or(DEFAULT_GROUPS), flags.shards).await?;
     }
-    let endpoints = flags.peers.clone().unwrap_or_else(|| nodes.endpoints());
+    let endpoints =
+        flags.peers.clone().map_or_else(|| nodes.endpoints(), |peers| NodeAddrs(peers.0));
     let connection_count =
         flags.connections.unwrap_or(flags.clients.div_ceil(CLIENTS_PER_CONNECTION));
     let seeds = (0..connection_count.max(1)).map(|number| flags.seed ^ u64::from(number));
@@ -263,10 +260,10 @@ async fn run_workload(
                 Ok("lock")
             });
         }
-        return measure(clients, durations, &nodes.pids()).await;
+        return Ok(measure(clients, durations, &nodes.pids()).await?);
     }
-    let store_addr = cluster::store_addr(&nodes, endpoints);
-    let connections: Vec<_> = seeds.map(|seed| store_addr.connect(seed)).collect();
+    let connect = |seed| testbed::Connections::new(&nodes.topology, endpoints.clone(), seed);
+    let connections: Vec<_> = seeds.map(connect).map(Connections::from).collect();
     let map = match &connections[0] {
         Connections::Shard(store) => Some(cluster::shard_map(store).await?),
         _ => None,
@@ -279,7 +276,7 @@ async fn run_workload(
         let mut client = Client::new(connections, rng.next_u64(), REQUEST_TIMEOUT);
         setup_tasks.spawn_local(async move {
             workload.prepare(&mut client, number).await?;
-            Ok(async move || workload.request(&mut client, &mut rng).await)
+            Ok(async move || workload.request(&mut client, &mut rng).await.map_err(Into::into))
         });
     }
     let clients = setup_tasks.join_all().await.into_iter().collect::<Result<_, CliError>>()?;

@@ -7,13 +7,14 @@ use histcheck::MarkKind;
 use protocol::Rng;
 use shardkv::{Gid, ShardId};
 use shardmaster::Change;
+use testbed::{Connections, GROUPS, Recorder, Testbed, cluster};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
     error::CliError,
     flags::{Format, StoreKind, TestbedFlags, parse_seconds, value_name},
-    store::{self, Connections},
-    testbed::{GROUPS, Recorder, Testbed, cluster, supervise},
+    local_cluster::{Reporter, new_testbed, supervise},
+    store,
 };
 
 /// The range of the time between two kills, in milliseconds. A slow restart extends it.
@@ -56,7 +57,8 @@ pub(crate) async fn run(
     }
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let can_partition = false;
-        let mut testbed = Testbed::new(store, &flags.testbed, dir, can_partition)?;
+        let reporter = Reporter::new(&flags.testbed, format)?;
+        let mut testbed = new_testbed(store, &flags.testbed, dir, can_partition)?;
         testbed.nodes.leader_lease = flags.leader_lease;
         let workload = testbed.start(GROUPS - 1, ACCOUNTS).await?;
         let connections = testbed.connections.clone();
@@ -70,7 +72,7 @@ pub(crate) async fn run(
         let seconds = flags.seconds.as_secs_f64();
         let lease = if flags.leader_lease { " --leader-lease" } else { "" };
         let command = format!("chaos --store {} --seconds {seconds}{lease}", value_name(&store));
-        testbed.finish(workload, &command, format).await
+        reporter.finish(&mut testbed, workload, &command).await
     })
     .await
 }

@@ -20,8 +20,8 @@ use shardmaster::{Change, Client, JoiningGroup, Refusal};
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    addresses::Addresses,
     commands::status::{self, PROBE_TIMEOUT, RETRY_INTERVAL},
-    config::Addresses,
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{ClientFlags, Format},

@@ -9,20 +9,17 @@ use clap::{Args, Parser, builder::FalseyValueParser};
 use histcheck::MarkKind;
 use protocol::Gid;
 use shardmaster::Change;
+use testbed::{
+    Connections, GROUPS, Partition, Processes, Testbed, check_failed,
+    cluster::{self, HealthyView},
+};
 use viewservice::SERVICE_NODE;
 
 use crate::{
     commands::shell::{self, ShellFlags},
     error::CliError,
     flags::{Format, StoreKind, TestbedFlags, value_name},
-    store::Connections,
-    testbed::{
-        GROUPS, Testbed, check_failed,
-        cluster::{self, HealthyView},
-        processes::Processes,
-        proxy::Partition,
-        supervise,
-    },
+    local_cluster::{Reporter, new_testbed, supervise},
 };
 
 /// The number of accounts in the bank workload.
@@ -49,7 +46,8 @@ pub(crate) struct DemoFlags {
 pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliError> {
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let can_partition = true;
-        let mut testbed = Testbed::new(flags.layer, &flags.testbed, dir, can_partition)?;
+        let reporter = Reporter::new(&flags.testbed, format)?;
+        let mut testbed = new_testbed(flags.layer, &flags.testbed, dir, can_partition)?;
         // The last group joins during the demo.
         let workload = testbed.start(GROUPS - 1, ACCOUNTS).await?;
         let connections = testbed.connections.clone();
@@ -64,7 +62,7 @@ pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliErro
         let layer = value_name(&flags.layer);
         let pause = flags.pause.as_millis();
         let command = format!("demo --no-shell --layer {layer} --pause {pause}ms");
-        testbed.finish(workload, &command, format).await?;
+        reporter.finish(&mut testbed, workload, &command).await?;
         if !flags.no_shell && std::io::stdin().is_terminal() {
             open_shell(&testbed.nodes, flags.layer, format).await?;
         }

@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use futures_util::FutureExt;
 use humantime::parse_duration;
 use lockmgr::{
-    Connections, Error, LockMode, LockSpec, LockStateMachine, OwnerOptions, Policy, Session,
-    TableView, Token, message::Query, table::LockView,
+    Connections, Error, LockMode, LockSpec, LockStateMachine, LockView, OwnerOptions, Policy,
+    Query, Session, TableView, Token,
 };
 use net::TcpNetwork;
 use paxosrsm::Codec;

@@ -33,7 +33,7 @@ use tokio::{
 use viewservice::{MAX_SERVERS, Outage, RequestError, SERVICE_NODE};
 
 use crate::{
-    config::{Addresses, HostPort},
+    addresses::{Addresses, HostPort},
     data_dir::DataDir,
     error::{CliError, Exit},
     flags::Format,

@@ -16,9 +16,10 @@ use shardkv::ShardId;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
+    color::{Color, colorize},
     error::{CliError, Exit},
     flags::{Format, StoreFlags, StoreKind},
-    output::{self, Color, row},
+    output::{self, row},
     store::{Connections, StoreAddr},
 };
 
@@ -43,7 +44,7 @@ const PB_COLUMNS: &str =
     "NODE INCARNATION ADDRESS LAST-PING ROLE VIEW KEYS BYTES SESSIONS LAST ACKED SYNCS";
 
 /// Nodes, each with its status or the error from requesting it.
-pub type Replies<T> = Vec<(NodeId, Result<T, String>)>;
+pub(crate) type Replies<T> = Vec<(NodeId, Result<T, String>)>;
 /// A node's status, as a JSON object and as a table row.
 type NodeReport = (Value, Vec<String>);
 
@@ -280,10 +281,9 @@ impl Report {
             objects.iter().chain([&details]).try_for_each(output::print_json)
         } else {
             let color = if is_healthy { Color::Green } else { Color::Red };
-            output::print_line(output::colorize(&std::io::stdout(), color, &health.to_string()))
-                .and_then(|()| {
-                    output::print_table(format, &Vec::from_iter(columns.split(' ')), &rows)
-                })
+            output::print_line(colorize(&std::io::stdout(), color, &health.to_string())).and_then(
+                |()| output::print_table(format, &Vec::from_iter(columns.split(' ')), &rows),
+            )
         };
         if health.is_serving() { printed } else { Err(CliError::new(Exit::CheckFailed, health)) }
     }

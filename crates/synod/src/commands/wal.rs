@@ -193,7 +193,8 @@ fn check_roster_and_settings(dir: &Path, report: &Inspection) -> (SnapshotStore,
     match read_roster(dir, report) {
         Ok(roster) => {
             let error = membership::read(dir).err();
-            let damage = error.map(|error| (membership::FILE_NAME.to_owned(), error.message));
+            let damage =
+                error.map(|error| (crate::data_dir::SETTINGS_FILE.to_owned(), error.message));
             (store.owned_by(Arc::new(roster)), damage)
         }
         Err(message) => (store, Some((ROSTER_FILE.to_owned(), message))),
@@ -339,7 +340,7 @@ fn format_record(service: &str, bytes: &[u8]) -> Option<String> {
             format_paxos_record::<Command<shardmaster::Command>>(bytes)
         }
         membership::SHARD_SERVICE => format_paxos_record::<shardkv::Command>(bytes),
-        membership::LOCKS_SERVICE => format_paxos_record::<lockmgr::message::LogEntry>(bytes),
+        membership::LOCKS_SERVICE => format_paxos_record::<lockmgr::LogEntry>(bytes),
         _ => None,
     }
 }

@@ -7,8 +7,8 @@
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
 use rustix::process::Signal;
-use synod::testbed::processes::free_addresses;
 use tempfile::TempDir;
+use testbed::free_addresses;
 
 use crate::{
     harness::{

@@ -3,10 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use serde_json::{Value, json};
-use synod::testbed::{
-    check_failed,
-    measure::{Latencies, measure},
-};
+use testbed::{Latencies, check_failed, measure};
 
 use crate::{
     demo::{assert_cleaned_up, assert_passed, run},

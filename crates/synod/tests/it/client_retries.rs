@@ -9,7 +9,7 @@ use net::{Addr, FaultInjector, MemoryNetwork, Network, RunningNode};
 use paxosrsm::{Config, consensus::NetworkConfig, storage::NodeStorage};
 use protocol::{Gid, NodeId};
 use shardmaster::{Scheme, ShardMaster};
-use synod::error::{CliError, Exit};
+use synod::{CliError, Exit};
 use tokio::time::{Instant, sleep};
 use txn2pc::{MiniTransaction, Op};
 

@@ -93,8 +93,8 @@ fn group_without_leader_is_unhealthy() {
 
 #[test]
 fn consecutive_numbers_are_printed_as_ranges() {
-    assert_eq!(synod::output::format_ranges([0, 1, 2, 5, 7, 8]), "0-2,5,7-8");
-    assert_eq!(synod::output::format_ranges([]), "");
+    assert_eq!(synod::format_ranges([0, 1, 2, 5, 7, 8]), "0-2,5,7-8");
+    assert_eq!(synod::format_ranges([]), "");
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn invalid_command_lines_are_usage_errors() {
 
 #[test]
 fn check_renders_history_and_faults_as_html() {
-    let host = TestCluster::unstarted(synod::testbed::processes::Topology::Kv);
+    let host = TestCluster::unstarted(testbed::Topology::Kv);
     let history = r#"{"mark":"killed replica 2","at":2,"until":9,"kind":"kill"}
 {"id":1,"client":1,"call":1,"return":2,"op":"put","key":"a","value":"x","outcome":"ok"}
 {"id":2,"client":1,"call":3,"return":4,"op":"get","key":"a","outcome":"ok","result":null}"#;

@@ -12,7 +12,7 @@ use net::{Connection, Network, TcpNetwork, handshake::client_handshake};
 use paxosrsm::client_service::RequestValidator;
 use protocol::NodeId;
 use rustix::process::Signal;
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, NODES, SYNOD, TIMEOUT, TestCluster, assert_fails,

@@ -11,15 +11,8 @@ use histcheck::{Invocation, Operation, ReturnValue};
 use protocol::NodeId;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use synod::{
-    store::Client,
-    testbed::{
-        Recorder, Workload, cluster,
-        processes::{Processes, REPLICAS},
-        proxy::Partition,
-        verdict,
-    },
-};
+use synod::Client;
+use testbed::{Partition, Processes, REPLICAS, Recorder, Workload, cluster};
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, SYNOD, assert_fails, assert_ok, exit_code, stderr, stdout,
@@ -180,7 +173,7 @@ fn bank_workload_survives_kills_and_shard_moves() {
 async fn replica_check_includes_shardmaster() {
     let mut store = crate::sharded::start_two_groups();
     let connections = cluster::connect(&store, SEED);
-    let synod::store::Connections::Shard(sharded) = &connections else { unreachable!() };
+    let testbed::Connections::Shard(sharded) = &connections else { unreachable!() };
     let leader = cluster::wait_for_leader(sharded.master(), None).await.expect("a leader");
     let follower = NodeId(leader.0 % REPLICAS + 1);
     store.kill(follower).expect("killed");
@@ -257,9 +250,7 @@ fn unexpected_node_exit_fails_run_and_keeps_logs() {
 #[tokio::test(start_paused = true)]
 async fn waiting_for_dead_cluster_times_out() {
     let nodes = Processes::new(Path::new("unused"), REPLICAS).expect("ports");
-    let synod::store::Connections::Kv(group) = cluster::connect(&nodes, SEED) else {
-        unreachable!()
-    };
+    let testbed::Connections::Kv(group) = cluster::connect(&nodes, SEED) else { unreachable!() };
     let error = cluster::wait_for_leader(&group, None).await.expect_err("no node runs");
     assert!(error.message.contains("waiting for a leader"), "{error}");
 }
@@ -281,12 +272,12 @@ async fn unrecorded_write_fails_checks() {
         workload.stop().await
     };
     tokio::task::LocalSet::new().run_until(load).await;
-    let mut unrecorded = Client::new(&connections, SEED + 1, cluster::TIMEOUT);
+    let mut unrecorded = Client::new(&connections.clone().into(), SEED + 1, cluster::TIMEOUT);
     for (key, expected_failures) in
         [("unused", ""), ("shared/07", "linearizable"), ("client/002/0", "linearizable durable")]
     {
         unrecorded.put(key.into(), "other".into()).await.expect("written");
-        let checks = verdict::run_checks(&recorder, &connections, clients).await;
+        let checks = testbed::run_checks(&recorder, &connections, clients).await;
         let failed: Vec<_> = checks
             .iter()
             .filter(|(_, _, result)| result.is_err())
@@ -303,7 +294,7 @@ async fn partition_stalls_clients_until_it_heals() {
     let mut nodes = Processes::new(dir.path(), 1).expect("a port").with_program(Path::new(SYNOD));
     nodes.use_proxy(Duration::ZERO).expect("a proxy");
     cluster::start(&mut nodes, 1, None).await.expect("a store");
-    let mut client = Client::new(&cluster::connect(&nodes, SEED), SEED, cluster::TIMEOUT);
+    let mut client = Client::new(&cluster::connect(&nodes, SEED).into(), SEED, cluster::TIMEOUT);
     client.get("key".into()).await.expect("connected");
     nodes.partition(Partition::FromClients(NodeId(1)));
     let mut get = std::pin::pin!(client.get("key".into()));
@@ -318,10 +309,10 @@ fn replies_for_other_keys_do_not_hide_outage() {
     let served = |key, at| get(key, at).completed(at + 1, ReturnValue::Value(None));
     let mut history = Vec::from_iter((0..100).map(|at| served("up", at)));
     history.extend([served("down", 5), get("down", 10).failed(20), get("down", 20)]);
-    assert_eq!(verdict::longest_outage(&history, 100, &[]).as_nanos(), 90);
+    assert_eq!(testbed::longest_outage(&history, 100, &[]).as_nanos(), 90);
     history.push(served("down", 59));
-    assert_eq!(verdict::longest_outage(&history, 100, &[]).as_nanos(), 50);
-    assert_eq!(verdict::longest_outage(&history, 100, &[0..15, 40..70]).as_nanos(), 25);
+    assert_eq!(testbed::longest_outage(&history, 100, &[]).as_nanos(), 50);
+    assert_eq!(testbed::longest_outage(&history, 100, &[0..15, 40..70]).as_nanos(), 25);
 }
 
 #[test]

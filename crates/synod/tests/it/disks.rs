@@ -9,7 +9,7 @@ use std::{
 };
 
 use protocol::{Gid, NodeId};
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 
 use crate::harness::{
     BackgroundProcess, EXIT_NOT_FOUND, EXIT_REFUSED, NODES, TestCluster, assert_fails, assert_ok,

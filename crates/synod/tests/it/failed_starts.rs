@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, EXIT_USAGE, NODES, SYNOD, TestCluster,

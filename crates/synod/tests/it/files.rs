@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 
 use crate::harness::{EXIT_ENVIRONMENT, EXIT_STORAGE, NODES, TestCluster, assert_fails};
 

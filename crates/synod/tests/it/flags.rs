@@ -20,7 +20,7 @@ fn runnable_commands(command: &Command, path: &str) -> Vec<(String, Command)> {
 }
 
 fn all_commands() -> Vec<(String, Command)> {
-    let mut root = synod::cli::command();
+    let mut root = synod::command();
     root.build();
     let commands = runnable_commands(&root, "synod");
     assert!(commands.len() > 10, "the traversal missed most commands");
@@ -29,7 +29,7 @@ fn all_commands() -> Vec<(String, Command)> {
 
 #[test]
 fn definition_passes_clap_assertions() {
-    synod::cli::command().debug_assert();
+    synod::command().debug_assert();
 }
 
 #[test]
@@ -95,9 +95,8 @@ fn every_variable_has_one_type() {
             let Some(variable) = flag.get_env() else { continue };
             let mut found = flag.get_value_parser().type_id();
             // `Endpoints` parses everything that `Addresses` does, so they count as one type.
-            if found == std::any::TypeId::of::<synod::endpoints::Endpoints>() {
-                found = clap::builder::ValueParser::new(str::parse::<synod::config::Addresses>)
-                    .type_id();
+            if found == std::any::TypeId::of::<synod::Endpoints>() {
+                found = clap::builder::ValueParser::new(str::parse::<synod::Addresses>).type_id();
             }
             let first = *types.entry(variable.to_owned()).or_insert(found);
             assert_eq!(found, first, "{variable:?} in {path}");

@@ -14,8 +14,8 @@ use std::{
 use protocol::NodeId;
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 use serde_json::Value;
-use synod::testbed::processes::{Processes, REPLICAS, Topology};
 use tempfile::{NamedTempFile, TempDir};
+use testbed::{Processes, REPLICAS, Topology};
 
 /// The binary under test.
 pub(crate) const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
@@ -26,7 +26,7 @@ pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The free space that `/dev/shm` must have for the tests to use it.
 const MIN_TMPFS_BYTES: u64 = 8 << 30;
 
-// The documented exit codes. They repeat `synod::error::Exit`, so that a change there fails a test.
+// The documented exit codes. They repeat `synod::Exit`, so that a change there fails a test.
 pub(crate) const EXIT_CHECK_FAILED: i32 = 1;
 pub(crate) const EXIT_USAGE: i32 = 2;
 pub(crate) const EXIT_NOT_FOUND: i32 = 3;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use protocol::{Gid, NodeId};
-use synod::testbed::processes::{Topology, free_addresses};
+use testbed::{Topology, free_addresses};
 use viewservice::SERVICE_NODE;
 
 use crate::harness::{

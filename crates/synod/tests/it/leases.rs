@@ -3,7 +3,7 @@
 use protocol::NodeId;
 use rustix::process::Signal;
 use serde_json::Value;
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 
 use crate::harness::{
     BackgroundProcess, NODES, TestCluster, json_lines, signal, stdout, wait_until,

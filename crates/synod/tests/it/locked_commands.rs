@@ -3,7 +3,7 @@
 use std::fs;
 
 use rustix::process::{Pid, Signal, kill_process};
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 
 use crate::harness::{
     BackgroundProcess, EXIT_UNKNOWN, NODES, SYNOD, TestCluster, program, signal, wait_until,

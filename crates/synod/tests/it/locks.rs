@@ -12,7 +12,7 @@ use lockmgr::{Connections, LockMode, LockSpec, OwnerOptions, Session};
 use net::TcpNetwork;
 use rustix::process::Signal;
 use serde_json::json;
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 use tokio::time::sleep;
 
 use crate::harness::{

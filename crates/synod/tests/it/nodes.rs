@@ -11,7 +11,8 @@ use std::{
 
 use rustix::process::Signal;
 use serde_json::json;
-use synod::{commands::node::NodeFlags, flags::Format, testbed::processes::Topology};
+use synod::{Format, NodeFlags};
+use testbed::Topology;
 use tokio::sync::oneshot;
 
 use crate::harness::{

@@ -5,7 +5,7 @@ use std::{
     os::unix::fs::{FileTypeExt, PermissionsExt, symlink},
 };
 
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, TestCluster, assert_fails,

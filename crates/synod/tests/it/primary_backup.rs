@@ -10,7 +10,7 @@ use net::Network;
 use protocol::NodeId;
 use rustix::process::Signal;
 use serde_json::json;
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 use tokio::task::spawn_blocking;
 use viewservice::{
     Incarnation, MAX_SERVERS, Member, MemberAddr, Reply, Request, RequestError, SERVICE_NODE,

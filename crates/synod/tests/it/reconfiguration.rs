@@ -1,7 +1,7 @@
 //! Joins and leaves of groups of three, while other groups or the shardmaster are down.
 
 use protocol::{Gid, NodeId};
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 
 use crate::{
     harness::{BackgroundProcess, EXIT_REFUSED, TestCluster, assert_fails, assert_ok, json_lines},

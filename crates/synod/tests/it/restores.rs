@@ -3,7 +3,7 @@
 use std::{fs, path::PathBuf, process::Command};
 
 use protocol::{Gid, NodeId};
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 
 use crate::{
     harness::{

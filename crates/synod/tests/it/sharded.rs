@@ -1,7 +1,7 @@
 //! A sharded store with three replicas in each group: reconfiguration, transactions, a full disk.
 
 use protocol::{Gid, NodeId};
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 
 use crate::{
     harness::{

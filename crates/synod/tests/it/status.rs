@@ -2,10 +2,8 @@
 
 use paxosrsm::message::NodeStatus;
 use protocol::{Gid, NodeId};
-use synod::{
-    commands::status::health::{self, GroupStatus, ShardCounts},
-    testbed::processes::Topology,
-};
+use synod::health::{self, GroupStatus, ShardCounts};
+use testbed::Topology;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::{

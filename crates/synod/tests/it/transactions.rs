@@ -1,7 +1,7 @@
 //! What the commands report about transactions that they cannot reach or cannot check.
 
 use protocol::{Gid, NodeId};
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 
 use crate::harness::{
     EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_UNKNOWN, TestCluster, assert_fails, exit_code,

@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::FileExt};
 
 use protocol::NodeId;
-use synod::testbed::processes::Topology;
+use testbed::Topology;
 
 use crate::harness::{
     EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, EXIT_USAGE,

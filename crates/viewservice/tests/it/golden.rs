@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use protocol::record::{decode, encode};
 use protocol::{NodeId, Rng};
-use sim::golden::Golden;
+use sim::Golden;
 use viewservice::{
     Incarnation, Join, JoinReply, Member, MemberAddr, Outage, Ping, PingReply, Record, Reply,
     Request, RequestError, ServerStatus, Status, View, ViewNum, ViewRole, ViewState,

@@ -142,7 +142,7 @@ fn suite_detects_every_disk_bug() {
     ];
     for (bug, expected) in bugs {
         let mut reopen = crash_and_reopen(&SimDisk::new(), 7);
-        let message = sim::runner::panic_message(&format!("{bug:?}"), || {
+        let message = sim::panic_message(&format!("{bug:?}"), || {
             check_disk(|| BuggyDisk { disk: reopen(), bug });
         });
         assert!(message.contains(expected), "{bug:?}: {message}");
@@ -278,7 +278,7 @@ fn suite_detects_every_log_bug() {
     for (bug, expected) in bugs {
         let disk = SimDisk::new();
         let crashes = Cell::new(0);
-        let message = sim::runner::panic_message(&format!("{bug:?}"), || {
+        let message = sim::panic_message(&format!("{bug:?}"), || {
             check_log(
                 || {
                     disk.crash(crashes.replace(crashes.get() + 1));

@@ -1,7 +1,7 @@
 //! Golden bytes and checksums of the on-disk format.
 
 use protocol::NodeId;
-use sim::golden::Golden;
+use sim::Golden;
 
 use crate::disk::read_file;
 use crate::format::{

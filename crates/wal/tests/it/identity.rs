@@ -168,7 +168,7 @@ fn roster_of_another_disk_or_with_any_damaged_byte_is_rejected() {
 
 #[test]
 fn files_stay_in_place_when_the_working_directory_changes() {
-    sim::runner::in_own_process(|| {
+    sim::in_own_process(|| {
         let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let relative = std::path::Path::new(".");
         std::env::set_current_dir(&dir).unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use protocol::{Rng, Time};
-use sim::{Fault, FaultPlan, fault_plan::random_partition};
+use sim::{Fault, FaultPlan, random_partition};
 
 use super::Params;
 use crate::workload::WorkloadParams;

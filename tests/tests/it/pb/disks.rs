@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use pbservice::State;
 use protocol::{Lsn, NodeId};
-use sim::world::Record as LogEntry;
+use sim::Record as LogEntry;
 
 use super::node::{Node, Record};
 

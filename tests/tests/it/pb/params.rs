@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use protocol::{NodeId, Rng, Time};
-use sim::{
-    Fault, FaultPlan,
-    fault_plan::{LONG_DELAY, SLOWDOWN, random_partition},
-};
+use sim::{Fault, FaultPlan, LONG_DELAY, SLOWDOWN, random_partition};
 use viewservice::SERVICE_NODE;
 
 use crate::workload::WorkloadParams;

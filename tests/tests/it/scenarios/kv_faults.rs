@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use protocol::{NodeId, Rng};
-use sim::{Fault, fault_plan::random_partition};
+use sim::{Fault, random_partition};
 
 use super::{kv_replicas, scenario_on};
 use crate::{

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use pbservice::ServerRole;
 use protocol::{NodeId, Rng, Time};
-use sim::{Fault, fault_plan::SLOWDOWN};
+use sim::{Fault, SLOWDOWN};
 use viewservice::PING_INTERVAL;
 
 use super::{NO_LOSS, pb_pair, scenario_on};

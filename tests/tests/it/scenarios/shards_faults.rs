@@ -206,8 +206,7 @@ fn unmoved_shards_are_served_during_migration() {
                 has_joined = !has_joined;
                 let current = cluster.map();
                 for (unmoved, key) in unmoved.iter_mut().zip(KEYS) {
-                    let shard =
-                        shardmaster::Partitioner::shard(&current.scheme, key.as_bytes(), 10);
+                    let shard = current.scheme.shard(key.as_bytes(), 10);
                     *unmoved &= current.owner(shard) == before.owner(shard);
                 }
             }

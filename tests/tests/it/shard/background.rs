@@ -8,7 +8,7 @@ use std::{rc::Rc, time::Duration};
 use paxosrsm::Codec;
 use protocol::{Gid, NodeId};
 use shardkv::migrator::{Migrator, MigratorReply, MigratorRequest, Requests};
-use shardmaster::{Command, Query, client_registry::LIFETIME_TICKS};
+use shardmaster::{Command, LIFETIME_TICKS, Query};
 use txn2pc::{GroupByOwner, RecoveryManager};
 
 use super::{

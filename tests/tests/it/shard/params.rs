@@ -46,7 +46,7 @@ impl Params {
             streams_per_client: 1,
             change_interval: None,
             has_fixed_groups: false,
-            tick_interval: shardmaster::TICK_INTERVAL,
+            tick_interval: shardmaster::server::TICK_INTERVAL,
             expiring_client_rate: 0,
             txn_clients: 0,
             txn_crash_rate: 0,

@@ -18,7 +18,7 @@ use net::{
 use peers::{flag, seconds};
 use protocol::NodeId;
 use serde_json::Value;
-use synod::testbed::{check_failed, measure::measure};
+use testbed::{check_failed, measure};
 use tarpc::server::{BaseChannel, Channel};
 use tokio::sync::oneshot;
 use tokio_util::codec::Framed;

@@ -11,7 +11,7 @@ use anyhow::Result;
 use peers::{flag, seconds};
 use protocol::{Log, Lsn, NodeId};
 use serde_json::{Value, json};
-use synod::testbed::{check_failed, measure::measure};
+use testbed::{check_failed, measure};
 use wal::{Config, StreamId, Wal};
 
 /// The size of the zeroed file. At its end, writing continues from the start.

@@ -3,7 +3,7 @@
 use std::{io::ErrorKind, mem};
 
 use paxos::{Ballot, Config, ConfigError, Message, Storage};
-use sim::golden::Golden;
+use sim::Golden;
 
 use super::{Group, config, id};
 

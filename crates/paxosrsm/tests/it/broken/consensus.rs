@@ -133,7 +133,7 @@ fn suite_detects_each_consensus_flaw() {
         (Flaw::ReadsLocally, "stale read"),
     ];
     for (flaw, expected) in flaws {
-        let message = sim::runner::panic_message(&format!("{flaw:?}"), || run_suite(flaw));
+        let message = sim::panic_message(&format!("{flaw:?}"), || run_suite(flaw));
         assert!(message.contains(expected), "{flaw:?}: {message}");
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use serde_json::Value;
-use synod::testbed::cluster::wait_for;
+use testbed::cluster::wait_for;
 
 use crate::grpc::{self, Connection};
 

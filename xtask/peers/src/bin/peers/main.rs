@@ -16,7 +16,7 @@ use bytes::Bytes;
 use peers::{flag, seconds};
 use protocol::Rng;
 use serde_json::Value;
-use synod::testbed::{check_failed, cluster, measure::measure, processes::Processes};
+use testbed::{check_failed, cluster, measure, Processes};
 use tokio::task::JoinSet;
 
 /// The clients of both stores use the same allocator as the `synod` binary.

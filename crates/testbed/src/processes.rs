@@ -4,10 +4,8 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io,
-    net::{Ipv4Addr, TcpListener},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    sync::atomic::{AtomicU8, Ordering},
     time::Duration,
 };
 
@@ -15,8 +13,10 @@ use net::Addr;
 use protocol::{Gid, NodeId};
 use viewservice::SERVICE_NODE;
 
-use super::proxy::{Partition, Proxy};
-use crate::{config::Addresses, error::Exit};
+use crate::{
+    NodeAddrs, free_addresses,
+    proxy::{Partition, Proxy},
+};
 
 /// The number of replicas in a group, and of servers in a primary/backup store.
 pub const REPLICAS: u16 = 3;
@@ -47,11 +47,12 @@ pub enum Topology {
 /// A cluster of child processes. The children exit when this value is dropped or this process dies.
 pub struct Processes {
     program: PathBuf,
-    pub(crate) dir: PathBuf,
+    /// The directory with the data and the logs of all nodes.
+    pub dir: PathBuf,
     /// The roles of the nodes.
     pub topology: Topology,
     /// The address on which each node listens.
-    pub peers: Addresses,
+    pub peers: NodeAddrs,
     /// Whether Paxos replicas are started with `--leader-lease`.
     pub leader_lease: bool,
     proxy: Option<Proxy>,
@@ -122,7 +123,7 @@ impl Processes {
     }
 
     /// Returns the addresses at which clients and peers reach the selected nodes.
-    fn advertised(&self, is_selected: &dyn Fn(NodeId) -> bool) -> Addresses {
+    fn advertised(&self, is_selected: &dyn Fn(NodeId) -> bool) -> NodeAddrs {
         let mut addresses =
             self.proxy.as_ref().map_or(&self.peers, |proxy| &proxy.addresses).clone();
         addresses.0.retain(|node, _| is_selected(*node));
@@ -132,13 +133,13 @@ impl Processes {
     /// Returns the addresses that a client needs: the shardmaster of a sharded store, otherwise all
     /// nodes.
     #[must_use]
-    pub fn endpoints(&self) -> Addresses {
+    pub fn endpoints(&self) -> NodeAddrs {
         self.advertised(&|node| node.0 < NODE_ID_STRIDE)
     }
 
     /// Returns the replicas of a group.
     #[must_use]
-    pub fn members(&self, gid: Gid) -> Addresses {
+    pub fn members(&self, gid: Gid) -> NodeAddrs {
         self.advertised(&|node| self.groups_of(node).contains(&gid.0))
     }
 
@@ -249,33 +250,12 @@ impl Drop for Processes {
 }
 
 /// If [`Processes`] started this process, makes it exit when its parent dies, even by SIGKILL.
-pub(crate) fn exit_with_parent() {
+pub fn exit_with_parent(exit_code: i32) {
     if std::env::var_os(EXIT_WITH_PARENT_VAR).is_some() {
-        std::thread::spawn(|| {
+        std::thread::spawn(move || {
             // The parent writes nothing, so this returns when the pipe closes.
             let _ = io::stdin().read_line(&mut String::new());
-            std::process::exit(Exit::HungUp as i32);
+            std::process::exit(exit_code);
         });
     }
-}
-
-/// Finds a free loopback address for each node.
-///
-/// Each call uses its own IP address where the system allows it. This keeps outgoing connections
-/// and other clusters from taking a port while its node is down.
-pub fn free_addresses(nodes: impl IntoIterator<Item = u16>) -> io::Result<Addresses> {
-    static CALLS: AtomicU8 = AtomicU8::new(0);
-    let [.., high, low] = std::process::id().to_be_bytes();
-    // The last byte avoids .0, .1 and .255.
-    let host = Ipv4Addr::new(127, high, low, 2 + CALLS.fetch_add(1, Ordering::Relaxed) % 250);
-    // Keep all listeners open until the end, so that no port is returned twice.
-    let mut listeners = Vec::new();
-    let mut addresses = BTreeMap::new();
-    for node in nodes {
-        let listener =
-            TcpListener::bind((host, 0)).or_else(|_| TcpListener::bind("127.0.0.1:0"))?;
-        addresses.insert(NodeId(node), Addr::from(listener.local_addr()?.to_string()));
-        listeners.push(listener);
-    }
-    Ok(Addresses(addresses))
 }

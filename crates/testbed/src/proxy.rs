@@ -16,7 +16,7 @@ use tokio::{
     sync::{mpsc, watch},
 };
 
-use crate::config::Addresses;
+use crate::NodeAddrs;
 
 /// The size of the read buffer.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -39,13 +39,13 @@ pub enum Partition {
 /// The proxies of a cluster. They run on their own thread until this is dropped.
 pub(crate) struct Proxy {
     /// The address of each node's proxy.
-    pub(crate) addresses: Addresses,
+    pub(crate) addresses: NodeAddrs,
     pub(crate) partition: watch::Sender<Partition>,
 }
 
 impl Proxy {
     /// Starts a proxy for each node, which adds `delay` in each direction.
-    pub(crate) fn start(nodes: &Addresses, delay: Duration) -> io::Result<Self> {
+    pub(crate) fn start(nodes: &NodeAddrs, delay: Duration) -> io::Result<Self> {
         let (partition, mut changes) = watch::channel(Partition::None);
         let mut addresses = nodes.clone();
         let mut tasks = Vec::new();

@@ -7,14 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use histcheck::{
     Completion, HistoryHeader, Invocation, Mark, MarkKind, Operation, ReturnValue, TxnStep, Writer,
 };
-use kvpaxos::{Expect, Version};
 
 use crate::{
-    error::{CliError, Exit},
+    Error, ErrorKind,
     store::{Client, Connections},
 };
 
@@ -57,18 +55,20 @@ impl Recorder {
     }
 
     /// Prints a progress line with the seconds since the start.
-    pub(crate) fn log(&self, text: &str) {
-        eprintln!("{:>6.2} s  {text}", self.start.elapsed().as_secs_f64());
+    pub fn log(&self, text: &str) {
+        let line = format!("{:>6.2} s  {text}\n", self.start.elapsed().as_secs_f64());
+        // `eprintln!` would panic if standard error is closed.
+        let _ = std::io::stderr().write_all(line.as_bytes());
     }
 
     /// Prints an event and records it for the timeline.
-    pub(crate) fn mark(&self, kind: MarkKind, text: String) {
+    pub fn mark(&self, kind: MarkKind, text: String) {
         self.log(&text);
         self.marks.borrow_mut().push(Mark { mark: text, at: self.now(), until: None, kind });
     }
 
     /// Records the end of the latest event whose text starts with `prefix`.
-    pub(crate) fn end_mark(&self, prefix: &str) {
+    pub fn end_mark(&self, prefix: &str) {
         let mut marks = self.marks.borrow_mut();
         if let Some(mark) = marks.iter_mut().rfind(|mark| mark.mark.starts_with(prefix)) {
             mark.until = Some(self.now());
@@ -135,17 +135,17 @@ impl RecordingClient {
     }
 
     /// Executes and records an operation. Returns its outcome, and the error if there was one.
-    pub async fn execute(&mut self, action: Invocation) -> (Completion, Option<CliError>) {
+    pub async fn execute(&mut self, action: Invocation) -> (Completion, Option<Error>) {
         let id = Recorder::allocate_id(&self.recorder.next_operation_id);
         let pending = Operation::invoked(id, self.client_id, self.recorder.now(), action);
-        let result = self.send(&pending.action).await;
+        let result = self.client.send(&pending.action).await;
         let now = self.recorder.now();
         let (operation, error) = match result {
             Ok((result, version)) => {
                 let version = version.map(|version| version.0);
                 (Operation { version, ..pending.completed(now, result) }, None)
             }
-            Err(error) if error.exit == Exit::Unknown => {
+            Err(error) if error.kind == ErrorKind::OutcomeUnknown => {
                 // The operation may still take effect. Continue under a new client id, because a
                 // client in a history has at most one operation in flight.
                 self.client_id = Recorder::allocate_id(&self.recorder.next_client_id);
@@ -174,42 +174,6 @@ impl RecordingClient {
             if Instant::now() >= deadline {
                 return None;
             }
-        }
-    }
-
-    async fn send(
-        &mut self,
-        action: &Invocation,
-    ) -> Result<(ReturnValue, Option<Version>), CliError> {
-        let bytes = |text: &[u8]| Bytes::copy_from_slice(text);
-        let client = &mut self.client;
-        match action {
-            Invocation::Get { key } => {
-                let found = client.get(bytes(key)).await?;
-                let version = found.as_ref().and_then(|(_, version)| *version);
-                Ok((ReturnValue::Value(found.map(|(value, _)| value.to_vec())), version))
-            }
-            Invocation::Put { key, value } => {
-                Ok((ReturnValue::Done, client.put(bytes(key), bytes(value)).await?))
-            }
-            Invocation::Append { key, value } => {
-                Ok((ReturnValue::Done, client.append(bytes(key), bytes(value)).await?))
-            }
-            Invocation::Delete { key } => {
-                client.delete(bytes(key)).await?;
-                Ok((ReturnValue::Done, None))
-            }
-            Invocation::Cas { key, expect, value } => {
-                let expect = match expect {
-                    Some(expect) => Expect::Value(bytes(expect)),
-                    None => Expect::Absent,
-                };
-                match client.cas(bytes(key), expect, bytes(value)).await? {
-                    Ok(version) => Ok((ReturnValue::Swapped(true), Some(version))),
-                    Err(_) => Ok((ReturnValue::Swapped(false), None)),
-                }
-            }
-            Invocation::Txn { .. } => unreachable!("the bank workload sends its own transactions"),
         }
     }
 }

@@ -9,17 +9,9 @@ use protocol::NodeId;
 use shardkv::{ConfigNum, Gid, Query, QueryResult, ShardMap};
 use shardmaster::Change;
 use tokio::time::timeout;
-use viewservice::{SERVICE_NODE, ViewNum};
+use viewservice::ViewNum;
 
-use super::{
-    check_failed,
-    processes::{Processes, Topology},
-};
-use crate::{
-    config::Addresses,
-    error::CliError,
-    store::{Connections, StoreAddr},
-};
+use crate::{Connections, Error, Processes, Topology, check_failed};
 
 /// The time limit for any expected event, such as a start, an election or a reconfiguration.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,7 +25,7 @@ const MASTER_CLIENT_SEED: u64 = 0x5A4D;
 pub async fn wait_for<T>(
     event: &str,
     mut poll: impl AsyncFnMut() -> Option<T>,
-) -> Result<T, CliError> {
+) -> Result<T, Error> {
     let polling = async {
         loop {
             match poll().await {
@@ -47,7 +39,7 @@ pub async fn wait_for<T>(
 }
 
 /// Waits until all running nodes listen. Fails if one has exited by itself.
-pub async fn wait_until_up(nodes: &mut Processes) -> Result<(), CliError> {
+pub async fn wait_until_up(nodes: &mut Processes) -> Result<(), Error> {
     for node in nodes.running() {
         let poll = async || match nodes.exit_status(node) {
             Some(status) => {
@@ -63,16 +55,7 @@ pub async fn wait_until_up(nodes: &mut Processes) -> Result<(), CliError> {
 /// Opens connections to the store that these nodes run.
 #[must_use]
 pub fn connect(nodes: &Processes, seed: u64) -> Connections {
-    store_addr(nodes, nodes.endpoints()).connect(seed)
-}
-
-/// Returns the address of a store at `peers`. The topology of `nodes` gives the kind of store.
-pub(crate) fn store_addr(nodes: &Processes, peers: Addresses) -> StoreAddr {
-    match nodes.topology {
-        Topology::Sharded(_) => StoreAddr::Shard { master: peers },
-        Topology::PrimaryBackup { .. } => StoreAddr::Pb { view: peers.0[&SERVICE_NODE].clone() },
-        _ => StoreAddr::Kv { peers },
-    }
+    Connections::new(&nodes.topology, nodes.endpoints(), seed)
 }
 
 /// Starts all nodes, waits until the store is available, and returns a summary. In a sharded store,
@@ -81,7 +64,7 @@ pub async fn start(
     nodes: &mut Processes,
     groups: u32,
     shards: Option<u16>,
-) -> Result<String, CliError> {
+) -> Result<String, Error> {
     nodes.start_all()?;
     wait_until_up(nodes).await?;
     if nodes.topology == Topology::Locks {
@@ -106,7 +89,7 @@ pub async fn start(
 pub async fn wait_for_leader<P>(
     group: &paxosrsm::Connections<P>,
     except: Option<NodeId>,
-) -> Result<NodeId, CliError> {
+) -> Result<NodeId, Error> {
     let poll = async || {
         for node in group.servers().iter().filter(|node| Some(**node) != except) {
             if let Ok(Ok(status)) = timeout(STATUS_TIMEOUT, group.status(*node)).await
@@ -121,10 +104,12 @@ pub async fn wait_for_leader<P>(
 }
 
 /// A primary/backup view whose backup has the complete state.
-pub(crate) struct HealthyView {
+pub struct HealthyView {
     view: ViewNum,
-    pub(crate) primary: NodeId,
-    pub(crate) backup: NodeId,
+    /// The primary.
+    pub primary: NodeId,
+    /// The backup.
+    pub backup: NodeId,
 }
 
 impl std::fmt::Display for HealthyView {
@@ -135,10 +120,10 @@ impl std::fmt::Display for HealthyView {
 }
 
 /// Waits for a primary and an up-to-date backup, neither of which is `except`.
-pub(crate) async fn wait_for_healthy_view(
+pub async fn wait_for_healthy_view(
     store: &pbservice::Connections,
     except: Option<NodeId>,
-) -> Result<HealthyView, CliError> {
+) -> Result<HealthyView, Error> {
     let poll = async || {
         let view = store.view_status().await.ok().filter(|status| status.is_acknowledged)?.view;
         let primary = view.primary?.member.node;
@@ -155,30 +140,31 @@ pub(crate) async fn wait_for_healthy_view(
     wait_for("a primary with a backup", poll).await
 }
 
-pub(crate) fn master_client(store: &shardkv::Connections) -> shardmaster::Client {
+/// Creates a client of the shardmaster that retries for [`TIMEOUT`].
+pub fn master_client(store: &shardkv::Connections) -> shardmaster::Client {
     let mut client = shardmaster::Client::new(store.master().clone(), MASTER_CLIENT_SEED);
     client.timeout = TIMEOUT;
     client
 }
 
 /// Returns the latest configuration.
-pub(crate) async fn shard_map(store: &shardkv::Connections) -> Result<ShardMap, CliError> {
+pub async fn shard_map(store: &shardkv::Connections) -> Result<ShardMap, Error> {
     Ok(master_client(store).map(None).await?)
 }
 
 /// Describes how the shards are distributed.
-pub(crate) fn describe_shard_counts(map: &ShardMap) -> String {
+pub fn describe_shard_counts(map: &ShardMap) -> String {
     let count = |gid: &Gid| format!("{gid} has {}", map.shards_of(*gid).count());
     let counts: Vec<_> = map.groups.keys().map(count).collect();
     format!("{} shards: {}", map.assignments.len(), counts.join(", "))
 }
 
 /// Returns the configuration change that adds these groups, which must be running.
-pub(crate) async fn join_change(
+pub async fn join_change(
     store: &shardkv::Connections,
     nodes: &Processes,
     groups: RangeInclusive<u32>,
-) -> Result<Change, CliError> {
+) -> Result<Change, Error> {
     let mut joining = BTreeMap::new();
     for gid in groups.map(Gid) {
         joining.insert(gid, store.identify(gid, nodes.members(gid).0, TIMEOUT).await?);
@@ -187,18 +173,15 @@ pub(crate) async fn join_change(
 }
 
 /// Changes the configuration and waits until all groups have installed it.
-pub(crate) async fn reconfigure(
-    store: &shardkv::Connections,
-    change: Change,
-) -> Result<ShardMap, CliError> {
+pub async fn reconfigure(store: &shardkv::Connections, change: Change) -> Result<ShardMap, Error> {
     wait_until_installed(store, master_client(store).change(change).await?).await
 }
 
 /// Waits until all groups have installed a configuration, and returns the latest one.
-pub(crate) async fn wait_until_installed(
+pub async fn wait_until_installed(
     store: &shardkv::Connections,
     num: ConfigNum,
-) -> Result<ShardMap, CliError> {
+) -> Result<ShardMap, Error> {
     if !master_client(store).wait_until_installed(num, TIMEOUT).await? {
         return Err(check_failed(format!("{num} was not installed within {TIMEOUT:?}")));
     }
@@ -206,7 +189,7 @@ pub(crate) async fn wait_until_installed(
 }
 
 /// Waits until the replicas have applied the same commands, and checks that their states are equal.
-pub async fn check_replicas_equal(connections: &Connections) -> Result<(), CliError> {
+pub async fn check_replicas_equal(connections: &Connections) -> Result<(), Error> {
     let poll = async || match connections {
         Connections::Kv(group) => has_equal_states(group).await,
         Connections::Pb(store) => {
@@ -244,7 +227,7 @@ async fn has_equal_states<P>(group: &paxosrsm::Connections<P>) -> Option<bool> {
 }
 
 /// Checks that exactly one group serves each shard.
-pub(super) async fn check_one_owner(store: &shardkv::Connections) -> Result<(), CliError> {
+pub(crate) async fn check_one_owner(store: &shardkv::Connections) -> Result<(), Error> {
     let map = shard_map(store).await?;
     let mut owners = BTreeMap::new();
     for gid in map.groups.keys() {

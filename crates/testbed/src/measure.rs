@@ -12,8 +12,7 @@ use std::{
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::check_failed;
-use crate::error::{CliError, Exit};
+use crate::{Error, ErrorKind, check_failed};
 
 /// A distribution of durations.
 pub struct Latencies(Vec<Duration>);
@@ -69,10 +68,10 @@ struct Samples {
 /// measured. Requests still in flight at the end count toward latency and errors, but not toward
 /// throughput. Must run in a `LocalSet`.
 pub async fn measure(
-    clients: Vec<impl AsyncFnMut() -> Result<&'static str, CliError> + 'static>,
+    clients: Vec<impl AsyncFnMut() -> Result<&'static str, Error> + 'static>,
     (warmup, duration): (Duration, Duration),
     servers: &[u32],
-) -> Result<Value, CliError> {
+) -> Result<Value, Error> {
     let end = Instant::now() + warmup + duration;
     let samples = Rc::<RefCell<Samples>>::default();
     let mut tasks = JoinSet::new();
@@ -88,7 +87,7 @@ pub async fn measure(
                     Ok(kind) => samples.by_kind.entry(kind).or_default().push(now - sent_at),
                     Err(error) => {
                         samples.errors += 1;
-                        samples.unknown += u64::from(error.exit == Exit::Unknown);
+                        samples.unknown += u64::from(error.kind == ErrorKind::OutcomeUnknown);
                         samples.first_error.get_or_insert(error.message);
                     }
                 }

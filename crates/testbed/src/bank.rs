@@ -20,14 +20,12 @@ use shardkv::{
     clerk::{ShardReply, ShardRequest},
 };
 use tokio::task::JoinSet;
-use txn2pc::{Client, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult, Txn, TxnHandle};
+use txn2pc::{Client, GlobalTxnStatus, MiniTransaction, Op, OpResult, Txn, TxnHandle};
 
-use super::{
-    Recorder, check_failed,
+use crate::{
+    Check, Error, Recorder, check_failed,
     cluster::{TIMEOUT, wait_for},
-    verdict::Check,
 };
-use crate::error::CliError;
 
 const INITIAL_BALANCE: i64 = 100;
 const MAX_TRANSFER_AMOUNT: u64 = 20;
@@ -65,7 +63,7 @@ struct SharedState {
 
 impl SharedState {
     /// Looks up every unknown outcome, and waits until no transaction is prepared.
-    async fn resolve_in_doubt(&self, client: &Client) -> Result<(), CliError> {
+    async fn resolve_in_doubt(&self, client: &Client) -> Result<(), Error> {
         for (handle, index) in self.in_doubt.take() {
             let is_committed = match client.resolve(&handle).await {
                 Ok(Some(GlobalTxnStatus::Committed)) => true,
@@ -84,7 +82,7 @@ impl SharedState {
     }
 
     /// Adds up all accounts in one consistent read.
-    async fn audit(&self, client: &Client, accounts: u64) -> Result<(), CliError> {
+    async fn audit(&self, client: &Client, accounts: u64) -> Result<(), Error> {
         let balances = client.get_many((0..accounts).map(account_key).collect()).await?;
         let sum: i64 = balances.iter().map(|read| parse_balance(read.value.as_deref())).sum();
         if sum != accounts as i64 * INITIAL_BALANCE && self.wrong_sum.get().is_none() {
@@ -109,7 +107,7 @@ fn record_resolved(operation: &mut Operation, is_committed: bool) {
 }
 
 /// A running bank workload.
-pub(crate) struct Bank {
+pub struct Bank {
     accounts: u64,
     connections: shardkv::Connections,
     seed: u64,
@@ -140,7 +138,7 @@ impl Bank {
         seed: u64,
         accounts: u64,
         workers: u64,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self, Error> {
         let client = long_timeout_client(connections, seed ^ 0xBA4C);
         let numbers: Vec<u64> = (0..accounts).collect();
         for chunk in numbers.chunks(ACCOUNTS_PER_SETUP_TXN) {
@@ -175,7 +173,7 @@ impl Bank {
 
     /// Simulates a coordinator crash: prepares a transfer and sends no decision. Returns how long a
     /// read of the locked account then takes.
-    pub(crate) async fn abandon_transfer(&self) -> Result<Duration, CliError> {
+    pub async fn abandon_transfer(&self) -> Result<Duration, Error> {
         let client = long_timeout_client(&self.connections, self.seed ^ 0xDEAD);
         let store = client.store();
         let id = store.open_txn().await?;
@@ -206,13 +204,13 @@ impl Bank {
     }
 
     /// Returns the counts of committed transfers, interactive transfers among them, and audits.
-    pub(super) fn counts(&self) -> [u64; 3] {
+    pub(crate) fn counts(&self) -> [u64; 3] {
         [&self.shared.transfers, &self.shared.interactive_transfers, &self.shared.audits]
             .map(Cell::get)
     }
 
     /// Stops the workers and the auditor, and checks their results.
-    pub(super) async fn stop_and_check(&mut self) -> Vec<Check> {
+    pub(crate) async fn stop_and_check(&mut self) -> Vec<Check> {
         let shared = &self.shared;
         shared.is_stopped.set(true);
         std::mem::take(&mut self.tasks).join_all().await;
@@ -305,7 +303,7 @@ impl TxnWorker {
         };
         match result {
             Ok(is_paid) => self.shared.transfers.update(|count| count + u64::from(is_paid)),
-            Err(Error::OutcomeUnknown(handle)) => {
+            Err(txn2pc::Error::OutcomeUnknown(handle)) => {
                 self.shared.in_doubt.borrow_mut().push((handle, None))
             }
             // Not applied: the balance was too low, or the store was unreachable.
@@ -351,12 +349,12 @@ impl TxnWorker {
         let operation = self.recorder.new_txn(invoked_at, steps);
         let operation = match outcome {
             Ok(_) => operation.completed(now, histcheck::ReturnValue::Done),
-            Err(Error::OutcomeUnknown(handle)) => {
+            Err(txn2pc::Error::OutcomeUnknown(handle)) => {
                 let index = self.shared.history.borrow().len();
                 self.shared.in_doubt.borrow_mut().push((handle, Some(index)));
                 operation
             }
-            Err(Error::Forgotten(_)) => operation,
+            Err(txn2pc::Error::Forgotten(_)) => operation,
             Err(_) => operation.failed(now),
         };
         self.recorder.record(operation.clone());
@@ -366,7 +364,10 @@ impl TxnWorker {
 
 /// Transfers money interactively: reads the payer optimistically and the payee under a lock.
 /// Returns whether the balance was sufficient.
-async fn interactive_transfer(txn: Txn, changes: &[(Bytes, i64); 2]) -> Result<bool, Error> {
+async fn interactive_transfer(
+    txn: Txn,
+    changes: &[(Bytes, i64); 2],
+) -> Result<bool, txn2pc::Error> {
     let [(from, debit), (to, credit)] = changes;
     let remaining = parse_balance(txn.get(from.clone()).await?.as_deref()) + debit;
     if remaining >= 0 {

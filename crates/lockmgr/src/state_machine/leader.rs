@@ -20,10 +20,10 @@ use bytes::Bytes;
 use paxosrsm::{Codec, Scheduled, Scheduler};
 use protocol::{Responder, Time};
 
+use super::{Applied, LockStateMachine, Response};
 use crate::{
     LockRequestId, Owner, Reply,
     message::{LockServiceReply, LogEntry, Query},
-    state_machine::{Applied, LockStateMachine, Response},
     table::{RETRY_INTERVAL, Timers},
 };
 

@@ -9,17 +9,16 @@ use histcheck::{Completion, Invocation, ReturnValue};
 use protocol::Rng;
 use tokio::task::JoinSet;
 
-use super::{Recorder, RecordingClient};
-use crate::store::Connections;
+use crate::{Connections, Recorder, RecordingClient};
 
 /// The number of keys that all clients share.
-pub(super) const SHARED_KEYS: u64 = 64;
+pub(crate) const SHARED_KEYS: u64 = 64;
 
 /// The number of acknowledged appends after which a client takes a new private key. Otherwise the
 /// value would reach the store's size limit, and the refused appends would count as an outage.
 const APPENDS_PER_KEY: u64 = 10_000;
 /// The prefix of all private keys.
-pub(super) const PRIVATE_PREFIX: &str = "client/";
+pub(crate) const PRIVATE_PREFIX: &str = "client/";
 /// The maximum delay between two operations of a client.
 const MAX_THINK_TIME: Duration = Duration::from_millis(4);
 
@@ -77,12 +76,12 @@ impl Workload {
 }
 
 /// Returns the key to which only this client appends, after `appends` acknowledged appends.
-pub(super) fn private_key(client: u64, appends: u64) -> Vec<u8> {
+pub(crate) fn private_key(client: u64, appends: u64) -> Vec<u8> {
     format!("{PRIVATE_PREFIX}{client:03}/{}", appends / APPENDS_PER_KEY).into_bytes()
 }
 
 /// Returns one of the keys that all clients use.
-pub(super) fn shared_key(number: u64) -> Vec<u8> {
+pub(crate) fn shared_key(number: u64) -> Vec<u8> {
     format!("shared/{number:02}").into_bytes()
 }
 

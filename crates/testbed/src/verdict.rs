@@ -1,0 +1,110 @@
+//! The checks at the end of a run.
+
+use std::{collections::BTreeMap, ops::Range, rc::Rc, time::Duration};
+
+use histcheck::{Completion, Operation, Verdict};
+
+use crate::{
+    Connections, Error, Recorder, RecordingClient, check_failed,
+    cluster::{self, TIMEOUT},
+    workload::{PRIVATE_PREFIX, SHARED_KEYS, private_key, shared_key},
+};
+
+/// The name of a check, the property that it checks, and its result.
+pub type Check = (&'static str, &'static str, Result<(), Error>);
+
+/// Reads every key of a stopped [`Workload`](crate::Workload), and checks the history and the replicas.
+pub async fn run_checks(
+    recorder: &Rc<Recorder>,
+    connections: &Connections,
+    clients: u64,
+) -> Vec<Check> {
+    let durable = check_durable(recorder, connections, clients).await;
+    let equal = cluster::check_replicas_equal(connections).await;
+    let mut checks = vec![
+        (
+            "linearizable",
+            "the operations have a valid real-time order",
+            check_linearizable(recorder).await,
+        ),
+        ("durable", "every acknowledged write was applied exactly once", durable),
+        ("replicas_equal", "all replicas hold the same state", equal),
+    ];
+    if let Connections::Shard(store) = connections {
+        let result = cluster::check_one_owner(store).await;
+        checks.push(("one_owner", "every shard is served by one group", result));
+    }
+    checks
+}
+
+/// Checks that each acknowledged append to a client's private key appears exactly once. The
+/// linearizability check covers their order.
+async fn check_durable(
+    recorder: &Rc<Recorder>,
+    connections: &Connections,
+    clients: u64,
+) -> Result<(), Error> {
+    let seed = 0xFEED;
+    let mut reader = RecordingClient::new(recorder, connections, seed);
+    let mut read = async |key: &[u8]| {
+        reader
+            .get_with_retries(key, TIMEOUT)
+            .await
+            .ok_or_else(|| check_failed("the final reads timed out"))
+    };
+    // These reads enter the history, so the linearizability check also sees the final values.
+    for key in (0..SHARED_KEYS).map(shared_key) {
+        read(&key).await?;
+    }
+    let mut appends_by_key: BTreeMap<_, _> =
+        (0..clients).map(|client| (private_key(client, 0), Vec::new())).collect();
+    for (index, operation) in recorder.operations().iter().enumerate() {
+        if let Some(key) = operation.key().filter(|key| key.starts_with(PRIVATE_PREFIX.as_bytes()))
+        {
+            appends_by_key.entry(key.to_vec()).or_default().push(index);
+        }
+    }
+    for (key, indexes) in appends_by_key {
+        let value = read(&key).await?.unwrap_or_default();
+        let operations = recorder.operations();
+        let appends: Vec<_> = indexes.into_iter().map(|index| &operations[index]).collect();
+        histcheck::check_appends(&value, b';', &appends).map_err(check_failed)?;
+    }
+    Ok(())
+}
+
+async fn check_linearizable(recorder: &Recorder) -> Result<(), Error> {
+    let operations = recorder.operations().clone();
+    // On another thread, so that signals are still handled.
+    let search = tokio::task::spawn_blocking(move || histcheck::check(&operations, TIMEOUT));
+    let report = search.await.map_err(check_failed)?;
+    match &report.verdict {
+        Verdict::Illegal(violation) => Err(check_failed(violation)),
+        Verdict::Unknown(_) => Err(check_failed("the checker timed out")),
+        Verdict::Ok if report.is_vacuous() => Err(check_failed("the history has nothing to check")),
+        Verdict::Ok => Ok(()),
+    }
+}
+
+/// Returns the longest time from a request until its key was next served, or until `end` if it
+/// never was. Time within the `excused` periods, which must not overlap, does not count.
+///
+/// Each key is judged alone, so that the replies of other groups cannot hide an outage.
+#[must_use]
+pub fn longest_outage(operations: &[Operation], end: u64, excused: &[Range<u64>]) -> Duration {
+    let mut acks = BTreeMap::<_, Vec<u64>>::new();
+    for operation in operations.iter().filter(|op| matches!(op.outcome, Completion::Ok(_))) {
+        acks.entry(operation.key()).or_default().extend(operation.return_time);
+    }
+    acks.values_mut().for_each(|times| times.sort_unstable());
+    let requests = operations.iter().filter(|op| op.key().is_some() && op.call_time < end);
+    let outages = requests.map(|request| {
+        let from = request.call_time;
+        let times = acks.get(&request.key()).map_or(&[][..], Vec::as_slice);
+        let until = *times.get(times.partition_point(|time| *time < from)).unwrap_or(&end);
+        let overlap =
+            |period: &Range<u64>| period.end.min(until).saturating_sub(period.start.max(from));
+        until - from - excused.iter().map(overlap).sum::<u64>()
+    });
+    Duration::from_nanos(outages.max().unwrap_or_default())
+}
