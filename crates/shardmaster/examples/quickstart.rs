@@ -67,6 +67,6 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-fn shards_by_group(map: &ShardMap) -> BTreeMap<Gid, Vec<shardmaster::ShardId>> {
+fn shards_by_group(map: &ShardMap) -> BTreeMap<Gid, Vec<ShardId>> {
     map.groups.keys().map(|gid| (*gid, map.shards_of(*gid).collect())).collect()
 }

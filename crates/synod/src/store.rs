@@ -64,7 +64,7 @@ impl StoreAddr {
 
     /// Creates connections to the store. `seed` should be different for each client.
     #[must_use]
-    pub fn connect(&self, seed: u64) -> Connections {
+    pub(crate) fn connect(&self, seed: u64) -> Connections {
         let tcp = Arc::new(TcpNetwork);
         match self.clone() {
             Self::Kv { peers } => Connections::Kv(kvpaxos::Connections::new(tcp, peers.0, seed)),
@@ -77,7 +77,7 @@ impl StoreAddr {
 
     /// Creates a client that retries each request for up to `timeout`.
     #[must_use]
-    pub fn client(&self, timeout: Duration) -> Client {
+    pub(crate) fn client(&self, timeout: Duration) -> Client {
         // Seed with the process id, so that repeated commands do not always try the same node
         // first.
         let seed = u64::from(std::process::id());

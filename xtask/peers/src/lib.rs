@@ -27,9 +27,8 @@ pub async fn run(
     measure: impl AsyncFnOnce(&std::path::Path) -> Result<serde_json::Value>,
 ) -> Result<()> {
     let measuring = synod::supervise(None, async |dir| {
-        let report = measure(dir)
-            .await
-            .map_err(|error| testbed::check_failed(format!("{error:#}")))?;
+        let report =
+            measure(dir).await.map_err(|error| testbed::check_failed(format!("{error:#}")))?;
         // More failures than this share of the successes invalidate a measurement.
         if report["errors"].as_f64() > report["ops"].as_f64().map(|ops| ops * 0.01) {
             return Err(testbed::check_failed(&report["first_error"]).into());

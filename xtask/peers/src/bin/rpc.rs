@@ -18,8 +18,8 @@ use net::{
 use peers::{flag, seconds};
 use protocol::NodeId;
 use serde_json::Value;
-use testbed::{check_failed, measure};
 use tarpc::server::{BaseChannel, Channel};
+use testbed::{check_failed, measure};
 use tokio::sync::oneshot;
 use tokio_util::codec::Framed;
 

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use peers::{flag, seconds};
 use protocol::Rng;
 use serde_json::Value;
-use testbed::{check_failed, cluster, measure, Processes};
+use testbed::{Processes, check_failed, cluster, measure};
 use tokio::task::JoinSet;
 
 /// The clients of both stores use the same allocator as the `synod` binary.
