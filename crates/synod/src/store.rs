@@ -10,7 +10,7 @@ use shardkv::ShardId;
 use txn2pc::{MiniTransaction, Op, OpResult};
 
 use crate::{
-    config::Addresses,
+    addresses::Addresses,
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{StoreFlags, StoreKind},
@@ -27,7 +27,7 @@ const DELETE_CLIENTS: usize = 32;
 
 /// The kind and address of a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StoreAddr {
+pub(crate) enum StoreAddr {
     /// A single Paxos group.
     Kv {
         /// The replicas.
@@ -64,7 +64,7 @@ impl StoreAddr {
 
     /// Creates connections to the store. `seed` should be different for each client.
     #[must_use]
-    pub fn connect(&self, seed: u64) -> Connections {
+    pub(crate) fn connect(&self, seed: u64) -> Connections {
         let tcp = Arc::new(TcpNetwork);
         match self.clone() {
             Self::Kv { peers } => Connections::Kv(kvpaxos::Connections::new(tcp, peers.0, seed)),
@@ -77,7 +77,7 @@ impl StoreAddr {
 
     /// Creates a client that retries each request for up to `timeout`.
     #[must_use]
-    pub fn client(&self, timeout: Duration) -> Client {
+    pub(crate) fn client(&self, timeout: Duration) -> Client {
         // Seed with the process id, so that repeated commands do not always try the same node
         // first.
         let seed = u64::from(std::process::id());
@@ -97,14 +97,14 @@ impl fmt::Display for StoreAddr {
 
 /// Returns the usage error for a feature that requires a single-group store.
 #[must_use]
-pub fn unsupported_by_sharded(feature: &str) -> CliError {
+pub(crate) fn unsupported_by_sharded(feature: &str) -> CliError {
     let message = format!("a sharded store does not support {feature}: only --store kv does");
     CliError::new(Exit::Usage, message)
 }
 
 /// Returns the usage error for a feature that a primary/backup store lacks.
 #[must_use]
-pub fn unsupported_by_pb(feature: &str) -> CliError {
+pub(crate) fn unsupported_by_pb(feature: &str) -> CliError {
     let message = format!(
         "a primary/backup store does not support {feature}: only put, append, get, delete, load, \
          shell and status"
@@ -121,6 +121,16 @@ pub enum Connections {
     Pb(pbservice::Connections),
     /// Connections to a sharded store.
     Shard(shardkv::Connections),
+}
+
+impl From<testbed::Connections> for Connections {
+    fn from(connections: testbed::Connections) -> Self {
+        match connections {
+            testbed::Connections::Kv(group) => Self::Kv(group),
+            testbed::Connections::Pb(store) => Self::Pb(store),
+            testbed::Connections::Shard(store) => Self::Shard(store),
+        }
+    }
 }
 
 impl Connections {
