@@ -185,7 +185,7 @@ impl Leader {
         Ok(Some(Chosen { ballot: self.ballot, slots: slot..slot.next() }))
     }
 
-    /// Gives up the slots below `committed`, in which some acceptor no longer votes.
+    /// Gives up the slots below `committed`, whose values this node has learned.
     pub fn skip_committed(&mut self, committed: Slot) {
         if committed > self.watermark().slots.end {
             self.start = committed;

@@ -48,9 +48,8 @@ impl Paxos {
     /// Discards all slots below `floor`. Their records are deleted once a checkpoint is durable.
     pub(super) fn truncate_log(&mut self, floor: Slot, fx: &mut Fx) {
         self.learner.truncate_below(floor);
-        self.acceptor.forget_committed(&self.learner);
+        self.forget_committed(fx);
         let floor = self.learner.floor();
-        self.skip_committed(floor, fx);
         self.replication.abandon_below(floor, fx);
         self.forget_instances(floor, fx);
         self.compaction.save(agreement::checkpoint(&self.acceptor, &self.learner), fx);

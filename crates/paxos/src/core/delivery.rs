@@ -75,11 +75,11 @@ impl Paxos {
     }
 
     fn on_learned(&mut self, slot: Slot, fx: &mut Fx) {
-        self.acceptor.forget_committed(&self.learner);
         match self.config.mode {
             Mode::Append => self.deliver(fx),
             Mode::Explicit => self.deliver_instance(slot, fx),
         }
+        self.forget_committed(fx);
     }
 
     /// Outputs the committed values that the application lacks, in slot order (`Append` mode).

@@ -146,6 +146,7 @@ impl Paxos {
             return self.election.postpone(now, 1, &self.config);
         }
         self.start_replication(now, start);
+        self.forget_committed(fx);
         self.election.on_elected(now, ballot, self.next_needed());
         self.catch_up.raise_target(start);
         self.redirect_catch_up();

@@ -79,8 +79,10 @@ impl Paxos {
         self.send_missing_accepts(voter, fx);
     }
 
-    /// Handles a refusal: steps down for a higher ballot, or skips the slots that the acceptor has
-    /// committed.
+    /// Handles a refusal: steps down for a higher ballot, or fetches what the acceptor has committed.
+    ///
+    /// The leader's proposals stay open meanwhile. That acceptor may fail before it has sent the
+    /// values, and the others can still choose them.
     pub(super) fn on_nack(&mut self, now: Time, origin: &PeerReply<()>, nack: Nack, fx: &mut Fx) {
         self.election.observe_ballot(nack.promised);
         if self.role.ballot().is_some_and(|ballot| nack.promised > ballot) {
@@ -89,19 +91,19 @@ impl Paxos {
         } else if self.is_leader() {
             self.replication.on_refusal(now, origin.from(), origin.call());
             self.catch_up.note_committed(origin.from(), nack.committed, &self.config);
-            self.skip_committed(nack.committed, fx);
+            self.catch_up.raise_target(nack.committed);
         } else {
             // If this node is a candidate, the acceptor may not promise yet. Ask it again.
             self.prepares.on_failed(origin.call());
         }
     }
 
-    /// Makes a leader give up its proposals below `committed`, and fetch those slots instead.
-    pub(super) fn skip_committed(&mut self, committed: Slot, fx: &mut Fx) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        leader.skip_committed(committed);
-        let start = leader.watermark().slots.start;
-        self.catch_up.raise_target(start);
-        self.replication.abandon_below(start, fx);
+    /// Forgets the votes in the slots that this node has committed. A leader gives them up too.
+    pub(super) fn forget_committed(&mut self, fx: &mut Fx) {
+        self.acceptor.forget_committed(&self.learner);
+        if let Role::Leader(leader) = &mut self.role {
+            leader.skip_committed(self.learner.committed());
+            self.replication.abandon_below(leader.watermark().slots.start, fx);
+        }
     }
 }

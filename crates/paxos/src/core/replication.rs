@@ -259,6 +259,8 @@ impl Replication {
                     config,
                 ) && self.next_slot.0 - oldest.0 < config.max_undecided_slots as u64
             }
+            // Recovery can be long in this mode, and must leave room for new instances.
+            Mode::Explicit if is_recovered => self.undecided.len() * 2 < config.max_undecided_slots,
             Mode::Explicit => self.undecided.len() < config.max_undecided_slots,
         }
     }

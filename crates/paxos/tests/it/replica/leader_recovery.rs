@@ -54,18 +54,34 @@ fn p2c_vote_far_ahead_of_candidate_is_recovered() {
 
 /// A newer leader had its value chosen in slot 0, and this node has learned of it.
 #[test]
-fn proposal_that_the_own_acceptor_refuses_fails_its_client() {
+fn leader_does_not_propose_in_a_slot_that_it_has_learned() {
     let mut node = Harness::new(Mode::Append);
     node.call(Some(N2), heartbeat(ballot(1, N2), 1));
     node.run_millis(10);
     node.become_leader(Vec::new());
     node.reply(N2, is_fetch, page(0..1));
     assert_eq!(node.decided(), [0]);
+    node.append(1);
+    assert!(matches!(node.proposals()[..], [(Slot(1), _)]));
+}
 
-    let client = node.append(1);
-    assert_eq!(node.reply_to(client), Some(error(RequestError::OutcomeUnknown)));
-    assert_eq!(node.core().learner().value(Slot(0)), Some(&value("v")));
-    assert_eq!(node.core().status().undecided, 0);
+/// Node 3 has committed the slot, says so, and dies before it can be asked for the value.
+#[test]
+fn refusal_by_one_peer_does_not_keep_the_others_from_choosing() {
+    let mut node = Harness::new(Mode::Append);
+    let ballot = node.become_leader(vec![proposal(0, ballot(0, N3), "old")]);
+    node.reply(N3, is_accept, Nack { promised: ballot, committed: Slot(1) });
+    node.reply(N2, is_accept, vote(ballot, 0));
+    assert_eq!(node.decided(), [0]);
+}
+
+#[test]
+fn recovery_of_many_instances_leaves_room_for_new_ones() {
+    let mut node = Harness::new(Mode::Explicit);
+    node.become_leader((1..5000).map(|slot| proposal(slot, ballot(0, N3), "old")).collect());
+    let undecided = node.core().status().undecided;
+    node.call(Some(N2), Forward { slot: Slot(0), value: value("new") });
+    assert_eq!(node.core().status().undecided, undecided + 1);
 }
 
 /// A node that waits for a snapshot keeps voting while its committed prefix stands still.

@@ -209,6 +209,8 @@ fn leader_proposes_and_announces_only_above_committed_slots() {
     node.reply(N2, is_prepare, promise(ballot, 5));
     let overtaken = node.append(1);
     node.reply(N2, is_accept, Nack { promised: ballot, committed: Slot(8) });
+    node.run_millis(10);
+    node.reply(N2, is_fetch, page(0..8));
     assert_eq!(node.reply_to(overtaken), Some(error(RequestError::OutcomeUnknown)));
     node.append(1);
     assert!(matches!(node.proposals()[..], [(Slot(5), _), (Slot(8), _)]));
