@@ -150,7 +150,9 @@ fn undeclared_dependencies(page: &str, metadata: &Value) -> Vec<String> {
         };
         for dependency in package["dependencies"].as_array().into_iter().flatten() {
             let used = dependency["name"].as_str().unwrap_or_default();
-            let for_tests = dependency["kind"] == "dev" && TEST_TOOLS.contains(&used);
+            // A crate lists itself to turn on its feature `testing` for its own tests.
+            let for_tests =
+                dependency["kind"] == "dev" && (used == name || TEST_TOOLS.contains(&used));
             if workspace_crates.contains(&used)
                 && !for_tests
                 && !allowed.contains(&used)

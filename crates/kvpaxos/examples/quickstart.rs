@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use kvpaxos::{Client, Connections, Expect, server};
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{Config, consensus::NetworkConfig, paxos, storage::NodeStorage};
+use paxosrsm::{Config, NetworkConfig, paxos, storage::NodeStorage};
 use protocol::NodeId;
 
 const CLIENT_SEED: u64 = 1;

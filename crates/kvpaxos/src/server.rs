@@ -2,10 +2,8 @@
 
 use bytes::Bytes;
 use paxosrsm::{
-    Codec, RequestError, Sessions,
+    Codec, Config, ConsensusEngine, NetworkConfig, RequestError, Sessions,
     client_service::{self, RequestValidator},
-    consensus::{ConsensusEngine, NetworkConfig},
-    core::Config,
     server::{OpenError, ReplicaNode},
     sessions,
     storage::NodeStorage,

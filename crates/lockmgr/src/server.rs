@@ -4,9 +4,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use net::ConnectionLimits;
 use paxosrsm::{
-    Codec, Config, RequestError,
+    Codec, Config, ConsensusEngine, NetworkConfig, RequestError,
     client_service::{self, RequestValidator},
-    consensus::{ConsensusEngine, NetworkConfig},
     message::{Reply, Request},
     server::{OpenError, ReplicaHandle, ReplicaNode, RunningReplica, open_all},
     storage::NodeStorage,

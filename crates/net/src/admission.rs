@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::{
     Counters,
     limits::{IDLE_TIMEOUT, MAX_HANDSHAKES, MIN_RESERVED_FILES},
-    peers::lock,
+    mutex::lock,
 };
 
 /// The shortest time between two warnings about the same problem.

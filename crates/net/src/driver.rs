@@ -16,8 +16,7 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use protocol::{
-    Action, CallId, Core, DurableCore, Log, Lsn, NodeId, SuspendedTime, Time, log::SyncMonitor,
-    record,
+    Action, CallId, Core, DurableCore, Log, Lsn, NodeId, SuspendedTime, SyncMonitor, Time, record,
 };
 use serde::Serialize;
 use tokio::{

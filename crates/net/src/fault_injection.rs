@@ -23,7 +23,7 @@ use tokio::{
     time::{Instant, Sleep},
 };
 
-use crate::{Addr, Connection, Listener, Network, peers::lock};
+use crate::{Addr, Connection, Listener, Network, mutex::lock};
 
 /// The maximum number of connections that wait for a partition to heal before they close. Further
 /// ones close immediately.

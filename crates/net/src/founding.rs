@@ -1,6 +1,6 @@
 //! Founding: the members of a new group record each other's disk ids before any of them votes.
 //!
-//! [`protocol::roster`] has the rules. This module exchanges the rosters over the network, and
+//! [`protocol::Roster`] has the rules. This module exchanges the rosters over the network, and
 //! stops a node whose disk the group does not accept.
 //!
 //! A node reads rosters only from its configured addresses. Incoming connections never change its
@@ -17,8 +17,8 @@ use protocol::{ClusterId, NodeId, Roster, RosterStore};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Addr, ConnectionRefusal, Identity, Network,
-    handshake::{HandshakeError, INFO_SERVICE, NodeInfo, fetch_info},
+    Addr, Identity, Network,
+    handshake::{ConnectionRefusal, HandshakeError, INFO_SERVICE, NodeInfo, fetch_info},
     limits::{
         CONNECT_TIMEOUT, FOUNDING_REPORT_DELAY, MAX_FOUNDING_INTERVAL, MIN_FOUNDING_INTERVAL,
         OVERDUE_CONNECT_TIMEOUT,

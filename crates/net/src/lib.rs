@@ -48,50 +48,53 @@
 //!
 //! - The network may break connections and delay bytes indefinitely, but does not corrupt or
 //!   reorder the bytes of a connection.
-//! - The network is trusted. There is no encryption, and the node id in a [`Hello`] is not
+//! - The network is trusted. There is no encryption, and the node id in a [`Hello`](handshake::Hello) is not
 //!   authenticated.
 //!
 //! # Limits
 //!
 //! A server closes idle client connections. At its connection limit, it closes an old connection to
-//! admit a new one; see [`admission`]. Unread replies are bounded only per connection. Calls may be
+//! admit a new one; see `admission.rs`. Unread replies are bounded only per connection. Calls may be
 //! reordered, and there are no one-way messages. Performance is measured with one current-thread
 //! runtime per node.
 //!
 //! # Where to start reading
 //!
-//! Follow a request: [`peers`] sends it, [`server`] receives it, and [`driver`] passes it to the
-//! core. [`handshake`] and [`codec`] define the wire format. [`founding`] gives a new node the
+//! Follow a request: `peers.rs` sends it, `server.rs` receives it, and `driver.rs` passes it to the
+//! core. [`handshake`] and [`codec`] define the wire format. `founding.rs` gives a new node the
 //! identity that it presents in the handshake.
 //!
 //! ```text
 //! driver ─▶ Peers ─▶ Network ─▶ Server ─▶ RpcService ─▶ Inbox ─▶ driver ─▶ DurableCore ─▶ Log
 //! ```
 
-pub mod admission;
+mod admission;
 pub mod codec;
+#[cfg(feature = "testing")]
 pub mod conformance;
-pub mod counters;
-pub mod driver;
-pub mod fault_injection;
-pub mod founding;
+mod counters;
+mod driver;
+#[cfg(feature = "testing")]
+mod fault_injection;
+mod founding;
 pub mod handshake;
-pub mod identity;
+mod identity;
 pub mod limits;
-pub mod network;
-pub mod peers;
-pub mod rpc;
-pub mod server;
-pub mod shutdown;
+mod mutex;
+mod network;
+mod peers;
+mod rpc;
+mod server;
+mod shutdown;
 
-pub use codec::FrameError;
+pub use admission::set_open_file_limit;
 pub use counters::Counters;
 pub use driver::{
     DriverConfig, Inbox, InboxClosed, InboxReceiver, NoPeers, PeerTransport, drive, inbox,
 };
+#[cfg(feature = "testing")]
 pub use fault_injection::{FaultInjector, FaultyNetwork};
 pub use founding::{Founding, IdentityError, Parent};
-pub use handshake::{ConnectionRefusal, Hello};
 pub use identity::Identity;
 pub use limits::ConnectionLimits;
 pub use network::{Addr, ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork};
@@ -99,7 +102,8 @@ pub use peers::{
     ConnectionClass, ConnectionPool, PeerStatus, Peers, PeersConfig, PerClassTransport,
 };
 pub use rpc::{
-    CallError, ClientError, ConnectError, Retries, context_until, deadline_after, random_nonce,
+    CallError, ClientError, ConnectError, Retries, attempt_timeout, context_until, deadline_after,
+    no_such_group, random_nonce,
 };
 pub use server::{RpcService, Server};
 pub use shutdown::{RunningNode, Tasks};

@@ -72,7 +72,7 @@ pub const INBOX_CAPACITY: usize = 4096;
 /// The maximum number of requests that a core handles before its records are submitted to the log.
 pub const MAX_REQUEST_BATCH: usize = 1024;
 
-pub use protocol::log::DISK_STALL_TIMEOUT;
+pub use protocol::DISK_STALL_TIMEOUT;
 
 /// The time allowed for connecting to a peer, including the handshake.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -19,7 +19,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     marker::PhantomData,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
     time::Duration,
@@ -47,6 +47,7 @@ use crate::{
         MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF, MIN_STABLE_UPTIME, OVERDUE_CONNECT_TIMEOUT,
         READ_BUFFER_SIZE,
     },
+    mutex::lock,
     rpc::attempt_timeout,
 };
 
@@ -579,11 +580,6 @@ impl ClientConnection {
     fn close(&self) {
         self.dispatch.abort();
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic cannot leave the state inconsistent, so poisoning is ignored.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Peer {

@@ -20,7 +20,7 @@ use std::{
     io::Read,
 };
 
-use protocol::{NodeId, Rng, Time, log::SyncMonitor};
+use protocol::{NodeId, Rng, SyncMonitor, Time};
 
 pub use log::{DiskDone, DiskJob};
 

@@ -6,9 +6,8 @@
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Config, Replica, SeqNum, Sessions, SingleNode, Slot, StateMachine,
+    ClientId, Config, Replica, Restored, SeqNum, Sessions, SingleNode, Slot, StateMachine,
     conformance::CommandRecorder,
-    core::Restored,
     message::{Output, Request},
     sessions::{Command, Response},
     snapshot::{Job, to_file},

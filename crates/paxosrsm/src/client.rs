@@ -13,13 +13,12 @@ use crate::{
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
     client_service::RequestValidator,
     consensus::{RequestError, Slot},
-    message::{
-        ChunkRequest, ClientRequest, Digest, Never, NodeStatus, Reply, Request, SnapshotFileChunk,
-    },
+    message::{ClientRequest, Never, NodeStatus, Reply, Request, SnapshotFileChunk},
+    snapshot::{ChunkRequest, Digest},
     state_machine::Codec,
 };
 
-/// The time after which a client tries another server. [`net::rpc::attempt_timeout`] extends it.
+/// The time after which a client tries another server. [`net::attempt_timeout`] extends it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// The timeout for a snapshot chunk, which allows for a link of 64 KiB/s.

@@ -12,10 +12,11 @@ use net::{ConnectionLimits, Counters, RpcService, Server};
 use protocol::NodeId;
 
 use crate::{
-    consensus::{ConsensusEngine, RequestError},
+    ConsensusEngine,
+    consensus::RequestError,
     message::{NodeStatus, ReplicaStatus, Reply, Request},
     server::{ConsensusReply, ConsensusRequest, GroupRequest, ReplicaHandle, ReplicaHandles},
-    storage::Wal,
+    wal::Wal,
 };
 
 /// The service name, connection limits and request validation of a state machine.

@@ -23,7 +23,8 @@ use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time
 use crate::{
     consensus::{self, Consensus, RequestError, Slot},
     message::{ClientReply, ClientRequest, NodeStatus, Output, ReplicaStatus, Reply, Request},
-    scheduler::Scheduled,
+    snapshot::Restored,
+    state_machine::scheduler::Scheduled,
     state_machine::{StateMachine, fingerprint},
 };
 use application::Completion;
@@ -97,31 +98,6 @@ struct Forwarded {
     responder: Responder,
     is_command: bool,
     bytes: usize,
-}
-
-/// A state machine and the log position it reflects, usually restored from a snapshot.
-#[derive(Debug)]
-pub struct Restored<M> {
-    /// The state machine.
-    pub machine: M,
-    /// The next index to apply.
-    pub applied: Slot,
-    /// The hash chain over all applied entries and their responses.
-    pub applied_hash: u64,
-    /// The size of the snapshot's payload, in bytes.
-    pub size: u64,
-}
-
-impl<M> Restored<M> {
-    /// Returns `machine` as the state before the first log entry.
-    pub fn initial(machine: M) -> Self {
-        Self { machine, applied: Slot(0), applied_hash: 0, size: 0 }
-    }
-
-    pub(crate) fn map<T>(self, wrap: impl FnOnce(M) -> T) -> Restored<T> {
-        let Self { machine, applied, applied_hash, size } = self;
-        Restored { machine: wrap(machine), applied, applied_hash, size }
-    }
 }
 
 impl<C: Consensus, M: StateMachine> Replica<C, M> {

@@ -49,9 +49,9 @@
 //! # Assumptions
 //!
 //! - The state machine is deterministic: no clock, randomness or hash order.
-//!   [`conformance::state_machine`] tests this.
+//!   `conformance::state_machine` tests this.
 //! - The [`Consensus`] implementation commits entries in order and without gaps.
-//!   [`conformance::consensus`] tests this.
+//!   `conformance::consensus` tests this.
 //! - A client does not use another client's session: sessions are not authenticated.
 //!
 //! # Limits
@@ -62,19 +62,19 @@
 //!
 //! # Where to start reading
 //!
-//! [`state_machine`] for the traits to implement, [`core`](mod@core) for the replica, [`sessions`]
+//! [`state_machine`] for the traits to implement, `core.rs` for the replica, [`sessions`]
 //! for deduplication, [`clerk`] for the client's retries. `docs/paxosrsm.md` follows one request
 //! through all of them.
 
 pub mod clerk;
-pub mod client;
+mod client;
 pub mod client_service;
+#[cfg(feature = "testing")]
 pub mod conformance;
 pub mod consensus;
-pub mod core;
+mod core;
 pub mod message;
-pub mod paged_map;
-pub mod scheduler;
+mod paged_map;
 pub mod server;
 pub mod sessions;
 pub mod single_node;
@@ -84,15 +84,17 @@ mod space_monitor;
 pub mod state_machine;
 
 pub use clerk::Clerk;
-pub use client::{Connections, RetryingClient};
+pub use client::{Connections, RetryingClient, ServiceReply, ServiceRequest};
 pub use consensus::{Consensus, RequestError, Slot};
-pub use core::{Config, Replica, Restored};
+pub use core::{Config, Replica, ReplicaCore};
 pub use message::ClientRequest;
 pub use paged_map::PagedMap;
 pub use paxos;
 pub use protocol::SeqNum;
-pub use scheduler::{Scheduled, Scheduler};
+pub use server::engine::{ConsensusEngine, NetworkConfig, RecoveredRecords, SingleNodeEngine};
 pub use sessions::{ClientId, Sessions};
 pub use single_node::SingleNode;
+pub use snapshot::Restored;
+pub use state_machine::scheduler::{Scheduled, Scheduler};
 pub use state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde};
 pub use wal::{self, storage};

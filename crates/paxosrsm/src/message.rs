@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     consensus::{RequestError, Slot, Status},
-    snapshot::{Job, JobResult},
+    snapshot::{ChunkRequest, Digest, Job, JobResult},
 };
 
 /// The maximum size of a snapshot chunk.
@@ -81,18 +81,6 @@ impl<Q> Request<Q> {
 pub struct PeerHeadroom(pub u64);
 impl Immediate for PeerHeadroom {
     const SAFE_BECAUSE: &'static str = "it only limits which commands the leader admits";
-}
-
-/// A request for a chunk of a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChunkRequest {
-    /// The index of the snapshot.
-    pub upto: Slot,
-    /// The byte offset of the chunk.
-    pub offset: u64,
-}
-impl Immediate for ChunkRequest {
-    const SAFE_BECAUSE: &'static str = "a read request depends on no log record";
 }
 
 /// A reply of a replica. `R` is the reply type of its consensus core.
@@ -207,18 +195,6 @@ pub struct NodeStatus {
     pub connections: (u64, u64),
 }
 impl Immediate for Box<NodeStatus> {
-    const SAFE_BECAUSE: &'static str = "it is diagnostic and promises nothing";
-}
-
-/// A hash of a replica's state, for comparing replicas at the same index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Digest {
-    /// The next index to apply.
-    pub applied: Slot,
-    /// The hash of the entire state, including sessions.
-    pub state_hash: u64,
-}
-impl Immediate for Digest {
     const SAFE_BECAUSE: &'static str = "it is diagnostic and promises nothing";
 }
 

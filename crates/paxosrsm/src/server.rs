@@ -1,5 +1,7 @@
 //! Starts a node: recovers its replicas, serves their peers, and runs their drivers.
 
+pub(crate) mod engine;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
@@ -15,12 +17,14 @@ pub use wal::OpenError;
 use wal::{NodeStorage, SnapshotStore, StreamId};
 
 use crate::{
-    consensus::{ConsensusEngine, NetworkConfig, RequestError},
-    core::{Application, Config, ReplicaCore, Restored, TypedApplication},
+    Restored,
+    consensus::RequestError,
+    core::{Application, Config, ReplicaCore, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
     snapshot_worker::SnapshotWorker,
     state_machine::StateMachine,
 };
+use engine::{ConsensusEngine, NetworkConfig};
 
 /// The capacity of a replica's notification channel.
 const MAX_PENDING_NOTIFICATIONS: usize = 256;
@@ -90,7 +94,7 @@ pub fn call_timeout<E: ConsensusEngine>(request: &Request<ConsensusRequest<E>>) 
         Request::Consensus(request) => E::call_timeout(request),
         Request::Chunk(_) => Duration::from_secs(5),
         Request::Client(request) => {
-            net::rpc::attempt_timeout(Duration::from_secs(2), request.bytes.len(), 0)
+            net::attempt_timeout(Duration::from_secs(2), request.bytes.len(), 0)
         }
         _ => Duration::from_secs(2),
     }
@@ -290,8 +294,6 @@ fn log_contradiction(Gid(group): Gid, slot: paxos::Slot) {
 fn peer_service<E: ConsensusEngine>(handles: ReplicaHandles<E>) -> RpcService {
     RpcService::from_fn(ConnectionLimits::PEER, move |peer, (group, request): GroupRequest<E>| {
         let handle = handles.get(&group).cloned();
-        async move {
-            Ok(handle.ok_or_else(net::rpc::no_such_group)?.request_or_hang(peer, request).await)
-        }
+        async move { Ok(handle.ok_or_else(net::no_such_group)?.request_or_hang(peer, request).await) }
     })
 }

@@ -101,79 +101,6 @@ pub enum Response<R> {
     Stale,
 }
 
-const REGISTER: u8 = 0;
-const EXECUTE: u8 = 1;
-const IDEMPOTENT: u8 = 2;
-
-impl<C: Codec> Codec for Command<C> {
-    fn encode(&self, buf: &mut Vec<u8>) {
-        match self {
-            Self::Register { nonce } => {
-                buf.push(REGISTER);
-                buf.extend_from_slice(&nonce.to_le_bytes());
-            }
-            Self::Execute { client, seq, command } => {
-                buf.push(EXECUTE);
-                client.encode(buf);
-                buf.extend_from_slice(&seq.0.to_le_bytes());
-                command.encode(buf);
-            }
-            Self::Idempotent(command) => {
-                buf.push(IDEMPOTENT);
-                command.encode(buf);
-            }
-        }
-    }
-
-    fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        match reader.u8()? {
-            REGISTER => {
-                let nonce = reader.u64()?;
-                reader.finish(Self::Register { nonce })
-            }
-            EXECUTE => {
-                let client = ClientId::read(&mut reader)?;
-                let seq = SeqNum(reader.u64()?);
-                Some(Self::Execute { client, seq, command: C::decode(&reader.remaining())? })
-            }
-            IDEMPOTENT => Some(Self::Idempotent(C::decode(&reader.remaining())?)),
-            _ => None,
-        }
-    }
-}
-
-impl<R: Codec> Codec for Response<R> {
-    fn encode(&self, buf: &mut Vec<u8>) {
-        match self {
-            Self::Registered(client) => {
-                buf.push(0);
-                client.encode(buf);
-            }
-            Self::Done(response) => {
-                buf.push(1);
-                response.encode(buf);
-            }
-            Self::Expired => buf.push(2),
-            Self::Stale => buf.push(3),
-        }
-    }
-
-    fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        match reader.u8()? {
-            0 => {
-                let client = ClientId::read(&mut reader)?;
-                reader.finish(Self::Registered(client))
-            }
-            1 => Some(Self::Done(R::decode(&reader.remaining())?)),
-            2 => reader.finish(Self::Expired),
-            3 => reader.finish(Self::Stale),
-            _ => None,
-        }
-    }
-}
-
 /// The sequence number and response of a client's last applied command. Initially 0 and `None`.
 #[derive(Debug)]
 struct Session<R> {
@@ -200,6 +127,35 @@ pub struct Sessions<M: StateMachine> {
 }
 
 impl<M: StateMachine> Sessions<M> {
+    /// Applies `command` only if `seq` is above the session's last number. A duplicate receives the
+    /// cached response, and an evicted client is refused.
+    fn execute(
+        &mut self,
+        client: ClientId,
+        seq: SeqNum,
+        command: M::Command,
+    ) -> Response<M::Response> {
+        let Some(session) = self.sessions.get_mut(&client) else { return Response::Expired };
+        if session.is_duplicate(seq) {
+            return session.response.clone().map_or(Response::Stale, Response::Done);
+        }
+        if seq < session.seq {
+            return Response::Stale;
+        }
+        session.seq = seq;
+        let response = self.machine.apply(command);
+        session.response = Some(response.clone());
+        Response::Done(response)
+    }
+
+    /// Opens a session under a new id. A full table evicts its least recently used session.
+    fn register(&mut self, nonce: u64) -> ClientId {
+        let client = ClientId { number: self.next_client_id, nonce };
+        self.next_client_id += 1;
+        self.sessions.insert(client, Session { seq: SeqNum(0), response: None });
+        client
+    }
+
     /// Wraps `machine` with a table of [`MAX_SESSIONS`] sessions.
     #[must_use]
     pub fn new(machine: M) -> Self {
@@ -235,32 +191,6 @@ impl<M: StateMachine> Sessions<M> {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
-    }
-
-    fn register(&mut self, nonce: u64) -> ClientId {
-        let client = ClientId { number: self.next_client_id, nonce };
-        self.next_client_id += 1;
-        self.sessions.insert(client, Session { seq: SeqNum(0), response: None });
-        client
-    }
-
-    fn execute(
-        &mut self,
-        client: ClientId,
-        seq: SeqNum,
-        command: M::Command,
-    ) -> Response<M::Response> {
-        let Some(session) = self.sessions.get_mut(&client) else { return Response::Expired };
-        if session.is_duplicate(seq) {
-            return session.response.clone().map_or(Response::Stale, Response::Done);
-        }
-        if seq < session.seq {
-            return Response::Stale;
-        }
-        session.seq = seq;
-        let response = self.machine.apply(command);
-        session.response = Some(response.clone());
-        Response::Done(response)
     }
 }
 
@@ -357,5 +287,78 @@ impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
         }
         let machine = M::read_snapshot(input)?;
         reader.finish(Self { machine, sessions, next_client_id })
+    }
+}
+
+const REGISTER: u8 = 0;
+const EXECUTE: u8 = 1;
+const IDEMPOTENT: u8 = 2;
+
+impl<C: Codec> Codec for Command<C> {
+    fn encode(&self, buf: &mut Vec<u8>) {
+        match self {
+            Self::Register { nonce } => {
+                buf.push(REGISTER);
+                buf.extend_from_slice(&nonce.to_le_bytes());
+            }
+            Self::Execute { client, seq, command } => {
+                buf.push(EXECUTE);
+                client.encode(buf);
+                buf.extend_from_slice(&seq.0.to_le_bytes());
+                command.encode(buf);
+            }
+            Self::Idempotent(command) => {
+                buf.push(IDEMPOTENT);
+                command.encode(buf);
+            }
+        }
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        match reader.u8()? {
+            REGISTER => {
+                let nonce = reader.u64()?;
+                reader.finish(Self::Register { nonce })
+            }
+            EXECUTE => {
+                let client = ClientId::read(&mut reader)?;
+                let seq = SeqNum(reader.u64()?);
+                Some(Self::Execute { client, seq, command: C::decode(&reader.remaining())? })
+            }
+            IDEMPOTENT => Some(Self::Idempotent(C::decode(&reader.remaining())?)),
+            _ => None,
+        }
+    }
+}
+
+impl<R: Codec> Codec for Response<R> {
+    fn encode(&self, buf: &mut Vec<u8>) {
+        match self {
+            Self::Registered(client) => {
+                buf.push(0);
+                client.encode(buf);
+            }
+            Self::Done(response) => {
+                buf.push(1);
+                response.encode(buf);
+            }
+            Self::Expired => buf.push(2),
+            Self::Stale => buf.push(3),
+        }
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        match reader.u8()? {
+            0 => {
+                let client = ClientId::read(&mut reader)?;
+                reader.finish(Self::Registered(client))
+            }
+            1 => Some(Self::Done(R::decode(&reader.remaining())?)),
+            2 => reader.finish(Self::Expired),
+            3 => reader.finish(Self::Stale),
+            _ => None,
+        }
     }
 }

@@ -10,16 +10,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use protocol::Immediate;
+use serde::{Deserialize, Serialize};
 use wal::{
     SnapshotId, StreamId,
     snapshots::{ReadPayload, SnapshotHeader},
 };
 
-use crate::{
-    LazySnapshot, Restored, Slot, SnapshotReader, StateMachine,
-    message::{ChunkRequest, Digest},
-    read_serde,
-};
+use crate::{LazySnapshot, Slot, SnapshotReader, StateMachine, read_serde};
 
 /// The first byte of a snapshot's payload. Snapshots of other versions are rejected.
 const FORMAT_VERSION: u8 = 3;
@@ -40,6 +38,31 @@ pub fn to_file(upto: Slot, payload: LazySnapshot) -> Bytes {
     let (mut file, id) = (Vec::new(), SnapshotId { stream: StreamId(0), index: upto.0 });
     id.header().write(&mut file, payload.into_payload()).expect("writing to memory succeeds");
     file.into()
+}
+
+/// A state machine and the log position it reflects, usually restored from a snapshot.
+#[derive(Debug)]
+pub struct Restored<M> {
+    /// The state machine.
+    pub machine: M,
+    /// The next index to apply.
+    pub applied: Slot,
+    /// The hash chain over all applied entries and their responses.
+    pub applied_hash: u64,
+    /// The size of the snapshot's payload, in bytes.
+    pub size: u64,
+}
+
+impl<M> Restored<M> {
+    /// Returns `machine` as the state before the first log entry.
+    pub fn initial(machine: M) -> Self {
+        Self { machine, applied: Slot(0), applied_hash: 0, size: 0 }
+    }
+
+    pub(crate) fn map<T>(self, wrap: impl FnOnce(M) -> T) -> Restored<T> {
+        let Self { machine, applied, applied_hash, size } = self;
+        Restored { machine: wrap(machine), applied, applied_hash, size }
+    }
 }
 
 impl<M: StateMachine> Restored<M> {
@@ -67,6 +90,30 @@ impl<M: StateMachine> Restored<M> {
     pub fn into_any(self) -> Restored<AnyMachine> {
         self.map(|machine| Box::new(machine) as AnyMachine)
     }
+}
+
+/// A request for a chunk of a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChunkRequest {
+    /// The index of the snapshot.
+    pub upto: Slot,
+    /// The byte offset of the chunk.
+    pub offset: u64,
+}
+impl Immediate for ChunkRequest {
+    const SAFE_BECAUSE: &'static str = "a read request depends on no log record";
+}
+
+/// A hash of a replica's state, for comparing replicas at the same index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Digest {
+    /// The next index to apply.
+    pub applied: Slot,
+    /// The hash of the entire state, including sessions.
+    pub state_hash: u64,
+}
+impl Immediate for Digest {
+    const SAFE_BECAUSE: &'static str = "it is diagnostic and promises nothing";
 }
 
 /// Work for the snapshot worker. All jobs except `LoadChunk` must run one at a time, in order.

@@ -10,8 +10,8 @@ use wal::{SnapshotId, SnapshotStore, StreamId, storage::SnapshotExecutor};
 
 use crate::{
     consensus::Slot,
-    message::{ChunkRequest, Digest, MAX_CHUNK_BYTES, Request},
-    snapshot::{Decoder, Job, JobResult, RestoredState},
+    message::{MAX_CHUNK_BYTES, Request},
+    snapshot::{ChunkRequest, Decoder, Digest, Job, JobResult, RestoredState},
 };
 
 /// The sending ends of the worker's queues. Once they are dropped, the worker finishes its jobs and

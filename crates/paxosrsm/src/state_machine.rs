@@ -1,5 +1,7 @@
 //! The [`StateMachine`] trait, and the encoding of its commands and snapshots.
 
+pub(crate) mod scheduler;
+
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -8,7 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 pub use wal::snapshots::SnapshotReader;
 use wal::snapshots::WritePayload;
 
-use crate::scheduler::Scheduler;
+use scheduler::Scheduler;
 
 /// A value with a binary encoding.
 ///

@@ -24,7 +24,7 @@ use crate::{
     server::{AddressBook, SERVICE},
 };
 
-/// The timeout of a small request's first attempt; see [`net::rpc::attempt_timeout`].
+/// The timeout of a small request's first attempt; see [`net::attempt_timeout`].
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The time without a reply after which the client starts polling for a new primary.

@@ -44,25 +44,18 @@
 //!
 //! # Where to start reading
 //!
-//! [`message`] for the protocol, `core/primary.rs` and `core/backup.rs` for the two roles,
-//! [`state`] for state transfer, [`clerk`] for the client's retries. `docs/pbservice.md` explains
+//! `message.rs` for the protocol, `core/primary.rs` and `core/backup.rs` for the two roles,
+//! `state.rs` for state transfer, [`clerk`] for the client's retries. `docs/pbservice.md` explains
 //! each rule.
 
-pub mod sessions;
-
-pub mod state;
-
-pub mod message;
-
-pub mod config;
-
-pub mod core;
-
 pub mod clerk;
-
+mod client;
+pub mod config;
+mod core;
+mod message;
 pub mod server;
-
-pub mod client;
+pub mod sessions;
+mod state;
 
 #[cfg(test)]
 extern crate self as pbservice;
@@ -76,10 +69,12 @@ pub use client::{Client, Connections, Error};
 pub use config::Config;
 pub use core::Replica;
 pub use message::{
-    ClientReply, Command, Digest, ForwardError, MAX_KEY, MAX_VALUE, Output, Position, Record,
-    Reply, Request, RequestError, Response, ServerRole, SessionId, Status, StreamItem,
+    ClientReply, Command, Digest, EarlyRejection, ForwardAck, ForwardBatch, ForwardError, Get,
+    ITEM_OVERHEAD, Ignored, MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, MAX_KEY, MAX_VALUE, NodeStatus,
+    OpenSession, Output, PAIR_OVERHEAD, Position, Record, Reply, Request, RequestError, Response,
+    ServerRole, SessionId, SessionRow, Status, StreamItem, Submit,
 };
 pub use protocol::SeqNum;
 pub use server::{NodeOptions, ServerNode, Superseded};
-pub use state::State;
+pub use state::{ApplyOutcome, State, TransferProgress};
 pub use wal::{NodeStorage, OpenError};

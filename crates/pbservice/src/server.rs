@@ -9,9 +9,10 @@ use std::{
 
 use futures_util::future::Either;
 use net::{
-    Addr, CallError, ConnectionLimits, ConnectionPool, ConnectionRefusal, Counters, DriverConfig,
-    Founding, Identity, Inbox, Network, Parent, PeerTransport, Peers, PeersConfig, RpcService,
-    RunningNode, drive, handshake::Hello, inbox, limits,
+    Addr, CallError, ConnectionLimits, ConnectionPool, Counters, DriverConfig, Founding, Identity,
+    Inbox, Network, Parent, PeerTransport, Peers, PeersConfig, RpcService, RunningNode, drive,
+    handshake::{ConnectionRefusal, Hello},
+    inbox, limits,
 };
 use protocol::{NodeId, record};
 use tokio::sync::mpsc;

@@ -52,26 +52,26 @@
 //!
 //! # Limits
 //!
-//! Membership is part of each core's own configuration; [`roster`] only binds each member to one
+//! Membership is part of each core's own configuration; a [`Roster`] only binds each member to one
 //! disk. There is no effect for reading from disk: a core emits an output and receives the data in
 //! a later local request.
 //!
 //! # Where to start reading
 //!
-//! [`core`] for the trait and its effects, then [`durable_core`] for the write-ahead rule.
-//! The production driver is `net::driver`.
+//! `core.rs` for the trait and its effects, then `durable_core.rs` for the write-ahead rule.
+//! The production driver is `net::drive`.
 
 #![deny(clippy::disallowed_methods)]
 
 pub mod codec;
-pub mod core;
-pub mod durable_core;
-pub mod ids;
-pub mod log;
+mod core;
+mod durable_core;
+mod ids;
+mod log;
 pub mod record;
-pub mod rng;
-pub mod roster;
-pub mod suspend;
+mod rng;
+mod roster;
+mod suspend;
 
 #[cfg(test)]
 extern crate self as protocol;
@@ -83,7 +83,7 @@ mod it;
 pub use core::{Action, Core, Effects, Immediate, Input, MessageMap, PeerReply, Responder};
 pub use durable_core::{DurableCore, Fork, ForkToken};
 pub use ids::{CallId, Gid, Lsn, NodeId, SeqNum, Time};
-pub use log::Log;
+pub use log::{DISK_STALL_TIMEOUT, Log, SyncMonitor};
 pub use rng::Rng;
 pub use roster::{ClusterId, DiskId, Roster, RosterStore};
 pub use suspend::SuspendedTime;

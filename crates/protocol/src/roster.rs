@@ -1,16 +1,4 @@
 //! The roster, which binds each node id of a group to one disk.
-//!
-//! A node that has lost its disk has lost its promises, and must not vote again under its id. A
-//! node with an empty disk cannot tell whether it is new or has voted before. A new group therefore
-//! goes through *founding* before any member votes. Each member reads the others' durable rosters
-//! and takes two steps:
-//!
-//! 1. Once it has seen all members, it saves the list of their disk ids. The list never changes.
-//! 2. It becomes *founded* once all members have saved the same list, or once it sees a founded
-//!    member with that list.
-//!
-//! A founded node exchanges votes only with the listed disks. Every member has the list, so one
-//! surviving disk keeps any number of empty ones from founding the group again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,6 +25,18 @@ pub struct ClusterId(pub u64);
 crate::display_newtype!(ClusterId, "{:016x}");
 
 /// What a node durably knows about itself and the other members of its group.
+///
+/// A node that has lost its disk has lost its promises, and must not vote again under its id. A
+/// node with an empty disk cannot tell whether it is new or has voted before. A new group therefore
+/// goes through *founding* before any member votes. Each member reads the others' durable rosters
+/// and takes two steps:
+///
+/// 1. Once it has seen all members, it saves the list of their disk ids. The list never changes.
+/// 2. It becomes *founded* once all members have saved the same list, or once it sees a founded
+///    member with that list.
+///
+/// A founded node exchanges votes only with the listed disks. Every member has the list, so one
+/// surviving disk keeps any number of empty ones from founding the group again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Roster {
     /// The node's id.
@@ -88,7 +88,7 @@ impl Roster {
         } else if other.origin != self.origin {
             Some(format!("it starts as `{}`, and this node as `{}`", other.origin, self.origin))
         } else if other.parent != self.parent {
-            Some("the two nodes have not reached the same shardmaster".to_owned())
+            Some("the two nodes do not join the same cluster".to_owned())
         } else {
             None
         }

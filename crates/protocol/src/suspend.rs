@@ -48,7 +48,8 @@ impl SuspendedTime {
     }
 }
 
-/// Starts measuring with the system's clocks.
+/// Starts measuring with the system's clocks. Requires the feature `system-clock`.
+#[cfg(feature = "system-clock")]
 impl Default for SuspendedTime {
     #[cfg(target_os = "linux")]
     fn default() -> Self {

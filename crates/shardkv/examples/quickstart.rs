@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{Config, consensus::NetworkConfig, paxos, storage::NodeStorage};
+use paxosrsm::{Config, NetworkConfig, paxos, storage::NodeStorage};
 use protocol::{Gid, NodeId};
 use shardkv::{Client, Connections, server::NodeOptions};
 use shardmaster::{Scheme, ShardMaster};

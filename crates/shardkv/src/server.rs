@@ -15,10 +15,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use net::{Addr, RunningNode};
 use paxosrsm::{
-    Codec, RequestError, RetryingClient,
+    Codec, Config, ConsensusEngine, NetworkConfig, RequestError, RetryingClient,
     client_service::{self, RequestValidator},
-    consensus::{ConsensusEngine, NetworkConfig},
-    core::Config,
     message::{Reply, Request},
     server::{OpenError, ReplicaHandle, ReplicaHandles, RunningReplica, into_result, open_all},
     storage::NodeStorage,

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{Config, consensus::NetworkConfig, paxos, storage::NodeStorage};
+use paxosrsm::{Config, NetworkConfig, paxos, storage::NodeStorage};
 use protocol::{Gid, NodeId};
 use shardmaster::{
     Client, Connections, GroupIdentity, GroupMembers, JoiningGroup, Scheme, ShardId, ShardMaster,

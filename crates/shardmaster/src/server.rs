@@ -5,10 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use net::RunningNode;
 use paxosrsm::{
-    Codec, RequestError, Sessions,
+    Codec, Config, ConsensusEngine, NetworkConfig, RequestError, Sessions,
     client_service::{self, RequestValidator},
-    consensus::{ConsensusEngine, NetworkConfig},
-    core::Config,
     message::{Reply, Request},
     server::{OpenError, ReplicaHandle},
     sessions,

@@ -8,9 +8,7 @@ use std::{
 
 use protocol::NodeId;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
-use wal::{
-    Disk, DiskIdentity, OpenError, RealDisk, identity::IDENTITY_FILE, roster_file::ROSTER_FILE,
-};
+use wal::{Disk, DiskIdentity, IDENTITY_FILE, OpenError, ROSTER_FILE, RealDisk};
 
 use crate::error::{CliError, Exit};
 

@@ -46,7 +46,7 @@ fn run() -> Result<(), CliError> {
         let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), maximum });
     }
     if let Some(limit) = getrlimit(Resource::Nofile).current {
-        net::admission::set_open_file_limit(usize::try_from(limit).unwrap_or(usize::MAX));
+        net::set_open_file_limit(usize::try_from(limit).unwrap_or(usize::MAX));
     }
 
     let (matches, typed, noted) = config::parse(cli::command(), std::env::args_os().collect())?;

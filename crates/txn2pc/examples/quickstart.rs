@@ -12,7 +12,7 @@ use std::{
 };
 
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{Config, consensus::NetworkConfig, paxos, storage::NodeStorage};
+use paxosrsm::{Config, NetworkConfig, paxos, storage::NodeStorage};
 use protocol::{Gid, NodeId};
 use shardkv::{Connections, server::NodeOptions};
 use shardmaster::{Change, Scheme, ShardMaster};

@@ -8,9 +8,7 @@
 use protocol::{Core, Effects, Input, Lsn, Responder, Time};
 
 use crate::{
-    message::{
-        Join, JoinReply, Outage, Ping, PingReply, Record, Reply, Request, RequestError, Status,
-    },
+    message::{Join, JoinReply, Outage, Ping, PingReply, Reply, Request, RequestError, Status},
     view::{MAX_ADDR_LEN, MAX_INHERITED, View, ViewRole},
 };
 use failure_detector::FailureDetector;
@@ -19,7 +17,7 @@ mod failure_detector;
 mod succession;
 
 pub use failure_detector::{BACKUP_COOLDOWN, DEAD_PINGS};
-pub use succession::{ReplayError, Suspicions, ViewState};
+pub use succession::{Record, ReplayError, Suspicions, ViewState};
 
 /// The number of log records after which the service writes a checkpoint and truncates its log.
 pub const CHECKPOINT_INTERVAL: u64 = 1_000;

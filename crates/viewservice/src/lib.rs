@@ -52,25 +52,23 @@
 //!
 //! # Where to start reading
 //!
-//! [`view`] and [`message`] for the types, `core/succession.rs` for the safety rules, [`pinger`]
+//! `view.rs` and `message.rs` for the types, `core/succession.rs` for the safety rules, `pinger.rs`
 //! for the code that runs in each server. `docs/viewservice.md` explains each rule.
 
-pub mod view;
-
-pub mod message;
-
-pub mod core;
-
-pub mod pinger;
-
-pub mod server;
-
 pub mod client;
+mod core;
+mod message;
+mod pinger;
+pub mod server;
+mod view;
 
 pub use client::ViewClient;
-pub use core::{ViewService, ViewState};
+pub use core::{
+    BACKUP_COOLDOWN, CHECKPOINT_INTERVAL, DEAD_PINGS, Record, ReplayError, Suspicions, ViewService,
+    ViewState,
+};
 pub use message::{
-    Join, JoinReply, MAX_SERVERS, Outage, Ping, PingReply, Record, Reply, Request, RequestError,
+    Join, JoinReply, MAX_SERVERS, Outage, Ping, PingReply, Reply, Request, RequestError,
     ServerStatus, Status,
 };
 pub use pinger::{PING_INTERVAL, Pinger, PingerEvent};

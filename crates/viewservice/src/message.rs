@@ -1,13 +1,12 @@
-//! Requests, replies and log records of the view service.
+//! Requests and replies of the view service.
 
 use std::{fmt, time::Duration};
 
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    core::ViewState,
-    view::{Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, MemberAddr, View, ViewNum, ViewRole},
+use crate::view::{
+    Incarnation, MAX_ADDR_LEN, MAX_INHERITED, Member, MemberAddr, View, ViewNum, ViewRole,
 };
 
 /// A starting server's request for an [`Incarnation`], the number that identifies this run of it.
@@ -294,22 +293,4 @@ impl fmt::Debug for Reply {
             Self::Status(status) => write!(f, "{status:?}"),
         }
     }
-}
-
-/// A log record of the view service.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Record {
-    /// The next incarnation was issued.
-    IncarnationIssued(Incarnation),
-    /// The next view became current.
-    NewView(View),
-    /// The primary adopted the current view.
-    ViewAdopted {
-        /// The adopted view.
-        view: ViewNum,
-        /// Whether the primary also acknowledged it.
-        is_acknowledged: bool,
-    },
-    /// The full state. Earlier records may be truncated.
-    Checkpoint(ViewState),
 }

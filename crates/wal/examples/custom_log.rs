@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use protocol::{Log, Lsn};
-use wal::disk::{read_file, write_atomically};
 use wal::{Disk, DiskFile, RealDisk, SimDisk, conformance};
+use wal::{read_file, write_atomically};
 
 const FILE_NAME: &str = "plain-log";
 const MAGIC: [u8; 8] = *b"PLAINLOG";

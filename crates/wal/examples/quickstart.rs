@@ -5,7 +5,7 @@
 use std::error::Error;
 
 use protocol::{Log, Lsn, NodeId};
-use wal::conformance::await_durable;
+use wal::await_durable;
 use wal::{Config, StreamId, Wal, init_dir, verify_dir};
 
 pub(crate) fn main() -> Result<(), Box<dyn Error>> {

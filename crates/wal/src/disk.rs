@@ -1,5 +1,5 @@
 //! The file system interface of the log, implemented by [`RealDisk`] and
-//! [`SimDisk`](crate::SimDisk).
+//! `SimDisk`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, TryLockError};

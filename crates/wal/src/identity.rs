@@ -1,19 +1,16 @@
 //! The identity file, which binds a data directory to one node and gives it a random disk id.
 //!
-//! Only [`init`] creates it. A node whose disk was wiped therefore fails to start, instead of
-//! voting without its earlier promises.
+//! Only [`init`](crate::init) creates it. A node whose disk was wiped therefore fails to start,
+//! instead of voting without its earlier promises.
 
-use std::{
-    hash::{BuildHasher, RandomState},
-    path::Path,
-};
+use std::hash::{BuildHasher, RandomState};
 
 use protocol::{DiskId, NodeId};
 
-use crate::disk::{read_file, write_atomically};
+use crate::disk::read_file;
 use crate::format::segment_number;
 use crate::roster_file::ROSTER_FILE;
-use crate::{Config, Disk, OpenError, RealDisk, recovery};
+use crate::{Disk, OpenError};
 
 /// Name of the identity file.
 pub const IDENTITY_FILE: &str = "identity";
@@ -50,7 +47,7 @@ impl DiskIdentity {
     /// 0 "SYNODIDN"    12 u32 checksum   24 u64 node
     /// 8 u32 version   16 u64 disk       32 u64 incarnation
     /// ```
-    fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(ENCODED_LEN);
         bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&VERSION.to_le_bytes());
@@ -125,71 +122,4 @@ impl DiskIdentity {
             read_file(disk, IDENTITY_FILE).map_err(OpenError::io(&dir, "read the identity"))?;
         Self::decode(&bytes, dir)
     }
-
-    /// Checks that the disk belongs to `node`, and durably increments the incarnation.
-    ///
-    /// # Errors
-    ///
-    /// [`OpenError::WrongOwner`], or any error of [`peek`](Self::peek).
-    pub fn open(disk: &dyn Disk, node: NodeId) -> Result<Self, OpenError> {
-        let dir = disk.location();
-        let found = Self::peek(disk)?;
-        if found.node != node {
-            let expected = format!("node {node}");
-            let file = IDENTITY_FILE.to_owned();
-            return Err(OpenError::WrongOwner {
-                dir,
-                file,
-                found: found.describe_owner(),
-                expected,
-            });
-        }
-        recovery::free_space_to_start(disk);
-        let next = Self { incarnation: found.incarnation + 1, ..found };
-        write_atomically(disk, IDENTITY_FILE, &next.encode())
-            .map_err(OpenError::io(&dir, "increment the incarnation"))?;
-        Ok(next)
-    }
-}
-
-/// Initializes an empty disk for a new node. Take `id` from [`random_disk_id`].
-///
-/// The identity is written last, so a crash never leaves an identity without a log.
-///
-/// # Errors
-///
-/// [`OpenError::AlreadyInitialized`] or [`OpenError::PartiallyInitialized`] if the disk has any
-/// file of a node.
-pub fn init(
-    disk: &dyn Disk,
-    id: DiskId,
-    node: NodeId,
-    config: &Config,
-) -> Result<DiskIdentity, OpenError> {
-    config.validate()?;
-    let dir = disk.location();
-    match DiskIdentity::peek(disk) {
-        Err(OpenError::Empty { .. }) => {}
-        Err(error @ (OpenError::PartiallyInitialized { .. } | OpenError::Io { .. })) => {
-            return Err(error);
-        }
-        Ok(_) | Err(_) => {
-            return Err(OpenError::AlreadyInitialized { dir, file: IDENTITY_FILE.to_owned() });
-        }
-    }
-    let identity = DiskIdentity { disk: id, node, incarnation: 0 };
-    recovery::create_first_segment(disk, &identity, config)
-        .and_then(|()| write_atomically(disk, IDENTITY_FILE, &identity.encode()))
-        .map_err(OpenError::io(&dir, "create the node"))?;
-    Ok(identity)
-}
-
-/// Creates `dir` if it is missing, locks it, and calls [`init`] on it.
-pub fn init_dir(
-    dir: &Path,
-    id: DiskId,
-    node: NodeId,
-    config: &Config,
-) -> Result<DiskIdentity, OpenError> {
-    init(&RealDisk::create(dir)?, id, node, config)
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use protocol::Lsn;
 
 use crate::error::Corruption;
-use crate::scan::Scan;
+use crate::scan::{InspectedRecord, Scan};
 use crate::{Disk, DiskIdentity, OpenError, RealDisk, RecoveredStream, StreamId};
 
 /// Maximum number of scans of a log that keeps changing.
@@ -76,44 +76,6 @@ pub enum Integrity {
     },
     /// Acknowledged records are corrupt or missing.
     Corrupt(Corruption),
-}
-
-/// A valid record on disk, which its stream may already have truncated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InspectedRecord<'a> {
-    /// The segment's file name.
-    pub file: &'a str,
-    /// Byte offset in the file.
-    pub offset: u64,
-    /// Sequence number across all streams.
-    pub position: u64,
-    /// Highest position that was synced when this record was written.
-    pub durable_mark: u64,
-    /// Contents of the record.
-    pub body: RecordBody<'a>,
-}
-
-/// The contents of a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecordBody<'a> {
-    /// A record appended to a stream, or a copy made by compaction.
-    Data {
-        /// Id of the stream.
-        stream: StreamId,
-        /// Sequence number within the stream.
-        lsn: Lsn,
-        /// The appended bytes.
-        payload: &'a [u8],
-    },
-    /// A truncation of a stream's prefix.
-    Truncate {
-        /// Id of the stream.
-        stream: StreamId,
-        /// LSN of the first retained record.
-        first_needed: Lsn,
-    },
-    /// A record that only carries the durable mark.
-    Mark,
 }
 
 /// Scans the log on `disk` once, calling `visit` for each valid record. Holds all retained records

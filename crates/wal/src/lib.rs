@@ -5,7 +5,7 @@
 //!
 //! ```
 //! use protocol::{Log, Lsn, NodeId};
-//! use wal::{Config, StreamId, Wal, conformance::await_durable};
+//! use wal::{Config, StreamId, Wal, await_durable};
 //!
 //! let (dir, node) = (tempfile::tempdir()?, NodeId(1));
 //! wal::init_dir(dir.path(), wal::random_disk_id(), node, &Config::small())?;
@@ -51,28 +51,34 @@
 //!
 //! # Where to start reading
 //!
-//! [`log`] for the API, [`format`](mod@format) for the bytes, `writer.rs` for group commit,
+//! `log.rs` for the API, [`format`](mod@format) for the bytes, `writer.rs` for group commit,
 //! `scan.rs` and `recovery.rs` for restarts. `docs/wal.md` explains the design.
 //!
 //! Servers receive their log through [`NodeStorage`]. To replace the log, implement
-//! [`protocol::Log`], test it with [`conformance::check_log`], and put it in [`NodeStorage::log`],
+//! [`protocol::Log`], test it with `conformance::check_log`, and put it in [`NodeStorage::log`],
 //! with the records that it recovered in [`NodeStorage::recovered`]. `docs/swap.md` has an example.
 
-pub mod config;
+mod blocking;
+mod config;
+#[cfg(feature = "testing")]
 pub mod conformance;
-pub mod disk;
-pub mod error;
+mod disk;
+mod error;
 pub mod format;
-pub mod identity;
-pub mod inspect;
-pub mod log;
-pub mod memory_log;
+mod identity;
+mod inspect;
+mod log;
+mod memory_log;
 mod noted_log;
 mod recovery;
-pub mod roster_file;
+mod roster_file;
 mod scan;
 mod segment_pool;
-pub mod sim_disk;
+mod shared;
+mod startup;
+// `NodeStorage::in_memory` keeps its files on this disk, but uses none of its faults.
+#[cfg_attr(not(feature = "testing"), allow(dead_code, unreachable_pub))]
+mod sim_disk;
 pub mod snapshots;
 pub mod space;
 pub mod storage;
@@ -85,16 +91,26 @@ extern crate self as wal;
 #[path = "../tests/it/main.rs"]
 mod it;
 
-pub use config::{Config, IDLE_MARK_DELAY_MS};
-pub use disk::{Disk, DiskFile, RealDisk};
-pub use error::OpenError;
-pub use format::{MAX_RECORD_LEN, MAX_STREAMS, StreamId};
-pub use identity::{DiskIdentity, init, init_dir, random_disk_id};
-pub use inspect::{Inspection, Integrity, inspect, inspect_dir, verify, verify_dir};
-pub use log::{FileLog, RecoveredStream, Stats, Wal};
+pub use blocking::await_durable;
+pub use config::{
+    Config, IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS, MAX_SEGMENT_BYTES,
+    MIN_SEGMENT_BYTES,
+};
+pub use disk::{Disk, DiskFile, DiskUsage, RealDisk, read_file, write_atomically};
+pub use error::{Corruption, OpenError};
+pub use format::StreamId;
+pub use identity::{DiskIdentity, IDENTITY_FILE, random_disk_id};
+pub use inspect::{
+    Inspection, Integrity, StreamReport, inspect, inspect_dir, read_records, verify, verify_dir,
+};
+pub use log::{FileLog, Wal};
 pub use memory_log::MemoryLog;
 pub use protocol::ClusterId;
-pub use roster_file::RosterFile;
-pub use sim_disk::SimDisk;
+pub use roster_file::{ROSTER_FILE, RosterFile};
+pub use scan::{InspectedRecord, RecordBody, RecoveredStream};
+pub use shared::Stats;
+#[cfg(feature = "testing")]
+pub use sim_disk::{DiskFault, DiskOp, FaultKind, SECTOR_LEN, SimDisk, Trace};
 pub use snapshots::{SnapshotId, SnapshotStore};
+pub use startup::{init, init_dir};
 pub use storage::NodeStorage;

@@ -6,24 +6,22 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TrySendError, bounded};
 use protocol::{Log, Lsn, NodeId};
-use serde::{Deserialize, Serialize};
 
 use crate::config::{IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS};
 use crate::format::{MAX_RECORD_LEN, MAX_STREAMS, RECORD_HEADER_LEN, padded_len};
+use crate::scan::RecoveredStream;
+use crate::shared::{Shared, Stats, WriterCommand, lock};
 use crate::space::{SPACE_INTERVAL, Space};
 use crate::writer::Writer;
 use crate::{Config, Disk, DiskIdentity, OpenError, RealDisk, StreamId, recovery};
-
-/// Maximum capacity, in bytes, of a buffer that is returned to its stream for reuse.
-const MAX_RETAINED_BUFFER: usize = 1 << 20;
 
 /// A node's write-ahead log, shared by all its streams.
 ///
@@ -31,25 +29,6 @@ const MAX_RETAINED_BUFFER: usize = 1 << 20;
 /// all submitted records are written.
 pub struct Wal {
     inner: Arc<Inner>,
-}
-
-/// The records of one stream that were found when the log was opened.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecoveredStream {
-    /// Id of the stream.
-    pub stream: StreamId,
-    /// LSN of the first retained record. Earlier records were truncated.
-    pub first_lsn: Lsn,
-    /// Consecutive records, starting at `first_lsn`.
-    pub records: Vec<Vec<u8>>,
-}
-
-impl RecoveredStream {
-    /// Returns the LSN of the stream's last record, even if that record was truncated.
-    #[must_use]
-    pub fn last_lsn(&self) -> Lsn {
-        Lsn(self.first_lsn.0 + self.records.len() as u64 - 1)
-    }
 }
 
 impl Wal {
@@ -291,110 +270,6 @@ impl Drop for FileLog {
     }
 }
 
-/// A request to the writer.
-pub(crate) enum WriterCommand {
-    /// Appends record frames whose headers are zero except for the payload length.
-    Append {
-        stream: u32,
-        frames: Vec<u8>,
-    },
-    Truncate {
-        stream: u32,
-        first_needed: u64,
-    },
-    Rotate,
-    FlushMark,
-}
-
-impl WriterCommand {
-    fn byte_len(&self) -> usize {
-        match self {
-            Self::Append { frames, .. } => frames.len(),
-            _ => 0,
-        }
-    }
-}
-
-/// State shared by the writer and the stream handles.
-pub(crate) struct Shared {
-    pub(crate) streams: Vec<SharedStream>,
-    pub(crate) counters: Counters,
-    space: Mutex<Space>,
-    failure: OnceLock<(io::ErrorKind, String)>,
-}
-
-/// The part of [`Shared`] for one stream.
-#[derive(Default)]
-pub(crate) struct SharedStream {
-    pub(crate) durable_lsn: AtomicU64,
-    live_bytes: AtomicU64,
-    waker: Mutex<Option<Waker>>,
-    /// An empty buffer returned by the writer, so that `submit` need not allocate.
-    spare_buffer: Mutex<Vec<u8>>,
-    /// Whether the stream is waiting for space in the writer's queue.
-    is_blocked: AtomicBool,
-    has_handle: AtomicBool,
-}
-
-impl Default for Shared {
-    fn default() -> Self {
-        let streams = (0..MAX_STREAMS).map(|_| SharedStream::default()).collect();
-        let space = Mutex::new(Space::UNLIMITED);
-        Self { streams, counters: Counters::default(), space, failure: OnceLock::new() }
-    }
-}
-
-impl SharedStream {
-    pub(crate) fn wake(&self) {
-        if let Some(waker) = lock(&self.waker).take() {
-            waker.wake();
-        }
-    }
-}
-
-impl Shared {
-    /// Fails the log permanently and wakes all streams.
-    pub(crate) fn poison(&self, error: &io::Error) {
-        // Keep the first error: it is the root cause.
-        let _ = self.failure.set((error.kind(), format!("the log has failed: {error}")));
-        self.streams.iter().for_each(SharedStream::wake);
-    }
-
-    pub(crate) fn failure(&self) -> Option<io::Error> {
-        self.failure.get().map(|(kind, text)| io::Error::new(*kind, text.clone()))
-    }
-
-    pub(crate) fn set_space(&self, space: Space) {
-        *lock(&self.space) = space;
-    }
-
-    pub(crate) fn set_live_bytes(&self, stream: u32, bytes: u64) {
-        self.streams[stream as usize].live_bytes.store(bytes, Ordering::Relaxed);
-    }
-
-    pub(crate) fn recycle_buffer(&self, stream: u32, mut frames: Vec<u8>) {
-        if frames.capacity() <= MAX_RETAINED_BUFFER {
-            frames.clear();
-            *lock(&self.streams[stream as usize].spare_buffer) = frames;
-        }
-    }
-
-    pub(crate) fn wake_blocked_streams(&self) {
-        for shared_stream in &self.streams {
-            if shared_stream.is_blocked.load(Ordering::Relaxed)
-                && shared_stream.is_blocked.swap(false, Ordering::AcqRel)
-            {
-                shared_stream.wake();
-            }
-        }
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // The guarded data stays consistent even if a holder panicked.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 struct Inner {
     shared: Arc<Shared>,
     handle: WriterHandle,
@@ -496,51 +371,4 @@ fn run_writer(mut writer: Writer, queue: &Receiver<WriterCommand>) {
     }
     // A final durable mark proves to recovery that the last batch was synced.
     writer.flush_mark();
-}
-
-/// Statistics of a log since it was opened.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stats {
-    /// Number of batches synced.
-    pub syncs: u64,
-    /// Number of records appended, excluding copies made by compaction.
-    pub records: u64,
-    /// Number of segments in use, including the current one.
-    pub segments: u64,
-    /// Total payload bytes of the records that are not truncated.
-    pub live_bytes: u64,
-    /// Time to write and sync the last batch, in microseconds.
-    pub last_sync_us: u64,
-    /// Time to write and sync the slowest batch, in microseconds.
-    pub max_sync_us: u64,
-}
-
-/// The counters behind [`Stats`]. Only the writer updates them, so relaxed ordering suffices.
-#[derive(Debug, Default)]
-pub(crate) struct Counters {
-    pub(crate) syncs: AtomicU64,
-    pub(crate) records: AtomicU64,
-    pub(crate) segments: AtomicU64,
-    last_sync_us: AtomicU64,
-    max_sync_us: AtomicU64,
-}
-
-impl Counters {
-    pub(crate) fn record_sync(&self, elapsed: Duration) {
-        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-        self.syncs.fetch_add(1, Ordering::Relaxed);
-        self.last_sync_us.store(micros, Ordering::Relaxed);
-        self.max_sync_us.fetch_max(micros, Ordering::Relaxed);
-    }
-
-    pub(crate) fn read(&self, live_bytes: u64) -> Stats {
-        Stats {
-            syncs: self.syncs.load(Ordering::Relaxed),
-            records: self.records.load(Ordering::Relaxed),
-            segments: self.segments.load(Ordering::Relaxed),
-            last_sync_us: self.last_sync_us.load(Ordering::Relaxed),
-            max_sync_us: self.max_sync_us.load(Ordering::Relaxed),
-            live_bytes,
-        }
-    }
 }

@@ -13,10 +13,10 @@ use protocol::Lsn;
 use crate::format::{
     MAX_STREAMS, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader, StreamBounds, segment_name,
 };
-use crate::log::{RecoveredStream, Shared};
-use crate::scan::Scan;
-use crate::segment_pool::{FreeSegment, SegmentPool, create_segment};
-use crate::writer::{LiveSegment, StreamState, Writer};
+use crate::scan::{RecoveredStream, Scan};
+use crate::segment_pool::{FreeSegment, LiveSegment, SegmentPool, create_segment};
+use crate::shared::Shared;
+use crate::writer::{StreamState, Writer};
 use crate::{Config, Disk, DiskIdentity, OpenError};
 
 /// The free space needed to rewrite the small files of a data directory, such as the identity.

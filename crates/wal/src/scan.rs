@@ -15,8 +15,7 @@ use crate::format::{
     DecodedHeader, MAX_STREAMS, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN,
     SegmentHeader, VERSION, peek_segment_number, segment_name, segment_number, was_written_for,
 };
-use crate::inspect::{InspectedRecord, RecordBody};
-use crate::{Disk, DiskIdentity, OpenError, RecoveredStream, StreamId};
+use crate::{Disk, DiskIdentity, OpenError, StreamId};
 
 /// A segment that is part of the log.
 pub(crate) struct ScannedSegment {
@@ -473,4 +472,61 @@ fn corrupt_header(dir: String, file: String, position: u64) -> OpenError {
         dir,
         corruption: Corruption { file, offset: 0, position, record: None, reason },
     }
+}
+
+/// The records of one stream that were found when the log was opened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveredStream {
+    /// Id of the stream.
+    pub stream: StreamId,
+    /// LSN of the first retained record. Earlier records were truncated.
+    pub first_lsn: Lsn,
+    /// Consecutive records, starting at `first_lsn`.
+    pub records: Vec<Vec<u8>>,
+}
+
+impl RecoveredStream {
+    /// Returns the LSN of the stream's last record, even if that record was truncated.
+    #[must_use]
+    pub fn last_lsn(&self) -> Lsn {
+        Lsn(self.first_lsn.0 + self.records.len() as u64 - 1)
+    }
+}
+
+/// A valid record on disk, which its stream may already have truncated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InspectedRecord<'a> {
+    /// The segment's file name.
+    pub file: &'a str,
+    /// Byte offset in the file.
+    pub offset: u64,
+    /// Sequence number across all streams.
+    pub position: u64,
+    /// Highest position that was synced when this record was written.
+    pub durable_mark: u64,
+    /// Contents of the record.
+    pub body: RecordBody<'a>,
+}
+
+/// The contents of a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecordBody<'a> {
+    /// A record appended to a stream, or a copy made by compaction.
+    Data {
+        /// Id of the stream.
+        stream: StreamId,
+        /// Sequence number within the stream.
+        lsn: Lsn,
+        /// The appended bytes.
+        payload: &'a [u8],
+    },
+    /// A truncation of a stream's prefix.
+    Truncate {
+        /// Id of the stream.
+        stream: StreamId,
+        /// LSN of the first retained record.
+        first_needed: Lsn,
+    },
+    /// A record that only carries the durable mark.
+    Mark,
 }

@@ -4,7 +4,7 @@
 //! writer therefore rarely waits for a file, and does not run out of space in the middle of a
 //! write.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,6 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, bounded};
 
 use crate::format::segment_name;
-use crate::writer::LiveSegment;
 use crate::{Config, Disk, DiskFile};
 
 /// Bytes of zeros written and synced at once.
@@ -28,6 +27,16 @@ const FILL_INTERVAL: Duration = Duration::from_millis(4);
 
 /// Capacity of the job and result channels. Only a few jobs are pending at a time.
 const MAX_JOBS: usize = 64;
+
+/// A segment in use.
+pub(crate) struct LiveSegment {
+    pub(crate) number: u64,
+    pub(crate) len: u64,
+    pub(crate) file: Arc<dyn DiskFile>,
+    pub(crate) first_position: u64,
+    /// Highest LSN of each stream in this segment. Cleared when compaction has copied the records.
+    pub(crate) highest_lsns: BTreeMap<u32, u64>,
+}
 
 /// A preallocated or recycled segment file that is ready for use.
 pub(crate) struct FreeSegment {

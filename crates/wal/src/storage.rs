@@ -10,10 +10,10 @@ use std::{
 use protocol::{Gid, Log, Lsn, NodeId, RosterStore};
 
 use crate::{
-    Config, DiskIdentity, MemoryLog, OpenError, RealDisk, RosterFile, SimDisk, SnapshotStore,
-    StreamId, random_disk_id, roster_file::ROSTER_FILE,
+    Config, DiskIdentity, MemoryLog, OpenError, RealDisk, RosterFile, SnapshotStore, StreamId,
+    random_disk_id, roster_file::ROSTER_FILE,
 };
-pub use crate::{Disk, Wal};
+use crate::{Disk, Wal, sim_disk::SimDisk};
 
 /// The executor for a server's snapshot I/O.
 #[derive(Clone)]
@@ -26,7 +26,7 @@ pub enum SnapshotExecutor {
 }
 
 /// The highest group id that a log can store. A group's id is its stream id.
-pub const MAX_GROUP: Gid = Gid(crate::MAX_STREAMS as u32 - 1);
+pub const MAX_GROUP: Gid = Gid(crate::format::MAX_STREAMS as u32 - 1);
 
 /// The storage of one replica, and the records recovered from its previous incarnations.
 pub struct NodeStorage {

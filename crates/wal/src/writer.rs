@@ -1,8 +1,9 @@
 //! Group commit, segment rotation and space reclamation.
 //!
-//! The writer combines the queued records of all streams into one write and one sync, then notifies
-//! the streams. At most one batch is unsynced at a time. `log.rs` runs the writer on a thread, or
-//! inline for simulations.
+//! **A record is reported durable only after its sync succeeded, and a failed sync is never
+//! retried.** The writer combines the queued records of all streams into one write and one sync,
+//! then notifies the streams. At most one batch is unsynced at a time. `log.rs` runs the writer on a
+//! thread, or inline for simulations.
 //!
 //! Each record gets an LSN within its stream and a *position* across all streams. It also carries
 //! the *durable mark*, the highest synced position, by which recovery tells corruption from a torn
@@ -23,26 +24,16 @@ use crate::format::{
     RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader, StreamBounds,
     padded_len, segment_name,
 };
-use crate::log::{Shared, WriterCommand};
-use crate::segment_pool::{FreeSegment, SegmentPool};
+use crate::segment_pool::{FreeSegment, LiveSegment, SegmentPool};
+use crate::shared::{Shared, WriterCommand};
 use crate::space::Space;
-use crate::{Config, DiskFile, DiskIdentity, disk};
+use crate::{Config, DiskIdentity, disk};
 
 /// Maximum capacity, in bytes, that the write buffer keeps between batches.
 const MAX_RETAINED_BUFFER: usize = 4 << 20;
 
 /// The frame of a record without a payload: only space for its header.
 const EMPTY_FRAME: [u8; RECORD_HEADER_LEN] = [0; RECORD_HEADER_LEN];
-
-/// A segment in use.
-pub(crate) struct LiveSegment {
-    pub(crate) number: u64,
-    pub(crate) len: u64,
-    pub(crate) file: Arc<dyn DiskFile>,
-    pub(crate) first_position: u64,
-    /// Highest LSN of each stream in this segment. Cleared when compaction has copied the records.
-    pub(crate) highest_lsns: BTreeMap<u32, u64>,
-}
 
 /// The writer's state for one stream.
 #[derive(Default)]
@@ -101,52 +92,6 @@ impl Writer {
         self.finish(result)
     }
 
-    /// Writes the durable mark and pending truncations, if needed. Returns `false` on an error.
-    pub(crate) fn flush_mark(&mut self) -> bool {
-        let result = self.try_flush_mark();
-        self.finish(result)
-    }
-
-    /// Checks that a restart would find what was written. If not, poisons the log and returns
-    /// `false`.
-    pub(crate) fn check_files(&mut self) -> bool {
-        let result = self.pool.disk.check_files().and_then(|()| self.check_contents());
-        self.finish(result)
-    }
-
-    /// Detects a segment that was overwritten in place, as `cp` does. Reading back the latest batch
-    /// is not enough, because it may have been written into the copy.
-    fn check_contents(&mut self) -> io::Result<()> {
-        for (number, offset, written) in &self.recent_batches {
-            let Some(segment) = self.segments.iter().find(|live| live.number == *number) else {
-                continue;
-            };
-            let mut found = EMPTY_FRAME;
-            match segment.file.read_at(*offset, &mut found) {
-                Ok(()) if found == *written => {}
-                Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
-                _ => return Err(disk::replaced(&segment_name(*number))),
-            }
-        }
-        self.recent_batches.drain(..self.recent_batches.len().saturating_sub(1));
-        Ok(())
-    }
-
-    /// Returns whether `flush_mark` would write anything.
-    pub(crate) fn needs_mark(&self) -> bool {
-        self.needs_mark
-    }
-
-    /// Poisons the log on an error, and wakes blocked streams. Returns whether `result` is `Ok`.
-    fn finish(&mut self, result: io::Result<()>) -> bool {
-        if let Err(error) = &result {
-            self.shared.poison(error);
-        }
-        self.shared.counters.segments.store(self.segments.len() as u64, Relaxed);
-        self.shared.wake_blocked_streams();
-        result.is_ok()
-    }
-
     fn try_write_batch(&mut self, batch: &mut Vec<WriterCommand>) -> io::Result<()> {
         for command in batch.drain(..) {
             match command {
@@ -169,6 +114,53 @@ impl Writer {
             self.flush()?;
         }
         self.reclaim()
+    }
+
+    /// Writes and syncs the buffer, then reports its records as durable.
+    fn flush(&mut self) -> io::Result<()> {
+        if self.buffer.is_empty() {
+            return Ok(());
+        }
+        let started = Instant::now();
+        let file = self.current().file.clone();
+        file.write_at(self.offset as u64, &self.buffer)?;
+        file.sync()?;
+        self.shared.counters.record_sync(started.elapsed());
+        let header = *self.buffer.first_chunk().expect("a record begins with its header");
+        self.recent_batches.truncate(2);
+        self.recent_batches.push((self.current().number, self.offset as u64, header));
+        self.offset += self.buffer.len();
+        self.durable_mark = self.position;
+        self.buffer.clear();
+        if self.buffer.capacity() > MAX_RETAINED_BUFFER {
+            self.buffer = Vec::new();
+        }
+        for state in &mut self.streams {
+            state.durable_first_needed = state.logged_first_needed;
+        }
+        self.notify_streams();
+        Ok(())
+    }
+
+    /// Writes the durable mark and pending truncations, if needed. Returns `false` on an error.
+    pub(crate) fn flush_mark(&mut self) -> bool {
+        let result = self.try_flush_mark();
+        self.finish(result)
+    }
+
+    /// Returns whether `flush_mark` would write anything.
+    pub(crate) fn needs_mark(&self) -> bool {
+        self.needs_mark
+    }
+
+    /// Poisons the log on an error, and wakes blocked streams. Returns whether `result` is `Ok`.
+    fn finish(&mut self, result: io::Result<()>) -> bool {
+        if let Err(error) = &result {
+            self.shared.poison(error);
+        }
+        self.shared.counters.segments.store(self.segments.len() as u64, Relaxed);
+        self.shared.wake_blocked_streams();
+        result.is_ok()
     }
 
     fn try_flush_mark(&mut self) -> io::Result<()> {
@@ -280,32 +272,6 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes and syncs the buffer, then reports its records as durable.
-    fn flush(&mut self) -> io::Result<()> {
-        if self.buffer.is_empty() {
-            return Ok(());
-        }
-        let started = Instant::now();
-        let file = self.current().file.clone();
-        file.write_at(self.offset as u64, &self.buffer)?;
-        file.sync()?;
-        self.shared.counters.record_sync(started.elapsed());
-        let header = *self.buffer.first_chunk().expect("a record begins with its header");
-        self.recent_batches.truncate(2);
-        self.recent_batches.push((self.current().number, self.offset as u64, header));
-        self.offset += self.buffer.len();
-        self.durable_mark = self.position;
-        self.buffer.clear();
-        if self.buffer.capacity() > MAX_RETAINED_BUFFER {
-            self.buffer = Vec::new();
-        }
-        for state in &mut self.streams {
-            state.durable_first_needed = state.logged_first_needed;
-        }
-        self.notify_streams();
-        Ok(())
-    }
-
     /// Publishes the durable LSN of each stream in the batch.
     fn notify_streams(&mut self) {
         let mut streams_to_notify = mem::take(&mut self.streams_to_notify);
@@ -375,6 +341,31 @@ impl Writer {
                 })
                 .collect(),
         }
+    }
+
+    /// Checks that a restart would find what was written. If not, poisons the log and returns
+    /// `false`.
+    pub(crate) fn check_files(&mut self) -> bool {
+        let result = self.pool.disk.check_files().and_then(|()| self.check_contents());
+        self.finish(result)
+    }
+
+    /// Detects a segment that was overwritten in place, as `cp` does. Reading back the latest batch
+    /// is not enough, because it may have been written into the copy.
+    fn check_contents(&mut self) -> io::Result<()> {
+        for (number, offset, written) in &self.recent_batches {
+            let Some(segment) = self.segments.iter().find(|live| live.number == *number) else {
+                continue;
+            };
+            let mut found = EMPTY_FRAME;
+            match segment.file.read_at(*offset, &mut found) {
+                Ok(()) if found == *written => {}
+                Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
+                _ => return Err(disk::replaced(&segment_name(*number))),
+            }
+        }
+        self.recent_batches.drain(..self.recent_batches.len().saturating_sub(1));
+        Ok(())
     }
 
     fn current(&self) -> &LiveSegment {

@@ -19,8 +19,7 @@ use net::{
     conformance::{free_addrs, open_when_free},
 };
 use paxosrsm::{
-    consensus::{ConsensusEngine, NetworkConfig, SingleNodeEngine},
-    core::Config,
+    Config, ConsensusEngine, NetworkConfig, SingleNodeEngine,
     server::{OpenError, ReplicaNode},
     storage::NodeStorage,
 };

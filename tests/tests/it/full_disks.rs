@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use kvpaxos::{Client, Connections};
 use net::{Addr, ClientError, MemoryNetwork, Network};
-use paxosrsm::{Config, consensus::NetworkConfig, server::ReplicaNode};
+use paxosrsm::{Config, NetworkConfig, server::ReplicaNode};
 use protocol::NodeId;
 use wal::{NodeStorage, SimDisk, storage::SnapshotExecutor};
 

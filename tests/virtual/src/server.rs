@@ -4,9 +4,7 @@ use std::{collections::BTreeMap, error::Error, io, pin::Pin, sync::Arc};
 
 use net::{Addr, Network};
 use paxosrsm::{
-    consensus::NetworkConfig,
-    core::Config,
-    paxos,
+    Config, NetworkConfig, paxos,
     storage::{NodeStorage, SnapshotExecutor},
 };
 use protocol::{DiskId, Lsn, NodeId, Roster, RosterStore};

@@ -6,8 +6,7 @@ use bytes::Bytes;
 use kvpaxos::{Client, Connections, Expect, server};
 use net::{Addr, MemoryNetwork, Network};
 use paxosrsm::{
-    Config,
-    consensus::NetworkConfig,
+    Config, NetworkConfig,
     message::{NodeStatus, Request},
     paxos,
     server::ReplicaNode,

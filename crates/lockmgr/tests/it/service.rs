@@ -14,9 +14,8 @@ use lockmgr::{
 };
 use net::{Addr, FaultInjector, MemoryNetwork, Network};
 use paxosrsm::{
-    Codec, Config,
+    Codec, Config, NetworkConfig,
     client_service::RequestValidator,
-    consensus::NetworkConfig,
     message::{ReplicaStatus, Reply, Request},
     paxos,
     server::ReplicaNode,

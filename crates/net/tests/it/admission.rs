@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use net::{
-    Addr, Connection, ConnectionLimits, Hello, MemoryNetwork, Network, RunningNode, Server,
-    handshake,
+    Addr, Connection, ConnectionLimits, MemoryNetwork, Network, RunningNode, Server, handshake,
+    handshake::Hello,
     limits::{FRAME_BUDGET, IDLE_TIMEOUT, MAX_CLIENT_FRAME, MAX_CONNECTIONS, MAX_HANDSHAKES},
 };
 use tokio::{

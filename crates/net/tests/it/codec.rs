@@ -4,8 +4,7 @@ use std::time::Instant;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use net::{
-    FrameError,
-    codec::{ClientCodec, Incoming, Outgoing, ServerCodec},
+    codec::{ClientCodec, FrameError, Incoming, Outgoing, ServerCodec},
     context_until,
     limits::{FLUSH_THRESHOLD, MAX_PEER_FRAME, READ_BUFFER_SIZE},
 };

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{
-    Addr, CallError, ConnectionLimits, FaultInjector, Hello, Identity, Network, PeerTransport,
-    Peers, PeersConfig, RpcService, RunningNode, Server,
+    Addr, CallError, ConnectionLimits, FaultInjector, Identity, Network, PeerTransport, Peers,
+    PeersConfig, RpcService, RunningNode, Server, handshake::Hello,
 };
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};

@@ -9,9 +9,9 @@ use std::{
 };
 
 use net::{
-    Addr, ConnectionLimits, ConnectionRefusal, Founding, Hello, Identity, IdentityError,
-    MemoryNetwork, Network, Parent, RunningNode, Server,
-    handshake::{HandshakeError, fetch_info},
+    Addr, ConnectionLimits, Founding, Identity, IdentityError, MemoryNetwork, Network, Parent,
+    RunningNode, Server,
+    handshake::{ConnectionRefusal, HandshakeError, Hello, fetch_info},
 };
 use protocol::{ClusterId, DiskId, NodeId, Roster, RosterStore};
 use sim::{Model, explore};

@@ -3,9 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use net::{
-    Addr, Connection, ConnectionLimits, ConnectionRefusal, Hello, MemoryNetwork, Network,
-    PeerStatus, Server,
-    handshake::{self, HandshakeError},
+    Addr, Connection, ConnectionLimits, MemoryNetwork, Network, PeerStatus, Server,
+    handshake::{self, ConnectionRefusal, HandshakeError, Hello},
     limits::{HANDSHAKE_TIMEOUT, MAX_SERVICE_NAME},
 };
 use protocol::{ClusterId, NodeId};

@@ -1,4 +1,4 @@
-//! The exchange of rosters at the first start of a group. [`protocol::roster`] has the rules.
+//! The exchange of rosters at the first start of a group. [`protocol::Roster`] has the rules.
 //!
 //! A node that is not founded sends its roster to all peers, whenever the roster changes and at
 //! every heartbeat interval. A founded node answers with its own. That answer either completes the

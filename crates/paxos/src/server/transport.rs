@@ -96,7 +96,7 @@ fn connection_class(message: &Message) -> ConnectionClass {
 
 fn call_timeout(message: &Message) -> Duration {
     let base = if message.is_urgent() { URGENT_TIMEOUT } else { BULK_TIMEOUT };
-    net::rpc::attempt_timeout(base, size(message), 0)
+    net::attempt_timeout(base, size(message), 0)
 }
 
 fn size(message: &Message) -> usize {

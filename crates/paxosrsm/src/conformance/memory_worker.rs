@@ -6,8 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     Restored, Slot, StateMachine,
-    message::Digest,
-    snapshot::{Job, JobResult, RestoredState, to_file},
+    snapshot::{Digest, Job, JobResult, RestoredState, to_file},
 };
 
 /// Runs the jobs of one replica on files in memory.

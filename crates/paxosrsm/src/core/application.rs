@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use protocol::{Responder, Time};
 
-use super::Restored;
 use crate::{
     ClientRequest, Codec, LazySnapshot, Scheduled, Scheduler, StateMachine,
+    snapshot::Restored,
     snapshot::{AnyMachine, Decoder},
     state_machine::fingerprint,
 };

@@ -16,8 +16,8 @@ use protocol::{CallId, Effects, NodeId, Responder, Time};
 use super::{Application, ReplicaCore};
 use crate::{
     consensus::{self, Consensus, Slot},
-    message::{ChunkRequest, MAX_CHUNK_BYTES, Output, Request, SnapshotFileChunk},
-    snapshot::{Job, RestoredState},
+    message::{MAX_CHUNK_BYTES, Output, Request, SnapshotFileChunk},
+    snapshot::{ChunkRequest, Job, RestoredState},
 };
 
 /// The maximum number of chunks that are requested but not yet written.

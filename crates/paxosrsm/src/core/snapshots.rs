@@ -10,8 +10,8 @@ use protocol::{Effects, Responder, Time};
 use super::{Application, ReplicaCore};
 use crate::{
     consensus::{self, Consensus, RequestError, Slot},
-    message::{ChunkRequest, Output, SnapshotFileChunk, SnapshotReply},
-    snapshot::{self, Job, JobResult},
+    message::{Output, SnapshotFileChunk, SnapshotReply},
+    snapshot::{self, ChunkRequest, Job, JobResult},
 };
 
 /// The maximum number of concurrent chunk reads from disk.

@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use paxos::Config;
 use paxosrsm::{
-    ClientId, SeqNum, Sessions, SingleNode, Slot,
+    ClientId, ConsensusEngine, SeqNum, Sessions, SingleNode, SingleNodeEngine, Slot,
     conformance::{self, CommandRecorder, MAX_TRAILING_SLOTS},
-    consensus::{ConsensusEngine, SingleNodeEngine},
     sessions::Command,
 };
 use protocol::{Lsn, NodeId};

@@ -8,11 +8,11 @@ use paxosrsm::{
     conformance::CommandRecorder,
     consensus::{RequestError, Slot, Status},
     message::{
-        ChunkRequest, ClientReply, Digest, NodeStatus, ReplicaStatus, Reply, Request,
-        SnapshotFileChunk, SnapshotReply,
+        ClientReply, NodeStatus, ReplicaStatus, Reply, Request, SnapshotFileChunk, SnapshotReply,
     },
     sessions::{ClientId, Command, Response, Sessions},
     single_node::SingleNodeRecord,
+    snapshot::{ChunkRequest, Digest},
     state_machine::{Codec, Reader, StateMachine, fingerprint, put_bytes},
 };
 

@@ -5,7 +5,7 @@ use paxos::{Slot, core::Paxos};
 use protocol::{DurableCore, Lsn, NodeId, Time};
 
 use paxosrsm::{
-    core::{Config, Replica, Restored},
+    Config, Replica, Restored,
     message::{Reply, Request},
     state_machine::StateMachine,
 };

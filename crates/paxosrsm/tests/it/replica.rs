@@ -7,10 +7,10 @@ use paxosrsm::{
     ClientId, Codec, Config, Consensus, Replica, RequestError, Restored, SeqNum, Sessions,
     SingleNode, Slot, StateMachine,
     conformance::CommandRecorder,
-    message::{ChunkRequest, Output, Reply, Request, SnapshotReply},
+    message::{Output, Reply, Request, SnapshotReply},
     sessions::Command,
     single_node::SingleNodeRequest,
-    snapshot::{Job, JobResult, to_file},
+    snapshot::{ChunkRequest, Job, JobResult, to_file},
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
 use sim::Driver;
@@ -175,7 +175,7 @@ fn concurrent_digest_requests_share_one_job() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
     (0..3).for_each(|_| assert_eq!(call(&mut node, Request::Digest), None));
     assert!(matches!(node.outputs[..], [Output::Job(Job::Hash(..))]));
-    let digest = paxosrsm::message::Digest { applied: Slot(0), state_hash: 7 };
+    let digest = paxosrsm::snapshot::Digest { applied: Slot(0), state_hash: 7 };
     call(&mut node, Request::JobDone(JobResult::Hashed(digest)));
     assert_eq!(node.replies, [1, 2, 3].map(|id| (id, Reply::Digest(digest))));
 }

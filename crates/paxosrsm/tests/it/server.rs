@@ -12,11 +12,9 @@ use paxos::{
     core::{Fetch, Heartbeat, PeerRequest, ProbeReply, Watermark},
 };
 use paxosrsm::{
-    Config, RequestError, Restored, Slot,
-    client::ServiceReply,
+    Config, NetworkConfig, RequestError, Restored, ServiceReply, Slot,
     client_service::{self, RequestValidator},
     conformance::CommandRecorder,
-    consensus::NetworkConfig,
     message::{Reply, Request},
     server::{self, GroupRequest, ReplicaNode},
     single_node,

@@ -10,8 +10,8 @@ use paxos::{
 use paxosrsm::{
     Config, Replica, RequestError, Restored, Slot,
     conformance::CommandRecorder,
-    message::{ChunkRequest, Output, Reply, Request, SnapshotFileChunk},
-    snapshot::{Job, JobResult, RestoredState},
+    message::{Output, Reply, Request, SnapshotFileChunk},
+    snapshot::{ChunkRequest, Job, JobResult, RestoredState},
 };
 use protocol::{CallId, DurableCore, Lsn, NodeId};
 use sim::Driver;

@@ -12,9 +12,8 @@ use std::{
 use bytes::Bytes;
 use net::{Addr, MemoryNetwork};
 use paxosrsm::{
+    Config, NetworkConfig, SingleNodeEngine,
     conformance::CommandRecorder,
-    consensus::{NetworkConfig, SingleNodeEngine},
-    core::Config,
     message::{ReplicaStatus, Reply, Request},
     storage::{NodeStorage, SnapshotExecutor},
 };

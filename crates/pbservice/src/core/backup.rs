@@ -14,7 +14,8 @@ use crate::{
 };
 
 impl Replica {
-    /// Handles the next batch of the primary's stream.
+    /// Applies a batch only if it comes from the primary of this backup's current view. So a deposed
+    /// primary gets no acknowledgment, and cannot reply to its clients.
     pub(super) fn on_forward(
         &mut self,
         responder: Responder,

@@ -1,5 +1,8 @@
 //! The primary: orders and applies requests, forwards them, and replies once the backup has them.
 //!
+//! **While the backup could be promoted, no reply leaves before the backup has acknowledged all that
+//! preceded it.** This includes reads, because only the backup can tell that the primary was replaced.
+//!
 //! A *forward* is one batch sent to the backup. Once a new backup has the full state, the primary
 //! *acknowledges the view* to the view service, which may then promote that backup.
 
@@ -64,133 +67,9 @@ pub(super) struct Primary {
     pending_bytes: usize,
 }
 
-impl Primary {
-    pub(super) fn new(now: Time, phase: Phase) -> Self {
-        let stream = Stream::new(now);
-        Self { phase, stream, pending: VecDeque::new(), pending_bytes: 0 }
-    }
-
-    pub(super) fn fork(&self, token: &ForkToken) -> Self {
-        let pending = self.pending.iter().map(|entry| PendingReply {
-            position: entry.position,
-            responder: entry.responder.fork(token),
-            reply: entry.reply.clone(),
-        });
-        Self {
-            phase: self.phase.clone(),
-            stream: self.stream.clone(),
-            pending: pending.collect(),
-            pending_bytes: self.pending_bytes,
-        }
-    }
-
-    pub(super) fn role(&self) -> ServerRole {
-        match self.phase {
-            Phase::Alone => ServerRole::Alone,
-            Phase::Transferring(_) | Phase::FinishingTransfer(_) => ServerRole::Transferring,
-            Phase::Paired => ServerRole::PairedPrimary,
-            Phase::Fenced(_) => ServerRole::Fenced,
-        }
-    }
-
-    /// Returns whether the view may be acknowledged, which allows the backup's promotion.
-    pub(super) fn is_backup_synced(&self) -> bool {
-        match self.phase {
-            Phase::Alone | Phase::Paired => true,
-            Phase::Transferring(_) | Phase::FinishingTransfer(_) | Phase::Fenced(_) => false,
-        }
-    }
-
-    pub(super) fn positions(&self) -> (Position, Position) {
-        (self.stream.last(), self.stream.acked())
-    }
-
-    pub(super) fn memory_bytes(&self) -> usize {
-        self.stream.bytes() + self.pending_bytes
-    }
-
-    /// Returns the newest known view number if this primary is fenced.
-    pub(super) fn fenced_by(&self) -> Option<ViewNum> {
-        match self.phase {
-            Phase::Fenced(known) => Some(known),
-            _ => None,
-        }
-    }
-
-    fn must_wait_for_backup(&self) -> bool {
-        matches!(self.phase, Phase::FinishingTransfer(_) | Phase::Paired)
-    }
-
-    /// Returns whether a queue is full. Gets ignore the stream's limit, since they add at most an
-    /// empty [`StreamItem::Probe`].
-    fn is_busy(&self, is_write: bool) -> bool {
-        self.pending.len() >= MAX_PENDING_REPLIES
-            || self.pending_bytes >= MAX_PENDING_BYTES
-            || (is_write && self.stream.is_full())
-    }
-
-    /// Queues `item` for the backup, if there is one.
-    fn push(&mut self, now: Time, item: StreamItem) {
-        if !matches!(self.phase, Phase::Alone | Phase::Fenced(_)) {
-            self.stream.push(now, item);
-        }
-    }
-
-    /// Ensures that another forward will be sent.
-    ///
-    /// Even a read must wait for a forward sent after it arrived, because the backup may have been
-    /// promoted.
-    fn probe_backup(&mut self, now: Time) {
-        if self.must_wait_for_backup() && !self.stream.has_unsent() {
-            self.stream.push(now, StreamItem::Probe);
-        }
-    }
-
-    /// Replies now, or once the backup has everything queued so far.
-    fn reply(
-        &mut self,
-        responder: Responder,
-        reply: Result<ClientReply, RequestError>,
-        fx: &mut Effects<Replica>,
-    ) {
-        let pending = PendingReply { position: self.stream.last(), responder, reply };
-        if self.must_wait_for_backup() {
-            self.pending_bytes += pending.size();
-            self.pending.push_back(pending);
-        } else {
-            fx.reply(pending.responder, Reply::Client(pending.reply));
-        }
-    }
-
-    /// Sends the pending replies whose position the backup has acknowledged.
-    fn release_acked(&mut self, fx: &mut Effects<Replica>) {
-        let up_to = self.stream.acked();
-        while let Some(pending) = self.pending.pop_front_if(|entry| entry.position <= up_to) {
-            self.pending_bytes -= pending.size();
-            fx.reply(pending.responder, Reply::Client(pending.reply));
-        }
-    }
-
-    /// Sends all pending replies when this server stays primary in a newer view.
-    ///
-    /// This is safe because the new backup cannot be promoted until it has the full state.
-    pub(super) fn release_all(self, fx: &mut Effects<Replica>) {
-        for pending in self.pending {
-            fx.reply(pending.responder, Reply::Client(pending.reply));
-        }
-    }
-
-    /// Fails all pending requests with an unknown outcome.
-    pub(super) fn fail_pending(&mut self, fx: &mut Effects<Replica>) {
-        self.pending_bytes = 0;
-        for pending in self.pending.drain(..) {
-            fx.reply(pending.responder, Reply::Client(Err(RequestError::Interrupted)));
-        }
-    }
-}
-
 impl Replica {
-    /// Handles a client request at the primary.
+    /// Applies and forwards a new command. Every other request is answered from the state, after a
+    /// round trip to the backup.
     pub(super) fn on_client_request(
         &mut self,
         now: Time,
@@ -255,7 +134,8 @@ impl Replica {
         primary.reply(responder, Ok(reply), fx);
     }
 
-    /// Handles the backup's reply to a forward.
+    /// Sends the replies that the backup's acknowledgment covers. A backup that knows a newer view
+    /// fences this primary.
     pub(super) fn on_forward_reply(
         &mut self,
         now: Time,
@@ -324,5 +204,131 @@ impl Replica {
             TransferProgress::Complete => Phase::FinishingTransfer(primary.stream.last()),
             progress => Phase::Transferring(progress),
         };
+    }
+}
+
+impl Primary {
+    pub(super) fn new(now: Time, phase: Phase) -> Self {
+        let stream = Stream::new(now);
+        Self { phase, stream, pending: VecDeque::new(), pending_bytes: 0 }
+    }
+
+    /// Replies now, or once the backup has everything queued so far.
+    fn reply(
+        &mut self,
+        responder: Responder,
+        reply: Result<ClientReply, RequestError>,
+        fx: &mut Effects<Replica>,
+    ) {
+        let pending = PendingReply { position: self.stream.last(), responder, reply };
+        if self.must_wait_for_backup() {
+            self.pending_bytes += pending.size();
+            self.pending.push_back(pending);
+        } else {
+            fx.reply(pending.responder, Reply::Client(pending.reply));
+        }
+    }
+
+    /// Returns whether the backup has, or is about to have, the full state.
+    fn must_wait_for_backup(&self) -> bool {
+        matches!(self.phase, Phase::FinishingTransfer(_) | Phase::Paired)
+    }
+
+    /// Sends the pending replies whose position the backup has acknowledged.
+    fn release_acked(&mut self, fx: &mut Effects<Replica>) {
+        let up_to = self.stream.acked();
+        while let Some(pending) = self.pending.pop_front_if(|entry| entry.position <= up_to) {
+            self.pending_bytes -= pending.size();
+            fx.reply(pending.responder, Reply::Client(pending.reply));
+        }
+    }
+
+    /// Ensures that another forward will be sent.
+    ///
+    /// Even a read must wait for a forward sent after it arrived, because the backup may have been
+    /// promoted.
+    fn probe_backup(&mut self, now: Time) {
+        if self.must_wait_for_backup() && !self.stream.has_unsent() {
+            self.stream.push(now, StreamItem::Probe);
+        }
+    }
+
+    /// Queues `item` for the backup, if there is one.
+    fn push(&mut self, now: Time, item: StreamItem) {
+        if !matches!(self.phase, Phase::Alone | Phase::Fenced(_)) {
+            self.stream.push(now, item);
+        }
+    }
+
+    pub(super) fn fork(&self, token: &ForkToken) -> Self {
+        let pending = self.pending.iter().map(|entry| PendingReply {
+            position: entry.position,
+            responder: entry.responder.fork(token),
+            reply: entry.reply.clone(),
+        });
+        Self {
+            phase: self.phase.clone(),
+            stream: self.stream.clone(),
+            pending: pending.collect(),
+            pending_bytes: self.pending_bytes,
+        }
+    }
+
+    pub(super) fn role(&self) -> ServerRole {
+        match self.phase {
+            Phase::Alone => ServerRole::Alone,
+            Phase::Transferring(_) | Phase::FinishingTransfer(_) => ServerRole::Transferring,
+            Phase::Paired => ServerRole::PairedPrimary,
+            Phase::Fenced(_) => ServerRole::Fenced,
+        }
+    }
+
+    /// Returns whether the view may be acknowledged, which allows the backup's promotion.
+    pub(super) fn is_backup_synced(&self) -> bool {
+        match self.phase {
+            Phase::Alone | Phase::Paired => true,
+            Phase::Transferring(_) | Phase::FinishingTransfer(_) | Phase::Fenced(_) => false,
+        }
+    }
+
+    pub(super) fn positions(&self) -> (Position, Position) {
+        (self.stream.last(), self.stream.acked())
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.stream.bytes() + self.pending_bytes
+    }
+
+    /// Returns the newest known view number if this primary is fenced.
+    pub(super) fn fenced_by(&self) -> Option<ViewNum> {
+        match self.phase {
+            Phase::Fenced(known) => Some(known),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a queue is full. Gets ignore the stream's limit, since they add at most an
+    /// empty [`StreamItem::Probe`].
+    fn is_busy(&self, is_write: bool) -> bool {
+        self.pending.len() >= MAX_PENDING_REPLIES
+            || self.pending_bytes >= MAX_PENDING_BYTES
+            || (is_write && self.stream.is_full())
+    }
+
+    /// Sends all pending replies when this server stays primary in a newer view.
+    ///
+    /// This is safe because the new backup cannot be promoted until it has the full state.
+    pub(super) fn release_all(self, fx: &mut Effects<Replica>) {
+        for pending in self.pending {
+            fx.reply(pending.responder, Reply::Client(pending.reply));
+        }
+    }
+
+    /// Fails all pending requests with an unknown outcome.
+    pub(super) fn fail_pending(&mut self, fx: &mut Effects<Replica>) {
+        self.pending_bytes = 0;
+        for pending in self.pending.drain(..) {
+            fx.reply(pending.responder, Reply::Client(Err(RequestError::Interrupted)));
+        }
     }
 }

@@ -1,9 +1,9 @@
 //! Golden bytes of items, records and messages, which must stay compatible across versions.
 
 use pbservice::{
-    ClientReply, Command, Digest, ForwardError, Position, Record, Reply, Request, RequestError,
-    Response, SeqNum, ServerRole, SessionId, Status, StreamItem,
-    message::{ForwardAck, ForwardBatch, Get, NodeStatus, OpenSession, SessionRow, Submit},
+    ClientReply, Command, Digest, ForwardAck, ForwardBatch, ForwardError, Get, NodeStatus,
+    OpenSession, Position, Record, Reply, Request, RequestError, Response, SeqNum, ServerRole,
+    SessionId, SessionRow, Status, StreamItem, Submit,
 };
 use protocol::{NodeId, codec};
 use sim::golden::Golden;

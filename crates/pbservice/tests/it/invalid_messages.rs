@@ -4,15 +4,15 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::{
-    CallError, Connection, ConnectionLimits, ConnectionRefusal, MemoryNetwork, Network,
-    PeerTransport, Peers, PeersConfig, handshake,
+    CallError, Connection, ConnectionLimits, MemoryNetwork, Network, PeerTransport, Peers,
+    PeersConfig, handshake,
+    handshake::ConnectionRefusal,
     limits::{MAX_CLIENT_FRAME, MAX_PEER_FRAME},
 };
 use pbservice::{
-    Command, ForwardError, MAX_KEY, MAX_VALUE, Position, Reply, Request, RequestError, SeqNum,
-    ServerRole, SessionId, StreamItem,
+    Command, ForwardAck, ForwardBatch, ForwardError, MAX_KEY, MAX_VALUE, Position, Reply, Request,
+    RequestError, SeqNum, ServerRole, SessionId, StreamItem, Submit,
     config::MAX_BATCH_ITEMS,
-    message::{ForwardAck, ForwardBatch, Submit},
     server::{PEER_SERVICE, SERVICE},
 };
 use protocol::NodeId;

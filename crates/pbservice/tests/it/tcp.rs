@@ -6,11 +6,7 @@ use std::{
 };
 
 use net::{Addr, ConnectionLimits, Network, PeerTransport, Peers, PeersConfig, TcpNetwork};
-use pbservice::{
-    Reply, Request, RequestError,
-    message::{ClientReply, Get},
-    server::SERVICE,
-};
+use pbservice::{ClientReply, Get, Reply, Request, RequestError, server::SERVICE};
 use protocol::NodeId;
 
 use super::{

@@ -271,5 +271,6 @@ fn only_suspensions_count_as_suspended_time() {
     SUSPENDED_MS.fetch_add(60_000, Relaxed);
     assert!(suspended.update());
     assert_eq!(suspended.total().as_millis(), 60_000 - 2);
+    #[cfg(feature = "system-clock")]
     assert!(!protocol::SuspendedTime::default().update());
 }

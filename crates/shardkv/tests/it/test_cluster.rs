@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use net::{Addr, MemoryNetwork, Network};
-use paxosrsm::{Config, consensus::NetworkConfig, paxos, storage::NodeStorage, wal};
+use paxosrsm::{Config, NetworkConfig, paxos, storage::NodeStorage, wal};
 use protocol::{Gid, NodeId};
 use shardkv::{Client, Connections, IntentResolver, NoResolver, server::NodeOptions};
 use shardmaster::{GroupMembers, JoiningGroup, Scheme, ShardMaster};

@@ -20,7 +20,7 @@ use clap::{
     builder::{BoolishValueParser, FalseyValueParser},
 };
 use net::{Addr, IdentityError, Network, RunningNode, TcpNetwork};
-use paxosrsm::{consensus::NetworkConfig, core::Config, storage::NodeStorage};
+use paxosrsm::{Config, NetworkConfig, storage::NodeStorage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
 use protocol::{Gid, NodeId, Roster};
 use rustix::process::Signal;

@@ -19,14 +19,14 @@ use paxos::{
 };
 use paxosrsm::{
     ClientRequest, Codec, Restored, Sessions, Slot, StateMachine, clerk::AttemptResult,
-    message::ChunkRequest, state_machine::fingerprint,
+    snapshot::ChunkRequest, state_machine::fingerprint,
 };
 use protocol::{Lsn, NodeId, Roster, RosterStore, record};
 use serde_json::json;
 use tokio::time::Instant;
 use wal::{
-    ClusterId, NodeStorage, OpenError, RealDisk, SnapshotId, SnapshotStore, StreamId,
-    identity::IDENTITY_FILE,
+    ClusterId, IDENTITY_FILE, NodeStorage, OpenError, RealDisk, SnapshotId, SnapshotStore,
+    StreamId,
     snapshots::{MAGIC, Origin, SnapshotHeader},
 };
 
@@ -231,8 +231,7 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, State), CliError> {
     let missing = OpenError::Empty { dir: dir.display().to_string() };
     let identity = if dir.is_dir() { wal::DiskIdentity::peek(&*disk) } else { Err(missing) };
     let identity = identity.map_err(|error| inspect_error(dir, error))?;
-    let log = wal::inspect::read_records(&*disk)
-        .inspect_err(|error| eprintln!("skipped the log: {error}"));
+    let log = wal::read_records(&*disk).inspect_err(|error| eprintln!("skipped the log: {error}"));
     // The cluster id only labels the file, so a corrupt roster does not prevent a rescue.
     let roster = wal::RosterFile::open(disk.clone(), identity.disk).ok();
     let cluster = roster.and_then(|roster| roster.load().cluster()).unwrap_or(ClusterId(0));
@@ -465,5 +464,5 @@ fn write_initial_state(mut storage: NodeStorage, state: &State) -> io::Result<()
     record::encode(&NodeRecord::from(checkpoint), &mut bytes);
     storage.log.append(&bytes);
     storage.log.submit();
-    wal::conformance::await_durable(&mut storage.log, Lsn(1)).map(drop)
+    wal::await_durable(&mut storage.log, Lsn(1)).map(drop)
 }

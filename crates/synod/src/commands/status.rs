@@ -387,7 +387,7 @@ fn replica_row(NodeStatus { replica, log, .. }: &NodeStatus) -> Vec<String> {
 
 fn pb_reports(
     view_status: &viewservice::Status,
-    servers: &Replies<pbservice::message::NodeStatus>,
+    servers: &Replies<pbservice::NodeStatus>,
 ) -> Vec<NodeReport> {
     let mut reports = Vec::new();
     for (entry, (_, status)) in view_status.servers.iter().zip(servers) {

@@ -20,9 +20,8 @@ use protocol::{
 };
 use serde_json::json;
 use wal::{
-    Inspection, Integrity, OpenError, RealDisk, RosterFile, SnapshotId, SnapshotStore, StreamId,
-    inspect::{InspectedRecord, RecordBody, StreamReport},
-    roster_file::ROSTER_FILE,
+    InspectedRecord, Inspection, Integrity, OpenError, ROSTER_FILE, RealDisk, RecordBody,
+    RosterFile, SnapshotId, SnapshotStore, StreamId, StreamReport,
 };
 
 use crate::{
@@ -96,7 +95,7 @@ pub(crate) fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
 
 /// Prints the keys and values of a primary/backup server's log as JSON Lines.
 fn export(dir: &Path) -> Result<(), CliError> {
-    let streams = wal::inspect::read_records(&RealDisk::read_only(dir));
+    let streams = wal::read_records(&RealDisk::read_only(dir));
     let server = streams.map_err(|error| inspect_error(dir, error))?.pop().and_then(|stream| {
         let config = pbservice::Config::new(protocol::NodeId(1), "").durable();
         let records = (stream.first_lsn, stream.records);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use lockmgr::{LockMode, LockSpec, OwnerOptions, Policy, Session};
 use net::{Addr, FaultInjector, MemoryNetwork, Network, RunningNode};
-use paxosrsm::{Config, consensus::NetworkConfig, storage::NodeStorage};
+use paxosrsm::{Config, NetworkConfig, storage::NodeStorage};
 use protocol::{Gid, NodeId};
 use shardmaster::{Scheme, ShardMaster};
 use synod::error::{CliError, Exit};

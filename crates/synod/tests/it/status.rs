@@ -144,7 +144,7 @@ fn pair_does_not_serve_while_its_primary_rejects_requests() {
     let status: viewservice::Status = serde_json::from_value(lines.pop().unwrap()).unwrap();
     let primary = status.view.primary.as_ref().unwrap().member.node;
     let line = lines.into_iter().find(|line| line["node"] == primary.0).unwrap();
-    let mut reply: pbservice::message::NodeStatus = serde_json::from_value(line).unwrap();
+    let mut reply: pbservice::NodeStatus = serde_json::from_value(line).unwrap();
     reply.server.view = status.view.clone();
     for role in [pbservice::ServerRole::Fenced, pbservice::ServerRole::Idle] {
         reply.server.role = role;

@@ -1,5 +1,8 @@
 //! Safety: the rules for which view may follow the current one.
 //!
+//! **The next primary is the current one, possibly restarted with its disk, or the backup of a view
+//! that its primary has acknowledged.**
+//!
 //! Whether a view change is allowed depends only on the persistent state and on what a ping reports
 //! about its sender. Even if all [`Suspicions`] are wrong, the next primary has every acknowledged
 //! write.
@@ -7,7 +10,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    message::{JoinReply, Ping, Record, RequestError},
+    message::{JoinReply, Ping, RequestError},
     view::{Incarnation, MemberAddr, View, ViewNum, ViewRole},
 };
 
@@ -41,54 +44,16 @@ pub struct Suspicions {
     pub candidate: Option<MemberAddr>,
 }
 
-/// A log record that is inconsistent with the preceding ones: the log is incomplete or belongs to
-/// another service.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("inconsistent log: {record:?} cannot follow {}", .state.view)]
-pub struct ReplayError {
-    /// The state before the record.
-    pub state: Box<ViewState>,
-    /// The offending record.
-    pub record: Record,
-}
-
 impl ViewState {
-    /// Issues the next incarnation. Returns the reply and the record to save.
-    pub fn issue_incarnation(&mut self) -> (JoinReply, Record) {
-        self.last_incarnation.0 += 1;
-        (
-            JoinReply { incarnation: self.last_incarnation },
-            Record::IncarnationIssued(self.last_incarnation),
-        )
-    }
-
-    /// Checks a ping against the persistent state.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the sender's incarnation or view was never issued, or if a newer
-    /// incarnation of the sender is in the view.
-    pub fn validate_ping(&self, ping: &Ping) -> Result<(), RequestError> {
-        // Inherited incarnations are not checked. A service with an outdated log may have issued one
-        // that this log lacks. It stays on the server's disk, and must not lock the server out.
-        let Ping { server, view, .. } = ping;
-        let issued = Incarnation(1)..=self.last_incarnation;
-        if !issued.contains(&server.member.incarnation) || *view > self.view.number {
-            return Err(RequestError::NeverIssued);
-        }
-        match self.view.member_of(server.member.node) {
-            Some(member) if member.supersedes(server.member) => {
-                Err(RequestError::Superseded { by: member.incarnation })
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// Handles a validated ping and returns the records to save. The view changes at most once.
     pub fn on_ping(&mut self, ping: &Ping, suspicions: &Suspicions) -> Vec<Record> {
         let mut records = Vec::new();
         records.extend(self.record_adoption(ping));
         if let Some((primary, backup)) = self.next_members(ping, suspicions) {
+            let keeps_primary = self.view.primary.as_ref().is_none_or(|current| {
+                current.member == primary.member || ping.inherits_from(current.member)
+            });
+            assert!(keeps_primary || self.is_acknowledged, "the successor may lack writes");
             records.push(self.change_view(primary, backup));
         }
         records
@@ -191,6 +156,37 @@ impl ViewState {
         (self.view, self.is_adopted, self.is_acknowledged) = (view, false, false);
     }
 
+    /// Issues the next incarnation. Returns the reply and the record to save.
+    pub fn issue_incarnation(&mut self) -> (JoinReply, Record) {
+        self.last_incarnation.0 += 1;
+        (
+            JoinReply { incarnation: self.last_incarnation },
+            Record::IncarnationIssued(self.last_incarnation),
+        )
+    }
+
+    /// Checks a ping against the persistent state.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the sender's incarnation or view was never issued, or if a newer
+    /// incarnation of the sender is in the view.
+    pub fn validate_ping(&self, ping: &Ping) -> Result<(), RequestError> {
+        // Inherited incarnations are not checked. A service with an outdated log may have issued one
+        // that this log lacks. It stays on the server's disk, and must not lock the server out.
+        let Ping { server, view, .. } = ping;
+        let issued = Incarnation(1)..=self.last_incarnation;
+        if !issued.contains(&server.member.incarnation) || *view > self.view.number {
+            return Err(RequestError::NeverIssued);
+        }
+        match self.view.member_of(server.member.node) {
+            Some(member) if member.supersedes(server.member) => {
+                Err(RequestError::Superseded { by: member.incarnation })
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Applies a log record during recovery. `is_first` marks the oldest retained record.
     ///
     /// # Errors
@@ -221,4 +217,33 @@ impl ViewState {
         }
         Ok(())
     }
+}
+
+/// A log record of the view service.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Record {
+    /// The next incarnation was issued.
+    IncarnationIssued(Incarnation),
+    /// The next view became current.
+    NewView(View),
+    /// The primary adopted the current view.
+    ViewAdopted {
+        /// The adopted view.
+        view: ViewNum,
+        /// Whether the primary also acknowledged it.
+        is_acknowledged: bool,
+    },
+    /// The full state. Earlier records may be truncated.
+    Checkpoint(ViewState),
+}
+
+/// A log record that is inconsistent with the preceding ones: the log is incomplete or belongs to
+/// another service.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("inconsistent log: {record:?} cannot follow {}", .state.view)]
+pub struct ReplayError {
+    /// The state before the record.
+    pub state: Box<ViewState>,
+    /// The offending record.
+    pub record: Record,
 }

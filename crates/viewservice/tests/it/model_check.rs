@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, hash::Hash};
 
 use protocol::NodeId;
 use sim_cluster::{NO_LOST_WRITES, NODES, Options, SimCluster, Step};
-use viewservice::{Member, MemberAddr, ViewNum, core::Suspicions};
+use viewservice::{Member, MemberAddr, Suspicions, ViewNum};
 
 impl sim::Model for SimCluster {
     type Action = Step;

@@ -7,7 +7,7 @@
 //! 0 for none. `Harness::pair()` starts at `(2, 1, 2)`, acknowledged.
 
 use protocol::Time;
-use viewservice::{Outage, Ping, ViewNum, ViewRole, core::BACKUP_COOLDOWN};
+use viewservice::{BACKUP_COOLDOWN, Outage, Ping, ViewNum, ViewRole};
 
 use crate::harness::Harness;
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use protocol::{Log, Lsn};
-use wal::conformance::await_durable;
+use wal::await_durable;
 use wal::{Config, Disk, RealDisk, StreamId};
 
 use super::open_dir;

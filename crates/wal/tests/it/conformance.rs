@@ -186,7 +186,7 @@ impl BuggyLog {
             disk.sync_dir().unwrap();
             file
         });
-        let bytes = wal::disk::read_file(disk, "records").unwrap();
+        let bytes = wal::read_file(disk, "records").unwrap();
         let (mut records, mut offset) = (Vec::new(), 0);
         while let Some(head) = bytes.get(offset..offset + 2) {
             let length = usize::from(u16::from_le_bytes([head[0], head[1]]));

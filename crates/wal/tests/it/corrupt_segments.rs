@@ -1,7 +1,7 @@
 //! Detection of corrupt or missing segments.
 
 use protocol::{Log, Lsn};
-use wal::conformance::await_durable;
+use wal::await_durable;
 use wal::format::SEGMENT_HEADER_LEN;
 use wal::{Integrity, OpenError, SimDisk, StreamId, verify};
 
@@ -24,9 +24,7 @@ fn log_with_several_segments() -> SimDisk {
 /// Returns the segment files that have a header, unlike the zero-filled preallocated ones.
 fn started_segments(disk: &SimDisk) -> Vec<String> {
     let mut names = wal::Disk::list(disk).unwrap();
-    names.retain(|name| {
-        name.starts_with("wal-") && wal::disk::read_file(disk, name).unwrap()[0] != 0
-    });
+    names.retain(|name| name.starts_with("wal-") && wal::read_file(disk, name).unwrap()[0] != 0);
     names
 }
 

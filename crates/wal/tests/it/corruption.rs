@@ -2,9 +2,9 @@
 //! no intact header proves durable.
 
 use protocol::Rng;
+use wal::SECTOR_LEN;
 use wal::format::RECORD_HEADER_LEN;
-use wal::inspect::read_records;
-use wal::sim_disk::SECTOR_LEN;
+use wal::read_records;
 use wal::{Disk, DiskIdentity, Integrity, verify};
 
 use super::sample_logs::{Files, SHAPES, SampleLog};

@@ -5,9 +5,9 @@
 use std::io;
 
 use protocol::{Log, Lsn, Rng};
-use wal::conformance::await_durable;
-use wal::inspect::read_records;
-use wal::sim_disk::{DiskFault, DiskOp, FaultKind};
+use wal::await_durable;
+use wal::read_records;
+use wal::{DiskFault, DiskOp, FaultKind};
 use wal::{FileLog, RecoveredStream, SimDisk, StreamId, Wal};
 
 use super::{open_sim, tiny_config, try_open_sim};

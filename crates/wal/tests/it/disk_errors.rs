@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use protocol::{Log, Lsn};
-use wal::conformance::await_durable;
-use wal::sim_disk::{DiskFault, DiskOp, FaultKind};
+use wal::await_durable;
+use wal::{DiskFault, DiskOp, FaultKind};
 use wal::{Integrity, SimDisk, SnapshotStore, StreamId, verify};
 
 use super::snapshots::{read_payload, sample_payload, save};

@@ -6,11 +6,11 @@ use std::task::{Context, Waker};
 use std::time::Instant;
 
 use protocol::{Log, Lsn};
-use wal::conformance::{await_durable, check_log};
 use wal::{
     Config, Disk, DiskFile, DiskIdentity, FileLog, MemoryLog, RecoveredStream, SimDisk, StreamId,
     Wal,
 };
+use wal::{await_durable, conformance::check_log};
 
 use super::{NODE, inline_config, log_with_record, open_dir, open_sim};
 
@@ -177,10 +177,10 @@ fn record_may_exceed_segment_size_but_not_limit() {
     let sizes: Vec<usize> = recovered[0].records.iter().map(Vec::len).collect();
     assert_eq!(sizes, [100, 100_000, 100]);
     let mut log = wal.stream(StreamId(0));
-    log.append(&vec![0; wal::MAX_RECORD_LEN]);
+    log.append(&vec![0; wal::format::MAX_RECORD_LEN]);
     log.submit();
     await_durable(&mut log, Lsn(4)).expect("exactly the limit");
-    log.append(&vec![0; wal::MAX_RECORD_LEN + 1]);
+    log.append(&vec![0; wal::format::MAX_RECORD_LEN + 1]);
     log.submit();
     let error = await_durable(&mut log, Lsn(5)).expect_err("beyond the limit");
     assert_eq!(error.kind(), io::ErrorKind::InvalidInput);

@@ -78,7 +78,7 @@ fn disk_format_matches_golden_bytes() {
 }
 
 fn sample_segment_header() -> SegmentHeader {
-    let mut streams = vec![StreamBounds::default(); crate::MAX_STREAMS];
+    let mut streams = vec![StreamBounds::default(); crate::format::MAX_STREAMS];
     streams[0] = StreamBounds { first_needed: 3, next_lsn: 9 };
     streams[255] = StreamBounds { first_needed: 1, next_lsn: 2 };
     SegmentHeader {

@@ -3,7 +3,7 @@
 use std::fs;
 
 use protocol::NodeId;
-use wal::disk::RealDisk;
+use wal::RealDisk;
 use wal::{Config, Disk, DiskIdentity, OpenError, SimDisk, Wal, init, init_dir, verify_dir};
 
 use super::{DISK, NODE, inline_config, open_dir, open_sim};
@@ -174,7 +174,7 @@ fn files_stay_in_place_when_the_working_directory_changes() {
         std::env::set_current_dir(&dir).unwrap();
         let (disk, reader) = (RealDisk::open(relative).unwrap(), RealDisk::read_only(relative));
         std::env::set_current_dir(&other).unwrap();
-        wal::disk::write_atomically(&disk, "file", b"vote").unwrap();
+        wal::write_atomically(&disk, "file", b"vote").unwrap();
         assert_eq!(fs::read(dir.path().join("file")).unwrap(), b"vote");
         assert_eq!(reader.list().unwrap(), ["file"]);
         assert_eq!(disk.location(), "directory .");

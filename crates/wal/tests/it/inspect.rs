@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use protocol::{Log, Lsn};
-use wal::conformance::await_durable;
+use wal::RecordBody;
+use wal::await_durable;
 use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
-use wal::inspect::RecordBody;
 use wal::{Config, Integrity, OpenError, SimDisk, StreamId, inspect, inspect_dir};
 
 use super::{inline_config, log_with_record, open_dir, open_sim};

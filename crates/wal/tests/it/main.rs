@@ -42,7 +42,7 @@ fn log_with_record(dir: &Path, record: &[u8]) -> (Wal, wal::FileLog) {
     let mut log = wal.stream(wal::StreamId(0));
     log.append(record);
     log.submit();
-    wal::conformance::await_durable(&mut log, Lsn(1)).unwrap();
+    wal::await_durable(&mut log, Lsn(1)).unwrap();
     (wal, log)
 }
 

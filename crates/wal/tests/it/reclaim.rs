@@ -1,7 +1,7 @@
 //! Space reclamation: truncation, segment recycling and compaction.
 
 use protocol::{Log, Lsn};
-use wal::conformance::await_durable;
+use wal::await_durable;
 use wal::{Config, SimDisk, StreamId};
 
 use super::{inline_config, open_dir, open_sim};

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use protocol::{Log, Lsn, Rng};
-use wal::disk::read_file;
 use wal::format::{
     DecodedHeader, RECORD_HEADER_LEN, SEGMENT_HEADER_LEN, SegmentHeader, segment_number,
 };
-use wal::inspect::{RecordBody, read_records};
+use wal::read_file;
 use wal::{Disk, FileLog, RecoveredStream, SimDisk, StreamId, Wal, inspect};
+use wal::{RecordBody, read_records};
 
 use super::crashes::{Model, assert_matches_models};
 use super::{open_sim, tiny_config};

@@ -10,9 +10,9 @@ use std::error::Error;
 
 use goldenscript::{Command, Context, Runner};
 use protocol::{Log, Lsn};
-use wal::conformance::await_durable;
+use wal::await_durable;
 use wal::format::RECORD_HEADER_LEN;
-use wal::inspect::{InspectedRecord, RecordBody};
+use wal::{InspectedRecord, RecordBody};
 use wal::{OpenError, SimDisk, StreamId, Wal, inspect};
 
 use super::{inline_config, open_sim, try_open_sim};

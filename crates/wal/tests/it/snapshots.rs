@@ -3,10 +3,10 @@
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use wal::disk::read_file;
-use wal::sim_disk::{DiskFault, FaultKind};
+use wal::read_file;
 use wal::snapshots::{SnapshotHeader, SnapshotReader};
 use wal::{Disk, SimDisk, SnapshotId, SnapshotStore, StreamId};
+use wal::{DiskFault, FaultKind};
 
 const STREAM: StreamId = StreamId(0);
 

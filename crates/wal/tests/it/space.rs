@@ -1,9 +1,9 @@
 //! Disks that are full, or nearly so.
 
 use protocol::{Log, Lsn};
-use wal::conformance::await_durable;
-use wal::sim_disk::{DiskFault, DiskOp, FaultKind};
+use wal::await_durable;
 use wal::{Config, Disk, FileLog, SimDisk, StreamId};
+use wal::{DiskFault, DiskOp, FaultKind};
 
 use super::{inline_config, open_sim};
 

@@ -14,7 +14,7 @@ use paxos::{
     Ballot, Slot,
     core::{Paxos, Role, invariants::InvariantChecker},
 };
-use paxosrsm::{Replica, StateMachine, message::ChunkRequest};
+use paxosrsm::{Replica, StateMachine, snapshot::ChunkRequest};
 use protocol::NodeId;
 use sim::CheckResult;
 

@@ -162,7 +162,7 @@ impl PbChecker {
     pub(super) fn check_forward_reply(
         &mut self,
         node: NodeId,
-        reply: &Result<pbservice::message::ForwardAck, ForwardError>,
+        reply: &Result<pbservice::ForwardAck, ForwardError>,
         disks: &ShadowDisks,
         probes: &mut CodeProbes,
     ) -> CheckResult {
@@ -189,7 +189,7 @@ impl PbChecker {
 
     pub(super) fn check_forward(
         &mut self,
-        forward: &pbservice::message::ForwardBatch,
+        forward: &pbservice::ForwardBatch,
         probes: &mut CodeProbes,
     ) -> CheckResult {
         self.streams.check_forward(forward, probes)

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pbservice::{
-    ClientReply, Command, Reply, Request, RequestError, Response, SeqNum, ServerRole, SessionId,
-    message::{Get, OpenSession, Submit},
+    ClientReply, Command, Get, OpenSession, Reply, Request, RequestError, Response, SeqNum,
+    ServerRole, SessionId, Submit,
 };
 use protocol::Rng;
 use viewservice::PING_INTERVAL;

@@ -17,8 +17,8 @@ use std::{collections::BTreeSet, error::Error, time::Duration};
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
 use pbservice::{
-    Config, Position, Reply, Request, SeqNum, SessionId, StreamItem,
-    message::{self, ForwardAck, ForwardBatch, ForwardError, Ignored},
+    Config, ForwardAck, ForwardBatch, ForwardError, Ignored, Position, Reply, Request, SeqNum,
+    SessionId, StreamItem,
 };
 use protocol::{CallId, NodeId};
 use sim::ScriptRunner;
@@ -105,7 +105,7 @@ impl PbRunner {
             "open" => None,
             "get" => {
                 let key = bytes()?;
-                self.runner.submit(server, Request::Get(message::Get { key }));
+                self.runner.submit(server, Request::Get(pbservice::Get { key }));
                 args.reject_next()?;
                 self.run_until_idle();
                 return Ok(());
@@ -117,11 +117,11 @@ impl PbRunner {
         };
         args.reject_next()?;
         let request = match write {
-            None => Request::OpenSession(message::OpenSession { nonce: 0 }),
+            None => Request::OpenSession(pbservice::OpenSession { nonce: 0 }),
             Some(command) => {
                 let seq = SeqNum(seq.unwrap_or(1));
                 let session = SessionId::lowest(session);
-                Request::Submit(message::Submit { session, seq, command })
+                Request::Submit(pbservice::Submit { session, seq, command })
             }
         };
         self.runner.submit(server, request);

@@ -1,6 +1,6 @@
 //! State-space reduction: drops messages that can have no effect and hashes the cluster.
 
-use pbservice::{Reply, Request, ServerRole, message::ForwardBatch};
+use pbservice::{ForwardBatch, Reply, Request, ServerRole};
 use protocol::NodeId;
 
 use super::{

@@ -7,9 +7,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pbservice::{
-    ClientReply, Command, Output, Replica, Reply, Request, RequestError, SeqNum, SessionId,
+    ClientReply, Command, Get, OpenSession, Output, Replica, Reply, Request, RequestError, SeqNum,
+    SessionId, Submit,
     config::{BACKUP_TIMEOUT, FORWARD_BACKOFF},
-    message::{Get, OpenSession, Submit},
 };
 use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
 use viewservice::{PING_INTERVAL, SERVICE_NODE, View, ViewService};

@@ -254,10 +254,7 @@ pub fn of_sharded(groups: &[GroupStatus], shards: ShardCounts) -> Health {
 
 /// Judges a primary/backup store by its view and by the replies of the two servers.
 #[must_use]
-pub fn of_pair(
-    status: &viewservice::Status,
-    servers: &Replies<pbservice::message::NodeStatus>,
-) -> Health {
+pub fn of_pair(status: &viewservice::Status, servers: &Replies<pbservice::NodeStatus>) -> Health {
     let name = |server: &MemberAddr| format!("node {}", server.member.node.0);
     let reply = |server: &MemberAddr| {
         let (_, reply) = servers.iter().find(|(node, _)| *node == server.member.node)?;

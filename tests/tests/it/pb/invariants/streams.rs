@@ -9,10 +9,9 @@ use std::{
 };
 
 use pbservice::{
-    Position, Replica, SeqNum, ServerRole, SessionId, State, StreamItem,
+    ForwardBatch, Position, Replica, SeqNum, ServerRole, SessionId, State, StreamItem,
+    TransferProgress,
     config::{MAX_PENDING_BYTES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
-    message::ForwardBatch,
-    state::TransferProgress,
 };
 use protocol::NodeId;
 use sim::{CheckResult, ClusterView};

@@ -10,7 +10,7 @@ use std::fmt;
 use bytes::Bytes;
 use protocol::{Responder, Time};
 
-use crate::state_machine::StateMachine;
+use super::StateMachine;
 
 /// A request that the scheduler has released, and what the leader does with it.
 #[derive(Debug)]

@@ -1,0 +1,138 @@
+//! What a server needs to run a [`Consensus`] core: its recovery, and how its messages travel.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use net::{Addr, ConnectionClass, Network};
+use paxos::core::{Paxos, PeerRequest, Request};
+use protocol::{Core, Lsn, NodeId};
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{MountServices, NodeSetup, StartFuture};
+use crate::{
+    consensus::{Consensus, Slot},
+    single_node::SingleNode,
+};
+
+/// The records read back from the log of an engine's consensus core, with their LSNs.
+pub type RecoveredRecords<E> = Vec<(Lsn, <<E as ConsensusEngine>::Consensus as Core>::Record)>;
+
+/// A factory for a [`Consensus`] core, together with the network settings of its messages.
+pub trait ConsensusEngine: Sized + Send + 'static {
+    /// The I/O-free core.
+    type Consensus: Consensus<
+            Request: Serialize + DeserializeOwned + Send + 'static,
+            Reply: Serialize + DeserializeOwned + Send + 'static,
+            Record: Serialize + DeserializeOwned + Send + 'static,
+        > + Send
+        + 'static;
+
+    /// Rebuilds the core from its log, for a state machine that was restored up to `applied`.
+    ///
+    /// # Errors
+    ///
+    /// A description of the problem if the options are invalid or entries from `applied` on are
+    /// missing.
+    fn recover(
+        &self,
+        seed: u64,
+        applied: Slot,
+        records: RecoveredRecords<Self>,
+    ) -> Result<Self::Consensus, String>;
+
+    /// Returns the class of the connection that carries `request` to a peer.
+    fn connection_class(_request: &<Self::Consensus as Core>::Request) -> ConnectionClass {
+        ConnectionClass::Bulk
+    }
+
+    /// Returns how long to wait for a peer's reply to `request`.
+    fn call_timeout(_request: &<Self::Consensus as Core>::Request) -> Duration {
+        Duration::from_secs(2)
+    }
+
+    /// Recovers the consensus cores of a node and starts it. Implementations need not override
+    /// this.
+    fn start(
+        setup: NodeSetup<Self>,
+        mount_services: MountServices<'_, Self>,
+    ) -> StartFuture<'_, Self> {
+        Box::pin(super::start(setup, mount_services))
+    }
+}
+
+/// A node's identity, its network, and the addresses of its peers.
+#[derive(Clone)]
+pub struct NetworkConfig {
+    /// The network to listen on and connect through.
+    pub network: Arc<dyn Network>,
+    /// The service whose cluster this node joins, or `None` if its group is a cluster of its own.
+    pub parent: Option<net::Parent>,
+    /// This node's id.
+    pub me: NodeId,
+    /// The listen address of this node, and the addresses of its peers. Every member must list the
+    /// same nodes. For the group's [founding](net::Founding), all members must be running at once.
+    pub addrs: BTreeMap<NodeId, Addr>,
+    /// The seed for the jitter of the reconnect backoff.
+    pub seed: u64,
+}
+
+impl NetworkConfig {
+    /// Creates the settings of node `me`, using its id as the seed.
+    #[must_use]
+    pub fn new(network: &Arc<dyn Network>, me: NodeId, addrs: BTreeMap<NodeId, Addr>) -> Self {
+        Self { network: Arc::clone(network), parent: None, me, addrs, seed: u64::from(me.0) }
+    }
+}
+
+impl ConsensusEngine for paxos::Config {
+    type Consensus = Paxos;
+
+    fn recover(
+        &self,
+        seed: u64,
+        applied: Slot,
+        records: RecoveredRecords<Self>,
+    ) -> Result<Paxos, String> {
+        Paxos::recover(self.clone(), seed, applied, records).map_err(|error| error.to_string())
+    }
+
+    fn connection_class(request: &Request) -> ConnectionClass {
+        // `Prepare` is bulk traffic, because its reply can carry large values.
+        match request {
+            Request::Peer(
+                PeerRequest::Heartbeat(_) | PeerRequest::Probe(_) | PeerRequest::TimeoutNow(_),
+            ) => ConnectionClass::Control,
+            _ => ConnectionClass::Bulk,
+        }
+    }
+
+    fn call_timeout(request: &Request) -> Duration {
+        request.timeout()
+    }
+
+    /// Has the same body as the default. The override saves build time: the server is compiled
+    /// here, and not again in each dependent crate.
+    #[inline(never)]
+    fn start(
+        setup: NodeSetup<Self>,
+        mount_services: MountServices<'_, Self>,
+    ) -> StartFuture<'_, Self> {
+        Box::pin(super::start(setup, mount_services))
+    }
+}
+
+/// The [`ConsensusEngine`] of [`SingleNode`].
+#[derive(Clone, Copy, Debug)]
+pub struct SingleNodeEngine(pub NodeId);
+
+impl ConsensusEngine for SingleNodeEngine {
+    type Consensus = SingleNode;
+
+    fn recover(
+        &self,
+        _seed: u64,
+        applied: Slot,
+        records: RecoveredRecords<Self>,
+    ) -> Result<SingleNode, String> {
+        SingleNode::recover(self.0, applied, records)
+    }
+}
