@@ -6,6 +6,7 @@ mod golden;
 mod instances;
 mod interleavings;
 mod leadership;
+mod model_check;
 mod node;
 mod random_runs;
 mod replica;

@@ -1,0 +1,389 @@
+//! A model check of the types in `paxos::agreement`, on three nodes. Each search runs to its end.
+//!
+//! [`Node::handle`] says what a node does, and [`check`] what must hold in every state. To see the
+//! numbers of states, run `cargo test -p paxos --test it model_check -- --nocapture`.
+//!
+//! - **Network.** A message that was sent can be delivered at any later time, any number of times,
+//!   or never. That covers loss, duplication and every order.
+//! - **Crashes.** Any node can crash at any time, any number of times. It loses its memory and the
+//!   records that are not synced. A crash that keeps some of them equals an earlier sync.
+//! - **Leaders.** A leader proposes and counts votes at once, so a trace shows neither. That only
+//!   adds messages, which can still be delayed.
+
+mod search;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::{Hash, Hasher},
+};
+
+use paxos::{
+    Ballot, NodeId, Slot, Value,
+    agreement::{
+        Accepted, Acceptor, Candidate, Chosen, Leader, Learner, Members, Prepare, Promise,
+        Proposal, Record, checkpoint, recover,
+    },
+};
+use search::{World, reply, search};
+
+const NODES: [usize; 3] = [0, 1, 2];
+
+/// The limits of one search.
+#[derive(Clone, Copy, Debug)]
+struct Bounds {
+    /// For each node, the rounds in which it may campaign.
+    campaigns: [&'static [u64]; 3],
+    slots: u64,
+    /// The nodes that go on with one record unsynced. The others sync in the step that writes, so
+    /// a crash before the sync equals a lost request.
+    slow_disks: &'static [usize],
+    /// The nodes that learn chosen values, tell them to each other, and forget their votes.
+    learners: &'static [usize],
+    /// Whether learners truncate their logs, and leaders skip slots.
+    truncates: bool,
+    /// Whether a promise comes in two parts: slot 0, and the rest.
+    has_parts: bool,
+}
+
+/// Two campaigns in one slot, at ballots 1.0 and 2.1.
+const BASE: Bounds = Bounds {
+    campaigns: [&[1], &[2], &[]],
+    slots: 1,
+    slow_disks: &[],
+    learners: &[],
+    truncates: false,
+    has_parts: false,
+};
+
+/// Ballots 1.0 and 1.1. Neither node has seen the other's ballot, so this has fewer states.
+const SAME_ROUND: [&[u64]; 3] = [&[1], &[1], &[]];
+/// Ballots 1.0, 1.1 and 2.0. The last candidate can get different votes, and stale replies.
+const THREE_CAMPAIGNS: [&[u64]; 3] = [&[1, 2], &[1], &[]];
+
+// Situations that a search must reach, or it would pass without testing a rule.
+const CHOSEN_TWICE: &str = "a value is chosen at two ballots";
+const ADOPTED: &str = "a leader adopts a value";
+const STALE_PROMISE: &str = "a candidate gets a promise of an earlier ballot";
+const LEARNED_FROM_PEER: &str = "a node learns a value from a peer";
+const FORGOT_VOTE: &str = "an acceptor forgets a vote";
+const DELETED_RECORD: &str = "a checkpoint replaces a record";
+const LOST_ROLE: &str = "a crash ends a candidate or a leader";
+const LOST_RECORD: &str = "a crash loses a record";
+const LOST_VALUE: &str = "a crash loses a learned value";
+
+#[test]
+fn two_campaigns_two_slots_one_slow_disk() {
+    search(Bounds { slots: 2, slow_disks: &[2], ..BASE }, &[LOST_RECORD]);
+}
+
+#[test]
+fn two_campaigns_two_slots_one_learner() {
+    let bounds =
+        Bounds { campaigns: SAME_ROUND, slots: 2, learners: &[2], truncates: true, ..BASE };
+    search(bounds, &[FORGOT_VOTE, LOST_VALUE, DELETED_RECORD]);
+}
+
+#[test]
+fn two_campaigns_two_slots_promises_in_parts() {
+    search(Bounds { slots: 2, has_parts: true, ..BASE }, &[]);
+}
+
+#[test]
+fn two_campaigns_one_slot_three_learners() {
+    let bounds = Bounds { learners: &NODES, truncates: true, ..BASE };
+    search(bounds, &[LEARNED_FROM_PEER, FORGOT_VOTE, LOST_VALUE, DELETED_RECORD]);
+}
+
+#[test]
+fn two_campaigns_one_slot_two_learners_one_slow_disk() {
+    let bounds = Bounds { campaigns: SAME_ROUND, learners: &[0, 2], truncates: true, ..BASE };
+    search(Bounds { slow_disks: &[2], ..bounds }, &[LEARNED_FROM_PEER, LOST_RECORD]);
+}
+
+#[test]
+fn two_campaigns_one_slot_three_slow_disks() {
+    search(Bounds { slow_disks: &NODES, ..BASE }, &[LOST_RECORD]);
+}
+
+#[test]
+fn three_campaigns_one_slot_one_learner() {
+    let bounds = Bounds { campaigns: THREE_CAMPAIGNS, learners: &[2], truncates: true, ..BASE };
+    search(bounds, &[STALE_PROMISE, FORGOT_VOTE, LOST_VALUE, DELETED_RECORD]);
+}
+
+#[test]
+fn three_proposers_one_slot_two_learners() {
+    let bounds = Bounds { campaigns: [&[1]; 3], learners: &[0, 2], truncates: true, ..BASE };
+    search(bounds, &[LEARNED_FROM_PEER, FORGOT_VOTE, LOST_VALUE, DELETED_RECORD]);
+}
+
+#[test]
+#[ignore = "runs in soak"]
+fn two_campaigns_two_slots_two_learners() {
+    let bounds = Bounds { campaigns: SAME_ROUND, slots: 2, learners: &[0, 2], ..BASE };
+    search(bounds, &[LEARNED_FROM_PEER, FORGOT_VOTE, LOST_VALUE]);
+}
+
+/// Something that can happen to a node. Most are messages, and replies name their sender.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Event {
+    Campaign,
+    Prepare(Prepare),
+    Promise(usize, Promise),
+    Proposal(Proposal),
+    Accepted(usize, Accepted),
+    Chosen(Chosen),
+    /// A value from a peer's learner.
+    Value(Slot, Value),
+    /// A snapshot of the slots below this one, from any learner.
+    Truncate(Slot),
+    /// A `Nack` with this `committed`. It need not be true, so no node has to send it.
+    Skip(Slot),
+    DeleteRecords,
+    Sync,
+    Crash,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+enum Role {
+    #[default]
+    Follower,
+    Candidate(Candidate),
+    Leader(Leader),
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+struct Node {
+    me: usize,
+    acceptor: Acceptor,
+    learner: Learner,
+    role: Role,
+    disk: Disk,
+    unsynced: Vec<Record>,
+    /// The messages that wait for `unsynced`, each with its receiver.
+    held: Vec<(usize, Event)>,
+    history: History,
+}
+
+/// What the check remembers about a node, even across crashes.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+struct History {
+    campaigns: usize,
+    /// The values that the node was asked to propose.
+    offered: BTreeSet<(Slot, String)>,
+    /// Every vote that was ever durable.
+    votes: BTreeSet<(Slot, Ballot, String)>,
+    panic: Option<String>,
+}
+
+/// The durable records. Two disks count as equal if a node recovers the same state from them.
+#[derive(Clone, Default)]
+struct Disk(Vec<Record>);
+
+impl PartialEq for Disk {
+    fn eq(&self, other: &Self) -> bool {
+        recover(self.0.clone()) == recover(other.0.clone())
+    }
+}
+
+impl Eq for Disk {}
+
+impl Hash for Disk {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        recover(self.0.clone()).hash(state);
+    }
+}
+
+impl Node {
+    /// Handles `event`, or does nothing if it does not apply.
+    fn handle(&mut self, event: Event, world: &mut World) {
+        let (me, append) = (self.me, |record| self.unsynced.push(record));
+        match (event, &mut self.role) {
+            (Event::Campaign, _) => self.campaign(world),
+            (Event::Prepare(prepare), _) => {
+                let Ok(promise) = self.acceptor.on_prepare(prepare) else { return };
+                let promise = promise.save(append);
+                self.hold(promise.ballot.node.0.into(), Event::Promise(me, promise));
+            }
+            (Event::Promise(from, promise), Role::Candidate(candidate)) => {
+                world.note(STALE_PROMISE, candidate.on_promise(reply(from, promise)).is_err());
+                if candidate.has_won() {
+                    self.role = Role::Leader(candidate.clone().into_leader());
+                }
+            }
+            (Event::Proposal(proposal), _) => {
+                let Ok(vote) = self.acceptor.on_proposal(proposal) else { return };
+                let vote = vote.save(append);
+                self.hold(vote.ballot.node.0.into(), Event::Accepted(me, vote));
+            }
+            (Event::Accepted(from, vote), Role::Leader(leader)) => {
+                if let Ok(Some(chosen)) = leader.on_accepted(&reply(from, vote)) {
+                    world.send(world.bounds.learners, &Event::Chosen(chosen));
+                }
+            }
+            (Event::Skip(committed), Role::Leader(leader)) => leader.skip_committed(committed),
+            (Event::Chosen(chosen), _) => {
+                for vote in self.acceptor.votes(Slot(0)..Slot::END) {
+                    self.learner.on_chosen(&chosen, vote).expect("one value is chosen");
+                }
+            }
+            (Event::Value(slot, value), _) => {
+                let record = self.learner.on_value(slot, value).expect("one value is chosen");
+                world.note(LEARNED_FROM_PEER, record.is_some());
+                self.unsynced.extend(record);
+            }
+            (Event::Truncate(floor), _) => {
+                self.learner.truncate_below(floor);
+                self.unsynced.push(checkpoint(&self.acceptor, &self.learner));
+            }
+            (Event::DeleteRecords, _) => self.delete_records(world),
+            (Event::Sync, _) => self.sync(world),
+            (Event::Crash, _) => {
+                let (acceptor, learner) = recover(self.disk.0.clone());
+                world.note(LOST_ROLE, self.role != Role::Follower);
+                world.note(LOST_RECORD, !self.unsynced.is_empty());
+                world.note(LOST_VALUE, learner != self.learner);
+                (self.acceptor, self.learner, self.role) = (acceptor, learner, Role::Follower);
+                (self.unsynced, self.held) = (Vec::new(), Vec::new());
+            }
+            (Event::Promise(..) | Event::Accepted(..) | Event::Skip(_), _) => {}
+        }
+        self.lead(world);
+        self.share_and_forget(world);
+        if self.unsynced.len() != 1 || !world.bounds.slow_disks.contains(&me) {
+            self.sync(world);
+        }
+    }
+
+    /// Starts the node's next campaign, unless it has promised that round already.
+    fn campaign(&mut self, world: &World) {
+        let round = world.bounds.campaigns[self.me].get(self.history.campaigns);
+        let Some(round) = round.filter(|round| **round > self.acceptor.promised().round) else {
+            return;
+        };
+        // In a later campaign, only the node's own promise keeps it from repeating a ballot.
+        let seen = if self.history.campaigns == 0 { round - 1 } else { 0 };
+        self.history.campaigns += 1;
+        let candidate =
+            Candidate::new(Members::new(NODES.map(id)), id(self.me), &mut self.acceptor, seen)
+                .save(|record| self.unsynced.push(record));
+        for to in NODES {
+            let Prepare { ballot, slots } = candidate.prepare(id(to));
+            let cut = slots.start.max(Slot(world.bounds.has_parts.into()));
+            for slots in [slots.start..cut, cut..slots.end].into_iter().filter(|s| !s.is_empty()) {
+                self.hold(to, Event::Prepare(Prepare { ballot, slots }));
+            }
+        }
+        self.role = Role::Candidate(candidate);
+    }
+
+    /// Makes a leader propose wherever it can, and announce what is chosen.
+    fn lead(&mut self, world: &mut World) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        for slot in (0..world.bounds.slots).map(Slot) {
+            if leader.can_propose(slot) {
+                let own = format!("n{}-campaign{}-slot{slot}", self.me, self.history.campaigns);
+                let proposal = leader.propose(slot, Value::Data(own.clone().into()));
+                world.note(ADOPTED, text(&proposal.value) != own);
+                world.send(&NODES, &Event::Proposal(proposal));
+                self.history.offered.insert((slot, own));
+            }
+        }
+        if !leader.watermark().slots.is_empty() {
+            world.send(world.bounds.learners, &Event::Chosen(leader.watermark()));
+        }
+    }
+
+    /// Tells the other learners what this one knows, and forgets the votes that are not needed.
+    fn share_and_forget(&mut self, world: &mut World) {
+        let Bounds { learners, truncates, .. } = world.bounds;
+        let peers: Vec<_> = learners.iter().copied().filter(|node| *node != self.me).collect();
+        for (slot, value) in self.learner.values_from(Slot(0)) {
+            world.send(&peers, &Event::Value(slot, value.clone()));
+        }
+        for floor in (0..=self.learner.committed().0).filter(|_| truncates) {
+            world.send(learners, &Event::Truncate(Slot(floor)));
+        }
+        let had_vote = self.acceptor.vote(Slot(0)).is_some();
+        self.acceptor.forget_committed(&self.learner);
+        world.note(FORGOT_VOTE, had_vote && self.acceptor.vote(Slot(0)).is_none());
+    }
+
+    /// Sends a message once all records so far are durable.
+    fn hold(&mut self, to: usize, event: Event) {
+        if !self.held.contains(&(to, event.clone())) {
+            self.held.push((to, event));
+        }
+    }
+
+    /// Makes all records durable, and sends the messages that waited for them.
+    fn sync(&mut self, world: &mut World) {
+        for record in self.unsynced.drain(..) {
+            if let Record::Accepted { ballot, slot, value, .. } = &record {
+                self.history.votes.insert((*slot, *ballot, text(value)));
+            }
+            self.disk.0.push(record);
+        }
+        self.held.drain(..).for_each(|(to, event)| world.send(&[to], &event));
+    }
+
+    /// Deletes all records that the last durable checkpoint replaces.
+    fn delete_records(&mut self, world: &mut World) {
+        let last = self.disk.0.iter().enumerate().rev().find_map(|(at, record)| match record {
+            Record::Checkpoint { floor, .. } => Some((at, *floor)),
+            _ => None,
+        });
+        let Some((at, floor)) = last else { return };
+        let rest = self.disk.0.split_off(at);
+        self.disk.0.retain(|record| match record {
+            Record::Accepted { slot, .. } | Record::Learned { slot, .. } => *slot >= floor,
+            Record::Promised { .. } | Record::Checkpoint { .. } => false,
+        });
+        world.note(DELETED_RECORD, self.disk.0.len() < at);
+        self.disk.0.extend(rest);
+    }
+}
+
+/// Checks the invariants, with the chosen values derived from the durable votes. Returns
+/// whether some value is chosen at two ballots.
+fn check(nodes: [&Node; 3]) -> Result<bool, String> {
+    if let Some(message) = nodes.iter().find_map(|node| node.history.panic.as_ref()) {
+        return Err(format!("an assertion failed: {message}"));
+    }
+    let (mut chosen, mut quorums) = (BTreeMap::new(), BTreeSet::new());
+    for vote @ (slot, ballot, value) in nodes.iter().flat_map(|node| &node.history.votes) {
+        if nodes.iter().filter(|node| node.history.votes.contains(vote)).count() < 2 {
+            continue;
+        }
+        quorums.insert((*slot, *ballot));
+        if let Some(other) = chosen.insert(*slot, value).filter(|other| *other != value) {
+            return Err(format!("two values are chosen in slot {slot}: {other} and {value}"));
+        }
+        if !nodes.iter().any(|node| node.history.offered.contains(&(*slot, value.clone()))) {
+            return Err(format!("{value} is chosen in slot {slot}, but nobody proposed it there"));
+        }
+    }
+    // Every crash is a step, so this also checks what a learner knows after a restart.
+    for Node { me, learner, role, .. } in nodes {
+        for (slot, value) in learner.values_from(Slot(0)) {
+            if chosen.get(&slot) != Some(&&text(value)) {
+                return Err(format!("n{me} learned {value:?}, which is not chosen in slot {slot}"));
+            }
+        }
+        let Role::Leader(leader) = role else { continue };
+        for Chosen { ballot, slots } in leader.chosen_from(Slot(0)).chain([leader.watermark()]) {
+            if !(slots.start.0..slots.end.0).all(|slot| quorums.contains(&(Slot(slot), ballot))) {
+                return Err(format!("{ballot} calls slots {slots:?} chosen without a quorum"));
+            }
+        }
+    }
+    Ok(quorums.len() > chosen.len())
+}
+
+fn id(node: usize) -> NodeId {
+    NodeId(node as u16)
+}
+
+fn text(value: &Value) -> String {
+    String::from_utf8_lossy(value.as_bytes()).into()
+}

@@ -1,0 +1,223 @@
+//! The search. It numbers the nodes' states and events, and computes each step of a node only once,
+//! so that a state of the whole system is a few integers.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeSet,
+    fmt,
+    hash::Hash,
+    mem,
+    panic::{AssertUnwindSafe, catch_unwind},
+    rc::Rc,
+};
+
+use indexmap::IndexSet;
+use paxos::{Slot, Time};
+use protocol::{CallId, Core, DurableCore, Effects, Input, Lsn, PeerReply};
+
+use super::{ADOPTED, Bounds, CHOSEN_TWICE, Event, LOST_ROLE, NODES, Node, Role, check, id};
+
+/// A set of one node's events, with a bit for each.
+type Events = u128;
+
+/// A node's next state, and the messages that it sends to each node.
+type Step = (usize, [Events; 3]);
+
+/// What all states of a search share.
+pub struct World {
+    pub(super) bounds: Bounds,
+    nodes: IndexSet<Node>,
+    events: [IndexSet<Rc<Event>>; 3],
+    /// The steps computed so far, by the node's state and the event.
+    steps: Vec<Vec<Option<Step>>>,
+    /// The messages of the current step.
+    sent: [Events; 3],
+    /// The events that are a `Promise`.
+    promises: [Events; 3],
+    /// The events that are an `Accepted`.
+    votes: [Events; 3],
+    reached: BTreeSet<&'static str>,
+    /// The number of states whose successors were searched.
+    expanded: usize,
+}
+
+impl World {
+    /// Lets `event` happen to each of `receivers` from now on.
+    pub(super) fn send(&mut self, receivers: &[usize], event: &Event) {
+        for &to in receivers {
+            let number = self.events[to].insert_full(Rc::new(event.clone())).0;
+            let bit = Events::checked_shl(1, number as u32).expect("the bounds fit `Events`");
+            self.sent[to] |= bit;
+            match event {
+                Event::Promise(..) => self.promises[to] |= bit,
+                Event::Accepted(..) => self.votes[to] |= bit,
+                _ => {}
+            }
+        }
+    }
+
+    /// Remembers that the search has reached `situation`, if it has.
+    pub fn note(&mut self, situation: &'static str, is_reached: bool) {
+        self.reached.extend(is_reached.then_some(situation));
+    }
+
+    /// Returns the node's next state and its messages. A panic becomes part of the state, so that
+    /// `check` reports it with a trace.
+    fn step(&mut self, before: usize, event: usize) -> Step {
+        if let Some(Some(step)) = self.steps.get(before).and_then(|steps| steps.get(event)) {
+            return *step;
+        }
+        let mut node = self.nodes[before].clone();
+        let input = Event::clone(&self.events[node.me][event]);
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| node.handle(input, self))) {
+            let literal = panic.downcast_ref::<&str>().map(ToString::to_string);
+            node.history.panic =
+                Some(literal.or(panic.downcast_ref().cloned()).unwrap_or_default());
+        }
+        let step = (self.nodes.insert_full(node).0, mem::take(&mut self.sent));
+        self.steps.resize(self.nodes.len(), Vec::new());
+        let steps = &mut self.steps[before];
+        steps.resize(steps.len().max(event + 1), None);
+        *steps[event].insert(step)
+    }
+}
+
+#[derive(Clone, Copy)]
+struct State<'a> {
+    world: &'a RefCell<World>,
+    nodes: [usize; 3],
+    /// What can happen to each node: its local events, and all messages ever sent to it.
+    enabled: [Events; 3],
+}
+
+impl State<'_> {
+    fn apply(&mut self, world: &mut World, node: usize, event: usize) {
+        let (after, sent) = world.step(self.nodes[node], event);
+        self.nodes[node] = after;
+        for to in NODES {
+            self.enabled[to] |= sent[to];
+        }
+    }
+
+    /// Drops the promises to a node that will never again be a candidate.
+    fn drop_promises(&mut self, world: &World, node: usize) {
+        let Node { role, history, .. } = &world.nodes[self.nodes[node]];
+        let is_last = history.campaigns == world.bounds.campaigns[node].len();
+        if is_last && !matches!(role, Role::Candidate(_)) {
+            self.enabled[node] &= !world.promises[node];
+        }
+    }
+}
+
+/// A node, and an event with its number.
+#[derive(Clone)]
+struct Action(usize, usize, Rc<Event>);
+
+impl fmt::Debug for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "\n  n{}: {:?}", self.0, self.2)
+    }
+}
+
+impl sim::Model for State<'_> {
+    type Action = Action;
+
+    fn actions(&self) -> Vec<Action> {
+        let (world, mut actions) = (&mut *self.world.borrow_mut(), Vec::new());
+        world.expanded += 1;
+        for node in NODES {
+            for event in numbers(self.enabled[node]) {
+                let mut next = *self;
+                next.apply(world, node, event);
+                if (next.nodes, next.enabled) != (self.nodes, self.enabled) {
+                    actions.push(Action(node, event, world.events[node][event].clone()));
+                }
+            }
+        }
+        actions
+    }
+
+    fn successor(&self, &Action(node, event, _): &Action) -> Self {
+        let (world, mut next) = (&mut *self.world.borrow_mut(), *self);
+        next.apply(world, node, event);
+        for node in NODES {
+            // A leader counts votes at once.
+            numbers(next.enabled[node] & world.votes[node])
+                .for_each(|vote| next.apply(world, node, vote));
+            next.drop_promises(world, node);
+        }
+        next
+    }
+
+    fn key(&self) -> impl Hash {
+        (self.nodes, self.enabled)
+    }
+}
+
+fn numbers(mut events: Events) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        let lowest = (events != 0).then_some(events.trailing_zeros() as usize)?;
+        events &= events - 1;
+        Some(lowest)
+    })
+}
+
+/// Checks every state within `bounds`, and that the `expected` situations are among them.
+pub(super) fn search(bounds: Bounds, expected: &[&str]) {
+    let mut world = World {
+        bounds,
+        nodes: NODES.map(|me| Node { me, ..Node::default() }).into(),
+        events: Default::default(),
+        steps: Vec::new(),
+        sent: [0; 3],
+        promises: [0; 3],
+        votes: [0; 3],
+        reached: BTreeSet::new(),
+        expanded: 0,
+    };
+    for event in [Event::Campaign, Event::Sync, Event::Crash, Event::DeleteRecords] {
+        world.send(&NODES, &event);
+    }
+    for slot in (1..=bounds.slots).filter(|_| bounds.truncates) {
+        world.send(&NODES, &Event::Skip(Slot(slot)));
+    }
+    let (enabled, world) = (mem::take(&mut world.sent), &RefCell::new(world));
+    let mut checked = BTreeSet::new();
+    let states = sim::explore(State { world, nodes: NODES, enabled }, usize::MAX, |state| {
+        let world = &mut *world.borrow_mut();
+        if checked.insert(state.nodes) {
+            let is_chosen_twice = check(state.nodes.map(|node| &world.nodes[node]))?;
+            world.note(CHOSEN_TWICE, is_chosen_twice);
+        }
+        Ok(())
+    })
+    .unwrap_or_else(|failure| panic!("{failure}"));
+    let World { reached, expanded, .. } = &*world.borrow();
+    assert_eq!(*expanded, states, "the search was cut off");
+    println!("{bounds:?}: complete, {states} states");
+    for situation in [CHOSEN_TWICE, ADOPTED, LOST_ROLE].iter().chain(expected) {
+        assert!(reached.contains(situation), "the search has no state in which {situation}");
+    }
+}
+
+/// Returns `message` as a reply from a node. Only a [`DurableCore`] can make one.
+pub fn reply<T>(from: usize, message: T) -> PeerReply<T> {
+    struct Capture(Option<PeerReply<()>>);
+    impl Core for Capture {
+        type Request = ();
+        type Reply = ();
+        type Record = ();
+        type Output = ();
+        fn step(&mut self, _: Time, input: Input<Self>, _: &mut Effects<Self>) {
+            if let Input::Reply(reply) = input {
+                self.0 = Some(reply);
+            }
+        }
+        fn deadline(&self) -> Option<Time> {
+            None
+        }
+    }
+    let mut core = DurableCore::new(id(from), Capture(None), Lsn(0));
+    core.on_reply(Time::ZERO, id(from), CallId(0), ());
+    core.core_mut().0.take().expect("the core got the reply").map(|()| message)
+}
