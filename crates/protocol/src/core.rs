@@ -100,6 +100,13 @@ pub struct PeerReply<R> {
 }
 
 impl<R> PeerReply<R> {
+    /// Makes up a reply, for tests that stand in for a [`DurableCore`](crate::DurableCore).
+    #[cfg(feature = "testing")]
+    #[must_use]
+    pub fn new(from: NodeId, reply: R) -> Self {
+        Self { from, call: CallId(0), reply }
+    }
+
     /// Returns the sender.
     #[must_use]
     pub fn from(&self) -> NodeId {

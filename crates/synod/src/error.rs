@@ -113,7 +113,7 @@ fn undecodable_log(error: &dyn std::error::Error) -> CliError {
 fn cannot_listen(addr: &str, error: &std::io::Error) -> CliError {
     CliError::new(
         Exit::Environment,
-        format!("cannot listen on {addr} ({error}): free the port, or choose another address"),
+        format!("cannot listen on {addr} ({error}): check the address, or free the port"),
     )
 }
 

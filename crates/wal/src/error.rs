@@ -28,7 +28,7 @@ pub enum OpenError {
     },
     /// `init` was called on a directory that already holds a node.
     #[error(
-        "{dir} already holds a node ({file}): start it without `synod init`, or choose another directory"
+        "{dir} already holds a node ({file}): start it without `synod init` or --bootstrap, or choose another directory"
     )]
     AlreadyInitialized {
         /// Data directory.

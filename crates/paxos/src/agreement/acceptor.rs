@@ -44,9 +44,12 @@ impl Acceptor {
     ///
     /// If the proposal [contradicts](Self::is_contradicted_by) a vote.
     pub fn on_proposal(&mut self, proposal: Proposal) -> Result<AfterSave<Accepted>, Nack> {
-        let (ballot, slot, committed) = (proposal.ballot, proposal.slot, self.committed);
-        if ballot < self.promised || slot < committed {
+        if proposal.ballot < self.promised {
             return Err(self.nack());
+        }
+        let (ballot, slot, committed) = (proposal.ballot, proposal.slot, self.committed);
+        if slot < committed {
+            return Err(self.nack()); // The slot is decided, and its earlier vote is forgotten.
         }
         assert!(!self.is_contradicted_by(&proposal), "{ballot} proposed two values in slot {slot}");
         // A vote is also a promise, or a lower ballot could replace it.

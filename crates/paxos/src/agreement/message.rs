@@ -23,7 +23,8 @@ pub struct Prepare {
 pub struct Promise {
     /// The ballot promised.
     pub ballot: Ballot,
-    /// The slots that this message reports on. A long report takes several messages.
+    /// The slots that this message reports on. To keep a message small, a node may hand its acceptor
+    /// a `Prepare` for fewer slots. The candidate then asks again for the rest.
     pub slots: Range<Slot>,
     /// The acceptor's latest vote in each of `slots` in which it has one.
     pub votes: Vec<Proposal>,
@@ -86,7 +87,7 @@ pub enum Record {
         slot: Slot,
         /// The value voted for.
         value: Value,
-        /// The node had learned all slots below this one. This saves a record for each of them.
+        /// The node had learned all slots below this one. That spares a `Learned` record for each.
         committed: Slot,
     },
     /// A chosen value that came from a peer, and not from the node's own vote.
@@ -110,9 +111,9 @@ pub enum Record {
 /// A result that must not leave the node before its record is durable.
 ///
 /// An acceptor that forgot a promise or a vote in a crash could join two quorums that contradict
-/// each other (section 2.5). Only [`save`](Self::save) yields the result, so no caller can omit the
-/// record. [`Prepare`], [`Promise`] and [`Accepted`] are not [`Immediate`](protocol::Immediate), so
-/// none can send them without waiting for all records saved so far.
+/// each other (section 2.5). Only [`save`](Self::save) yields the result, so a caller cannot overlook
+/// the record. Nor can it send the result early: a message waits until all records so far are synced,
+/// unless its type is marked [`Immediate`](protocol::Immediate), and these types are not.
 #[derive(Debug)]
 #[must_use = "the record must be saved"]
 pub struct AfterSave<T> {

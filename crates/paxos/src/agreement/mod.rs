@@ -1,8 +1,11 @@
 //! Agreement: the rules by which at most one value is chosen in each slot.
 //!
 //! This module is the algorithm of Lamport's *Paxos Made Simple* (2001), sections 2 and 3. It has
-//! no timers, options or limits, and it only copies and compares a [`Value`](crate::Value). The
-//! [`core`](crate::core) decides *when* these types are called, which affects only progress.
+//! no timers or options, and it only copies and compares a [`Value`](crate::Value). The
+//! [`core`](crate::core) decides *when* these types are called.
+//!
+//! A *slot* is one instance of Paxos, and a *ballot* is the paper's proposal number. A *vote* is an
+//! accepted proposal. A value is *chosen* in a slot once a quorum has voted for it at one ballot.
 //!
 //! ```text
 //! phase 1, once for all slots
@@ -15,17 +18,14 @@
 //!   Leader ───── Chosen(ballot, slots) ─────────▶ Learner    takes the value from its node's vote
 //! ```
 //!
-//! A *vote* is an accepted proposal. A value is *chosen* in a slot once a quorum has voted for it
-//! there at the same ballot.
-//!
 //! # The rules
 //!
 //! | rule | where |
 //! |---|---|
 //! | **Quorums.** Any two quorums have an acceptor in common. | [`Members::is_quorum`] |
 //! | **P1a.** An acceptor votes only if it has promised no higher ballot. | [`Acceptor::on_proposal`] |
-//! | **Reports.** A promise reports the acceptor's latest vote in each slot. | [`Acceptor::on_prepare`] |
-//! | **P2c.** A leader proposes the value of the highest vote that a quorum reported, if there is one. | [`Candidate::on_promise`], [`Leader::propose`] |
+//! | **Reports.** A promise counts once it has reported the acceptor's latest vote in each slot. | [`Acceptor::on_prepare`], [`Candidate::has_won`] |
+//! | **P2c.** A leader proposes the value of the highest vote that was reported, if there is one. | [`Candidate::on_promise`], [`Leader::propose`] |
 //! | **One value.** A ballot is used once, and proposes one value in each slot. | [`Candidate::new`], [`Leader::propose`] |
 //! | **Persistence.** Promises and votes are durable before they are sent, and a restart recovers them. | [`AfterSave`], [`recover`] |
 //!
@@ -36,18 +36,65 @@
 //!
 //! 1. A quorum voted for `v` at `m`, and a quorum promised `n`. Some acceptor is in both.
 //! 2. That acceptor voted before it promised, because P1a forbids the other order.
-//! 3. Its promise therefore reported a vote at `m` or above, even if it has crashed in between.
-//! 4. So the highest reported vote is at `m` or above, and below `n`. Its value is `v`: at `m`
-//!    because a ballot has one value, and above `m` by the assumption.
-//! 5. By P2c, the leader of `n` proposes `v`.
+//! 3. Its promise therefore reported a vote at `m` or above, even if it crashed in between. It does
+//!    not matter if the report came in parts: no vote below `n` is added after the promise.
+//! 4. All reported votes are below `n`. An acceptor with a higher vote would have refused to
+//!    promise, and `n` itself had proposed nothing yet.
+//! 5. So the highest reported vote has the value `v`: at `m` because a ballot has one value, and
+//!    above `m` by the assumption. By P2c, the leader of `n` proposes `v`.
 //!
-//! Only proposed values can be chosen, so all chosen values of the slot are equal (P2).
+//! Only proposed values can be chosen, so all chosen values of the slot are equal (P2). A learner
+//! gets a value only from a vote for a chosen proposal or from another learner, so it knows no other.
 //!
 //! # Forgetting
 //!
-//! The paper's acceptor keeps its votes forever. This one forgets those below `committed`, the
-//! first slot whose value its node has not learned. In step 3, its promise then reports `committed`
-//! in place of the vote, and the leader of `n` proposes nothing below that slot.
+//! The paper's acceptor keeps its votes forever. Here a node's *committed* slots are those before
+//! the first whose value it has not learned, and its acceptor forgets the votes in them. In step 3,
+//! the promise then reports where they end, and the leader of `n` proposes nothing before that.
+//!
+//! The learner keeps the values until the application no longer needs them. It then *truncates*
+//! them, up to a slot called the *floor*.
+//!
+//! # What the caller must guarantee
+//!
+//! - All nodes have the same [`Members`], and no message is forged or altered.
+//! - It appends every [`Record`] that it is given to the log, and deletes records only as
+//!   [`checkpoint`] allows. [`DurableCore`](protocol::DurableCore) then holds each reply until the
+//!   log is synced.
+//! - It uses no copy of a [`Candidate`] or [`Leader`]. They are `Clone` for the model check.
+//!
+//! # An example
+//!
+//! Nodes 1 and 2 choose "red". Node 3 then wants "blue", and must propose "red".
+//!
+//! ```
+//! use paxos::{NodeId, Slot, Value, agreement::*};
+//! use protocol::PeerReply;
+//!
+//! let mut acceptors = [(); 3].map(|()| Acceptor::default());
+//! let mut logs = [(); 3].map(|()| Vec::new());
+//! let id = |index: usize| NodeId(index as u16 + 1);
+//! let mut lead = |me: usize, quorum: [usize; 2], value: &'static str| {
+//!     let candidate = Candidate::new(Members::new((0..3).map(id)), id(me), &mut acceptors[me], 0);
+//!     let mut candidate = candidate.save(|record| logs[me].push(record));
+//!     for i in quorum {
+//!         let promise = acceptors[i].on_prepare(candidate.prepare(id(i))).unwrap();
+//!         let promise = promise.save(|record| logs[i].push(record));
+//!         candidate.on_promise(PeerReply::new(id(i), promise)).unwrap();
+//!     }
+//!     let mut leader = candidate.into_leader();
+//!     let proposal = leader.propose(Slot(0), Value::Data(value.into()));
+//!     for i in quorum {
+//!         let vote = acceptors[i].on_proposal(proposal.clone()).unwrap();
+//!         let vote = vote.save(|record| logs[i].push(record));
+//!         leader.on_accepted(&PeerReply::new(id(i), vote)).unwrap();
+//!     }
+//!     assert!(leader.has_chosen(Slot(0)));
+//!     proposal.value
+//! };
+//! assert_eq!(lead(0, [0, 1], "red"), Value::Data("red".into()));
+//! assert_eq!(lead(2, [1, 2], "blue"), Value::Data("red".into()));
+//! ```
 //!
 //! # Reading order
 //!

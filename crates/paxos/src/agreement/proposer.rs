@@ -46,6 +46,7 @@ impl Candidate {
         seen: u64,
     ) -> AfterSave<Self> {
         let ballot = Ballot { round: acceptor.promised().round.max(seen) + 1, node: me };
+        // Only the promise is needed here. The votes come with the reply to the real `Prepare`.
         let promise = acceptor.on_prepare(Prepare { ballot, slots: Slot(0)..Slot(0) });
         promise.expect("the ballot is above the promise").map(|Promise { committed, .. }| Self {
             ballot,
@@ -105,7 +106,7 @@ impl Candidate {
             ballot: self.ballot,
             members: self.members,
             start: self.start,
-            recovery_end: adopted.last_key_value().map_or(self.start, |(slot, _)| slot.next()),
+            adopted_end: adopted.last_key_value().map_or(self.start, |(slot, _)| slot.next()),
             adopted,
             open: BTreeMap::new(),
             chosen: RangeSet::new(),
@@ -134,7 +135,7 @@ pub struct Leader {
     /// Lower slots are committed on some node, and get no further proposal.
     start: Slot,
     /// The end of the slots in which a lower ballot may have chosen a value.
-    recovery_end: Slot,
+    adopted_end: Slot,
     /// The highest votes of phase 1, in the slots that have no proposal yet.
     adopted: BTreeMap<Slot, Proposal>,
     /// The proposals that are not chosen yet, each with the acceptors that have voted for it.
@@ -159,7 +160,9 @@ impl Leader {
     /// Returns whether `slot` has no proposal at this ballot yet, and is not known to be committed.
     #[must_use]
     pub fn can_propose(&self, slot: Slot) -> bool {
-        slot >= self.start && !self.open.contains_key(&slot) && !self.has_chosen(slot)
+        (self.start..Slot::END).contains(&slot)
+            && !self.open.contains_key(&slot)
+            && !self.has_chosen(slot)
     }
 
     /// Counts a vote, and returns a notice if the vote completes a quorum.
@@ -184,7 +187,10 @@ impl Leader {
         self.chosen.insert(slot..slot.next());
         Ok(Some(Chosen { ballot: self.ballot, slots: slot..slot.next() }))
     }
+}
 
+// The rules end here. The core uses the following to announce, resend and skip slots.
+impl Leader {
     /// Gives up the slots below `committed`, whose values this node has learned.
     pub fn skip_committed(&mut self, committed: Slot) {
         if committed > self.watermark().slots.end {
@@ -228,8 +234,8 @@ impl Leader {
 
     /// Returns the end (exclusive) of the slots in which a lower ballot may have chosen a value.
     #[must_use]
-    pub fn recovery_end(&self) -> Slot {
-        self.recovery_end
+    pub fn adopted_end(&self) -> Slot {
+        self.adopted_end
     }
 
     /// Returns the leader's ballot.

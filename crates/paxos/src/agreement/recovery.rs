@@ -1,7 +1,7 @@
 //! The restart of a node from its log (*Paxos Made Simple*, section 2.5).
 //!
-//! The acceptor gets back every promise and vote that it has sent. The learner may know less than
-//! before, and learns the rest again.
+//! The acceptor gets back its highest promise, and its latest vote in each slot that is not
+//! committed. The learner may know less than before, and learns the rest again.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +19,7 @@ pub fn recover(records: impl IntoIterator<Item = Record>) -> (Acceptor, Learner)
                 (promised, learned_below) = (ballot, committed);
                 votes.insert(slot, Proposal { ballot, slot, value });
             }
+            // The learner asks for a record, which the log has already.
             Record::Learned { slot, value } => _ = learner.on_value(slot, value),
             Record::Checkpoint { promised: ballot, floor, committed } => {
                 (promised, learned_below) = (ballot, committed);
@@ -26,7 +27,8 @@ pub fn recover(records: impl IntoIterator<Item = Record>) -> (Acceptor, Learner)
             }
         }
     }
-    // A slot without a `Learned` record was learned from the vote. With one, the vote may differ.
+    // A slot without a `Learned` record was learned from the vote. With such a record, the vote may be
+    // for a proposal that failed, so the learner's complaint about a second value is expected.
     for (slot, vote) in votes.range(..learned_below) {
         _ = learner.on_value(*slot, vote.value.clone());
     }

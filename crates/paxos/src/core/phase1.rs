@@ -139,7 +139,7 @@ impl Paxos {
         };
         let leader = candidate.into_leader();
         let (ballot, start) = (leader.ballot(), leader.watermark().slots.start);
-        let gaps = leader.recovery_end().0 - start.0 - leader.adopted_slots().len() as u64;
+        let gaps = leader.adopted_end().0 - start.0 - leader.adopted_slots().len() as u64;
         self.role = Role::Leader(leader);
         if self.config.mode == Mode::Append && gaps > MAX_NOOPS {
             self.step_down(RoleChangeReason::CampaignFailed, None, fx);

@@ -50,7 +50,7 @@ impl Paxos {
             _ if self.config.mode != Mode::Append => RequestError::Malformed,
             Role::Leader(_) if !self.has_room_for_read(query.len()) => RequestError::Busy,
             Role::Leader(leader) => {
-                let read_index = leader.watermark().slots.end.max(leader.recovery_end());
+                let read_index = leader.watermark().slots.end.max(leader.adopted_end());
                 self.reads.bytes += query.len();
                 return self.reads.arrived.push(PendingRead { read_index, responder, query });
             }

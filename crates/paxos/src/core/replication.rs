@@ -122,7 +122,7 @@ impl Paxos {
         let Role::Leader(leader) = &self.role else { return None };
         match self.config.mode {
             Mode::Append => {
-                Some(self.replication.next_slot).filter(|next| *next < leader.recovery_end())
+                Some(self.replication.next_slot).filter(|next| *next < leader.adopted_end())
             }
             Mode::Explicit => leader.adopted_slots().next(),
         }
@@ -172,7 +172,7 @@ impl Paxos {
     }
 
     fn is_recovered(&self, slot: Slot) -> bool {
-        matches!(&self.role, Role::Leader(leader) if slot < leader.recovery_end())
+        matches!(&self.role, Role::Leader(leader) if slot < leader.adopted_end())
     }
 
     /// Pauses replication to `to` after a failed `Accept`, and sends a heartbeat to learn whether

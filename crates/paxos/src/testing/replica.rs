@@ -260,6 +260,10 @@ impl Process {
                 Some(Work::Event(event)) => self.on_event(event, disk, world),
                 Some(Work::Disk(job)) => {
                     assert!(self.job.replace(job).is_none(), "write order: {id} runs two jobs");
+                    // A second chance to crash, because only a crash now can tear the write.
+                    if world.rng.chance(world.rates.crash) {
+                        return Err(Stop::Crash);
+                    }
                     let millis = if world.rng.chance(world.rates.disk_stall) { 2000 } else { 4 };
                     self.inbox.insert(world.within(millis), Input::FinishWrite);
                 }

@@ -24,7 +24,8 @@ use paxos::{
         Proposal, Record, checkpoint, recover,
     },
 };
-use search::{World, reply, search};
+use protocol::PeerReply;
+use search::{World, search};
 
 const NODES: [usize; 3] = [0, 1, 2];
 
@@ -137,7 +138,7 @@ enum Event {
     Value(Slot, Value),
     /// A snapshot of the slots below this one, from any learner.
     Truncate(Slot),
-    /// A `Nack` with this `committed`. It need not be true, so no node has to send it.
+    /// A leader gives up the slots below this one. It needs no reason.
     Skip(Slot),
     DeleteRecords,
     Sync,
@@ -206,7 +207,10 @@ impl Node {
                 self.hold(promise.ballot.node.0.into(), Event::Promise(me, promise));
             }
             (Event::Promise(from, promise), Role::Candidate(candidate)) => {
-                world.note(STALE_PROMISE, candidate.on_promise(reply(from, promise)).is_err());
+                world.note(
+                    STALE_PROMISE,
+                    candidate.on_promise(PeerReply::new(id(from), promise)).is_err(),
+                );
                 if candidate.has_won() {
                     self.role = Role::Leader(candidate.clone().into_leader());
                 }
@@ -217,7 +221,7 @@ impl Node {
                 self.hold(vote.ballot.node.0.into(), Event::Accepted(me, vote));
             }
             (Event::Accepted(from, vote), Role::Leader(leader)) => {
-                if let Ok(Some(chosen)) = leader.on_accepted(&reply(from, vote)) {
+                if let Ok(Some(chosen)) = leader.on_accepted(&PeerReply::new(id(from), vote)) {
                     world.send(world.bounds.learners, &Event::Chosen(chosen));
                 }
             }

@@ -205,7 +205,7 @@ impl ReplicaChecker {
     ) -> Option<NodeId> {
         let read_arrived = self.pending_read.take_if(|target| *target == node).is_some();
         let Role::Leader(leader) = paxos.role() else { return None };
-        if read_arrived && paxos.delivered() < leader.recovery_end() {
+        if read_arrived && paxos.delivered() < leader.adopted_end() {
             probes.hit("read arrived during leader recovery");
         }
         if self.leader_ballot >= Some(leader.ballot()) {

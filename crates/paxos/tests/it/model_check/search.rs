@@ -12,10 +12,9 @@ use std::{
 };
 
 use indexmap::IndexSet;
-use paxos::{Slot, Time};
-use protocol::{CallId, Core, DurableCore, Effects, Input, Lsn, PeerReply};
+use paxos::Slot;
 
-use super::{ADOPTED, Bounds, CHOSEN_TWICE, Event, LOST_ROLE, NODES, Node, Role, check, id};
+use super::{ADOPTED, Bounds, CHOSEN_TWICE, Event, LOST_ROLE, NODES, Node, Role, check};
 
 /// A set of one node's events, with a bit for each.
 type Events = u128;
@@ -198,26 +197,4 @@ pub(super) fn search(bounds: Bounds, expected: &[&str]) {
     for situation in [CHOSEN_TWICE, ADOPTED, LOST_ROLE].iter().chain(expected) {
         assert!(reached.contains(situation), "the search has no state in which {situation}");
     }
-}
-
-/// Returns `message` as a reply from a node. Only a [`DurableCore`] can make one.
-pub fn reply<T>(from: usize, message: T) -> PeerReply<T> {
-    struct Capture(Option<PeerReply<()>>);
-    impl Core for Capture {
-        type Request = ();
-        type Reply = ();
-        type Record = ();
-        type Output = ();
-        fn step(&mut self, _: Time, input: Input<Self>, _: &mut Effects<Self>) {
-            if let Input::Reply(reply) = input {
-                self.0 = Some(reply);
-            }
-        }
-        fn deadline(&self) -> Option<Time> {
-            None
-        }
-    }
-    let mut core = DurableCore::new(id(from), Capture(None), Lsn(0));
-    core.on_reply(Time::ZERO, id(from), CallId(0), ());
-    core.core_mut().0.take().expect("the core got the reply").map(|()| message)
 }
