@@ -8,13 +8,12 @@
 
 mod application;
 mod download;
+mod reads;
+mod scheduling;
 mod snapshots;
 mod space;
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use paxos::Value;
@@ -24,11 +23,11 @@ use crate::{
     consensus::{self, Consensus, RequestError, Slot},
     message::{ClientReply, ClientRequest, NodeStatus, Output, ReplicaStatus, Reply, Request},
     snapshot::Restored,
-    state_machine::scheduler::Scheduled,
     state_machine::{StateMachine, fingerprint},
 };
 use application::Completion;
 use download::Downloader;
+use reads::ReadQueue;
 use snapshots::SnapshotState;
 
 pub(crate) use application::{Application, TypedApplication};
@@ -90,6 +89,120 @@ pub struct ReplicaCore<C, S: ?Sized> {
     was_leader: bool,
     /// The time at which to run the requests that `defer_scheduled` has postponed.
     scheduled_due: Option<Time>,
+}
+
+impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+    /// Handles a command or query. A follower forwards it to the leader, unless it comes from a
+    /// peer and so was forwarded already.
+    fn on_client_request(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        request: ClientRequest,
+        fx: &mut Effects<Self>,
+    ) {
+        if request.is_command
+            && let Some(response) = self.application.cached_response(&request.bytes)
+        {
+            return fx.reply_immediately(responder, ClientReply::local(response));
+        }
+        if !request.is_command && self.application.allows_stale_read(&request.bytes) {
+            return self.run_query(responder, &request.bytes, fx);
+        }
+        let to_request = if request.is_command {
+            consensus::LocalRequest::Propose
+        } else {
+            consensus::LocalRequest::ReadIndex
+        };
+        let admitted = match self.consensus.leader() {
+            Some(leader) if leader == self.config.me => {
+                if self.downloader.is_decoding() {
+                    return fx.reply_immediately(responder, RequestError::NotLeader(None));
+                }
+                if request.is_command
+                    && let Err(error) = self.check_space(&request.bytes)
+                {
+                    return fx.reply_immediately(responder, error);
+                }
+                self.application.admit(responder, request)
+            }
+            Some(leader) if responder.peer().is_none() => {
+                return self.forward(leader, responder, request, fx);
+            }
+            // The consensus core replies `NotLeader`.
+            _ => Some((responder, request.bytes)),
+        };
+        if let Some((responder, bytes)) = admitted {
+            self.request_consensus(now, responder, to_request(bytes), fx);
+        }
+    }
+
+    /// Steps the consensus core and handles its outputs.
+    fn step_consensus(&mut self, now: Time, input: Input<C>, fx: &mut Effects<Self>) {
+        let map = MessageMap {
+            request: Request::Consensus,
+            reply: wrap_reply::<C>,
+            record: |record| record,
+            output: |_| unreachable!("a consensus core must use `output_immediately`"),
+        };
+        let outputs = fx.nest(map, |fx| self.consensus.step(now, input, fx));
+        for output in outputs {
+            match output {
+                consensus::Output::Decided { slot, value, responders } => {
+                    self.apply(slot, value, responders, fx)
+                }
+                consensus::Output::ReadReady { responder, query } => {
+                    self.on_read_ready(now, responder, query, fx)
+                }
+                consensus::Output::NeedSnapshot { from, upto } => {
+                    self.on_need_snapshot(now, from, upto, fx)
+                }
+                consensus::Output::RoleChanged { ballot, reason, .. } => {
+                    fx.output_immediately(Output::RoleChanged { ballot, reason })
+                }
+                consensus::Output::VotesLost => fx.output_immediately(Output::VotesLost),
+                consensus::Output::Contradiction { slot } => {
+                    fx.output_immediately(Output::Contradiction(slot))
+                }
+                consensus::Output::Ignored(_) => {}
+            }
+        }
+    }
+
+    /// Applies a committed batch, and replies to the clients that sent its commands to this
+    /// replica.
+    fn apply(
+        &mut self,
+        index: Slot,
+        value: Value,
+        responders: Vec<Responder>,
+        fx: &mut Effects<Self>,
+    ) {
+        assert!(
+            index == self.applied,
+            "consensus left a gap: it committed {index:?}, but {:?} is next",
+            self.applied
+        );
+        self.applied = Slot(index.0 + 1);
+        let (batch, commands) = (value.as_bytes(), value.commands().unwrap_or_default());
+        self.applied_hash = fingerprint(self.applied_hash, batch);
+        self.applied_commands += commands.len() as u64;
+        let bytes = batch.len().max(commands.len() * MIN_COMMAND_BYTES);
+        let mut responders = responders.into_iter();
+        for command in commands.iter() {
+            let (responder, hash) = (responders.next(), &mut self.applied_hash);
+            if let Some(completion) = self.application.apply(responder, command, hash) {
+                Self::send_result(completion, fx);
+            }
+        }
+        fx.output_immediately(Output::Applied { index, applied_hash: self.applied_hash });
+        if self.applied.0.is_multiple_of(HASH_INTERVAL_SLOTS) {
+            self.recent_hashes.push_front((self.applied, self.applied_hash));
+            self.recent_hashes.truncate(MAX_RECENT_HASHES);
+        }
+        self.cancel_obsolete_download(fx);
+        self.maybe_snapshot(bytes as u64, fx);
+    }
 }
 
 /// A client request that was forwarded to the leader.
@@ -173,38 +286,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         }
     }
 
-    /// Steps the consensus core and handles its outputs.
-    fn step_consensus(&mut self, now: Time, input: Input<C>, fx: &mut Effects<Self>) {
-        let map = MessageMap {
-            request: Request::Consensus,
-            reply: wrap_reply::<C>,
-            record: |record| record,
-            output: |_| unreachable!("a consensus core must use `output_immediately`"),
-        };
-        let outputs = fx.nest(map, |fx| self.consensus.step(now, input, fx));
-        for output in outputs {
-            match output {
-                consensus::Output::Decided { slot, value, responders } => {
-                    self.apply(slot, value, responders, fx)
-                }
-                consensus::Output::ReadReady { responder, query } => {
-                    self.on_read_ready(now, responder, query, fx)
-                }
-                consensus::Output::NeedSnapshot { from, upto } => {
-                    self.on_need_snapshot(now, from, upto, fx)
-                }
-                consensus::Output::RoleChanged { ballot, reason, .. } => {
-                    fx.output_immediately(Output::RoleChanged { ballot, reason })
-                }
-                consensus::Output::VotesLost => fx.output_immediately(Output::VotesLost),
-                consensus::Output::Contradiction { slot } => {
-                    fx.output_immediately(Output::Contradiction(slot))
-                }
-                consensus::Output::Ignored(_) => {}
-            }
-        }
-    }
-
     fn request_consensus(
         &mut self,
         now: Time,
@@ -213,86 +294,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         fx: &mut Effects<Self>,
     ) {
         self.step_consensus(now, Input::Request { responder, request: request.into() }, fx);
-    }
-
-    /// Applies a committed batch, and replies to the clients that sent its commands to this
-    /// replica.
-    fn apply(
-        &mut self,
-        index: Slot,
-        value: Value,
-        responders: Vec<Responder>,
-        fx: &mut Effects<Self>,
-    ) {
-        assert!(
-            index == self.applied,
-            "consensus left a gap: it committed {index:?}, but {:?} is next",
-            self.applied
-        );
-        self.applied = Slot(index.0 + 1);
-        let (batch, commands) = (value.as_bytes(), value.commands().unwrap_or_default());
-        self.applied_hash = fingerprint(self.applied_hash, batch);
-        self.applied_commands += commands.len() as u64;
-        let bytes = batch.len().max(commands.len() * MIN_COMMAND_BYTES);
-        let mut responders = responders.into_iter();
-        for command in commands.iter() {
-            let (responder, hash) = (responders.next(), &mut self.applied_hash);
-            if let Some(completion) = self.application.apply(responder, command, hash) {
-                Self::send_result(completion, fx);
-            }
-        }
-        fx.output_immediately(Output::Applied { index, applied_hash: self.applied_hash });
-        if self.applied.0.is_multiple_of(HASH_INTERVAL_SLOTS) {
-            self.recent_hashes.push_front((self.applied, self.applied_hash));
-            self.recent_hashes.truncate(MAX_RECENT_HASHES);
-        }
-        self.cancel_obsolete_download(fx);
-        self.maybe_snapshot(bytes as u64, fx);
-    }
-
-    /// Handles a command or query. A follower forwards it to the leader, unless it comes from a
-    /// peer and so was forwarded already.
-    fn on_client_request(
-        &mut self,
-        now: Time,
-        responder: Responder,
-        request: ClientRequest,
-        fx: &mut Effects<Self>,
-    ) {
-        if request.is_command
-            && let Some(response) = self.application.cached_response(&request.bytes)
-        {
-            return fx.reply_immediately(responder, ClientReply::local(response));
-        }
-        if !request.is_command && self.application.allows_stale_read(&request.bytes) {
-            return self.run_query(responder, &request.bytes, fx);
-        }
-        let to_request = if request.is_command {
-            consensus::LocalRequest::Propose
-        } else {
-            consensus::LocalRequest::ReadIndex
-        };
-        let admitted = match self.consensus.leader() {
-            Some(leader) if leader == self.config.me => {
-                if self.downloader.is_decoding() {
-                    return fx.reply_immediately(responder, RequestError::NotLeader(None));
-                }
-                if request.is_command
-                    && let Err(error) = self.check_space(&request.bytes)
-                {
-                    return fx.reply_immediately(responder, error);
-                }
-                self.application.admit(responder, request)
-            }
-            Some(leader) if responder.peer().is_none() => {
-                return self.forward(leader, responder, request, fx);
-            }
-            // The consensus core replies `NotLeader`.
-            _ => Some((responder, request.bytes)),
-        };
-        if let Some((responder, bytes)) = admitted {
-            self.request_consensus(now, responder, to_request(bytes), fx);
-        }
     }
 
     fn send_result((responder, result): Completion, fx: &mut Effects<Self>) {
@@ -451,145 +452,5 @@ impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {
             self.snapshots.deadline(),
         ];
         deadlines.into_iter().flatten().min()
-    }
-}
-
-/// A step stops evaluating queries once their results total this many bytes.
-const MAX_RESULT_BYTES_PER_STEP: usize = 4 << 20;
-/// The delay before queued reads continue, which lets other inputs run.
-const READ_INTERVAL: Duration = Duration::from_millis(1);
-const MAX_QUEUED_READS: usize = 16_384;
-const MAX_QUEUED_READ_BYTES: usize = 32 << 20;
-
-/// Queries for which leadership is confirmed, waiting to be evaluated.
-///
-/// One confirmation can release thousands of queries with megabytes of results each. Evaluating
-/// them in one step would delay heartbeats until followers start an election. A deferred query sees
-/// a later state, which is still linearizable.
-#[derive(Debug, Default)]
-struct ReadQueue {
-    waiting: VecDeque<(Responder, Bytes)>,
-    waiting_bytes: usize,
-    /// The size of the results produced in the current step.
-    result_bytes: usize,
-    /// The time at which queued reads continue.
-    due: Option<Time>,
-}
-
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
-    /// Evaluates a confirmed query, or queues it if this step has reached its byte limit.
-    fn on_read_ready(
-        &mut self,
-        now: Time,
-        responder: Responder,
-        query: Bytes,
-        fx: &mut Effects<Self>,
-    ) {
-        let queue = &mut self.read_queue;
-        if queue.waiting.is_empty() && queue.result_bytes < MAX_RESULT_BYTES_PER_STEP {
-            return self.run_query(responder, &query, fx);
-        }
-        let is_full = queue.waiting.len() >= MAX_QUEUED_READS
-            || queue.waiting_bytes + query.len() > MAX_QUEUED_READ_BYTES;
-        if is_full {
-            return fx.reply_immediately(responder, RequestError::Busy);
-        }
-        queue.waiting_bytes += query.len();
-        queue.waiting.push_back((responder, query));
-        queue.due.get_or_insert(now.plus(READ_INTERVAL));
-    }
-
-    /// Evaluates queued reads if they are due, up to the byte limit of one step.
-    fn run_queued_reads(&mut self, now: Time, fx: &mut Effects<Self>) {
-        if self.read_queue.due.is_none_or(|due| due > now) {
-            return;
-        }
-        while self.read_queue.result_bytes < MAX_RESULT_BYTES_PER_STEP
-            && let Some((responder, query)) = self.read_queue.waiting.pop_front()
-        {
-            self.read_queue.waiting_bytes -= query.len();
-            self.run_query(responder, &query, fx);
-        }
-        let has_more = !self.read_queue.waiting.is_empty();
-        self.read_queue.due = has_more.then(|| now.plus(READ_INTERVAL));
-    }
-
-    /// Answers a query from the current state.
-    fn run_query(&mut self, responder: Responder, query: &Bytes, fx: &mut Effects<Self>) {
-        if self.downloader.is_decoding() {
-            return fx.reply_immediately(responder, RequestError::NotLeader(None));
-        }
-        if let Some((responder, result)) = self.application.query(responder, query) {
-            self.read_queue.result_bytes += result.as_ref().map_or(0, Bytes::len);
-            Self::send_result((responder, result), fx);
-        }
-    }
-}
-
-/// The shortest delay that moves scheduled requests into a later step.
-const NEXT_STEP_DELAY: Duration = Duration::from_micros(1);
-
-impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
-    /// Returns whether this replica leads, and has a state to serve requests from.
-    fn is_leader(&self) -> bool {
-        self.consensus.leader() == Some(self.config.me) && !self.downloader.is_decoding()
-    }
-
-    /// Notifies the scheduler of a change of leadership, and redirects queued clients on step-down.
-    fn check_leadership(&mut self, fx: &mut Effects<Self>) {
-        if self.is_leader() == self.was_leader {
-            return;
-        }
-        self.was_leader = !self.was_leader;
-        if self.was_leader {
-            return self.application.on_leader_start();
-        }
-        let leader = self.consensus.leader();
-        for responder in self.application.on_leader_stop() {
-            fx.reply_immediately(responder, RequestError::NotLeader(leader));
-        }
-    }
-
-    /// Runs all requests that the scheduler has released, and outputs its notifications.
-    fn run_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
-        self.check_leadership(fx);
-        self.scheduled_due = None;
-        while let Some(scheduled) = self.application.next_scheduled() {
-            match scheduled {
-                Scheduled::Propose(responder, command) => {
-                    self.request_consensus(
-                        now,
-                        responder,
-                        consensus::LocalRequest::Propose(command),
-                        fx,
-                    );
-                }
-                Scheduled::Query(responder, query) => self.request_consensus(
-                    now,
-                    responder,
-                    consensus::LocalRequest::ReadIndex(query),
-                    fx,
-                ),
-                Scheduled::AnswerNow(responder, query) => self.run_query(responder, &query, fx),
-                Scheduled::Reply(responder, result) => {
-                    fx.reply_immediately(responder, ClientReply::local(result))
-                }
-                Scheduled::Reject(responder) => fx.reply_immediately(responder, RequestError::Busy),
-            }
-        }
-        while let Some(notification) = self.application.next_notification() {
-            fx.output_immediately(Output::Notification(notification));
-        }
-    }
-
-    /// Leaves for the next step any requests that the scheduler released during this wake-up.
-    ///
-    /// A wake-up must leave the deadline in the future. Proposing these requests now would start a
-    /// new batch, which is due immediately.
-    fn defer_scheduled(&mut self, now: Time, fx: &mut Effects<Self>) {
-        self.check_leadership(fx);
-        if self.scheduled_due.is_none() && self.application.has_scheduled() {
-            self.scheduled_due = Some(now.plus(NEXT_STEP_DELAY));
-        }
     }
 }
