@@ -29,3 +29,13 @@ jobs:
         with:
           name: soak-failures
           path: target/soak
+
+  # The benchmarks against other systems are a workspace of their own, which `test-all` leaves out.
+  benchmarks-compile:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v5
+      - uses: dtolnay/rust-toolchain@master
+        with:
+          toolchain: ${{ env.RUST_VERSION }}
+      - run: cargo check --locked --all-features --manifest-path xtask/peers/Cargo.toml

@@ -145,6 +145,12 @@ impl RequestName for Outgoing {
 #[derive(Debug)]
 pub struct Incoming(Box<dyn Any + Send>);
 
+impl RequestName for Incoming {
+    fn name(&self) -> &str {
+        "call"
+    }
+}
+
 /// [`Incoming::decode`] for the type that a connection receives.
 pub type Decode = fn(&[u8]) -> Result<Incoming, Malformed>;
 
