@@ -107,8 +107,8 @@ async fn send_to_primary(
         Invocation::Get { key } => {
             return Ok(ReturnValue::Value(client.get(bytes(key)).await?.map(Vec::from)));
         }
-        Invocation::Put { key, value } => _ = client.put(bytes(key), bytes(value)).await?,
-        Invocation::Append { key, value } => _ = client.append(bytes(key), bytes(value)).await?,
+        Invocation::Put { key, value } => client.put(bytes(key), bytes(value)).await?,
+        Invocation::Append { key, value } => client.append(bytes(key), bytes(value)).await?,
         Invocation::Delete { key } => _ = client.delete(bytes(key)).await?,
         Invocation::Cas { .. } | Invocation::Txn { .. } => {
             return Err(check_failed("a primary/backup store has no cas and no transactions"));

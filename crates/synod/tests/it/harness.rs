@@ -64,6 +64,14 @@ pub(crate) fn program(name: &str) -> Command {
     command
 }
 
+/// Like [`program`], for a test that sends SIGINT or SIGHUP. Tests that run in the background or
+/// under `nohup` ignore these signals, and the program would inherit that.
+pub(crate) fn with_default_signals(name: &str) -> Command {
+    let mut command = program("env");
+    command.args(["--default-signal", name]);
+    command
+}
+
 /// Builds a `synod` command from shell-quoted arguments.
 pub(crate) fn command(line: &str) -> Command {
     let mut command = program(SYNOD);
@@ -305,7 +313,7 @@ impl BackgroundProcess {
     pub(crate) fn start_on_terminal(line: &str, variables: &[(&str, &str)]) -> Option<Self> {
         let version = Command::new("script").arg("--version").output();
         version.inspect_err(|_| eprintln!("skipped: `script` is not installed")).ok()?;
-        let mut script = program("script");
+        let mut script = with_default_signals("script");
         script.args(["-qefc", &format!("exec '{SYNOD}' {line}"), "/dev/null"]);
         script.env("TERM", "xterm").env_remove("NO_COLOR").env("SHELL", "/bin/sh");
         Some(Self::start(script.envs(variables.iter().copied())))
