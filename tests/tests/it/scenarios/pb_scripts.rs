@@ -229,12 +229,8 @@ impl PbRunner {
                     items.push(parse_item(name)?);
                 }
                 let default_sender = Member { node: from, incarnation: Incarnation(from.0.into()) };
-                let forward = ForwardBatch {
-                    view,
-                    from: claimed_sender.unwrap_or(default_sender),
-                    first,
-                    items,
-                };
+                let sender = claimed_sender.unwrap_or(default_sender);
+                let forward = ForwardBatch { view, from: sender, first, items };
                 self.runner.inject_request(from, to, Request::Forward(forward));
             }
             "reply" => {
