@@ -1,5 +1,6 @@
 //! Tests of a single core whose peers are played by the test, and their shared harness.
 
+mod agreement;
 mod catch_up;
 mod elections;
 mod flow_control;

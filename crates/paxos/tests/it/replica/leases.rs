@@ -174,3 +174,17 @@ fn read_under_a_lease_waits_for_recovered_values() {
     node.reply(N2, is_accept, vote(ballot, 0));
     assert!(node.is_ready(node.last_request_id));
 }
+
+#[test]
+fn grants_to_an_earlier_ballot_give_no_lease() {
+    let mut node = Harness::recover(lease_config(), Vec::new());
+    let old = node.become_leader(Vec::new());
+    // Node 2 has a long election timeout, so its grant outlasts the next election.
+    let lease_until = Some(node.driver.now.plus(millis(60_000)));
+    node.reply(N2, is_heartbeat, HeartbeatReply { lease_until, ..heartbeat_reply(old, 0) });
+    assert!(reads_alone(&mut node));
+    assert_eq!(node.core().status().lease_reads, 1);
+    node.call(Some(N3), heartbeat(RIVAL, 0));
+    node.become_leader(Vec::new());
+    assert!(!reads_alone(&mut node));
+}

@@ -96,3 +96,31 @@ fn node_that_promised_a_higher_ballot_confirms_nothing() {
     );
     assert!(node.decided().is_empty(), "the watermark is not applied either");
 }
+
+#[test]
+fn reads_in_every_stage_count_toward_the_limits_until_they_are_answered() {
+    for (max_queue_commands, max_queue_bytes) in [(4, 1000), (1000, 4)] {
+        let config = Config { max_queue_commands, max_queue_bytes, ..config(Mode::Append) };
+        let mut node = Harness::recover(config, Vec::new());
+        let ballot = node.become_leader(vec![proposal(0, ballot(0, N3), "delays the reads")]);
+        let is_admitted = |node: &mut Harness| {
+            let reply = node.call(None, LocalRequest::ReadIndex("q".into()));
+            node.wake(Duration::ZERO);
+            reply != Some(error(RequestError::Busy))
+        };
+        assert!(is_admitted(&mut node));
+        confirm(&mut node, &[2], ballot, 1);
+        // One read is confirmed. The next starts a round, and two wait for the round after it.
+        assert_eq!([(); 4].map(|()| is_admitted(&mut node)), [true, true, true, false]);
+        node.reply(N2, is_accept, vote(ballot, 0));
+        assert_eq!([(); 2].map(|()| is_admitted(&mut node)), [true, false]);
+    }
+}
+
+#[test]
+fn explicit_mode_has_no_reads() {
+    let mut node = Harness::new(Mode::Explicit);
+    node.become_leader(Vec::new());
+    let request_id = read(&mut node);
+    assert_eq!(node.reply_to(request_id), Some(error(RequestError::Malformed)));
+}
