@@ -40,7 +40,10 @@ impl Group for Replicas {
         };
         group.leader = loop {
             group.quiesce();
-            if let Some(leader) = group.nodes[0].node.leader() {
+            // A majority can elect a leader while the others are still founding the group.
+            if let Some(leader) = group.nodes[0].node.leader()
+                && group.nodes.iter().all(|replica| replica.node.leader() == Some(leader))
+            {
                 break usize::from(leader.0) - 1;
             }
         };
