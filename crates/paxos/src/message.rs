@@ -138,7 +138,6 @@ impl Message {
 
     /// Encodes the message, for a transport that keeps messages apart.
     #[must_use]
-    #[inline] // Only programs that call this compile the encoder.
     pub fn to_bytes(&self) -> Vec<u8> {
         self.append_to(Vec::new())
     }
@@ -148,7 +147,6 @@ impl Message {
     /// # Errors
     ///
     /// `InvalidData` if `bytes` are not exactly one message of this version.
-    #[inline] // Only programs that call this compile the decoder.
     pub fn from_bytes(bytes: &[u8]) -> io::Result<Self> {
         codec::decode(bytes, Self::MAX_BYTES as u64).map_err(invalid_data)
     }
@@ -183,7 +181,6 @@ impl Message {
         Self::from_bytes(&bytes)
     }
 
-    #[inline] // Only programs that send messages compile the encoder.
     fn append_to(&self, mut buffer: Vec<u8>) -> Vec<u8> {
         codec::encode_into(self, u64::MAX, &mut buffer).expect("every message can be serialized");
         buffer

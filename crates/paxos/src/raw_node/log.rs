@@ -71,7 +71,6 @@ pub(super) struct Log {
 impl Log {
     /// Checks that `records` are complete and belong to the node that `new` describes. Returns the
     /// log and the core's records. Only an empty log takes `new` as its roster.
-    #[inline] // Only programs that use `RawNode` compile the decoder.
     pub(super) fn recover(
         new: Roster,
         records: Vec<StoredRecord>,
@@ -121,7 +120,6 @@ impl Log {
         Ok((log, core_records))
     }
 
-    #[inline] // Only programs that use `RawNode` compile the encoder.
     fn append(&mut self, content: &Content) {
         let mut data = Vec::new();
         record::encode(content, &mut data);
