@@ -190,7 +190,7 @@ pub(super) fn search(bounds: Bounds, expected: &[&str]) {
         }
         Ok(())
     })
-    .unwrap_or_else(|failure| panic!("{failure}"));
+    .unwrap_or_else(|failure| panic!("{}", failure.replace(&Slot::END.to_string(), "END")));
     let World { reached, expanded, .. } = &*world.borrow();
     assert_eq!(*expanded, states, "the search was cut off");
     println!("{bounds:?}: complete, {states} states");
