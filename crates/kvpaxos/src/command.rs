@@ -23,7 +23,7 @@ pub const MAX_SCAN_KEYS: usize = 2048;
 pub const MAX_SCAN_BYTES: usize = 1 << 20;
 
 const _: () = assert!(
-    MAX_COMMAND + (1 << 10) <= paxosrsm::single_node::MAX_COMMAND,
+    MAX_COMMAND + (1 << 10) <= paxosrsm::consensus::MAX_COMMAND_BYTES,
     "a command and its session header must fit in one slot"
 );
 

@@ -44,7 +44,7 @@ pub use message::{
 };
 pub use record::{MAX_RECORD, NodeRecord};
 pub use request::{
-    Fate, Ignored, LocalReply, LocalRequest, Output, RequestError, RoleChangeReason, Status,
+    Ack, Fate, Ignored, LocalRequest, Output, RequestError, RoleChangeReason, Status,
 };
 
 use crate::{
@@ -112,7 +112,7 @@ pub struct Paxos {
 }
 
 /// The effects of one step.
-type Fx = Effects<Paxos>;
+pub type Fx = Effects<Paxos>;
 
 impl Core for Paxos {
     type Request = Request;
@@ -200,20 +200,21 @@ impl Paxos {
         request: LocalRequest,
         fx: &mut Fx,
     ) {
-        let result = match request {
+        let mut result = Ok(());
+        match request {
             LocalRequest::Propose(command) => return self.on_command(responder, command, fx),
             LocalRequest::ReadIndex(query) => return self.on_read(responder, query, fx),
             LocalRequest::Compact(upto) => self.on_compact(upto, fx),
             LocalRequest::PauseDelivery => self.on_pause_delivery(),
             LocalRequest::Install(upto) => self.on_install(upto, fx),
-            LocalRequest::Transfer(to) => self.on_transfer(now, to),
-            LocalRequest::Start(slot, value) => self.on_start(now, slot, value),
-            LocalRequest::Done(slot) => self.on_done(slot, fx),
-        };
-        fx.reply_immediately(
-            responder,
-            result.map_or_else(LocalReply::Error, |()| LocalReply::Ack),
-        );
+            LocalRequest::Transfer(to) => result = self.on_transfer(now, to),
+            LocalRequest::Start(slot, value) => result = self.on_start(now, slot, value),
+            LocalRequest::Done(slot) => result = self.on_done(slot, fx),
+        }
+        match result {
+            Ok(()) => fx.reply_immediately(responder, Ack),
+            Err(error) => refuse(responder, error, fx),
+        }
     }
 
     fn on_reply(&mut self, now: Time, reply: PeerReply<Reply>, fx: &mut Fx) {
@@ -230,7 +231,7 @@ impl Paxos {
             Reply::FetchReply(reply) => self.on_fetch_reply(&origin, reply, fx),
             Reply::ForwardReply(reply) => self.on_forward_reply(now, origin.call(), reply, fx),
             Reply::Durable if origin.from() == self.config.me => self.leases.on_length_durable(),
-            Reply::Durable | Reply::LocalReply(_) => ignore(Ignored::Unsolicited, fx),
+            Reply::Durable | Reply::Ack => ignore(Ignored::Unsolicited, fx),
         }
     }
 
@@ -395,5 +396,5 @@ fn ignore(reason: Ignored, fx: &mut Fx) {
 
 /// Fails a request of the application.
 fn refuse(responder: Responder, error: RequestError, fx: &mut Fx) {
-    fx.reply_immediately(responder, LocalReply::Error(error));
+    fx.output_immediately(Output::Failed { responder, error });
 }

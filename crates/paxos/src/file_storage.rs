@@ -39,7 +39,7 @@ const MIN_FREED_BYTES: u64 = 64 << 10;
 /// `check` fails.
 ///
 /// Once half of the file is no longer needed, a write copies the rest to a new file while the node
-/// waits. `WalStorage` (feature `net`) has no such pause.
+/// waits. `WalStorage` (feature `wal`) has no such pause.
 #[derive(Debug)]
 pub struct FileStorage {
     path: PathBuf,

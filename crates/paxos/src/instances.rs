@@ -22,7 +22,9 @@ use crate::{
 /// let config = Config::explicit(NodeId(1), [NodeId(1)]);
 /// let mut node = Instances::open(config, MemoryStorage::default())?;
 /// node.start(Slot(4), "red")?;
+/// # let started = std::time::Instant::now();
 /// while node.status(Slot(4)) == Fate::Pending {
+/// #   assert!(started.elapsed().as_secs() < 30, "no decision");
 ///     std::thread::sleep(node.timeout());
 ///     while let Some(message) = node.poll()? { /* Send it to `message.to()`. */ }
 /// }

@@ -50,7 +50,7 @@
 //!     for node in nodes.iter().cycle() {
 //!         node.send(Input::Add(5, client.clone()))?;
 //!         match replies.recv()? {
-//!             Err(RequestError::NotLeader(_)) => continue,
+//!             Err(RequestError::NotLeader(Some(_))) => continue,
 //!             total => println!("the total is {}", total?),
 //!         }
 //!         break;
@@ -72,6 +72,7 @@
 //! | writing the log on another thread, or supplying the clock | [`RawNode`] | |
 //! | separate agreements that you number, as in the 6.824 lab | [`Instances`] | `instances` |
 //! | testing your state machine under faults | [`testing::simulate`] (feature `testing`) | |
+//! | testing your [`Storage`] under power cuts | [`conformance`] (features `testing` and `wal`) | |
 //!
 //! Run an example with `cargo run -p paxos --example counter`. This crate is the only dependency
 //! that you need, by path or by git. The feature `net` is on by default; without it, neither tokio
@@ -244,6 +245,8 @@
 
 pub mod agreement;
 mod config;
+#[cfg(all(feature = "testing", feature = "wal"))]
+pub mod conformance;
 pub mod core;
 mod error;
 mod event;
@@ -260,7 +263,7 @@ mod storage;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod value;
-#[cfg(feature = "net")]
+#[cfg(feature = "wal")]
 mod wal_storage;
 
 pub use agreement::{Ballot, Slot};
@@ -281,7 +284,7 @@ pub use snapshot_file::SnapshotFile;
 pub use storage::{MemoryStorage, Storage, StoredRecord};
 pub use value::Value;
 /// The crate below [`WalStorage`], for its options.
-#[cfg(feature = "net")]
+#[cfg(feature = "wal")]
 pub use wal;
-#[cfg(feature = "net")]
+#[cfg(feature = "wal")]
 pub use wal_storage::WalStorage;

@@ -40,6 +40,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 ///             assert_eq!(client, Some("first client"));
 ///             break;
 ///         }
+///         Some(Event::Failed { error, .. }) => panic!("{error}"),
 ///         Some(_) => {}
 ///         None => std::thread::sleep(node.timeout()),
 ///     }

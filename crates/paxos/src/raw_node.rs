@@ -26,7 +26,7 @@ pub use log::{DiskDone, DiskJob};
 
 use crate::{
     Config, ConfigError, Error, Event, Message, Mode, NodeStatus, StoredRecord,
-    core::{LocalReply, LocalRequest, Output, Paxos, Reply},
+    core::{LocalRequest, Output, Paxos, Reply},
     message::{Body, UniqueId},
 };
 use calls::Calls;
@@ -379,13 +379,7 @@ impl<C> RawNode<C> {
         while let Some(action) = self.paxos.next_action() {
             match action {
                 protocol::Action::Send { to, call, request } => self.call(now, to, call, request),
-                protocol::Action::Reply { request_id, reply: Reply::LocalReply(reply) } => {
-                    if let LocalReply::Error(error) = reply
-                        && let Some(client) = self.requests.finish(request_id)
-                    {
-                        self.events.push_back(Event::Failed { client, error });
-                    }
-                }
+                protocol::Action::Reply { reply: Reply::Ack, .. } => {}
                 protocol::Action::Reply { request_id, reply } => self.reply(request_id, reply),
                 protocol::Action::Output(output) => self.on_output(now, output),
                 protocol::Action::TruncateLog(first_needed) => self.truncate_log(first_needed),
@@ -397,6 +391,10 @@ impl<C> RawNode<C> {
         match output {
             Output::Decided { .. } if self.config().mode == Mode::Explicit => {}
             Output::Decided { .. } | Output::ReadReady { .. } => self.delivery.push(output),
+            Output::Failed { responder, error } => {
+                let client = responder.request_id().and_then(|id| self.requests.finish(id));
+                self.events.extend(client.map(|client| Event::Failed { client, error }));
+            }
             Output::NeedSnapshot { from, .. } => self.on_snapshot_needed(now, from),
             Output::VotesLost => self.fail(Error::StorageLost),
             Output::Contradiction { slot } => {

@@ -13,6 +13,7 @@
 //! let (handle, mut events) = server::start(config, addresses, MemoryStorage::default(), 0).await?;
 //! handle.propose("hello", "my client")?;
 //! while let Some(event) = events.recv().await? {
+//! #   assert!(!matches!(event, Event::Failed { .. }), "{event:?}");
 //!     if let Event::Committed { command, client, .. } = event {
 //!         assert_eq!((&command[..], client), (&b"hello"[..], Some("my client")));
 //!         handle.stop();

@@ -15,7 +15,7 @@ pub struct StoredRecord {
 /// The durable log of one node: its identity, its promises and its votes.
 ///
 /// Only one node may use a storage at a time. Never restore a storage from a backup: the node would
-/// forget votes on which the others rely.
+/// forget votes on which the others rely. `conformance::check_storage` tests an implementation.
 pub trait Storage {
     /// Returns the records of all finished writes in order, perhaps followed by the first records
     /// of an unfinished write. Deleted records are left out. Called once, before any write.

@@ -1,49 +1,8 @@
-//! Conformance suites for implementations of [`Consensus`] and [`StateMachine`].
-
-mod consensus_checks;
-mod harness;
-mod memory_worker;
+//! The conformance suite for implementations of [`StateMachine`].
 
 use bytes::Bytes;
-use protocol::{Lsn, NodeId};
 
-use crate::{
-    consensus::{Consensus, Slot},
-    state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde},
-};
-use harness::Harness;
-pub use memory_worker::MemoryWorker;
-
-/// The maximum number of slots that the implementation under test may keep after a snapshot covers
-/// them. The suite relies on this limit to force snapshot transfers.
-pub const MAX_TRAILING_SLOTS: u64 = 8;
-
-/// Tests a [`Consensus`] implementation in a deterministic simulation of the group `members`.
-///
-/// `recover` builds one member's core from its id, a seed, the applied index and its log records.
-/// If the log starts after the applied index, either `recover` must fail or the core must ask for a
-/// snapshot. The core must keep at most [`MAX_TRAILING_SLOTS`] slots behind a snapshot.
-///
-/// # Panics
-///
-/// If the implementation violates the contract.
-pub fn consensus<C: Consensus>(
-    members: &[NodeId],
-    recover: impl Fn(NodeId, u64, Slot, Vec<(Lsn, C::Record)>) -> Result<C, String>,
-) {
-    let harness = || Harness::new(members, &recover);
-    consensus_checks::commands_are_applied_once_in_order(harness());
-    consensus_checks::reply_waits_for_durability(harness());
-    consensus_checks::query_sees_all_acknowledged_commands(harness());
-    consensus_checks::restart_replays_committed_commands(harness());
-    consensus_checks::snapshot_replaces_truncated_log(harness());
-    consensus_checks::gap_before_log_is_never_skipped(harness());
-    consensus_checks::oversized_command_is_rejected(harness());
-    if members.len() > 1 {
-        consensus_checks::lagging_replica_installs_snapshot(harness());
-        consensus_checks::catch_up_survives_crash_before_truncation(harness());
-    }
-}
+use crate::state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde};
 
 /// Tests that a [`StateMachine`] is deterministic and that its snapshots and encodings round-trip.
 ///

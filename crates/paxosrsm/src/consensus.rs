@@ -1,73 +1,162 @@
-//! The interface between a replica and its consensus protocol.
+//! The interface between a replica and its consensus protocol, such as Multi-Paxos or Raft.
 //!
 //! [`Consensus`] is the I/O-free core that orders commands. To run one in a server, also implement
 //! [`ConsensusEngine`](crate::ConsensusEngine).
 
-use paxos::core::{LocalReply, Paxos, Reply};
-use protocol::{Core, NodeId};
+use std::fmt;
 
-pub use paxos::{
-    RequestError, Slot, Status,
-    core::{LocalRequest, Output},
-};
+use bytes::Bytes;
+use protocol::{Core, Effects, Immediate, NodeId, Responder, Time};
+use serde::{Deserialize, Serialize};
 
-/// A consensus core that orders commands, such as [`Paxos`] or [`SingleNode`](crate::single_node::SingleNode).
+pub use paxos::{RequestError, Slot};
+pub use tracing::Level;
+
+/// A core that orders commands in a replicated log. An *entry* of that log holds any number of
+/// commands, and has a [`Slot`] as its index. The first index is 0.
 ///
-/// A replica makes five requests: [`LocalRequest::Propose`], [`LocalRequest::ReadIndex`],
-/// [`LocalRequest::Compact`], [`LocalRequest::PauseDelivery`] and [`LocalRequest::Install`]. It acts on
-/// [`Output::Decided`], whose value holds the commands of a slot, and on [`Output::ReadReady`],
-/// [`Output::NeedSnapshot`] and [`Output::VotesLost`]. The implementation defines its own peer
-/// messages and log records.
+/// The replica calls the methods below, and the core answers with [`Output`]s, in the same step or a
+/// later one. The requests, replies and records of its [`Core`] are the implementation's own: the
+/// replica only carries and stores them.
 ///
 /// # Contract
 ///
-/// `conformance::consensus` tests these rules.
+/// `testkit::check_consensus` tests these rules.
 ///
-/// - Committed entries are output in order, without gaps, each once.
-/// - All outputs use `output_immediately`, so that the replica receives them in the same step.
-/// - A proposal may be lost, or be committed without a reply to its proposer.
-/// - A read is ready only after every command acknowledged before it has been output.
-pub trait Consensus: Core<Request: From<LocalRequest>, Output = Output> {
-    /// Returns the error if `reply` reports that one of the replica's requests failed.
-    fn request_error(reply: &Self::Reply) -> Option<RequestError>;
+/// - **Agreement.** All members output the same commands at an index, also after crashes.
+/// - **Order.** A core outputs entries without gaps, each once, from the index at which it was
+///   recovered or to which it has installed a snapshot.
+/// - **Validity.** A command is committed at most once for each proposal, and never after an error
+///   other than [`RequestError::OutcomeUnknown`].
+/// - **Linearizable reads.** A read is ready only after the core has output every entry that any
+///   member had returned to a client when the read began.
+/// - **Progress.** While a majority is up and connected, it elects a leader and commits. Every
+///   connected member catches up.
+///
+/// Set `Core::Output` to [`Output`], and emit it with [`Effects::output_immediately`]. A core with
+/// outputs of its own converts them instead, and the replica drops those that do not convert.
+pub trait Consensus: Core<Output: TryInto<Output>> {
+    /// Appends `command` to the log. Returns `responder` in [`Output::Committed`] or
+    /// [`Output::Failed`].
+    ///
+    /// Commands of up to [`MAX_COMMAND_BYTES`] must fit. Proposals that arrive together can share an
+    /// entry: queue them, and set a deadline in the past.
+    fn propose(&mut self, now: Time, command: Bytes, responder: Responder, fx: &mut Effects<Self>);
 
-    /// Returns the leader known to this node, which may be out of date.
+    /// Starts a linearizable read. Returns `query` and `responder` in [`Output::ReadReady`], or
+    /// `responder` in [`Output::Failed`].
+    fn read(&mut self, now: Time, query: Bytes, responder: Responder, fx: &mut Effects<Self>);
+
+    /// Reports a durable snapshot of all entries below `upto`. The core truncates its log, and refers
+    /// peers that need these entries to that snapshot.
+    ///
+    /// In a group of one, `upto` is the snapshot before the latest. The core must keep its log from
+    /// there, also across a restart, because no peer can replace a damaged snapshot.
+    fn compact(&mut self, upto: Slot, fx: &mut Effects<Self>);
+
+    /// Reports that the replica has dropped its state to load a peer's snapshot. Until
+    /// [`install`](Self::install), which always follows, the core must output no entries. It should
+    /// not lead meanwhile.
+    fn pause(&mut self);
+
+    /// Reports that the replica's state is now a durable snapshot of all entries below `upto`. The
+    /// next entry to output is `upto`.
+    fn install(&mut self, upto: Slot, fx: &mut Effects<Self>);
+
+    /// Returns the member to which the replica forwards requests. It may be out of date.
     fn leader(&self) -> Option<NodeId>;
 
-    /// Returns the state and counters that `synod status` shows.
+    /// Returns a summary for monitoring.
     fn status(&self) -> Status;
 
-    /// Returns whether other nodes could supply a snapshot if this node's is damaged.
-    fn has_peers(&self) -> bool {
-        true
-    }
-
-    /// Called if the snapshot named by [`Output::NeedSnapshot`] is unusable. The next such output
+    /// Reports that the snapshot named by [`Output::NeedSnapshot`] is unusable. The next such output
     /// should name another peer.
     fn on_snapshot_rejected(&mut self) {}
 }
 
-impl Consensus for Paxos {
-    fn request_error(reply: &Reply) -> Option<RequestError> {
-        match reply {
-            Reply::LocalReply(LocalReply::Error(error)) => Some(*error),
-            _ => None,
-        }
-    }
+/// The maximum size of a command in bytes. The replica refuses larger ones.
+pub const MAX_COMMAND_BYTES: usize = paxos::MAX_VALUE;
 
-    fn leader(&self) -> Option<NodeId> {
-        Self::leader(self)
-    }
+/// What a consensus core tells its replica.
+#[derive(Debug)]
+pub enum Output {
+    /// The next entry is committed.
+    Committed {
+        /// The index of the entry.
+        index: Slot,
+        /// Its commands. An entry that the protocol needs for itself has none.
+        commands: Vec<Bytes>,
+        /// The responder of each command if this member has proposed the entry, or else none.
+        responders: Vec<Responder>,
+    },
+    /// A read may be answered from the entries that were output so far.
+    ReadReady {
+        /// The responder of the read.
+        responder: Responder,
+        /// The query, unchanged.
+        query: Bytes,
+    },
+    /// A proposal or read has failed.
+    Failed {
+        /// The responder of the proposal or read.
+        responder: Responder,
+        /// The reason, which also tells whether a command may still be committed.
+        error: RequestError,
+    },
+    /// A peer has truncated entries that this member lacks. The replica downloads that peer's
+    /// snapshot and installs it. A download may fail, so repeat this output until then.
+    NeedSnapshot {
+        /// The peer that has the snapshot.
+        from: NodeId,
+        /// The index of the peer's latest snapshot, as its replica has reported it.
+        upto: Slot,
+    },
+    /// This member has found that its log is an older copy, and has stopped. The process exits.
+    VotesLost,
+    /// A line for the operator's log. [`Level::ERROR`] means that a guarantee may be broken.
+    Notice(Level, String),
+}
+impl Immediate for Output {
+    const SAFE_BECAUSE: &'static str =
+        "committed entries are durable on a majority; other outputs claim no durability";
+}
 
-    fn status(&self) -> Status {
-        Self::status(self)
-    }
+/// A summary of a consensus core, as `synod status` shows it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    /// What this member does at present.
+    pub role: Role,
+    /// A number that grows with each election: Raft's term, or the round of a Paxos ballot.
+    pub term: u64,
+    /// The leader, if this member is in contact with one.
+    pub leader: Option<NodeId>,
+    /// The members that vote, in ascending order.
+    pub voters: Vec<NodeId>,
+    /// All entries below this index are known to be committed.
+    pub committed: Slot,
+    /// The first entry that has not been truncated.
+    pub floor: Slot,
+}
 
-    fn has_peers(&self) -> bool {
-        Self::has_peers(self)
-    }
+/// The role of a member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// It follows a leader, or waits for one.
+    #[default]
+    Follower,
+    /// It asks for votes.
+    Candidate,
+    /// It has won an election. A newer leader may exist.
+    Leader,
+}
 
-    fn on_snapshot_rejected(&mut self) {
-        self.fetch_from_next_peer();
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Follower => "follower",
+            Self::Candidate => "candidate",
+            Self::Leader => "leader",
+        })
     }
 }

@@ -16,11 +16,10 @@ mod space;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use paxos::Value;
 use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time};
 
 use crate::{
-    consensus::{self, Consensus, RequestError, Slot},
+    consensus::{self, Consensus, MAX_COMMAND_BYTES, RequestError, Slot},
     message::{ClientReply, ClientRequest, NodeStatus, Output, ReplicaStatus, Reply, Request},
     snapshot::Restored,
     state_machine::{StateMachine, fingerprint},
@@ -39,9 +38,9 @@ const MAX_FORWARDED_BYTES: usize = 64 << 20;
 /// indexes to compare, although replicas under load are rarely at the same index.
 const HASH_INTERVAL_SLOTS: u64 = 256;
 const MAX_RECENT_HASHES: usize = 32;
-/// A shorter command counts as this many bytes toward the next snapshot, because even an empty
+/// The bytes that a command counts toward the next snapshot besides its length, because even an empty
 /// command makes the log grow.
-const MIN_COMMAND_BYTES: usize = 8;
+const COMMAND_OVERHEAD_BYTES: usize = 8;
 
 /// The options of a replica.
 #[derive(Clone, Debug)]
@@ -71,10 +70,13 @@ pub type Replica<C, M> = ReplicaCore<C, TypedApplication<M>>;
 pub struct ReplicaCore<C, S: ?Sized> {
     config: Config,
     consensus: C,
+    /// The number of members that vote.
+    voters: usize,
     application: Box<S>,
     /// The next index to apply.
     applied: Slot,
     applied_hash: u64,
+    applied_entries: u64,
     applied_commands: u64,
     snapshots: SnapshotState,
     downloader: Downloader,
@@ -109,93 +111,117 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if !request.is_command && self.application.allows_stale_read(&request.bytes) {
             return self.run_query(responder, &request.bytes, fx);
         }
-        let to_request = if request.is_command {
-            consensus::LocalRequest::Propose
-        } else {
-            consensus::LocalRequest::ReadIndex
-        };
-        let admitted = match self.consensus.leader() {
-            Some(leader) if leader == self.config.me => {
-                if self.downloader.is_decoding() {
-                    return fx.reply_immediately(responder, RequestError::NotLeader(None));
-                }
-                if request.is_command
-                    && let Err(error) = self.check_space(&request.bytes)
-                {
-                    return fx.reply_immediately(responder, error);
-                }
-                self.application.admit(responder, request)
+        match self.consensus.leader() {
+            _ if self.is_leader() => self.admit(now, responder, request, fx),
+            Some(leader) if leader != self.config.me && responder.peer().is_none() => {
+                self.forward(leader, responder, request, fx)
             }
-            Some(leader) if responder.peer().is_none() => {
-                return self.forward(leader, responder, request, fx);
+            leader => {
+                let hint = leader.filter(|leader| *leader != self.config.me);
+                fx.reply_immediately(responder, RequestError::NotLeader(hint))
             }
-            // The consensus core replies `NotLeader`.
-            _ => Some((responder, request.bytes)),
-        };
-        if let Some((responder, bytes)) = admitted {
-            self.request_consensus(now, responder, to_request(bytes), fx);
         }
     }
 
-    /// Steps the consensus core and handles its outputs.
+    /// Passes a request to the consensus core of this leader, unless the scheduler queues it.
+    fn admit(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        request: ClientRequest,
+        fx: &mut Effects<Self>,
+    ) {
+        let is_command = request.is_command;
+        if is_command && let Err(error) = self.check_space(&request.bytes) {
+            return fx.reply_immediately(responder, error);
+        }
+        match self.application.admit(responder, request) {
+            Some((responder, command)) if is_command => self.propose(now, command, responder, fx),
+            Some((responder, query)) => self.read(now, query, responder, fx),
+            None => {}
+        }
+    }
+
+    fn propose(&mut self, now: Time, command: Bytes, responder: Responder, fx: &mut Effects<Self>) {
+        if command.len() > MAX_COMMAND_BYTES {
+            return fx.reply_immediately(responder, RequestError::TooLarge);
+        }
+        self.with_consensus(now, fx, |core, fx| core.propose(now, command, responder, fx));
+    }
+
+    fn read(&mut self, now: Time, query: Bytes, responder: Responder, fx: &mut Effects<Self>) {
+        self.with_consensus(now, fx, |core, fx| core.read(now, query, responder, fx));
+    }
+
     fn step_consensus(&mut self, now: Time, input: Input<C>, fx: &mut Effects<Self>) {
+        self.with_consensus(now, fx, |core, fx| core.step(now, input, fx));
+    }
+
+    /// Calls the consensus core and handles its outputs.
+    fn with_consensus(
+        &mut self,
+        now: Time,
+        fx: &mut Effects<Self>,
+        call: impl FnOnce(&mut C, &mut Effects<C>),
+    ) {
         let map = MessageMap {
             request: Request::Consensus,
-            reply: wrap_reply::<C>,
+            reply: Reply::Consensus,
             record: |record| record,
             output: |_| unreachable!("a consensus core must use `output_immediately`"),
         };
-        let outputs = fx.nest(map, |fx| self.consensus.step(now, input, fx));
-        for output in outputs {
-            match output {
-                consensus::Output::Decided { slot, value, responders } => {
-                    self.apply(slot, value, responders, fx)
-                }
-                consensus::Output::ReadReady { responder, query } => {
-                    self.on_read_ready(now, responder, query, fx)
-                }
-                consensus::Output::NeedSnapshot { from, upto } => {
-                    self.on_need_snapshot(now, from, upto, fx)
-                }
-                consensus::Output::RoleChanged { ballot, reason, .. } => {
-                    fx.output_immediately(Output::RoleChanged { ballot, reason })
-                }
-                consensus::Output::VotesLost => fx.output_immediately(Output::VotesLost),
-                consensus::Output::Contradiction { slot } => {
-                    fx.output_immediately(Output::Contradiction(slot))
-                }
-                consensus::Output::Ignored(_) => {}
+        for output in fx.nest(map, |fx| call(&mut self.consensus, fx)) {
+            if let Ok(output) = output.try_into() {
+                self.on_output(now, output, fx);
             }
         }
     }
 
-    /// Applies a committed batch, and replies to the clients that sent its commands to this
+    fn on_output(&mut self, now: Time, output: consensus::Output, fx: &mut Effects<Self>) {
+        match output {
+            consensus::Output::Committed { index, commands, responders } => {
+                self.apply(index, commands, responders, fx)
+            }
+            consensus::Output::ReadReady { responder, query } => {
+                self.on_read_ready(now, responder, query, fx)
+            }
+            consensus::Output::Failed { responder, error } => {
+                fx.reply_immediately(responder, error)
+            }
+            consensus::Output::NeedSnapshot { from, upto } => {
+                self.on_need_snapshot(now, from, upto, fx)
+            }
+            consensus::Output::VotesLost => fx.output_immediately(Output::VotesLost),
+            consensus::Output::Notice(level, text) => {
+                fx.output_immediately(Output::Notice(level, text))
+            }
+        }
+    }
+
+    /// Applies a committed entry, and replies to the clients that sent its commands to this
     /// replica.
     fn apply(
         &mut self,
         index: Slot,
-        value: Value,
+        commands: Vec<Bytes>,
         responders: Vec<Responder>,
         fx: &mut Effects<Self>,
     ) {
-        assert!(
-            index == self.applied,
-            "consensus left a gap: it committed {index:?}, but {:?} is next",
-            self.applied
-        );
-        self.applied = Slot(index.0 + 1);
-        let (batch, commands) = (value.as_bytes(), value.commands().unwrap_or_default());
-        self.applied_hash = fingerprint(self.applied_hash, batch);
+        let next = self.applied;
+        assert!(index == next, "order: consensus output entry {index}, but {next} is next");
+        self.applied = index.next();
+        self.applied_entries += 1;
         self.applied_commands += commands.len() as u64;
-        let bytes = batch.len().max(commands.len() * MIN_COMMAND_BYTES);
-        let mut responders = responders.into_iter();
-        for command in commands.iter() {
+        let (mut responders, mut bytes) = (responders.into_iter(), 0);
+        for command in &commands {
+            bytes += command.len() + COMMAND_OVERHEAD_BYTES;
+            self.applied_hash = fingerprint(self.applied_hash, command);
             let (responder, hash) = (responders.next(), &mut self.applied_hash);
             if let Some(completion) = self.application.apply(responder, command, hash) {
                 Self::send_result(completion, fx);
             }
         }
-        fx.output_immediately(Output::Applied { index, applied_hash: self.applied_hash });
+        fx.output_immediately(Output::Applied { index, commands, applied_hash: self.applied_hash });
         if self.applied.0.is_multiple_of(HASH_INTERVAL_SLOTS) {
             self.recent_hashes.push_front((self.applied, self.applied_hash));
             self.recent_hashes.truncate(MAX_RECENT_HASHES);
@@ -235,10 +261,12 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let Restored { machine: application, applied, applied_hash, size } = restored;
         Self {
             config,
+            voters: consensus.status().voters.len(),
             consensus,
             application,
             applied,
             applied_hash,
+            applied_entries: 0,
             applied_commands: 0,
             snapshots: SnapshotState::new(applied, size),
             downloader: Downloader::default(),
@@ -279,21 +307,12 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             applied_hash: self.applied_hash,
             recent_hashes: self.recent_hashes.iter().copied().collect(),
             snapshot: self.snapshots.durable(),
+            entries: self.applied_entries,
             commands: self.applied_commands,
             state_bytes: self.state_bytes(),
             is_disk_stalled: self.is_disk_stalled,
             is_full: self.space.is_full(),
         }
-    }
-
-    fn request_consensus(
-        &mut self,
-        now: Time,
-        responder: Responder,
-        request: consensus::LocalRequest,
-        fx: &mut Effects<Self>,
-    ) {
-        self.step_consensus(now, Input::Request { responder, request: request.into() }, fx);
     }
 
     fn send_result((responder, result): Completion, fx: &mut Effects<Self>) {
@@ -348,7 +367,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             }
             Request::Client(request) => self.on_client_request(now, responder, request, fx),
             Request::Chunk(request) => self.on_chunk_request(responder, request, fx),
-            Request::JobDone(result) => self.on_job_done(now, responder, result, fx),
+            Request::JobDone(result) => {
+                self.on_job_done(now, result, fx);
+                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
+            }
             Request::SnapshotDamaged(upto) => {
                 self.on_snapshot_damaged(upto, fx);
                 self.on_snapshot_request(responder, upto, fx);
@@ -394,11 +416,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             _ => {}
         }
     }
-}
-
-/// Wraps a reply of the consensus core. Errors become [`Reply::Error`], which clients can decode.
-fn wrap_reply<C: Consensus>(reply: C::Reply) -> Reply<C::Reply> {
-    C::request_error(&reply).map_or(Reply::Consensus(reply), Reply::Error)
 }
 
 impl<C: Consensus, S: Application + ?Sized> Core for ReplicaCore<C, S> {

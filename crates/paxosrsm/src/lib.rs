@@ -51,7 +51,7 @@
 //! - The state machine is deterministic: no clock, randomness or hash order.
 //!   `conformance::state_machine` tests this.
 //! - The [`Consensus`] implementation commits entries in order and without gaps.
-//!   `conformance::consensus` tests this.
+//!   `testkit::check_consensus` tests this.
 //! - A client does not use another client's session: sessions are not authenticated.
 //!
 //! # Limits
@@ -74,6 +74,7 @@ pub mod conformance;
 pub mod consensus;
 mod core;
 pub mod message;
+mod multi_paxos;
 mod paged_map;
 pub mod server;
 pub mod sessions;
@@ -91,9 +92,9 @@ pub use message::ClientRequest;
 pub use paged_map::PagedMap;
 pub use paxos;
 pub use protocol::SeqNum;
-pub use server::engine::{ConsensusEngine, NetworkConfig, RecoveredRecords, SingleNodeEngine};
+pub use server::engine::{ConsensusEngine, NetworkConfig, RecoveredRecords};
 pub use sessions::{ClientId, Sessions};
-pub use single_node::SingleNode;
+pub use single_node::{SingleNode, SingleNodeEngine};
 pub use snapshot::Restored;
 pub use state_machine::scheduler::{Scheduled, Scheduler};
 pub use state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde};

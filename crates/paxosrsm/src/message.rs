@@ -7,7 +7,7 @@ use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    consensus::{RequestError, Slot, Status},
+    consensus::{Level, RequestError, Slot, Status},
     snapshot::{ChunkRequest, Digest, Job, JobResult},
 };
 
@@ -48,7 +48,7 @@ pub enum Request<Q> {
     JobDone(JobResult),
 }
 
-/// An uninhabited type that stands in for consensus messages, which clients never send or receive.
+/// An uninhabited type that stands in for consensus messages, where none is sent or received.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Never {}
 
@@ -162,6 +162,8 @@ pub struct ReplicaStatus {
     pub recent_hashes: Vec<(Slot, u64)>,
     /// The index of the latest durable snapshot, which includes all lower entries.
     pub snapshot: Slot,
+    /// The number of entries applied since the process started.
+    pub entries: u64,
     /// The number of commands applied since the process started.
     pub commands: u64,
     /// The estimated size of the state, which counts toward the quota.
@@ -207,6 +209,8 @@ pub enum Output {
     Applied {
         /// The index of the entry.
         index: Slot,
+        /// The commands of the entry.
+        commands: Vec<Bytes>,
         /// The hash chain up to and including the entry.
         applied_hash: u64,
     },
@@ -214,18 +218,11 @@ pub enum Output {
     SnapshotInstalled(Slot),
     /// The replica's log is an older copy, so it has stopped voting. The process should exit.
     VotesLost,
-    /// A peer has another entry at this index, so the replicas may have diverged.
-    Contradiction(Slot),
     /// An encoded message from the leader's scheduler to another task in this process. It may be
     /// dropped, so the scheduler must repeat it.
     Notification(Bytes),
-    /// The replica became leader, candidate or follower. Servers report this to the operator.
-    RoleChanged {
-        /// The ballot that the replica leads, campaigns for or follows, if any.
-        ballot: paxos::Ballot,
-        /// The cause of the change.
-        reason: paxos::core::RoleChangeReason,
-    },
+    /// A line for the operator's log, such as a change of the leader.
+    Notice(Level, String),
 }
 impl Immediate for Output {
     const SAFE_BECAUSE: &'static str = "outputs report committed entries or start local work";

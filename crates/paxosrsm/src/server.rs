@@ -18,7 +18,7 @@ use wal::{NodeStorage, SnapshotStore, StreamId};
 
 use crate::{
     Restored,
-    consensus::RequestError,
+    consensus::{Level, RequestError},
     core::{Application, Config, ReplicaCore, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
     snapshot_worker::SnapshotWorker,
@@ -210,9 +210,8 @@ pub(crate) async fn start<E: ConsensusEngine>(
         let on_output = move |output: Output| match output {
             // Dropping is safe: the scheduler repeats its notifications.
             Output::Notification(notification) => drop(notification_tx.try_send(notification)),
-            Output::RoleChanged { ballot, reason } => log_role(group, ballot, reason),
+            Output::Notice(level, text) => log_notice(group, level, &text),
             Output::VotesLost => drop(stop_tx.try_send(net::IdentityError::OlderCopy)),
-            Output::Contradiction(slot) => log_contradiction(group, slot),
             Output::Job(job) => jobs.submit(job),
             Output::Applied { .. } | Output::SnapshotInstalled(_) => {}
         };
@@ -271,24 +270,12 @@ fn restore<M: StateMachine>(
     Ok(restored)
 }
 
-fn log_role(Gid(group): Gid, ballot: paxos::Ballot, reason: paxos::core::RoleChangeReason) {
-    use paxos::core::RoleChangeReason::{CampaignStarted, Elected, Transferred};
-    match reason {
-        Elected => tracing::info!(group, %ballot, "became the leader"),
-        Transferred => tracing::info!(group, "stepped down to transfer the leadership"),
-        CampaignStarted => tracing::info!(group, %ballot, "started an election"),
-        _ if ballot == paxos::Ballot::NONE => tracing::warn!(group, ?reason, "knows no leader"),
-        _ => tracing::info!(group, %ballot, "follows {}", ballot.node),
+fn log_notice(Gid(group): Gid, level: Level, text: &str) {
+    match level {
+        Level::ERROR => tracing::error!(group, "{text}"),
+        Level::WARN => tracing::warn!(group, "{text}"),
+        _ => tracing::info!(group, "{text}"),
     }
-}
-
-fn log_contradiction(Gid(group): Gid, slot: paxos::Slot) {
-    tracing::error!(
-        group,
-        %slot,
-        "a peer has another value in this slot, so a node was probably started from an older copy: \
-         stop the writers and compare the replicas with `synod status`"
-    );
 }
 
 fn peer_service<E: ConsensusEngine>(handles: ReplicaHandles<E>) -> RpcService {

@@ -1,22 +1,19 @@
 //! Consensus for a group of one node: the smallest implementation of [`Consensus`].
 //!
-//! The node logs a command and sends itself a message. `DurableCore` holds that message until the
-//! record is durable, so its arrival means that the command is committed.
+//! The node logs a command and replies to itself. `DurableCore` holds that reply until the record is
+//! durable, so its arrival means that the command is committed.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use paxos::{
-    Value,
-    core::{LocalReply, LocalRequest, Output, Paxos, Reply},
-};
 use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
 use serde::{Deserialize, Serialize};
 
-use crate::consensus::{Consensus, RequestError, Slot, Status};
-
-/// The maximum size of a command in bytes. It matches Multi-Paxos, so the two are interchangeable.
-pub const MAX_COMMAND: usize = paxos::MAX_VALUE;
+use crate::{
+    ConsensusEngine, RecoveredRecords,
+    consensus::{Consensus, Output, Role, Slot, Status},
+    message::Never,
+};
 
 /// A consensus core that commits a command as soon as it is durable locally.
 #[derive(Debug)]
@@ -34,23 +31,6 @@ pub struct SingleNode {
     records: VecDeque<(Slot, Lsn)>,
     /// Whether the first wake-up has output the commands recovered from the log.
     has_started: bool,
-}
-
-/// A request to a [`SingleNode`]. No variant can be decoded from the network.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum SingleNodeRequest {
-    /// A request from the replica.
-    #[serde(skip)]
-    Local(LocalRequest),
-    /// A loopback message, which arrives once all commands below this index are durable.
-    #[serde(skip)]
-    Durable(Slot),
-}
-
-impl From<LocalRequest> for SingleNodeRequest {
-    fn from(request: LocalRequest) -> Self {
-        Self::Local(request)
-    }
 }
 
 /// A log record of a [`SingleNode`].
@@ -118,68 +98,74 @@ impl SingleNode {
         }
     }
 
-    fn on_request(&mut self, responder: Responder, request: LocalRequest, fx: &mut Effects<Self>) {
-        match request {
-            LocalRequest::Propose(command) if command.len() > MAX_COMMAND => {
-                fx.reply_immediately(responder, LocalReply::Error(RequestError::TooLarge));
-            }
-            LocalRequest::Propose(command) => {
-                let lsn = fx.save(SingleNodeRecord::Command(self.next, command.clone()));
-                self.records.push_back((self.next, lsn));
-                self.next.0 += 1;
-                self.pending.push_back((command, Some(responder)));
-                fx.send(self.me, SingleNodeRequest::Durable(self.next));
-            }
-            // Reads need not wait: every acknowledged command has already been output.
-            LocalRequest::ReadIndex(query) => {
-                fx.output_immediately(Output::ReadReady { responder, query })
-            }
-            LocalRequest::Compact(upto) | LocalRequest::Install(upto) => {
-                self.advance_floor(upto.min(self.committed));
-                let lsn = fx.save(SingleNodeRecord::Floor(self.floor));
-                fx.truncate_log(self.records.front().map_or(lsn, |(_, first)| lsn.min(*first)));
-                fx.reply_immediately(responder, LocalReply::Ack);
-            }
-            _ => fx.reply_immediately(responder, LocalReply::Error(RequestError::Malformed)),
-        }
-    }
-
     fn commit(&mut self, upto: Slot, fx: &mut Effects<Self>) {
-        while self.committed < upto {
-            let Some((command, responder)) = self.pending.pop_front() else { return };
-            let value = Value::batch(&[command]);
-            fx.output_immediately(Output::Decided {
-                slot: self.committed,
-                value,
-                responders: Vec::from_iter(responder),
+        while self.committed < upto
+            && let Some((command, responder)) = self.pending.pop_front()
+        {
+            let (commands, responders) = (vec![command], Vec::from_iter(responder));
+            fx.output_immediately(Output::Committed {
+                index: self.committed,
+                commands,
+                responders,
             });
             self.committed.0 += 1;
         }
     }
 }
 
+impl Consensus for SingleNode {
+    fn propose(&mut self, _: Time, command: Bytes, responder: Responder, fx: &mut Effects<Self>) {
+        let lsn = fx.save(SingleNodeRecord::Command(self.next, command.clone()));
+        self.records.push_back((self.next, lsn));
+        self.next.0 += 1;
+        self.pending.push_back((command, Some(responder)));
+        fx.reply_to_self(self.next);
+    }
+
+    /// Reads need not wait: every acknowledged command has already been output.
+    fn read(&mut self, _: Time, query: Bytes, responder: Responder, fx: &mut Effects<Self>) {
+        fx.output_immediately(Output::ReadReady { responder, query });
+    }
+
+    fn compact(&mut self, upto: Slot, fx: &mut Effects<Self>) {
+        self.advance_floor(upto);
+        let lsn = fx.save(SingleNodeRecord::Floor(self.floor));
+        fx.truncate_log(self.records.front().map_or(lsn, |(_, first)| *first));
+    }
+
+    fn pause(&mut self) {
+        unreachable!("a single node never asks for a snapshot");
+    }
+
+    fn install(&mut self, _: Slot, _: &mut Effects<Self>) {
+        unreachable!("a single node never asks for a snapshot");
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        Some(self.me)
+    }
+
+    fn status(&self) -> Status {
+        let Self { me, committed, floor, .. } = *self;
+        Status { role: Role::Leader, term: 0, leader: Some(me), voters: vec![me], committed, floor }
+    }
+}
+
 impl Core for SingleNode {
-    type Request = SingleNodeRequest;
-    type Reply = Reply;
+    type Request = Never;
+    /// All commands below this index are durable.
+    type Reply = Slot;
     type Record = SingleNodeRecord;
     type Output = Output;
 
-    fn step(&mut self, _now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
+    fn step(&mut self, _: Time, input: Input<Self>, fx: &mut Effects<Self>) {
         match input {
-            Input::Request { responder, request: SingleNodeRequest::Local(request) } => {
-                self.on_request(responder, request, fx)
+            Input::Reply(durable) => self.commit(*durable.reply(), fx),
+            Input::Wake if !self.has_started => {
+                self.has_started = true;
+                self.commit(self.next, fx);
             }
-            Input::Request { responder, request: SingleNodeRequest::Durable(upto) } => {
-                self.commit(upto, fx);
-                fx.reply_immediately(responder, LocalReply::Ack);
-            }
-            Input::Wake => {
-                if !self.has_started {
-                    self.has_started = true;
-                    self.commit(self.next, fx);
-                }
-            }
-            Input::Reply(_) | Input::CallFailed { .. } | Input::DiskHealthy(_) => {}
+            _ => {}
         }
     }
 
@@ -188,28 +174,19 @@ impl Core for SingleNode {
     }
 }
 
-impl Consensus for SingleNode {
-    fn request_error(reply: &Reply) -> Option<RequestError> {
-        Paxos::request_error(reply)
-    }
+/// The [`ConsensusEngine`] of [`SingleNode`].
+#[derive(Clone, Copy, Debug)]
+pub struct SingleNodeEngine(pub NodeId);
 
-    fn has_peers(&self) -> bool {
-        false
-    }
+impl ConsensusEngine for SingleNodeEngine {
+    type Consensus = SingleNode;
 
-    fn leader(&self) -> Option<NodeId> {
-        Some(self.me)
-    }
-
-    fn status(&self) -> Status {
-        Status {
-            role: "alone".to_owned(),
-            leader: Some(self.me),
-            voters: vec![self.me],
-            me: self.me,
-            committed: self.committed,
-            floor: self.floor,
-            ..Status::default()
-        }
+    fn recover(
+        &self,
+        _seed: u64,
+        applied: Slot,
+        records: RecoveredRecords<Self>,
+    ) -> Result<SingleNode, String> {
+        SingleNode::recover(self.0, applied, records)
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use protocol::Lsn;
 
-use super::{Fx, Paxos, RequestError};
+use super::{Fx, Paxos};
 use crate::{
     Slot, Value,
     agreement::{self, Record},
@@ -61,13 +61,12 @@ impl Paxos {
 
     /// Truncates the log after the application saved a snapshot of all slots below `upto`. Keeps
     /// some trailing slots for lagging peers.
-    pub(super) fn on_compact(&mut self, upto: Slot, fx: &mut Fx) -> Result<(), RequestError> {
+    pub fn on_compact(&mut self, upto: Slot, fx: &mut Fx) {
         // After a restart, the log may not yet be truncated for the current snapshot.
         if upto <= self.delivery.next && self.compaction.snapshot <= Some(upto) {
             self.compaction.snapshot = Some(upto);
             self.truncate_log(self.first_trailing_slot(upto), fx);
         }
-        Ok(())
     }
 
     /// Returns the first slot to keep when compacting up to `upto`.
@@ -86,7 +85,7 @@ impl Paxos {
 
     /// Commits all slots below `upto` after the application installed a snapshot of them. The
     /// promise and later votes are kept.
-    pub(super) fn on_install(&mut self, upto: Slot, fx: &mut Fx) -> Result<(), RequestError> {
+    pub fn on_install(&mut self, upto: Slot, fx: &mut Fx) {
         self.delivery.is_paused = false;
         if upto > self.delivery.next {
             self.compaction.snapshot = Some(upto);
@@ -95,6 +94,5 @@ impl Paxos {
             self.catch_up.skip_delay();
         }
         self.deliver(fx);
-        Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Delivery: passes what the node hears to its learner, and chosen values on to the application.
 
-use super::{Fx, Output, Paxos, RequestError, Watermark};
+use super::{Fx, Output, Paxos, Watermark};
 use crate::{
     Ballot, Mode, Slot, Value,
     agreement::{Chosen, Contradiction},
@@ -97,9 +97,9 @@ impl Paxos {
         self.deliver_reads(fx);
     }
 
-    pub(super) fn on_pause_delivery(&mut self) -> Result<(), RequestError> {
+    /// Stops delivery; see [`PauseDelivery`](super::LocalRequest::PauseDelivery).
+    pub fn on_pause_delivery(&mut self) {
         self.delivery.is_paused = true;
-        Ok(())
     }
 
     /// Returns the first slot whose value the application lacks.

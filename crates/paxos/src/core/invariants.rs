@@ -23,6 +23,8 @@ pub struct InvariantChecker {
     chosen: BTreeMap<Slot, (Ballot, Value)>,
     /// The incarnation (one run of a node, from start to crash) that first used each ballot.
     campaigns: BTreeMap<Ballot, u64>,
+    /// How often each node has started.
+    incarnations: BTreeMap<NodeId, u64>,
     nodes: BTreeMap<NodeId, NodeState>,
     /// The number of slots chosen after a vote at a lower ballot. Tests use it to confirm that they
     /// exercised recovery.
@@ -62,27 +64,35 @@ impl InvariantChecker {
         self.chosen.iter().map(|(slot, (_, value))| (*slot, value))
     }
 
-    /// Forgets the last checked state of `node`, because a crash may roll back what was not
-    /// durable.
-    pub fn on_crash(&mut self, node: NodeId) {
+    /// Notes that `node` starts. Forgets its last checked state, because a crash may roll back what
+    /// was not durable.
+    pub fn on_start(&mut self, node: NodeId) {
         self.nodes.remove(&node);
+        *self.incarnations.entry(node).or_default() += 1;
     }
 
-    /// Checks a `Prepare` that `node` sends.
+    /// Checks a request that `node` sends, given its `durable` records.
     ///
     /// # Errors
     ///
-    /// If the ballot belongs to another node or incarnation.
-    pub fn check_prepare(
+    /// If the ballot of a `Prepare` is not durable, or belongs to another node or incarnation.
+    pub fn check_request(
         &mut self,
         node: NodeId,
-        incarnation: u64,
-        ballot: Ballot,
+        request: &Request,
+        durable: &[(Lsn, NodeRecord)],
     ) -> Result<(), String> {
+        let Request::Peer(PeerRequest::Prepare(prepare, _)) = request else { return Ok(()) };
+        let (ballot, incarnation) = (prepare.ballot, self.incarnations[&node]);
         if ballot.node != node
             || *self.campaigns.entry(ballot).or_insert(incarnation) != incarnation
         {
             return Err(format!("ballot ownership: {node} reuses ballot {ballot}"));
+        }
+        if durable_promise(durable) < ballot {
+            return Err(format!(
+                "persist before send: {node} sent Prepare before its own promise was durable"
+            ));
         }
         Ok(())
     }
@@ -139,7 +149,13 @@ impl InvariantChecker {
         {
             return Err(format!("order: {node} has {current:?}"));
         }
+        let delivered = previous.delivered.0..current.delivered.0;
         *previous = current;
+        for slot in delivered.map(Slot) {
+            if let Some(value) = paxos.learner().value(slot) {
+                self.check_decision(node, slot, value)?;
+            }
+        }
         // This check runs after every step, so it only looks at the last slot of the watermark.
         if let Role::Leader(leader) = paxos.role()
             && let Chosen { ballot, slots } = leader.watermark()
@@ -252,28 +268,6 @@ pub fn check_reply_is_durable(
         Ok(())
     } else {
         Err(format!("persist before send: {node} sent {reply:?} before it was durable"))
-    }
-}
-
-/// Checks that a candidate's own promise is durable when it sends `Prepare`.
-///
-/// # Errors
-///
-/// If the request was sent too early.
-pub fn check_request_is_durable(
-    node: NodeId,
-    request: &Request,
-    durable: &[(Lsn, NodeRecord)],
-) -> Result<(), String> {
-    match request {
-        Request::Peer(PeerRequest::Prepare(prepare, _))
-            if durable_promise(durable) < prepare.ballot =>
-        {
-            Err(format!(
-                "persist before send: {node} sent Prepare before its own promise was durable"
-            ))
-        }
-        _ => Ok(()),
     }
 }
 

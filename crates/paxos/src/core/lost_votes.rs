@@ -103,6 +103,10 @@ impl KnownVotes {
             self.is_unsaved = false;
             fx.save(NodeRecord::KnownVotes(self.report()));
         }
+        // The log is about to be truncated, and must still stop this node after a restart.
+        if self.is_stopped {
+            fx.save(NodeRecord::VotesLost);
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use std::{fmt, ops::Range};
 use protocol::{Immediate, NodeId, Time};
 use serde::{Deserialize, Serialize};
 
-use super::{LocalReply, LocalRequest};
+use super::{Ack, LocalRequest};
 use crate::{
     Ballot, Slot, Value,
     agreement::{Accepted, Nack, Prepare, Promise},
@@ -64,7 +64,7 @@ pub enum Reply {
     /// The reply to `Forward`.
     ForwardReply(ForwardReply),
     /// The reply to a local request.
-    LocalReply(LocalReply),
+    Ack,
     /// A node's notice to itself that the records it saved before are durable.
     Durable,
 }
@@ -299,5 +299,11 @@ macro_rules! impl_from {
 }
 impl_from!(
     requests: Accept, Heartbeat, Probe, Fetch, Forward, TimeoutNow;
-    replies: Promise, Nack, Accepted, HeartbeatReply, ProbeReply, FetchReply, ForwardReply, LocalReply
+    replies: Promise, Nack, Accepted, HeartbeatReply, ProbeReply, FetchReply, ForwardReply
 );
+
+impl From<Ack> for Reply {
+    fn from(Ack: Ack) -> Self {
+        Self::Ack
+    }
+}

@@ -44,8 +44,8 @@ struct PendingRead {
 }
 
 impl Paxos {
-    /// Step 1: queues a read with its read index.
-    pub(super) fn on_read(&mut self, responder: Responder, query: Bytes, fx: &mut Fx) {
+    /// Step 1: queues a read with its read index; see [`ReadIndex`](super::LocalRequest::ReadIndex).
+    pub fn on_read(&mut self, responder: Responder, query: Bytes, fx: &mut Fx) {
         let error = match &self.role {
             _ if self.config.mode != Mode::Append => RequestError::Malformed,
             Role::Leader(_) if !self.has_room_for_read(query.len()) => RequestError::Busy,

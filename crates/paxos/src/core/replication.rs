@@ -77,8 +77,8 @@ pub(super) struct Progress {
 }
 
 impl Paxos {
-    /// Queues a command for the next batch.
-    pub(super) fn on_command(&mut self, responder: Responder, command: Bytes, fx: &mut Fx) {
+    /// Queues a command for the next batch; see [`Propose`](super::LocalRequest::Propose).
+    pub fn on_command(&mut self, responder: Responder, command: Bytes, fx: &mut Fx) {
         let is_full = self.replication.queue.len() >= self.config.max_queue_commands
             || self.replication.queue_bytes + command.len() > self.config.max_queue_bytes;
         if !self.is_leader() {

@@ -24,7 +24,7 @@ pub enum LocalRequest {
     /// Reports that the application has durably installed a peer's snapshot of all slots below this
     /// one.
     Install(Slot),
-    /// Asks the leader to transfer its leadership to this member. [`LocalReply::Ack`] means that the
+    /// Asks the leader to transfer its leadership to this member. [`Ack`] means that the
     /// attempt has started, and [`Output::RoleChanged`] reports the new leader.
     Transfer(NodeId),
     /// Starts agreement on a value in a slot, without waiting for the decision (`Explicit` mode).
@@ -33,15 +33,11 @@ pub enum LocalRequest {
     Done(Slot),
 }
 
-/// The core's reply to a [`LocalRequest`].
+/// The reply to a [`LocalRequest`] that has succeeded. `Propose` and `ReadIndex` succeed with an
+/// [`Output`] instead, and every request fails with [`Output::Failed`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LocalReply {
-    /// The request was processed. `Propose` and `ReadIndex` succeed with an [`Output`] instead.
-    Ack,
-    /// The request failed.
-    Error(RequestError),
-}
-impl Immediate for LocalReply {
+pub struct Ack;
+impl Immediate for Ack {
     const SAFE_BECAUSE: &'static str = "it makes no claim about durable state";
 }
 
@@ -150,6 +146,13 @@ pub enum Output {
         responder: Responder,
         /// The query, unchanged.
         query: Bytes,
+    },
+    /// A [`LocalRequest`] has failed.
+    Failed {
+        /// The responder of the request.
+        responder: Responder,
+        /// The reason.
+        error: RequestError,
     },
     /// A peer has truncated slots that this node lacks. The application should install that peer's
     /// snapshot.

@@ -75,9 +75,7 @@ pub(super) fn is_valid_reply(reply: &Reply) -> bool {
         }
         Reply::ForwardReply(ForwardReply::Chosen(slot, value)) => is_valid_entry(*slot, value),
         Reply::ForwardReply(ForwardReply::Forgotten(upto)) => *upto <= Slot::END,
-        Reply::ForwardReply(ForwardReply::NotLeader(_)) | Reply::LocalReply(_) | Reply::Durable => {
-            true
-        }
+        Reply::ForwardReply(ForwardReply::NotLeader(_)) | Reply::Ack | Reply::Durable => true,
     }
 }
 

@@ -11,11 +11,11 @@ use std::{
     time::Duration,
 };
 
-use protocol::{CallId, Effects, NodeId, Responder, Time};
+use protocol::{CallId, Effects, NodeId, Time};
 
 use super::{Application, ReplicaCore};
 use crate::{
-    consensus::{self, Consensus, Slot},
+    consensus::{Consensus, Slot},
     message::{MAX_CHUNK_BYTES, Output, Request, SnapshotFileChunk},
     snapshot::{ChunkRequest, Job, RestoredState},
 };
@@ -236,7 +236,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     pub(super) fn on_download_verified(
         &mut self,
         now: Time,
-        responder: Responder,
         upto: Slot,
         size: u64,
         fx: &mut Effects<Self>,
@@ -244,27 +243,16 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         if upto <= self.applied {
             self.downloader.download = None;
             self.snapshots.on_durable(upto, size);
-            return self.request_consensus(
-                now,
-                responder,
-                consensus::LocalRequest::Compact(upto),
-                fx,
-            );
+            return self.with_consensus(now, fx, |core, fx| core.compact(upto, fx));
         }
         self.downloader.download =
             Some(Download { upto, phase: Phase::Decoding, ..Download::default() });
         fx.output_immediately(Output::Job(Job::Decode(upto, self.application.take_machine())));
-        self.request_consensus(now, responder, consensus::LocalRequest::PauseDelivery, fx);
+        self.consensus.pause();
     }
 
     /// Installs a decoded state, and applies the later entries that are already committed.
-    pub(super) fn install(
-        &mut self,
-        now: Time,
-        responder: Responder,
-        state: &RestoredState,
-        fx: &mut Effects<Self>,
-    ) {
+    pub(super) fn install(&mut self, now: Time, state: &RestoredState, fx: &mut Effects<Self>) {
         let restored = (state.0)().expect("a restored state is reported once");
         let upto = restored.applied;
         self.downloader.download = None;
@@ -274,9 +262,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.recent_hashes.clear();
         self.space.on_snapshot_installed();
         fx.output_immediately(Output::SnapshotInstalled(upto));
-        // A leader's scheduler must be running before `Install` releases entries and reads.
+        // A leader's scheduler must be running before `install` releases entries and reads.
         self.application.tick(now);
         self.check_leadership(fx);
-        self.request_consensus(now, responder, consensus::LocalRequest::Install(upto), fx);
+        self.with_consensus(now, fx, |core, fx| core.install(upto, fx));
     }
 }

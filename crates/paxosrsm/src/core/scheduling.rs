@@ -6,7 +6,7 @@ use protocol::{Effects, Time};
 
 use super::{Application, ReplicaCore};
 use crate::{
-    consensus::{Consensus, LocalRequest, RequestError},
+    consensus::{Consensus, RequestError},
     message::{ClientReply, Output},
     state_machine::scheduler::Scheduled,
 };
@@ -41,12 +41,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.scheduled_due = None;
         while let Some(scheduled) = self.application.next_scheduled() {
             match scheduled {
-                Scheduled::Propose(responder, command) => {
-                    self.request_consensus(now, responder, LocalRequest::Propose(command), fx);
-                }
-                Scheduled::Query(responder, query) => {
-                    self.request_consensus(now, responder, LocalRequest::ReadIndex(query), fx)
-                }
+                Scheduled::Propose(responder, command) => self.propose(now, command, responder, fx),
+                Scheduled::Query(responder, query) => self.read(now, query, responder, fx),
                 Scheduled::AnswerNow(responder, query) => self.run_query(responder, &query, fx),
                 Scheduled::Reply(responder, result) => {
                     fx.reply_immediately(responder, ClientReply::local(result))

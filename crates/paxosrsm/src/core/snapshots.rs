@@ -9,7 +9,7 @@ use protocol::{Effects, Responder, Time};
 
 use super::{Application, ReplicaCore};
 use crate::{
-    consensus::{self, Consensus, RequestError, Slot},
+    consensus::{Consensus, RequestError, Slot},
     message::{Output, SnapshotFileChunk, SnapshotReply},
     snapshot::{self, ChunkRequest, Job, JobResult},
 };
@@ -53,9 +53,8 @@ pub(super) struct SnapshotState {
     last_load_id: u64,
     /// The time until which a downloading peer needs the log.
     retain_log_until: Time,
-    /// Set while the log is not yet truncated for the latest snapshot. The responder comes from the
-    /// worker's `Saved` report, and is reused for the `Compact` request to the consensus core.
-    deferred_compaction: Option<Responder>,
+    /// Whether the log is not yet truncated for the latest snapshot.
+    needs_compaction: bool,
     /// The requests that wait for the hash being computed.
     digest_requests: Vec<Responder>,
     /// After a failure, no snapshot is written or downloaded until this time.
@@ -91,7 +90,7 @@ impl SnapshotState {
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
-        let compaction = self.deferred_compaction.as_ref().map(|_| self.retain_log_until);
+        let compaction = self.needs_compaction.then_some(self.retain_log_until);
         compaction.into_iter().chain(self.paused_until).min()
     }
 }
@@ -114,7 +113,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     fn snapshot_threshold(&self) -> u64 {
         // A node without peers keeps its log back to the previous snapshot, so it takes snapshots
         // twice as often.
-        let size = self.snapshots.size / if self.consensus.has_peers() { 1 } else { 2 };
+        let size = self.snapshots.size / if self.voters > 1 { 1 } else { 2 };
         let threshold = size.min(LARGE_LOG_BYTES).max(size / 4).max(self.config.snapshot_bytes);
         // All replicas apply the same bytes, and would write their snapshots at the same time. Each
         // therefore raises its threshold by up to 3/8, depending on its node id.
@@ -158,19 +157,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 
     /// Handles a report of the snapshot worker.
-    ///
-    /// The worker ignores the reply, but tests inspect it. If the reported snapshot truncates the
-    /// log or is to be decoded, the consensus core replies. Otherwise the reply is `Busy`.
-    pub(super) fn on_job_done(
-        &mut self,
-        now: Time,
-        responder: Responder,
-        result: JobResult,
-        fx: &mut Effects<Self>,
-    ) {
+    pub(super) fn on_job_done(&mut self, now: Time, result: JobResult, fx: &mut Effects<Self>) {
         match result {
             JobResult::Saved(upto, size) if self.snapshots.writing == Some(upto) => {
-                return self.on_snapshot_saved(now, responder, upto, size, fx);
+                self.on_snapshot_saved(now, upto, size, fx)
             }
             JobResult::Saved(..) => {}
             JobResult::Failed(upto) if self.snapshots.writing == Some(upto) => {
@@ -184,28 +174,18 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             }
             JobResult::Failed(_) => self.on_download_failed(now, fx),
             JobResult::Damaged(_) => self.on_download_damaged(now, fx),
-            JobResult::Verified(upto, size) => {
-                return self.on_download_verified(now, responder, upto, size, fx);
-            }
-            JobResult::Restored(_, state) => return self.install(now, responder, &state, fx),
-            JobResult::ChunkLoaded(id, chunk) => return self.on_chunk_loaded(now, id, chunk, fx),
-            JobResult::ChunkWritten(is_ok) => return self.on_chunk_written(now, is_ok, fx),
+            JobResult::Verified(upto, size) => self.on_download_verified(now, upto, size, fx),
+            JobResult::Restored(_, state) => self.install(now, &state, fx),
+            JobResult::ChunkLoaded(id, chunk) => self.on_chunk_loaded(now, id, chunk, fx),
+            JobResult::ChunkWritten(is_ok) => self.on_chunk_written(now, is_ok, fx),
             JobResult::Hashed(digest) => {
                 let requests = self.snapshots.digest_requests.drain(..);
-                return requests.for_each(|request| fx.reply_immediately(request, digest));
+                requests.for_each(|request| fx.reply_immediately(request, digest));
             }
         }
-        fx.reply_immediately(responder, RequestError::Busy);
     }
 
-    fn on_snapshot_saved(
-        &mut self,
-        now: Time,
-        responder: Responder,
-        upto: Slot,
-        size: u64,
-        fx: &mut Effects<Self>,
-    ) {
+    fn on_snapshot_saved(&mut self, now: Time, upto: Slot, size: u64, fx: &mut Effects<Self>) {
         self.snapshots.writing = None;
         let freed = self.snapshots.freed_bytes;
         self.snapshots.on_durable(upto, size.saturating_sub(freed));
@@ -213,9 +193,8 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             // Check again now: a group that has dropped all its data may get no further command.
             self.maybe_snapshot(0, fx);
         }
-        if let Some(earlier) = self.snapshots.deferred_compaction.replace(responder) {
+        if std::mem::replace(&mut self.snapshots.needs_compaction, true) {
             // A slow peer holds the log back for at most one interval between snapshots.
-            fx.reply_immediately(earlier, RequestError::Busy);
             self.snapshots.retain_log_until = Time::ZERO;
         }
         self.compact_if_due(now, fx);
@@ -223,15 +202,14 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Truncates the log after a new snapshot, unless a downloading peer still needs it.
     pub(super) fn compact_if_due(&mut self, now: Time, fx: &mut Effects<Self>) {
-        let is_due = now >= self.snapshots.retain_log_until;
-        let Some(responder) = self.snapshots.deferred_compaction.take_if(|_| is_due) else {
+        if !self.snapshots.needs_compaction || now < self.snapshots.retain_log_until {
             return;
-        };
+        }
+        self.snapshots.needs_compaction = false;
         // If its latest snapshot is damaged, a node without peers must recover from the previous
         // snapshot and the log since then.
-        let has_peers = self.consensus.has_peers();
-        let upto = if has_peers { self.snapshots.durable } else { self.snapshots.previous };
-        self.request_consensus(now, responder, consensus::LocalRequest::Compact(upto), fx);
+        let upto = if self.voters > 1 { self.snapshots.durable } else { self.snapshots.previous };
+        self.with_consensus(now, fx, |core, fx| core.compact(upto, fx));
     }
 
     /// Stops offering a corrupt or unreadable snapshot, and replaces it from the state in memory.

@@ -131,7 +131,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let peers = self.space.peers.iter().map(|(node, (bytes, _))| (*bytes, *node));
         let mut ascending: Vec<_> = peers.chain([(own_headroom, self.config.me)]).collect();
         ascending.sort_unstable();
-        let majority = self.consensus.status().voters.len() / 2 + 1;
+        let majority = self.voters / 2 + 1;
         let ample_bytes = self.state_bytes().min(AMPLE_HEADROOM_BYTES);
         let of_majority = ascending.iter().nth_back(majority - 1);
         *of_majority.filter(|(bytes, _)| *bytes > ample_bytes).unwrap_or(&ascending[0])

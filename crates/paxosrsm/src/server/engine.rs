@@ -3,15 +3,11 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{Addr, ConnectionClass, Network};
-use paxos::core::{Paxos, PeerRequest, Request};
 use protocol::{Core, Lsn, NodeId};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{MountServices, NodeSetup, StartFuture};
-use crate::{
-    consensus::{Consensus, Slot},
-    single_node::SingleNode,
-};
+use crate::consensus::{Consensus, Slot};
 
 /// The records read back from the log of an engine's consensus core, with their LSNs.
 pub type RecoveredRecords<E> = Vec<(Lsn, <<E as ConsensusEngine>::Consensus as Core>::Record)>;
@@ -27,6 +23,10 @@ pub trait ConsensusEngine: Sized + Send + 'static {
         + 'static;
 
     /// Rebuilds the core from its log, for a state machine that was restored up to `applied`.
+    ///
+    /// `applied` is also the index of the replica's latest snapshot. The log may end before it, if
+    /// the node crashed during an installation. `seed` differs for each start, and must be the core's
+    /// only source of randomness.
     ///
     /// # Errors
     ///
@@ -80,59 +80,5 @@ impl NetworkConfig {
     #[must_use]
     pub fn new(network: &Arc<dyn Network>, me: NodeId, addrs: BTreeMap<NodeId, Addr>) -> Self {
         Self { network: Arc::clone(network), parent: None, me, addrs, seed: u64::from(me.0) }
-    }
-}
-
-impl ConsensusEngine for paxos::Config {
-    type Consensus = Paxos;
-
-    fn recover(
-        &self,
-        seed: u64,
-        applied: Slot,
-        records: RecoveredRecords<Self>,
-    ) -> Result<Paxos, String> {
-        Paxos::recover(self.clone(), seed, applied, records).map_err(|error| error.to_string())
-    }
-
-    fn connection_class(request: &Request) -> ConnectionClass {
-        // `Prepare` is bulk traffic, because its reply can carry large values.
-        match request {
-            Request::Peer(
-                PeerRequest::Heartbeat(_) | PeerRequest::Probe(_) | PeerRequest::TimeoutNow(_),
-            ) => ConnectionClass::Control,
-            _ => ConnectionClass::Bulk,
-        }
-    }
-
-    fn call_timeout(request: &Request) -> Duration {
-        request.timeout()
-    }
-
-    /// Has the same body as the default. The override saves build time: the server is compiled
-    /// here, and not again in each dependent crate.
-    #[inline(never)]
-    fn start(
-        setup: NodeSetup<Self>,
-        mount_services: MountServices<'_, Self>,
-    ) -> StartFuture<'_, Self> {
-        Box::pin(super::start(setup, mount_services))
-    }
-}
-
-/// The [`ConsensusEngine`] of [`SingleNode`].
-#[derive(Clone, Copy, Debug)]
-pub struct SingleNodeEngine(pub NodeId);
-
-impl ConsensusEngine for SingleNodeEngine {
-    type Consensus = SingleNode;
-
-    fn recover(
-        &self,
-        _seed: u64,
-        applied: Slot,
-        records: RecoveredRecords<Self>,
-    ) -> Result<SingleNode, String> {
-        SingleNode::recover(self.0, applied, records)
     }
 }

@@ -9,7 +9,11 @@ use clap::Args;
 use futures_util::future::join_all;
 use health::{GroupStatus, Health, HealthLevel, ShardCounts};
 use net::CallError;
-use paxosrsm::{Codec, RetryingClient, message::NodeStatus};
+use paxosrsm::{
+    Codec, RetryingClient,
+    consensus::{Role, Status},
+    message::NodeStatus,
+};
 use protocol::{Gid, NodeId};
 use serde_json::{Value, json};
 use shardkv::ShardId;
@@ -39,7 +43,7 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(200);
 const SEED: u64 = 1;
 
 const REPLICA_COLUMNS: &str =
-    "GROUP NODE ROLE BALLOT COMMITTED APPLIED TRUNCATED LAG SNAPSHOT SYNCS BATCH SYNC-US HASH";
+    "GROUP NODE ROLE TERM COMMITTED APPLIED TRUNCATED LAG SNAPSHOT SYNCS BATCH SYNC-US HASH";
 const PB_COLUMNS: &str =
     "NODE INCARNATION ADDRESS LAST-PING ROLE VIEW KEYS BYTES SESSIONS LAST ACKED SYNCS";
 
@@ -337,8 +341,7 @@ pub(crate) async fn replica_statuses<M>(
 }
 
 pub(crate) fn is_leader(status: &NodeStatus) -> bool {
-    // "alone" is the role that the single-node consensus engine reports.
-    matches!(&status.replica.consensus.role[..], "leader" | "alone")
+    status.replica.consensus.role == Role::Leader
 }
 
 fn count_up(nodes: &Replies<NodeStatus>) -> usize {
@@ -373,15 +376,13 @@ fn replica_reports(groups: &[GroupStatus], default_label: &str) -> Vec<NodeRepor
 }
 
 fn replica_row(NodeStatus { replica, log, .. }: &NodeStatus) -> Vec<String> {
-    let paxos = &replica.consensus;
+    let Status { role, term, committed, floor, .. } = replica.consensus;
     let log = log.unwrap_or_default();
-    let committed = paxos.committed.0;
-    let applied = replica.applied.0;
-    let (batches, commands) = paxos.batches;
-    let batch = format!("{:.1}", commands as f64 / batches.max(1) as f64);
+    let (committed, applied) = (committed.0, replica.applied.0);
+    let batch = format!("{:.1}", replica.commands as f64 / replica.entries.max(1) as f64);
     let lag = committed.saturating_sub(applied);
     let hash = format!("{:016x}", replica.applied_hash);
-    let consensus = row![paxos.role, paxos.ballot, committed, applied, paxos.floor.0, lag];
+    let consensus = row![role, term, committed, applied, floor.0, lag];
     [consensus, row![replica.snapshot.0, log.syncs, batch, log.last_sync_us, hash]].concat()
 }
 

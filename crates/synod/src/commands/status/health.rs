@@ -80,14 +80,14 @@ impl GroupStatus {
         self.voters().into_iter().filter(|voter| !is_asked(voter)).collect()
     }
 
-    /// Returns the leader with the highest ballot. The leader that a follower names counts only
+    /// Returns the leader with the highest term. The leader that a follower names counts only
     /// if that leader did not reply itself.
     fn leader(&self) -> Option<NodeId> {
         let has_no_reply = |node: &NodeId| self.replicas().all(|replica| replica.me != *node);
         let claims = self.nodes.iter().flat_map(|(_, status)| status).filter_map(|status| {
             let consensus = &status.replica.consensus;
             let itself = is_leader(status).then_some(status.replica.me);
-            Some((consensus.ballot, itself.or(consensus.leader.filter(has_no_reply))?))
+            Some((consensus.term, itself.or(consensus.leader.filter(has_no_reply))?))
         });
         claims.max().map(|(_, leader)| leader)
     }

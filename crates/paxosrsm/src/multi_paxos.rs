@@ -1,0 +1,133 @@
+//! Multi-Paxos as a [`Consensus`]. No other file of the replica knows the protocol.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use net::ConnectionClass;
+use paxos::{
+    Ballot,
+    core::{self, Fx, Paxos, PeerRequest, Request, RoleChangeReason},
+};
+use protocol::{NodeId, Responder, Time};
+
+use crate::{
+    ConsensusEngine, RecoveredRecords,
+    consensus::{Consensus, Level, Output, Role, Slot, Status},
+    server::{self, MountServices, NodeSetup, StartFuture},
+};
+
+impl Consensus for Paxos {
+    fn propose(&mut self, _: Time, command: Bytes, responder: Responder, fx: &mut Fx) {
+        self.on_command(responder, command, fx);
+    }
+
+    fn read(&mut self, _: Time, query: Bytes, responder: Responder, fx: &mut Fx) {
+        self.on_read(responder, query, fx);
+    }
+
+    fn compact(&mut self, upto: Slot, fx: &mut Fx) {
+        self.on_compact(upto, fx);
+    }
+
+    fn pause(&mut self) {
+        self.on_pause_delivery();
+    }
+
+    fn install(&mut self, upto: Slot, fx: &mut Fx) {
+        self.on_install(upto, fx);
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        Self::leader(self)
+    }
+
+    fn status(&self) -> Status {
+        let paxos::Status { ballot, leader, voters, committed, floor, .. } = Self::status(self);
+        let role = match self.role() {
+            core::Role::Follower => Role::Follower,
+            core::Role::Candidate(_) => Role::Candidate,
+            core::Role::Leader(_) => Role::Leader,
+        };
+        Status { role, term: ballot.round, leader, voters, committed, floor }
+    }
+
+    fn on_snapshot_rejected(&mut self) {
+        self.fetch_from_next_peer();
+    }
+}
+
+impl TryFrom<core::Output> for Output {
+    type Error = core::Ignored;
+
+    fn try_from(output: core::Output) -> Result<Self, core::Ignored> {
+        Ok(match output {
+            core::Output::Decided { slot, value, responders } => {
+                let commands = value.commands().unwrap_or_default();
+                Self::Committed { index: slot, commands, responders }
+            }
+            core::Output::ReadReady { responder, query } => Self::ReadReady { responder, query },
+            core::Output::Failed { responder, error } => Self::Failed { responder, error },
+            core::Output::NeedSnapshot { from, upto } => Self::NeedSnapshot { from, upto },
+            core::Output::VotesLost => Self::VotesLost,
+            core::Output::RoleChanged { ballot, reason, .. } => describe_role(ballot, reason),
+            core::Output::Contradiction { slot } => Self::Notice(
+                Level::ERROR,
+                format!(
+                    "a peer has another value in slot {slot}, so a node was probably started from \
+                     an older copy: stop the writers and compare the replicas with `synod status`"
+                ),
+            ),
+            core::Output::Ignored(reason) => return Err(reason),
+        })
+    }
+}
+
+fn describe_role(ballot: Ballot, reason: RoleChangeReason) -> Output {
+    let text = match reason {
+        RoleChangeReason::Elected => format!("became the leader with ballot {ballot}"),
+        RoleChangeReason::Transferred => "stepped down to transfer the leadership".to_owned(),
+        RoleChangeReason::CampaignStarted => format!("started an election with ballot {ballot}"),
+        _ if ballot == Ballot::NONE => {
+            return Output::Notice(Level::WARN, format!("knows no leader: {reason:?}"));
+        }
+        _ => format!("follows {} with ballot {ballot}", ballot.node),
+    };
+    Output::Notice(Level::INFO, text)
+}
+
+impl ConsensusEngine for paxos::Config {
+    type Consensus = Paxos;
+
+    fn recover(
+        &self,
+        seed: u64,
+        applied: Slot,
+        records: RecoveredRecords<Self>,
+    ) -> Result<Paxos, String> {
+        Paxos::recover(self.clone(), seed, applied, records).map_err(|error| error.to_string())
+    }
+
+    fn connection_class(request: &Request) -> ConnectionClass {
+        // `Prepare` is bulk traffic, because its reply can carry large values.
+        match request {
+            Request::Peer(
+                PeerRequest::Heartbeat(_) | PeerRequest::Probe(_) | PeerRequest::TimeoutNow(_),
+            ) => ConnectionClass::Control,
+            _ => ConnectionClass::Bulk,
+        }
+    }
+
+    fn call_timeout(request: &Request) -> Duration {
+        request.timeout()
+    }
+
+    /// Has the same body as the default. The override saves build time: the server is compiled
+    /// here, and not again in each dependent crate.
+    #[inline(never)]
+    fn start(
+        setup: NodeSetup<Self>,
+        mount_services: MountServices<'_, Self>,
+    ) -> StartFuture<'_, Self> {
+        Box::pin(server::start(setup, mount_services))
+    }
+}
