@@ -55,13 +55,6 @@ mod search;
 mod serializable;
 mod timeline;
 
-#[cfg(test)]
-extern crate self as histcheck;
-
-#[cfg(test)]
-#[path = "../tests/it/main.rs"]
-mod it;
-
 pub use exactly_once::check_appends;
 pub use file::{
     Error, FORMAT_VERSION, History, HistoryHeader, MAX_LINE_LEN, Mark, MarkKind, Writer,

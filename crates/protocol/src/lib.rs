@@ -73,13 +73,6 @@ mod rng;
 mod roster;
 mod suspend;
 
-#[cfg(test)]
-extern crate self as protocol;
-
-#[cfg(test)]
-#[path = "../tests/it/main.rs"]
-mod it;
-
 pub use core::{Action, Core, Effects, Immediate, Input, MessageMap, PeerReply, Responder};
 pub use durable_core::{DurableCore, Fork, ForkToken};
 pub use ids::{CallId, Gid, Lsn, NodeId, SeqNum, Time};

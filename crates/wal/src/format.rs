@@ -289,3 +289,6 @@ pub(crate) fn was_written_for(
         + field_matches(40, &segment.to_le_bytes())
         >= 2
 }
+
+#[cfg(test)]
+mod tests;

@@ -55,8 +55,8 @@
 //! `scan.rs` and `recovery.rs` for restarts. `docs/wal.md` explains the design.
 //!
 //! Servers receive their log through [`NodeStorage`]. To replace the log, implement
-//! [`protocol::Log`], test it with `conformance::check_log`, and put it in [`NodeStorage::log`],
-//! with the records that it recovered in [`NodeStorage::recovered`]. `docs/swap.md` has an example.
+//! [`protocol::Log`], test it with `conformance::check_log`, and pass it to
+//! [`NodeStorage::open_custom`]. `docs/swap.md` has an example.
 
 mod blocking;
 mod config;
@@ -84,13 +84,6 @@ pub mod space;
 pub mod storage;
 mod writer;
 
-#[cfg(test)]
-extern crate self as wal;
-
-#[cfg(test)]
-#[path = "../tests/it/main.rs"]
-mod it;
-
 pub use blocking::await_durable;
 pub use config::{
     Config, IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS, MAX_SEGMENT_BYTES,
@@ -113,4 +106,4 @@ pub use shared::Stats;
 pub use sim_disk::{DiskFault, DiskOp, FaultKind, SECTOR_LEN, SimDisk, Trace};
 pub use snapshots::{SnapshotId, SnapshotStore};
 pub use startup::{init, init_dir};
-pub use storage::NodeStorage;
+pub use storage::{NodeStorage, OpenedLog};

@@ -53,6 +53,11 @@ impl RosterFile {
         Ok(Self { disk, contents: Mutex::new(contents) })
     }
 
+    /// Returns the groups whose logs have had a record.
+    pub(crate) fn used_logs(&self) -> BTreeSet<Gid> {
+        self.lock().1.clone()
+    }
+
     fn lock(&self) -> MutexGuard<'_, Contents> {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }

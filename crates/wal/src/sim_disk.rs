@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use protocol::Rng;
 
@@ -68,6 +69,8 @@ struct Inner {
     faults: Vec<DiskFault>,
     quota: Option<u64>,
     has_fault_fired: bool,
+    /// The time for which the next fault hangs before it fails.
+    fault_delay: Option<Duration>,
     /// Number of crashes so far. File handles of earlier generations are invalid.
     generation: u64,
 }
@@ -149,6 +152,11 @@ impl SimDisk {
         self.inner().faults.push(fault);
     }
 
+    /// Makes the next fault hang for `delay`, and all other operations with it.
+    pub(crate) fn delay_next_fault(&self, delay: Duration) {
+        self.inner().fault_delay = Some(delay);
+    }
+
     /// Removes all injected faults.
     pub fn clear_faults(&self) {
         self.inner().faults.clear();
@@ -190,6 +198,14 @@ impl SimDisk {
         state.apply(&Change::SyncDir);
         Self::from_state(state)
     }
+
+    /// Returns an independent copy of the disk, as if the process had died before the first fault.
+    pub(crate) fn unsynced_copy(&self) -> Self {
+        let mut state = self.inner().state.clone();
+        let sectors = state.inodes.values_mut().flat_map(|inode| inode.pending.values_mut());
+        sectors.for_each(|sector| sector.is_dirty = true);
+        Self::from_state(state)
+    }
 }
 
 /// Returns which of a change's `n` crash outcomes keeps it intact.
@@ -224,6 +240,9 @@ impl Inner {
             fault.is_permanent
         });
         self.has_fault_fired |= fired.is_some();
+        if let Some(delay) = self.fault_delay.take_if(|_| fired.is_some()) {
+            std::thread::sleep(delay);
+        }
         fired
     }
 
@@ -336,8 +355,8 @@ impl DiskFile for SimFile {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
         let (written_len, error) = match inner.next_fault(DiskOp::Write) {
             None => (data.len(), None),
-            Some(FaultKind::Eio) => (0, Some(eio())),
-            Some(FaultKind::Enospc) => (0, Some(enospc())),
+            Some(FaultKind::Eio) => return Err(eio()),
+            Some(FaultKind::Enospc) => return Err(enospc()),
             Some(FaultKind::ShortWrite) => (data.len() / 2, Some(io::ErrorKind::WriteZero.into())),
         };
         let size = inner.state.inode(self.inode).cached.len();

@@ -2,12 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     path::Path,
     pin::Pin,
     sync::Arc,
 };
 
-use protocol::{Gid, Log, Lsn, NodeId, RosterStore};
+use protocol::{Gid, Log, Lsn, NodeId, Roster, RosterStore};
 
 use crate::{
     Config, DiskIdentity, MemoryLog, OpenError, RealDisk, RosterFile, SnapshotStore, StreamId,
@@ -27,6 +28,10 @@ pub enum SnapshotExecutor {
 
 /// The highest group id that a log can store. A group's id is its stream id.
 pub const MAX_GROUP: Gid = Gid(crate::format::MAX_STREAMS as u32 - 1);
+
+/// A log that was just opened, the LSN of its first retained record, and its records from there on.
+/// If it retains none, the LSN is that of its next record, which is 1 for a new log.
+pub type OpenedLog<L> = (L, Lsn, Vec<Vec<u8>>);
 
 /// The storage of one replica, and the records recovered from its previous incarnations.
 pub struct NodeStorage {
@@ -143,6 +148,58 @@ impl NodeStorage {
             Some(unlisted) => Err(OpenError::UnlistedGroup(*unlisted)),
             None => Ok(storages),
         }
+    }
+
+    /// Opens one storage for each group, in order, with logs of your own. `open` opens or creates
+    /// the log of a group; `conformance::check_log` tests such a function.
+    ///
+    /// The roster and the snapshots are files on `disk`. An empty disk gets a new disk id, so a
+    /// group refuses a node that has lost its disk. There is no quota, and no check of free space.
+    ///
+    /// # Errors
+    ///
+    /// If `open` fails, if the disk belongs to another node or has logs but no roster, or if a
+    /// group that is not in `groups` has had records.
+    pub fn open_custom<L: Log + Send + 'static>(
+        disk: Arc<dyn Disk>,
+        node: NodeId,
+        groups: &BTreeSet<Gid>,
+        mut open: impl FnMut(Arc<dyn Disk>, Gid) -> io::Result<OpenedLog<L>>,
+    ) -> Result<Vec<Self>, OpenError> {
+        let (dir, new_id) = (disk.location(), random_disk_id());
+        let roster = Arc::new(RosterFile::open(Arc::clone(&disk), new_id)?);
+        let saved = roster.load();
+        let is_new = saved.disk == new_id;
+        if !is_new && saved.node != node {
+            let (found, expected) = (format!("node {}", saved.node), format!("node {node}"));
+            return Err(OpenError::WrongOwner { dir, file: ROSTER_FILE.into(), found, expected });
+        }
+        if let Some(unlisted) = roster.used_logs().difference(groups).next() {
+            return Err(OpenError::UnlistedGroup(*unlisted));
+        }
+        let snapshots = Arc::new(SnapshotStore::new(Arc::clone(&disk)).owned_by(roster.clone()));
+        snapshots.discard_unfinished().map_err(OpenError::Snapshots)?;
+        let mut storages = Vec::new();
+        for &group in groups {
+            let (log, first, records) = open(Arc::clone(&disk), group)
+                .map_err(OpenError::io(&dir, format!("open the log of {group}")))?;
+            if is_new && (first > Lsn(1) || !records.is_empty()) {
+                let reason = format!("it has a log of {group} but no roster");
+                return Err(OpenError::PartiallyInitialized { dir, reason });
+            }
+            storages.push(Self {
+                group,
+                log: Box::new(log),
+                recovered: (first, records),
+                snapshots: Arc::clone(&snapshots),
+                roster: roster.clone(),
+                ..Self::in_memory(random_disk_id().0)
+            });
+        }
+        if is_new {
+            roster.save(&Roster { node, ..saved }).map_err(OpenError::Roster)?;
+        }
+        Ok(storages)
     }
 
     /// Creates storage that is lost when the process exits, for tests and demos. It counts as a

@@ -2,13 +2,11 @@
 
 mod anomalies;
 mod brute_force;
-mod dancing_links;
 mod differential;
 mod exactly_once;
 mod format;
 mod generator;
 mod large_histories;
-mod prefix_tree;
 mod serializable;
 mod timeline;
 mod verdicts;

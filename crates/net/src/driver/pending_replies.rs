@@ -6,12 +6,12 @@ use tokio::sync::oneshot;
 
 /// The fewest channels that can trigger a sweep. A sweep removes the channels of callers that have
 /// given up.
-pub(crate) const MIN_SWEEP: usize = 1024;
+const MIN_SWEEP: usize = 1024;
 
 /// Reply channels by request id. Ids are never reused, so a late reply cannot reach the wrong
 /// caller.
 pub(crate) struct PendingReplies<R> {
-    pub(crate) waiting: BTreeMap<u64, oneshot::Sender<R>>,
+    waiting: BTreeMap<u64, oneshot::Sender<R>>,
     last_request_id: u64,
     /// The number of channels that triggers the next sweep. Twice the number that the previous
     /// sweep left, so that sweeping takes amortized constant time.
@@ -40,6 +40,29 @@ impl<R> PendingReplies<R> {
         if let Some(reply_tx) = self.waiting.remove(&request_id) {
             // The caller may have given up.
             let _ = reply_tx.send(reply);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{MIN_SWEEP, PendingReplies, oneshot};
+
+    #[test]
+    fn sweep_frees_only_abandoned_reply_channels() {
+        let (mut pending, mut waiting) = (PendingReplies::new(), Vec::new());
+        let mut request_ids = Vec::new();
+        for n in 0..10 * MIN_SWEEP {
+            let (reply_tx, reply) = oneshot::channel();
+            request_ids.push(pending.insert(Some(reply_tx)));
+            // Only every fifth caller keeps waiting.
+            waiting.extend((n % 5 == 0).then_some((n, reply)));
+            assert!(pending.waiting.len() <= MIN_SWEEP.max(2 * waiting.len()), "after {n}");
+        }
+        request_ids.into_iter().zip(0..).for_each(|(request_id, n)| pending.reply(request_id, n));
+        assert!(pending.waiting.is_empty());
+        for (n, mut reply) in waiting {
+            assert_eq!(reply.try_recv(), Ok(n));
         }
     }
 }

@@ -5,11 +5,10 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{FutureExt, future::join_all};
 use net::{DriverConfig, FaultInjector, InboxClosed, MemoryNetwork, NoPeers, drive, inbox};
 use protocol::NodeId;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::time::Instant;
 
 use crate::{
     echo_service::{CountersExt, wait_until},
-    pending_replies::{MIN_SWEEP, PendingReplies},
     test_node::{ManualLog, N1, N2, Node, Register, Reply, Request, start_pair},
 };
 
@@ -124,24 +123,6 @@ async fn log_failure_stops_node() {
     let error = node.running.wait().await.unwrap_err();
     assert_eq!(error.to_string(), "disk failure");
     node.running.wait().await.expect("the accept loop ends without a shutdown");
-}
-
-#[test]
-fn sweep_frees_only_abandoned_reply_channels() {
-    let (mut pending, mut waiting) = (PendingReplies::new(), Vec::new());
-    let mut request_ids = Vec::new();
-    for n in 0..10 * MIN_SWEEP {
-        let (reply_tx, reply) = oneshot::channel();
-        request_ids.push(pending.insert(Some(reply_tx)));
-        // Only every fifth caller keeps waiting.
-        waiting.extend((n % 5 == 0).then_some((n, reply)));
-        assert!(pending.waiting.len() <= MIN_SWEEP.max(2 * waiting.len()), "after {n}");
-    }
-    request_ids.into_iter().zip(0..).for_each(|(request_id, n)| pending.reply(request_id, n));
-    assert!(pending.waiting.is_empty());
-    for (n, mut reply) in waiting {
-        assert_eq!(reply.try_recv(), Ok(n));
-    }
 }
 
 #[tokio::test(start_paused = true)]

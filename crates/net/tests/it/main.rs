@@ -12,8 +12,6 @@ mod golden;
 mod handshake;
 mod malformed_input;
 mod networks;
-#[path = "../../src/driver/pending_replies.rs"]
-mod pending_replies;
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 mod reconnect;

@@ -177,7 +177,7 @@ fn nested_core_replies_wait_for_durability() {
 
 #[test]
 fn mapped_peer_reply_keeps_its_sender() {
-    let peer_reply = PeerReply { from: NodeId(3), call: protocol::CallId(9), reply: 1 };
+    let peer_reply = PeerReply::new(NodeId(3), 1);
     let (origin, reply) = peer_reply.map(|n| n + 1).split();
     assert_eq!((origin.from(), reply), (NodeId(3), 2));
 }

@@ -1,38 +1,65 @@
-//! Tests of the conformance suites: both disks pass, and deliberately buggy disks and logs fail.
+//! Tests of the conformance suites: our disks and logs pass, and deliberately buggy ones fail.
 
-use std::cell::Cell;
-use std::io;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::io::{self, ErrorKind};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+use std::thread::{self, JoinHandle};
 
-use protocol::{Log, Lsn};
-use wal::conformance::{check_disk, check_log};
-use wal::{Disk, DiskFile, MemoryLog, RealDisk, SimDisk};
+use protocol::{Gid, Log, Lsn, record};
+use wal::conformance::{Directory, check_disk, check_log, check_log_on, check_volatile_log};
+use wal::{Config, Disk, DiskFile, MemoryLog, NodeStorage, OpenedLog, RealDisk, SimDisk};
+use wal::{read_file, write_atomically};
+
+use super::{DISK, NODE, tiny_config};
 
 #[test]
-fn real_disk_passes_conformance_suite() {
-    let dir = tempfile::tempdir().unwrap();
-    check_disk(|| RealDisk::open(dir.path()).expect("lock directory"));
+fn real_disk_conforms() {
+    check_disk(|dir: &Directory| RealDisk::open(dir.path()).map_err(io::Error::other));
 }
 
 #[test]
-fn simulated_disk_passes_conformance_suite() {
-    let disk = SimDisk::new();
-    check_disk(|| disk.clone());
-    // Simulate power loss before each reopen.
-    for seed in 0..20 {
-        check_disk(crash_and_reopen(&SimDisk::new(), seed));
+fn simulated_disk_conforms() {
+    check_disk(|disk: &SimDisk| Ok(disk.clone()));
+}
+
+fn open_file_log(
+    disk: Arc<dyn Disk>,
+    group: Gid,
+    config: Config,
+) -> io::Result<OpenedLog<impl Log + use<>>> {
+    if disk.list()?.is_empty() {
+        wal::init(&*disk, DISK, NODE, &config).map_err(io::Error::other)?;
+    }
+    let storages = NodeStorage::open_shared_on(disk, NODE, config, &[Gid(0), Gid(1)].into());
+    let storage = storages.map_err(io::Error::other)?.remove(group.0 as usize);
+    Ok((storage.log, storage.recovered.0, storage.recovered.1))
+}
+
+#[test]
+fn file_log_conforms() {
+    for inline in [true, false] {
+        check_log(|disk, group| open_file_log(disk, group, Config { inline, ..tiny_config() }));
     }
 }
 
-/// Returns a function that crashes the disk and returns it.
-fn crash_and_reopen(disk: &SimDisk, seed: u64) -> impl FnMut() -> SimDisk + use<> {
-    let (disk, mut crashes) = (disk.clone(), seed << 32);
-    move || {
-        disk.crash(crashes);
-        crashes += 1;
-        disk.clone()
-    }
+#[test]
+fn file_log_conforms_on_real_disk() {
+    check_log_on(|dir: &Directory| {
+        let disk = RealDisk::open(dir.path()).map_err(io::Error::other)?;
+        open_file_log(Arc::new(disk), Gid(0), Config::small())
+    });
+}
+
+#[test]
+fn memory_log_conforms() {
+    check_volatile_log(MemoryLog::default);
+}
+
+/// Asserts that `suite` fails with a message that starts with `expected` and tells how to repeat it.
+fn assert_fails(bug: impl std::fmt::Debug, expected: &str, suite: impl FnOnce()) {
+    let message = sim::panic_message(&format!("{bug:?}"), suite);
+    assert!(message.starts_with(expected), "{bug:?}: {message}");
+    assert!(message.contains("`SYNOD_SEED=") && message.contains("cargo test conformance::"));
 }
 
 /// A violation of the `Disk` contract.
@@ -41,6 +68,9 @@ enum DiskBug {
     SkipsDirectorySync,
     NonAtomicRename,
     SkipsFileSync,
+    SyncsBeforeNextWrite,
+    RemovesSimilarName,
+    RecreatesLostFile,
     CreateOverwrites,
     ReadsPastEnd,
     UnsortedList,
@@ -48,7 +78,6 @@ enum DiskBug {
 }
 
 /// A simulated disk with one bug.
-#[derive(Clone)]
 struct BuggyDisk {
     disk: SimDisk,
     bug: DiskBug,
@@ -79,6 +108,9 @@ impl Disk for BuggyDisk {
             // A correct disk would fail with `AlreadyExists` instead.
             let _ = self.disk.remove(name);
         }
+        if !create && name == "vote" && self.bug == DiskBug::RecreatesLostFile {
+            let _ = self.disk.open(name, true);
+        }
         let (disk, name, bug) = (self.disk.clone(), name.to_owned(), self.bug);
         let file = disk.open(&name, create)?;
         Ok(Arc::new(BuggyFile { disk, name, file, bug }))
@@ -94,6 +126,9 @@ impl Disk for BuggyDisk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
+        if self.bug == DiskBug::RemovesSimilarName {
+            let _ = self.disk.remove(&format!("{name}.tmp"));
+        }
         self.disk.remove(name)
     }
 
@@ -120,173 +155,220 @@ impl DiskFile for BuggyFile {
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         match self.bug {
             DiskBug::HandleFollowsName => self.disk.open(&self.name, false)?.write_at(offset, data),
+            DiskBug::SyncsBeforeNextWrite => {
+                self.file.sync().and_then(|()| self.file.write_at(offset, data))
+            }
             _ => self.file.write_at(offset, data),
         }
     }
 
     fn sync(&self) -> io::Result<()> {
-        if self.bug == DiskBug::SkipsFileSync { Ok(()) } else { self.file.sync() }
+        match self.bug {
+            DiskBug::SkipsFileSync => Ok(()),
+            DiskBug::SyncsBeforeNextWrite if self.name == "log" => Ok(()),
+            _ => self.file.sync(),
+        }
     }
 }
 
 #[test]
 fn suite_detects_every_disk_bug() {
     let bugs = [
-        (DiskBug::SkipsDirectorySync, "log cannot be read"),
-        (DiskBug::NonAtomicRename, "target cannot be read"),
-        (DiskBug::SkipsFileSync, "synced bytes must survive"),
-        (DiskBug::CreateOverwrites, "creating a file twice"),
-        (DiskBug::ReadsPastEnd, "reading past the end must fail"),
-        (DiskBug::UnsortedList, "complete and sorted"),
-        (DiskBug::HandleFollowsName, "a handle must follow"),
+        (DiskBug::SkipsDirectorySync, "Identity"),
+        (DiskBug::SkipsFileSync, "Durable"),
+        (DiskBug::SyncsBeforeNextWrite, "Durable"),
+        (DiskBug::NonAtomicRename, "Identity"),
+        (DiskBug::RecreatesLostFile, "Lost file"),
+        (DiskBug::RemovesSimilarName, "Files"),
+        (DiskBug::CreateOverwrites, "Files"),
+        (DiskBug::ReadsPastEnd, "Files"),
+        (DiskBug::UnsortedList, "Files"),
+        (DiskBug::HandleFollowsName, "Files"),
     ];
     for (bug, expected) in bugs {
-        let mut reopen = crash_and_reopen(&SimDisk::new(), 7);
-        let message = sim::panic_message(&format!("{bug:?}"), || {
-            check_disk(|| BuggyDisk { disk: reopen(), bug });
-        });
-        assert!(message.contains(expected), "{bug:?}: {message}");
+        let open = |disk: &SimDisk| Ok(BuggyDisk { disk: disk.clone(), bug });
+        assert_fails(bug, expected, || check_disk(open));
     }
 }
 
 /// A violation of the `Log` contract.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum LogBug {
-    ReportsUnsubmittedRecords,
-    SkipsSync,
-    ReportsTwice,
-    CountsBytes,
+pub(super) enum LogBug {
+    None,
+    NeverSyncs,
+    SyncsOnlyWhenDropped,
+    ReportsBeforeItsThreadHasSynced,
+    TrustsUnsyncedRecovery,
     DropsEmptyRecords,
-    CountsTruncatedRecordsTwice,
     LosesLastRecord,
     OverwritesRecoveredRecords,
+    RecoversPadding,
+    RestartsLsnsWhenEmpty,
+    IgnoresGroup,
+    TruncatesTooMuch,
+    FallsBackToOlderFile,
+    ForgetsError,
+    ReportsUnsubmittedRecords,
+    ReportsTwice,
     ReportsEmptySubmit,
+    CountsBytes,
+    CountsTruncatedRecordsTwice,
 }
 
-/// A single-file log with one bug.
-struct BuggyLog {
-    inner: MemoryLog,
-    file: Arc<dyn DiskFile>,
-    end: u64,
-    /// Number of records from earlier incarnations.
-    recovered: u64,
-    appended: u64,
+/// A log with one bug. Each `submit` replaces a file that holds the first LSN and all records.
+pub(super) struct BuggyLog {
+    disk: Arc<dyn Disk>,
+    name: String,
+    first: u64,
+    records: Vec<Vec<u8>>,
     submitted: u64,
-    truncated: u64,
-    /// Whether the next poll repeats the last reported LSN.
-    has_spurious_report: bool,
+    progress: Arc<Mutex<Progress>>,
+    thread: Option<JoinHandle<()>>,
     bug: LogBug,
 }
 
+#[derive(Default)]
+struct Progress {
+    unreported: Option<u64>,
+    has_failed: bool,
+    waker: Option<Waker>,
+}
+
 impl BuggyLog {
-    /// Opens the log. Each record is stored as a two-byte length and a payload.
-    fn open(disk: &SimDisk, bug: LogBug) -> (Self, Lsn, Vec<Vec<u8>>) {
-        let file = disk.open("records", false).unwrap_or_else(|_| {
-            let file = disk.open("records", true).unwrap();
-            disk.sync_dir().unwrap();
-            file
-        });
-        let bytes = wal::read_file(disk, "records").unwrap();
-        let (mut records, mut offset) = (Vec::new(), 0);
-        while let Some(head) = bytes.get(offset..offset + 2) {
-            let length = usize::from(u16::from_le_bytes([head[0], head[1]]));
-            let Some(record) = bytes.get(offset + 2..offset + 2 + length) else { break };
-            records.push(record.to_vec());
-            offset += 2 + length;
-        }
-        if bug == LogBug::LosesLastRecord {
-            records.pop();
-        }
-        let recovered = records.len() as u64;
-        let (inner, end) = (MemoryLog::default(), offset as u64);
-        let end = if bug == LogBug::OverwritesRecoveredRecords { 0 } else { end };
-        let log = Self {
-            inner,
-            file,
-            end,
-            recovered,
-            appended: 0,
-            submitted: 0,
-            truncated: 0,
-            has_spurious_report: false,
-            bug,
+    pub(super) fn open(
+        disk: Arc<dyn Disk>,
+        group: Gid,
+        bug: LogBug,
+    ) -> io::Result<OpenedLog<Self>> {
+        let name = format!("log-{}", if bug == LogBug::IgnoresGroup { 0 } else { group.0 });
+        let read = read_file(&*disk, &name).or_else(|_| read_file(&*disk, &format!("{name}.old")));
+        let (mut first, mut records): (u64, Vec<Vec<u8>>) = match read {
+            Err(error) if error.kind() == ErrorKind::NotFound => (1, Vec::new()),
+            read => record::decode(&read?).unwrap_or((1, Vec::new())),
         };
-        (log, Lsn(1), records)
+        if bug != LogBug::TrustsUnsyncedRecovery {
+            disk.sync_dir()?;
+        }
+        match bug {
+            LogBug::LosesLastRecord => drop(records.pop()),
+            LogBug::RecoversPadding if !records.is_empty() => records.push(Vec::new()),
+            LogBug::DropsEmptyRecords => records.retain(|record| !record.is_empty()),
+            LogBug::RestartsLsnsWhenEmpty if records.is_empty() => first = 1,
+            _ => {}
+        }
+        let (submitted, progress) = (first + records.len() as u64 - 1, Arc::default());
+        let mut kept = records.clone();
+        if bug == LogBug::OverwritesRecoveredRecords {
+            kept.fill(Vec::new());
+        }
+        let log = Self { disk, name, first, records: kept, submitted, progress, thread: None, bug };
+        Ok((log, Lsn(first), records))
+    }
+
+    /// Returns a function that saves the present records.
+    fn saver(&self) -> impl FnOnce() -> io::Result<()> + use<> {
+        let (disk, name, bug, mut bytes) = (self.disk.clone(), self.name.clone(), self.bug, vec![]);
+        record::encode(&(self.first, &self.records), &mut bytes);
+        move || {
+            if let (LogBug::FallsBackToOlderFile, Ok(old)) = (bug, read_file(&*disk, &name)) {
+                write_atomically(&*disk, &format!("{name}.old"), &old)?;
+            }
+            if bug == LogBug::NeverSyncs {
+                let _ = disk.remove(&name);
+                return disk.open(&name, true)?.write_at(0, &bytes);
+            }
+            write_atomically(&*disk, &name, &bytes)
+        }
     }
 }
 
 impl Log for BuggyLog {
     fn append(&mut self, record: &[u8]) {
-        if !record.is_empty() || self.bug != LogBug::DropsEmptyRecords {
-            let mut bytes = (record.len() as u16).to_le_bytes().to_vec();
-            bytes.extend_from_slice(record);
-            self.file.write_at(self.end, &bytes).unwrap();
-            self.end += bytes.len() as u64;
-        }
-        self.inner.append(record);
-        self.appended += 1;
+        self.records.push(record.to_vec());
         if self.bug == LogBug::ReportsUnsubmittedRecords {
             self.submit();
         }
     }
 
     fn submit(&mut self) {
-        if self.bug != LogBug::SkipsSync {
-            self.file.sync().unwrap();
+        let last = self.first + self.records.len() as u64 - 1;
+        let is_new = std::mem::replace(&mut self.submitted, last) < last;
+        let lsn = match self.bug {
+            LogBug::CountsBytes => last + self.records.concat().len() as u64,
+            LogBug::CountsTruncatedRecordsTwice => last + self.first - 1,
+            _ => last,
+        };
+        let report = (is_new || self.bug == LogBug::ReportsEmptySubmit).then_some(lsn);
+        let (save, progress, bug) = (self.saver(), self.progress.clone(), self.bug);
+        // The report comes first, which is harmless only if the caller waits for the whole job.
+        let job = move || {
+            let mut state = progress.lock().unwrap();
+            state.unreported = report.or(state.unreported);
+            state.waker.take().into_iter().for_each(Waker::wake);
+            drop(state);
+            if bug != LogBug::SyncsOnlyWhenDropped && save().is_err() {
+                progress.lock().unwrap().has_failed = true;
+            }
+        };
+        self.thread.take().into_iter().for_each(|thread| thread.join().unwrap());
+        match bug {
+            LogBug::ReportsBeforeItsThreadHasSynced => self.thread = Some(thread::spawn(job)),
+            _ => job(),
         }
-        self.has_spurious_report =
-            self.bug == LogBug::ReportsEmptySubmit && self.appended == self.submitted;
-        self.submitted = self.appended;
-        self.inner.submit();
     }
 
     fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Lsn>> {
-        match self.inner.poll_durable(cx) {
-            Poll::Ready(Ok(Lsn(count))) => Poll::Ready(Ok(Lsn(match self.bug {
-                LogBug::CountsBytes => self.end,
-                LogBug::CountsTruncatedRecordsTwice => count + self.truncated,
-                _ => self.recovered + count,
-            }))),
-            Poll::Pending if self.bug == LogBug::ReportsTwice && self.submitted > 0 => {
-                Poll::Ready(Ok(Lsn(self.recovered + self.submitted)))
-            }
-            Poll::Pending if std::mem::take(&mut self.has_spurious_report) => {
-                Poll::Ready(Ok(Lsn(self.recovered + self.submitted)))
-            }
-            pending => pending,
+        let mut progress = self.progress.lock().unwrap();
+        progress.waker = Some(cx.waker().clone());
+        if progress.has_failed {
+            progress.has_failed = self.bug != LogBug::ForgetsError;
+            return Poll::Ready(Err(ErrorKind::Other.into()));
         }
+        let report = progress.unreported;
+        progress.unreported.take_if(|_| self.bug != LogBug::ReportsTwice);
+        report.map_or(Poll::Pending, |lsn| Poll::Ready(Ok(Lsn(lsn))))
     }
 
     fn truncate_prefix(&mut self, first_needed: Lsn) {
-        self.truncated = first_needed.0 - 1;
+        let first = first_needed.0 + u64::from(self.bug == LogBug::TruncatesTooMuch);
+        let count = first.saturating_sub(self.first).min(self.records.len() as u64);
+        self.records.drain(..count as usize);
+        self.first += count;
+    }
+}
+
+impl Drop for BuggyLog {
+    fn drop(&mut self) {
+        if self.bug == LogBug::SyncsOnlyWhenDropped {
+            let _ = self.saver()();
+        }
     }
 }
 
 #[test]
 fn suite_detects_every_log_bug() {
+    check_log(|disk, group| BuggyLog::open(disk, group, LogBug::None));
     let bugs = [
-        (LogBug::ReportsUnsubmittedRecords, "unsubmitted records must not be reported"),
-        (LogBug::SkipsSync, "retained records must be recovered"),
-        (LogBug::ReportsTwice, "must not be reported twice"),
-        (LogBug::CountsBytes, "LSNs must be consecutive"),
-        (LogBug::DropsEmptyRecords, "retained records must be recovered"),
-        (LogBug::CountsTruncatedRecordsTwice, "truncation must not change LSNs"),
-        (LogBug::LosesLastRecord, "retained records must be recovered"),
-        (LogBug::OverwritesRecoveredRecords, "retained records must be recovered"),
-        (LogBug::ReportsEmptySubmit, "an empty submit must report nothing"),
+        (LogBug::NeverSyncs, "Durable"),
+        (LogBug::SyncsOnlyWhenDropped, "Durable"),
+        (LogBug::ReportsBeforeItsThreadHasSynced, "Durable"),
+        (LogBug::TrustsUnsyncedRecovery, "Durable"),
+        (LogBug::DropsEmptyRecords, "Durable"),
+        (LogBug::LosesLastRecord, "Durable"),
+        (LogBug::OverwritesRecoveredRecords, "Durable"),
+        (LogBug::RecoversPadding, "Intact"),
+        (LogBug::RestartsLsnsWhenEmpty, "Identity"),
+        (LogBug::IgnoresGroup, "Identity"),
+        (LogBug::TruncatesTooMuch, "Truncation"),
+        (LogBug::FallsBackToOlderFile, "Lost log"),
+        (LogBug::ForgetsError, "Fail-stop"),
+        (LogBug::ReportsUnsubmittedRecords, "Reports"),
+        (LogBug::ReportsTwice, "Reports"),
+        (LogBug::ReportsEmptySubmit, "Reports"),
+        (LogBug::CountsBytes, "Reports"),
+        (LogBug::CountsTruncatedRecordsTwice, "Reports"),
     ];
     for (bug, expected) in bugs {
-        let disk = SimDisk::new();
-        let crashes = Cell::new(0);
-        let message = sim::panic_message(&format!("{bug:?}"), || {
-            check_log(
-                || {
-                    disk.crash(crashes.replace(crashes.get() + 1));
-                    BuggyLog::open(&disk, bug)
-                },
-                true,
-            );
-        });
-        assert!(message.contains(expected), "{bug:?}: {message}");
+        assert_fails(bug, expected, || check_log(|disk, group| BuggyLog::open(disk, group, bug)));
     }
 }

@@ -138,13 +138,13 @@ impl Workload {
         let before = self.models.clone();
         self.disk.start_trace();
         self.run(&[step]);
-        let trace = self.disk.take_trace().unwrap();
+        let (end, trace) = (self.disk.trace_len(), self.disk.take_trace().unwrap());
         // Until the step completes, only the records that were already durable must survive.
         let during =
             [0, 1].map(|id| Model { durable: before[id].durable, ..self.models[id].clone() });
         let mut images = 0;
         trace.for_each_crash_image(0, max_images, &mut Rng::new(rng.next_u64()), |point, image| {
-            let models = if point == trace.len() { &self.models } else { &during };
+            let models = if point == end { &self.models } else { &during };
             assert_matches_models(&read_records(image).expect("recover after crash"), models);
             images += 1;
             if rng.below(16) == 0 {
@@ -160,12 +160,12 @@ fn crash_during_recovery(image: &SimDisk, models: &[Model], rng: &mut Rng) -> u6
     image.start_trace();
     let (_wal, recovered) = try_open_sim(image, tiny_config()).expect("recover after crash");
     assert_matches_models(&recovered, models);
-    let (trace, mut images) = (image.take_trace().unwrap(), 0);
+    let (end, trace, mut images) = (image.trace_len(), image.take_trace().unwrap(), 0);
     trace.for_each_crash_image(1, 2, rng, |point, second_image| {
         let found = read_records(second_image).expect("recover after second crash");
         assert_matches_models(&found, models);
         // Once `open` has returned, the caller may have acted on the recovered records.
-        assert!(point < trace.len() || found == recovered, "a second crash changed the result");
+        assert!(point < end || found == recovered, "a second crash changed the result");
         images += 1;
     });
     images

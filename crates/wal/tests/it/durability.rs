@@ -6,53 +6,10 @@ use std::task::{Context, Waker};
 use std::time::Instant;
 
 use protocol::{Log, Lsn};
-use wal::{
-    Config, Disk, DiskFile, DiskIdentity, FileLog, MemoryLog, RecoveredStream, SimDisk, StreamId,
-    Wal,
-};
-use wal::{await_durable, conformance::check_log};
+use wal::await_durable;
+use wal::{Config, Disk, DiskFile, DiskIdentity, FileLog, SimDisk, StreamId, Wal};
 
 use super::{NODE, inline_config, log_with_record, open_dir, open_sim};
-
-/// Adapts an opened log for `check_log`. The stream handle keeps the writer running.
-fn stream_under_test(
-    (wal, recovered): (Wal, Vec<RecoveredStream>),
-) -> (FileLog, Lsn, Vec<Vec<u8>>) {
-    let log = wal.stream(StreamId(3));
-    let found = recovered.into_iter().find(|found| found.stream == StreamId(3));
-    let (first, records) = found.map_or((Lsn(1), Vec::new()), |f| (f.first_lsn, f.records));
-    (log, first, records)
-}
-
-#[test]
-fn file_log_conforms_on_real_disk() {
-    let dir = tempfile::tempdir().unwrap();
-    check_log(|| stream_under_test(open_dir(dir.path(), Config::small())), true);
-}
-
-#[test]
-fn file_log_conforms_on_simulated_disk() {
-    let disk = SimDisk::new();
-    check_log(|| stream_under_test(open_sim(&disk, Config::small())), true);
-    let disk = SimDisk::new();
-    check_log(|| stream_under_test(open_sim(&disk, inline_config())), true);
-    // Simulate power loss before each reopen.
-    let disk = SimDisk::new();
-    let mut seed = 0;
-    check_log(
-        || {
-            disk.crash(seed);
-            seed += 1;
-            stream_under_test(open_sim(&disk, Config::small()))
-        },
-        true,
-    );
-}
-
-#[test]
-fn memory_log_passes_conformance_suite() {
-    check_log(|| (MemoryLog::default(), Lsn(1), Vec::new()), false);
-}
 
 /// Whether the gate is open, and a signal for changes.
 type Gate = Arc<(Mutex<bool>, Condvar)>;

@@ -144,17 +144,17 @@ fn new_node_does_not_adopt_files_of_an_old_one() {
 #[test]
 fn roster_of_another_disk_or_with_any_damaged_byte_is_rejected() {
     let open = |disk: &SimDisk| {
-        crate::NodeStorage::open_on(std::sync::Arc::new(disk.clone()), NODE, inline_config())
+        wal::NodeStorage::open_on(std::sync::Arc::new(disk.clone()), NODE, inline_config())
     };
     let [own, foreign] = [0, 1].map(|_| SimDisk::new());
     let [intact, other] = [&own, &foreign].map(|disk| {
-        init(disk, crate::random_disk_id(), NODE, &inline_config()).unwrap();
+        init(disk, wal::random_disk_id(), NODE, &inline_config()).unwrap();
         let store = open(disk).unwrap().roster;
         store.save(&store.load()).unwrap();
-        crate::disk::read_file(disk, "roster").unwrap()
+        wal::read_file(disk, "roster").unwrap()
     });
     let open_with = |bytes: &[u8]| {
-        crate::disk::write_atomically(&own, "roster", bytes).unwrap();
+        wal::write_atomically(&own, "roster", bytes).unwrap();
         open(&own).err()
     };
     assert!(matches!(open_with(&other), Some(OpenError::WrongOwner { .. })));

@@ -6,23 +6,36 @@ use std::sync::Arc;
 use protocol::{Log, Lsn, NodeId};
 use wal::{Config, Disk, DiskIdentity, OpenError, RecoveredStream, SimDisk, Wal, init};
 
-mod changed_files;
+// Helpers, without tests
+mod sample_logs;
+
+// The simulated disk, and the conformance suites
 mod conformance;
+mod sim_disk;
+
+// A log on a healthy disk
+mod custom_logs;
+mod durability;
+mod identity;
+mod inspect;
+
+// Truncation and snapshots
+mod reclaim;
+mod snapshots;
+
+// Damaged files and full disks
+mod changed_files;
 mod corrupt_segments;
+mod faults;
+mod space;
+
+// Crashes, disk errors and corruption at every point
 mod corruption;
 mod crashes;
 mod disk_errors;
-mod durability;
-mod faults;
-mod format;
-mod identity;
-mod inspect;
-mod reclaim;
-mod sample_logs;
+
+// Recorded traces and byte formats
 mod scripts;
-mod sim_disk;
-mod snapshots;
-mod space;
 
 const DISK: protocol::DiskId = protocol::DiskId(0xC1);
 const NODE: NodeId = NodeId(1);
@@ -72,6 +85,7 @@ fn tiny_config() -> Config {
     Config { segment_bytes: 12 << 10, ..inline_config() }
 }
 
+// The example
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 

@@ -7,9 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use protocol::{Log, Lsn, Rng};
-use wal::format::{
-    DecodedHeader, RECORD_HEADER_LEN, SEGMENT_HEADER_LEN, SegmentHeader, segment_number,
-};
+use wal::format::{RECORD_HEADER_LEN, SEGMENT_HEADER_LEN};
 use wal::read_file;
 use wal::{Disk, FileLog, RecoveredStream, SimDisk, StreamId, Wal, inspect};
 use wal::{RecordBody, read_records};
@@ -83,11 +81,11 @@ impl SampleLog {
         })
         .unwrap();
         for (name, bytes) in &files {
-            if let (Some(number), DecodedHeader::Valid(header)) =
-                (segment_number(name), SegmentHeader::decode(bytes))
-                && header.segment == number
-            {
-                proofs.push((name.clone(), 0..SEGMENT_HEADER_LEN, header.first_position - 1));
+            // The segment number at byte 40 is stale or zero in a free segment. The position of
+            // the first record is at byte 64.
+            let u64_at = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().unwrap());
+            if name.strip_prefix("wal-").is_some_and(|number| number.parse() == Ok(u64_at(40))) {
+                proofs.push((name.clone(), 0..SEGMENT_HEADER_LEN, u64_at(64) - 1));
             }
         }
         let expected = read_records(&disk).expect("the undamaged log opens");

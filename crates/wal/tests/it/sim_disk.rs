@@ -41,6 +41,14 @@ fn failed_sync_leaves_pages_readable_but_not_durable() {
 }
 
 #[test]
+fn write_that_fails_entirely_does_not_extend_the_file() {
+    let (disk, file) = synced_file(b"old");
+    disk.inject_fault(DiskFault { op: None, after: 0, kind: FaultKind::Eio, is_permanent: false });
+    assert!(file.write_at(1000, b"new").is_err());
+    assert_eq!(file.size().unwrap(), 3);
+}
+
+#[test]
 fn unsynced_directory_entry_may_be_lost() {
     let (disk, _file) = synced_file(&[7; 1000]);
     let mut outcomes = [0, 0];
