@@ -37,7 +37,7 @@ async fn add(nodes: &BTreeMap<NodeId, Handle<Client>>, n: u64) -> Result<u64, Bo
         let (client, reply) = oneshot::channel();
         nodes[&leader].propose(n.to_le_bytes(), client)?;
         match reply.await? {
-            Err(RequestError::NotLeader(hint)) => leader = hint.unwrap_or(leader),
+            Err(RequestError::NotLeader(Some(hint))) => leader = hint,
             total => return Ok(total?),
         }
     }

@@ -45,7 +45,7 @@ pub(crate) fn main() -> Result<(), Box<dyn std::error::Error>> {
     for node in nodes.iter().cycle() {
         node.send(Input::Add(5, client.clone()))?;
         match replies.recv()? {
-            Err(RequestError::NotLeader(_)) => continue,
+            Err(RequestError::NotLeader(Some(_))) => continue,
             total => println!("the total is {}", total?),
         }
         break;

@@ -4,13 +4,25 @@
 //! cargo run -p paxos --example instances
 //! ```
 
-use paxos::{Config, Error, Fate, Instances, MemoryStorage, NodeId, Slot};
+use std::{
+    error::Error,
+    time::{Duration, Instant},
+};
+
+use paxos::{Config, Fate, Instances, MemoryStorage, NodeId, Slot};
 
 type Peer = Instances<MemoryStorage>;
 
+/// The longest wait for the nodes.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Passes messages between the nodes until `condition` holds on each.
-fn run_until(nodes: &mut [Peer], condition: impl Fn(&Peer) -> bool) -> Result<(), Error> {
+fn run_until(nodes: &mut [Peer], condition: impl Fn(&Peer) -> bool) -> Result<(), Box<dyn Error>> {
+    let started = Instant::now();
     while !nodes.iter().all(&condition) {
+        if started.elapsed() > TIMEOUT {
+            return Err(format!("the nodes did not agree within {TIMEOUT:?}").into());
+        }
         std::thread::sleep(nodes.iter().map(Peer::timeout).min().unwrap_or_default());
         for sender in 0..nodes.len() {
             while let Some(message) = nodes[sender].poll()? {
@@ -21,7 +33,7 @@ fn run_until(nodes: &mut [Peer], condition: impl Fn(&Peer) -> bool) -> Result<()
     Ok(())
 }
 
-pub(crate) fn main() -> Result<(), Box<dyn std::error::Error>> {
+pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     let (ids, slot) = ([1, 2, 3].map(NodeId), Slot(4));
     let mut nodes = Vec::new();
     for (id, value) in ids.into_iter().zip(["red", "green", "blue"]) {

@@ -56,13 +56,8 @@ mod message;
 pub mod server;
 pub mod sessions;
 mod state;
-
 #[cfg(test)]
-extern crate self as pbservice;
-
-#[cfg(test)]
-#[path = "../tests/it/main.rs"]
-mod it;
+mod tests;
 
 pub use clerk::Clerk;
 pub use client::{Client, Connections, Error};

@@ -50,7 +50,8 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let num = client.join(Gid(u32::from(gid)), group).await?;
         println!("{num}: {:?}", shards_by_group(&client.map(None).await?));
     }
-    let num = client.move_shard(ShardId(0), Gid(3)).await?;
+    let owner = client.map(None).await?.owner(ShardId(0));
+    let num = client.move_shard(ShardId(0), if owner == Gid(3) { Gid(1) } else { Gid(3) }).await?;
     println!("{num}: shard 0 now belongs to {}", client.map(None).await?.owner(ShardId(0)));
     match client.leave(Gid(9)).await {
         Err(error) => println!("removing group 9: {error}"),

@@ -137,6 +137,29 @@ impl ShardMaster {
         }
     }
 
+    /// Creates a shardmaster whose configuration 1 has the `joining` groups and assigns shard `i`
+    /// to `owners[i]`. Use it where the first assignment must not depend on [`balance`].
+    ///
+    /// # Errors
+    ///
+    /// If the join or the number of shards is invalid, or an owner is not among the groups.
+    pub fn with_owners(
+        scheme: Scheme,
+        joining: BTreeMap<Gid, JoiningGroup>,
+        owners: &[Gid],
+    ) -> Result<Self, Refusal> {
+        if !(1..=usize::from(MAX_SHARDS)).contains(&owners.len()) {
+            return Err(Refusal::InvalidShardCount);
+        }
+        if let Some(gid) = owners.iter().find(|gid| !joining.contains_key(gid)) {
+            return Err(Refusal::NoSuchGroup(*gid));
+        }
+        let (mut master, mut groups) = (Self::new(scheme, owners.len() as u16), BTreeMap::new());
+        master.join(&mut groups, joining)?;
+        master.append_config(owners, groups)?;
+        Ok(master)
+    }
+
     /// Returns the latest configuration.
     #[must_use]
     pub fn latest(&self) -> &ShardMap {

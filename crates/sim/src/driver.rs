@@ -2,6 +2,9 @@
 
 use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Time};
 
+/// The maximum number of times that a core is woken at one instant.
+const MAX_WAKES_AT_ONCE: u32 = 100_000;
+
 /// An I/O-free protocol core, with the records, messages and outputs it has produced.
 ///
 /// Pass inputs to [`durable_core`](Self::durable_core), then call [`sync`](Self::sync). Call
@@ -88,9 +91,16 @@ impl<C: Core> Driver<C> {
     }
 
     /// Advances time to `end`, waking the core and syncing at each of its deadlines.
+    ///
+    /// # Panics
+    ///
+    /// If the core keeps asking to be woken without time passing.
     pub fn run_until(&mut self, end: Time) {
+        let mut wakes = 0;
         while let Some(deadline) = self.durable_core.deadline().filter(|deadline| *deadline <= end)
         {
+            wakes = if deadline > self.now { 0 } else { wakes + 1 };
+            assert!(wakes < MAX_WAKES_AT_ONCE, "the core's deadline does not advance");
             self.now = self.now.max(deadline);
             self.durable_core.wake(self.now);
             self.sync();

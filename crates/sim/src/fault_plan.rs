@@ -66,12 +66,19 @@ pub enum Fault {
     Partition(Vec<Vec<NodeId>>),
     /// Messages from the first node to the second get a delay in this range until `Heal`.
     Delay(NodeId, NodeId, (Duration, Duration)),
-    /// Ends all network faults.
+    /// Messages from the first node to the second are held back at this rate, per mille, until `Heal`.
+    /// That includes those in flight.
+    Hold(NodeId, NodeId, u64),
+    /// Delivers this share, per mille, of the messages that the link holds back.
+    Release(NodeId, NodeId, u64),
+    /// Ends all network faults. Messages that are still held back are lost.
     Heal,
     /// Restores all cut links to and from the node.
     Reconnect(NodeId),
     /// The node is suspended for this duration. Its inputs wait until it resumes.
     Pause(NodeId, Duration),
+    /// Ends `Pause` early.
+    Resume(NodeId),
     /// For this duration, each sync of the node takes up to 1.5 seconds longer.
     SlowDisk(NodeId, Duration),
     /// The node's processing, disk and clock slow down by this factor.

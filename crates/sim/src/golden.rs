@@ -4,7 +4,11 @@
 //! zeros are written as `00*N`. `cargo xtask golden` regenerates the files; before committing a
 //! change, make sure that the old bytes can still be read.
 
-use std::{fmt::Write as _, fs, path::PathBuf};
+use std::{
+    fmt::Write as _,
+    fs,
+    path::{Path, PathBuf},
+};
 
 use protocol::codec;
 use serde::{Serialize, de::DeserializeOwned};
@@ -92,6 +96,7 @@ impl Golden {
     }
 
     /// Compares the collected lines with the file, or rewrites it if `UPDATE_GOLDENFILES` is set.
+    /// Call this last, because a difference hides the assertions after it.
     ///
     /// # Panics
     ///
@@ -106,6 +111,9 @@ impl Golden {
         let path = self.path.display();
         let expected = fs::read_to_string(&self.path)
             .unwrap_or_else(|error| panic!("{path}: {error}; create it with `cargo xtask golden`"));
+        if !expected.lines().eq(self.text.lines()) {
+            report_difference(&self.path);
+        }
         for (expected, actual) in expected.lines().zip(self.text.lines()) {
             assert_eq!(
                 expected, actual,
@@ -119,6 +127,11 @@ impl Golden {
             "{path} has a different number of lines"
         );
     }
+}
+
+/// Prints the line by which `cargo xtask test` tells a differing file from a broken guarantee.
+pub(crate) fn report_difference(path: &Path) {
+    eprintln!("recorded output differs: {}", path.display());
 }
 
 fn hex(bytes: &[u8]) -> String {

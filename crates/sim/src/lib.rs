@@ -64,7 +64,10 @@ pub use fault_plan::{
 };
 pub use golden::Golden;
 pub use hardware::Hardware;
-pub use runner::{in_own_process, is_replay, is_soak, is_tracing, panic_message, run_test, seeds};
+pub use runner::{
+    in_own_process, is_replay, is_soak, is_tracing, panic_message, panic_text, run_test,
+    seed_range, seeds,
+};
 pub use script_runner::{ScriptRunner, run_scripts};
 pub use world::{
     CheckResult, ClusterView, FaultStats, Io, Output, Payload, Record, Reply, SystemUnderTest,

@@ -6,6 +6,7 @@
 //! A *soak round* is one pass of `cargo xtask soak` over all tests, with more and different seeds.
 
 use std::{
+    any::Any,
     env,
     ops::Range,
     panic::{self, AssertUnwindSafe},
@@ -54,7 +55,9 @@ fn test_name() -> String {
     thread::current().name().expect("called from the test's own thread").to_owned()
 }
 
-fn seed_range(count: u64) -> Range<u64> {
+/// Returns the seeds of a test that usually runs `count` of them.
+#[must_use]
+pub fn seed_range(count: u64) -> Range<u64> {
     match (env_number(SEED), env_number(SOAK)) {
         (Some(seed), _) => seed..seed + 1,
         (None, Some(round)) => round * count * SOAK_FACTOR..(round + 1) * count * SOAK_FACTOR,
@@ -129,6 +132,12 @@ pub fn panic_message(flaw: &str, suite: impl FnOnce()) -> String {
     let Err(panic) = panic::catch_unwind(AssertUnwindSafe(suite)) else {
         panic!("the suite does not detect: {flaw}")
     };
+    panic_text(&*panic)
+}
+
+/// Returns the message of a caught panic.
+#[must_use]
+pub fn panic_text(panic: &dyn Any) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
 }

@@ -9,10 +9,13 @@ use std::{collections::BTreeMap, fmt::Write as _, fs, path::Path, time::Duration
 use goldenscript::Runner;
 use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Time};
 
-use crate::world::Record;
+use crate::{golden::report_difference, world::Record};
 
 /// The maximum length of a script, in lines.
 const MAX_LINES: usize = 120;
+
+/// The maximum number of requests in a script. Nodes that exceed it would never stop sending.
+const MAX_REQUESTS: u64 = 100_000;
 
 /// Runs each script in `folder`, relative to the crate, with a new runner. Returns the text of all
 /// scripts.
@@ -22,15 +25,25 @@ const MAX_LINES: usize = 120;
 /// If a script's output differs from its file, or the script is too long or does not start with a
 /// comment.
 pub fn run_scripts<R: Runner>(folder: &str, runner: impl Fn() -> R) -> String {
-    let mut scripts = String::new();
+    let (mut scripts, mut differing) = (String::new(), Vec::new());
     for entry in fs::read_dir(Path::new(folder)).expect("the folder of scripts") {
         let path = entry.expect("an entry of the folder").path();
-        println!("{}", path.display());
-        goldenscript::run(&mut runner(), &path).expect("the script runs");
+        eprintln!("{}", path.display());
         let text = fs::read_to_string(&path).expect("a script");
         assert!(text.starts_with("# "), "a script must start with a comment that describes it");
         assert!(text.lines().count() <= MAX_LINES, "the script is too long");
-        scripts += &text;
+        if goldenscript::generate(&mut runner(), &text).is_ok_and(|output| output == text) {
+            scripts += &text;
+        } else {
+            differing.push(path);
+        }
+    }
+    // Differences come last, so that they cannot hide a violated invariant in a later script.
+    differing.iter().for_each(|path| report_difference(path));
+    for path in differing {
+        // This shows the difference and panics, or records the script anew.
+        goldenscript::run(&mut runner(), &path).expect("the script runs");
+        scripts += &fs::read_to_string(&path).expect("a script");
     }
     assert!(!scripts.is_empty(), "{folder} has no scripts");
     scripts
@@ -333,6 +346,7 @@ impl<C: Core> ScriptRunner<C> {
     }
 
     fn deliver_one(&mut self, index: usize) {
+        assert!(self.last_request_id < MAX_REQUESTS, "the nodes never stop sending");
         let envelope = self.in_flight.remove(index);
         let now = self.now;
         let (from, to) = (envelope.from, envelope.to);

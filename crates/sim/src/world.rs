@@ -87,6 +87,8 @@ struct ScheduledEvent<C: Core> {
     seq: u64,
     /// Whether the event has already been delayed by a slow node.
     is_slowed: bool,
+    /// Whether the event is a message that has already been held back.
+    is_released: bool,
     event: Event<C>,
 }
 
@@ -115,6 +117,8 @@ const DISK_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_UNSYNCED_BYTES: u64 = 48 << 20;
 /// The maximum number of a node's messages and outputs that wait for a sync.
 const MAX_HELD_ACTIONS: usize = 32_768;
+/// The maximum number of messages that a link holds back. A further one replaces a random one.
+const MAX_HELD_MESSAGES: usize = 32;
 /// The processing time of one event before the slowdown factor. Only slow nodes are charged for it.
 const EVENT_COST: Duration = Duration::from_micros(100);
 /// The chance, after each event, that a node's full state is compared with its twin's.
@@ -151,6 +155,8 @@ pub struct World<S: SystemUnderTest> {
     lossy: BTreeMap<NodeId, u64>,
     /// The delay range of each delayed link.
     delayed: BTreeMap<(NodeId, NodeId), (Duration, Duration)>,
+    /// The rate at which each link holds messages back, per mille, and these messages.
+    held: BTreeMap<(NodeId, NodeId), (u64, Vec<Event<S::Core>>)>,
     /// The time at which each link of slow hardware will have sent its queued messages.
     link_busy_until: BTreeMap<(NodeId, NodeId), Time>,
     /// The caller, its incarnation and the call id of each delivered peer request, by request id.
@@ -191,6 +197,7 @@ impl<S: SystemUnderTest> World<S> {
             deaf: BTreeSet::new(),
             lossy: BTreeMap::new(),
             delayed: BTreeMap::new(),
+            held: BTreeMap::new(),
             link_busy_until: BTreeMap::new(),
             peer_requests: BTreeMap::new(),
             last_request_id: PEER_REQUEST_BASE,
@@ -265,11 +272,7 @@ impl<S: SystemUnderTest> World<S> {
     pub fn heal_all(&mut self) {
         self.queue.retain(|Reverse(entry)| !matches!(entry.event, Event::Fault(_)));
         self.plan.profile = crate::LinkProfile::reliable();
-        self.cuts.clear();
-        self.partition_count = 0;
-        self.deaf.clear();
-        self.lossy.clear();
-        self.delayed.clear();
+        self.inject(&Fault::Heal);
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in nodes {
             self.restore_speed(node);
@@ -288,14 +291,28 @@ impl<S: SystemUnderTest> World<S> {
     ///
     /// The first violation.
     pub fn run_until(&mut self, end: Time) -> Result<(), Violation> {
-        while self.queue.peek().is_some_and(|Reverse(entry)| entry.at <= end) {
-            if let Some(Reverse(entry)) = self.queue.pop() {
-                self.advance_time(entry.at)?;
-                self.dispatch(entry)?;
+        while self.step(end)?.is_some() {}
+        Ok(())
+    }
+
+    /// Runs until a node has handled an event, and returns that node. Returns `None` at the virtual
+    /// time `end`.
+    ///
+    /// # Errors
+    ///
+    /// The first violation.
+    pub fn step(&mut self, end: Time) -> Result<Option<NodeId>, Violation> {
+        while self.queue.peek().is_some_and(|Reverse(entry)| entry.at <= end)
+            && let Some(Reverse(entry)) = self.queue.pop()
+        {
+            self.advance_time(entry.at)?;
+            if let Some(node) = self.dispatch(entry)? {
+                self.process_actions(node)?;
+                return Ok(Some(node));
             }
         }
         self.now = self.now.max(end);
-        Ok(())
+        Ok(None)
     }
 
     /// Schedules a client request to `node` at the current time.
@@ -317,24 +334,28 @@ impl<S: SystemUnderTest> World<S> {
         self.nodes.get(&node).map_or(0, |state| state.durable.len())
     }
 
-    fn dispatch(&mut self, entry: ScheduledEvent<S::Core>) -> Result<(), Violation> {
+    /// Returns the event if it can run now. Otherwise holds it back, queues it again or drops it.
+    fn postpone(&mut self, entry: ScheduledEvent<S::Core>) -> Option<ScheduledEvent<S::Core>> {
+        let entry = self.hold_back(entry)?;
         if let Some(node) = target_node(&entry.event)
             && let Some(state) = self.nodes.get(&node)
             && state.paused_until > self.now
         {
-            // Postpone the event until the node resumes.
-            let entry = ScheduledEvent { at: state.paused_until, ..entry };
-            self.queue.push(Reverse(entry));
-            return Ok(());
+            self.queue.push(Reverse(ScheduledEvent { at: state.paused_until, ..entry }));
+            return None;
         }
         if !entry.is_slowed && self.is_stale_wake(&entry.event) {
-            return Ok(());
+            return None;
         }
-        let Some(entry) = self.delay_if_slow(entry) else { return Ok(()) };
+        self.delay_if_slow(entry)
+    }
+
+    /// Handles an event. Returns the node whose core has received an input, if any.
+    fn dispatch(&mut self, entry: ScheduledEvent<S::Core>) -> Result<Option<NodeId>, Violation> {
+        let Some(entry) = self.postpone(entry) else { return Ok(None) };
         self.events += 1;
         self.record_event(&entry);
         let now = self.now;
-        // Each handler returns the node whose core received an input, if any.
         let stepped_node = match entry.event {
             Event::Request { from, incarnation, to, call, request } => {
                 self.on_request(from, incarnation, to, call, request)?
@@ -345,7 +366,7 @@ impl<S: SystemUnderTest> World<S> {
                 // safety. Runs on slow hardware test progress, so they drop it as the real
                 // transport does.
                 if is_late && self.plan.hardware.is_some() {
-                    return Ok(());
+                    return Ok(None);
                 }
                 let is_delivered = self
                     .live_node(to, incarnation)
@@ -354,7 +375,7 @@ impl<S: SystemUnderTest> World<S> {
             }
             Event::CallFailed { node, incarnation, to, call } => {
                 if self.outstanding.remove(&(node, incarnation, call)).is_none() {
-                    return Ok(());
+                    return Ok(None);
                 }
                 let is_delivered = self
                     .live_node(node, incarnation)
@@ -379,10 +400,11 @@ impl<S: SystemUnderTest> World<S> {
                 None
             }
         };
-        stepped_node.map_or(Ok(()), |node| self.process_actions(node))
+        Ok(stepped_node)
     }
 
-    fn with_io(&mut self, callback: impl FnOnce(&mut S, &mut Io<S::Core>)) {
+    /// Lets the system under test send requests and set timers now.
+    pub fn with_io(&mut self, callback: impl FnOnce(&mut S, &mut Io<S::Core>)) {
         let rng = self.io_rng.clone();
         let mut io = Io { now: self.now, rng, requests: Vec::new(), timers: Vec::new() };
         callback(&mut self.system, &mut io);
@@ -401,7 +423,40 @@ impl<S: SystemUnderTest> World<S> {
 
     fn schedule_at(&mut self, at: Time, event: Event<S::Core>) {
         self.seq += 1;
-        self.queue.push(Reverse(ScheduledEvent { at, seq: self.seq, is_slowed: false, event }));
+        let (seq, is_slowed) = (self.seq, false);
+        self.queue.push(Reverse(ScheduledEvent { at, seq, is_slowed, is_released: false, event }));
+    }
+
+    /// Returns the event unless it is a message that its link holds back.
+    fn hold_back(&mut self, entry: ScheduledEvent<S::Core>) -> Option<ScheduledEvent<S::Core>> {
+        let (Event::Request { from, to, .. } | Event::Reply { from, to, .. }) = entry.event else {
+            return Some(entry);
+        };
+        let link = self.held.get_mut(&(from, to)).filter(|_| !entry.is_released);
+        let Some((_, messages)) = link.filter(|(rate, _)| self.rng.chance(*rate)) else {
+            return Some(entry);
+        };
+        if messages.len() == MAX_HELD_MESSAGES {
+            messages.swap_remove(self.rng.below(MAX_HELD_MESSAGES as u64) as usize);
+        }
+        messages.push(entry.event);
+        None
+    }
+
+    fn release(&mut self, link: (NodeId, NodeId), rate: u64) {
+        let Some((_, messages)) = self.held.get_mut(&link) else { return };
+        for event in Vec::from_iter(messages.extract_if(.., |_| self.rng.chance(rate))) {
+            let at = self.now.plus(self.rng.between(Duration::ZERO, self.plan.profile.delay.0));
+            self.seq += 1;
+            let (seq, is_slowed) = (self.seq, false);
+            self.queue.push(Reverse(ScheduledEvent {
+                at,
+                seq,
+                is_slowed,
+                is_released: true,
+                event,
+            }));
+        }
     }
 
     /// Adds the event to the run's hash, and prints it when tracing.

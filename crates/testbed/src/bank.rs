@@ -131,7 +131,7 @@ fn long_timeout_client(connections: &shardkv::Connections, seed: u64) -> Client 
 
 impl Bank {
     /// Creates the accounts, then starts the workers and the auditor in the current `LocalSet`.
-    pub(crate) async fn start(
+    pub async fn start(
         recorder: &Rc<Recorder>,
         connections: &shardkv::Connections,
         seed: u64,
@@ -215,7 +215,7 @@ impl Bank {
     }
 
     /// Stops the workers and the auditor, and checks their results.
-    pub(crate) async fn stop_and_check(&mut self) -> Vec<Check> {
+    pub async fn stop_and_check(&mut self) -> Vec<Check> {
         let shared = &self.shared;
         shared.is_stopped.set(true);
         std::mem::take(&mut self.tasks).join_all().await;

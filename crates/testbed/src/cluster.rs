@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
 use net::{Network, TcpNetwork};
-use paxosrsm::{Codec, RetryingClient};
+use paxosrsm::{Codec, RetryingClient, consensus::Role};
 use pbservice::ServerRole;
 use protocol::NodeId;
 use shardkv::{ConfigNum, Gid, Query, QueryResult, ShardMap};
@@ -93,7 +93,7 @@ pub async fn wait_for_leader<P>(
     let poll = async || {
         for node in group.servers().iter().filter(|node| Some(**node) != except) {
             if let Ok(Ok(status)) = timeout(STATUS_TIMEOUT, group.status(*node)).await
-                && status.replica.consensus.role == "leader"
+                && status.replica.consensus.role == Role::Leader
             {
                 return Some(*node);
             }

@@ -12,12 +12,12 @@ use futures_util::future::join_all;
 use histcheck::{Completion, Invocation};
 use kvpaxos::{Client, Connections};
 use protocol::Rng;
+use testkit::simulation::history::{History, OperationMix, assert_appended_once};
 use tokio::time::sleep;
 
 use crate::{
     event_log::{now, record},
     fault_plan::FAULTS_END,
-    history::{History, OperationMix, assert_appended_once},
     kv_client::perform,
     network::VirtualNetwork,
     server::{addrs, nodes},

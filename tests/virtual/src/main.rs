@@ -8,9 +8,6 @@ mod client;
 mod disk;
 mod event_log;
 mod fault_plan;
-#[path = "../../tests/it/history.rs"]
-mod history;
-#[path = "../../tests/it/kv_client.rs"]
 mod kv_client;
 mod log;
 mod network;

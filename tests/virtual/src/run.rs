@@ -12,6 +12,7 @@ use std::{
 use mad_turmoil::time::SimClocksGuard;
 use protocol::{NodeId, Rng};
 use rand::{SeedableRng, rngs::StdRng};
+use testkit::simulation::history::{assert_linearizable, count_acknowledged};
 use turmoil::{Builder, Sim};
 
 use crate::{
@@ -19,7 +20,6 @@ use crate::{
     disk::VirtualDisk,
     event_log::{HASH, now, record},
     fault_plan::{self, FAULTS_END, Fault},
-    history::{assert_linearizable, count_acknowledged},
     server::{self, ServerHost},
 };
 

@@ -1,25 +1,41 @@
 //! Tests of the state machine alone, and of three-replica clusters with clients.
 
-mod cluster;
-mod conformance;
-mod golden;
-mod memory;
-mod multi_key;
-mod multi_key_client;
-mod scripts;
-mod shutdown;
+// Helpers, without tests
+mod harness;
+
+// Single keys
 mod store;
+
+// Several keys, scans and snapshots
+mod conformance;
+mod multi_key;
+
+// Three servers and their clients
+mod end_to_end;
+mod multi_key_client;
+mod shutdown;
 mod validation;
 
+// Simulated scenarios
+mod scenarios;
+
+// Simulated random faults
+mod random_runs;
+
+// Memory
+mod memory;
+
+// Recorded traces and byte formats
+mod golden;
+mod scripts;
+
+use testkit::b;
+
+// The example
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 
 #[test]
 fn quickstart_runs() {
     quickstart::main().unwrap();
-}
-
-/// Converts a string to `Bytes`.
-fn b(text: &str) -> bytes::Bytes {
-    text.to_owned().into()
 }

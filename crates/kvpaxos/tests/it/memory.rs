@@ -4,11 +4,9 @@
 use bytes::Bytes;
 use kvpaxos::{Command, Store};
 use paxosrsm::{ClientId, SeqNum, Sessions, StateMachine, sessions};
+use testkit::wait_until;
 
-use crate::{
-    b,
-    cluster::{on_disk, wait_until},
-};
+use crate::{b, harness::on_disk};
 
 fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("the process status");
@@ -51,7 +49,7 @@ async fn replicas_need_at_most_twice_their_data() {
         return assert!(passed, "{printed}");
     }
     let cluster = on_disk(1 << 20).await;
-    let mut client = cluster.client(1);
+    let mut client = cluster.kv_client(1);
     client.put(b("k0"), b("small")).await.expect("put");
     // Twice the data of three replicas, each with ten values of one megabyte.
     let bound = resident_bytes() + 2 * 3 * 10 * 1_000_000;

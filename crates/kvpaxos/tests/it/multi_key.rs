@@ -23,6 +23,13 @@ fn scan(store: &Store, prefix: &str, cursor: Cursor, projection: Projection) -> 
     }
 }
 
+/// Returns the number of entries in each page of a whole scan.
+fn page_sizes(store: &Store, prefix: &str, projection: Projection) -> Vec<usize> {
+    let page_at = |cursor| scan(store, prefix, cursor, projection);
+    let pages = std::iter::successors(Some(page_at(Cursor::START)), |page| page.next.map(page_at));
+    pages.take(store.len() + 1).map(|page| page.entries.len()).collect()
+}
+
 #[test]
 fn put_many_writes_pairs_in_order() {
     let mut store = Store::default();
@@ -70,23 +77,24 @@ fn scan_page_is_bounded_in_keys_and_bytes() {
         let pair = |n: usize| (b(&format!("{}{batch}.{n}", ["x", "y"][n % 2])), b("v"));
         store.apply(Command::PutMany((0..MAX_KEYS_PER_CALL).map(pair).collect()));
     }
+    assert_eq!(page_sizes(&store, "", Projection::Keys), [MAX_SCAN_KEYS; 3]);
     let page = scan(&store, "", Cursor::START, Projection::Keys);
-    assert_eq!(page.entries.len(), MAX_SCAN_KEYS);
     assert!(page.entries.iter().all(|entry| entry.value.is_none()));
-    assert_eq!(scan(&store, "x", Cursor::START, Projection::Keys).entries.len(), MAX_SCAN_KEYS / 2);
-    let page = scan(&store, "z", Cursor::START, Projection::Keys);
-    assert_eq!((page.entries.len(), page.next), (0, Some(Cursor(2 * MAX_SCAN_KEYS as u64))));
-    let page = scan(&store, "z", Cursor(MAX_SCAN_KEYS as u64), Projection::Keys);
-    assert_eq!((page.entries.len(), page.next), (0, None));
-    assert_eq!(scan(&store, "", Cursor(0), Projection::Keys), Page::default());
+    // Keys without the prefix count toward the limit too.
+    let sizes = page_sizes(&store, "x", Projection::Keys);
+    assert_eq!((sizes.len(), sizes.iter().sum::<usize>()), (3, 3 * MAX_SCAN_KEYS / 2));
+    assert_eq!(page_sizes(&store, "z", Projection::Keys), [0; 3]);
+    // A client may send any cursor.
+    for cursor in [0, 1, u64::MAX - 1].map(Cursor) {
+        assert!(scan(&store, "", cursor, Projection::Keys).entries.len() <= MAX_SCAN_KEYS);
+    }
     // The page ends with the value that reaches the byte limit.
+    let mut store = Store::default();
     for n in 0..4 {
         store.apply(Command::Put(b(&format!("l{n}")), Bytes::from(vec![0; MAX_SCAN_BYTES / 2])));
     }
-    let page = scan(&store, "l", Cursor::START, Projection::Values);
-    let keys: Vec<_> = page.entries.iter().map(|entry| entry.key.clone()).collect();
-    assert_eq!(keys, [b("l3"), b("l2")]);
-    assert_eq!(scan(&store, "l", Cursor::START, Projection::Keys).entries.len(), 4);
+    assert_eq!(page_sizes(&store, "l", Projection::Values), [2, 2]);
+    assert_eq!(page_sizes(&store, "l", Projection::Keys), [4]);
 }
 
 /// Applies a random command to the store and to a reference model, and checks that they agree.
@@ -128,7 +136,7 @@ fn apply_random_command(
 /// snapshot.
 #[test]
 fn scan_returns_every_key_present_throughout() {
-    let (mut repeated, mut pages) = (0, 0);
+    let (mut deleted, mut pages) = (0, 0);
     let runs = sim::seeds(10, |seed| {
         let mut rng = Rng::new(seed);
         let (mut store, mut model) = (Store::default(), BTreeMap::new());
@@ -138,19 +146,22 @@ fn scan_returns_every_key_present_throughout() {
         }
         let mut always_present: BTreeSet<Bytes> = model.keys().cloned().collect();
         let mut found = BTreeSet::new();
-        let mut next = Some(Cursor::START);
+        let (mut next, mut cursors) = (Some(Cursor::START), BTreeSet::new());
         while let Some(cursor) = next {
             let page = scan(&store, "k", cursor, Projection::Values);
             for entry in page.entries {
                 assert_eq!(model.get(&entry.key), entry.value.as_ref(), "wrong value");
-                repeated += u64::from(!found.insert(entry.key));
+                found.insert(entry.key);
             }
             pages += 1;
-            assert!(page.next < Some(cursor), "the cursor must advance");
+            assert!(cursors.insert(cursor), "the cursor must advance");
             next = page.next;
             for _ in 0..rng.below(300) {
                 apply_random_command(&mut store, &mut model, &mut rng, key_count);
                 always_present.retain(|key| model.contains_key(key));
+            }
+            if next.is_some() {
+                deleted += found.iter().filter(|key| !model.contains_key(*key)).count();
             }
             if rng.chance(300) {
                 store = Store::restore(&Bytes::from(store.snapshot().into_bytes()))
@@ -173,9 +184,9 @@ fn scan_returns_every_key_present_throughout() {
             "a restore keeps the order of the keys"
         );
     });
-    let is_varied = pages > 2 * runs.len() && repeated > 0;
+    let is_varied = pages > 2 * runs.len() && deleted > 0;
     assert!(
         is_varied || sim::is_replay(),
-        "weak coverage: {pages} pages, {repeated} repeated keys"
+        "weak coverage: {pages} pages, {deleted} keys deleted behind the cursor"
     );
 }

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use kvpaxos::{Client, Cursor, Error, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES, MAX_VALUE, Projection};
 
-use crate::{b, cluster::in_memory};
+use crate::{b, harness::in_memory};
 
 #[tokio::test(start_paused = true)]
 async fn get_many_returns_values_of_put_many() {
     let cluster = in_memory().await;
-    let mut client = cluster.client(1);
+    let mut client = cluster.kv_client(1);
     assert_eq!(client.put_many(Vec::new()).await, Ok(Vec::new()));
     assert_eq!(client.get_many(Vec::new()).await, Ok(Vec::new()));
     let first = client.put(b("a"), b("old")).await.expect("put");
@@ -18,7 +18,7 @@ async fn get_many_returns_values_of_put_many() {
     let versions = client.put_many(pairs).await.expect("put");
     assert_eq!(versions.len(), 3);
     assert!(first < versions[0] && versions.windows(2).all(|pair| pair[0] < pair[1]));
-    let mut reader = cluster.client(2);
+    let mut reader = cluster.kv_client(2);
     let actual = reader.get_many(vec![b("c"), b("missing"), b("a")]).await.expect("get");
     let expected = [Some((b("3"), versions[2])), None, Some((b("1"), versions[0]))];
     assert_eq!(actual, expected);
@@ -29,7 +29,7 @@ async fn get_many_returns_values_of_put_many() {
 #[tokio::test(start_paused = true)]
 async fn calls_succeed_at_size_limit_and_fail_above() {
     let cluster = in_memory().await;
-    let mut clients: Vec<Client> = (1..=3).map(|seed| cluster.client(seed)).collect();
+    let mut clients: Vec<Client> = (1..=3).map(|seed| cluster.kv_client(seed)).collect();
     let third_of_limit = Bytes::from(vec![7; MAX_RESULT_BYTES / 3]);
     let keys: Vec<Bytes> = (0..4).map(|n| b(&format!("large{n}"))).collect();
     for key in &keys {
@@ -60,7 +60,7 @@ async fn calls_succeed_at_size_limit_and_fail_above() {
 #[tokio::test(start_paused = true)]
 async fn scan_continues_after_leader_change() {
     let mut cluster = in_memory().await;
-    let mut client = cluster.client(1);
+    let mut client = cluster.kv_client(1);
     let mut expected = BTreeSet::new();
     for n in 0..30 {
         let key = b(&format!("k{n}"));
@@ -75,7 +75,7 @@ async fn scan_continues_after_leader_change() {
         next = page.next;
         pages += 1;
         if pages == 3 {
-            let leader = cluster.leader().await;
+            let leader = cluster.kv_leader().await;
             cluster.stop(leader).await;
             let deleted = b("k0");
             client.delete(deleted.clone()).await.expect("a majority is left");

@@ -9,15 +9,16 @@ use paxosrsm::{
     message::{Reply, Request},
     sessions,
 };
-use tokio::{runtime::Handle, time::Instant};
+use testkit::wait_until;
+use tokio::time::Instant;
 
 use crate::{
     b,
-    cluster::{in_memory, on_disk, wait_until},
+    harness::{Handle, in_memory, on_disk},
 };
 
 fn alive_tasks() -> usize {
-    Handle::current().metrics().num_alive_tasks()
+    tokio::runtime::Handle::current().metrics().num_alive_tasks()
 }
 
 fn register() -> Bytes {
@@ -27,13 +28,13 @@ fn register() -> Bytes {
 #[tokio::test(start_paused = true)]
 async fn shutdown_fails_all_pending_requests() {
     let mut cluster = in_memory().await;
-    cluster.client(1).put(b("k"), b("v")).await.expect("put");
-    let leader = cluster.leader().await;
+    cluster.kv_client(1).put(b("k"), b("v")).await.expect("put");
+    let leader = cluster.kv_leader().await;
     // Without a quorum, all requests stay pending.
-    for id in cluster.addrs.clone().into_keys().filter(|id| *id != leader) {
+    for id in cluster.nodes().into_iter().filter(|id| *id != leader) {
         cluster.stop(id).await;
     }
-    let handle = cluster.running[&leader].handle.clone();
+    let handle = cluster.handle::<Handle>(leader);
     let submits: Vec<_> = (0..100)
         .map(|_| {
             let handle = handle.clone();
@@ -42,7 +43,7 @@ async fn shutdown_fails_all_pending_requests() {
         .collect();
     let clients: Vec<_> = (0..20)
         .map(|seed| {
-            let mut client = cluster.client(seed);
+            let mut client = cluster.kv_client(seed);
             client.timeout = Duration::from_millis(900);
             tokio::spawn(async move { client.put(b("k"), b("w")).await })
         })
@@ -72,13 +73,14 @@ async fn shutdown_releases_resources_and_keeps_data() {
     let before = alive_tasks();
     let mut cluster = on_disk(1000).await;
     for round in 1..=2 {
-        let mut client = cluster.client(round);
+        let mut client = cluster.kv_client(round);
         for _ in 0..20 {
             client.append(b("k"), Bytes::from(vec![7; 500])).await.expect("append");
         }
         let (value, _) = client.get(b("k")).await.expect("get").expect("the key exists");
         assert_eq!(value.len() as u64, round * 20 * 500);
-        let handles: Vec<_> = cluster.running.values().map(|node| node.handle.clone()).collect();
+        let handles: Vec<_> =
+            cluster.running.keys().map(|node| cluster.handle::<Handle>(*node)).collect();
         cluster.stop_all().await;
         for handle in handles {
             assert!(handle.request(None, Request::command(register())).await.is_err());
@@ -93,9 +95,9 @@ async fn shutdown_releases_resources_and_keeps_data() {
 #[tokio::test]
 async fn request_retried_after_restart_is_applied_once() {
     let mut cluster = on_disk(u64::MAX).await;
-    cluster.client(1).put(b("k"), b("a")).await.expect("put");
+    cluster.kv_client(1).put(b("k"), b("a")).await.expect("put");
     // Register by hand, so that the id is known: the second one of the group, with nonce 0.
-    let mut client = RetryingClient::new(cluster.connections(), 1);
+    let mut client = RetryingClient::new(cluster.kv_connections("client"), 1);
     client.submit_without_session(register(), Duration::from_secs(20)).await.expect("an id");
     drop(client);
     let (client, seq) = (ClientId::lowest(2), SeqNum(1));
@@ -105,12 +107,12 @@ async fn request_retried_after_restart_is_applied_once() {
         cluster.stop_all().await;
         cluster.start_all().await;
         // The request already has its session header, so the client must not add one.
-        let mut client = RetryingClient::new(cluster.connections(), 1);
+        let mut client = RetryingClient::new(cluster.kv_connections("client"), 1);
         client
             .submit_without_session(append.to_bytes(), Duration::from_secs(20))
             .await
             .expect("a response");
     }
-    let (value, _) = cluster.client(2).get(b("k")).await.expect("get").expect("the key exists");
+    let (value, _) = cluster.kv_client(2).get(b("k")).await.expect("get").expect("the key exists");
     assert_eq!(value, "ab");
 }

@@ -7,7 +7,7 @@ use paxosrsm::{
 };
 use protocol::NodeId;
 
-use crate::{b, cluster::in_memory};
+use crate::{b, harness::in_memory};
 
 /// Sends a request without client-side validation, and returns the server's error.
 async fn expect_error(connections: &Connections, request: ClientRequest) -> RequestError {
@@ -34,9 +34,9 @@ fn in_session(command: Command) -> Bytes {
 #[tokio::test(start_paused = true)]
 async fn invalid_requests_are_rejected_before_logging() {
     let cluster = in_memory().await;
-    cluster.client(1).put(b("k"), b("v")).await.expect("put");
-    let (leader, connections) = (cluster.leader().await, cluster.connections());
-    let batches = cluster.status(leader).await.replica.consensus.batches;
+    cluster.kv_client(1).put(b("k"), b("v")).await.expect("put");
+    let (leader, connections) = (cluster.kv_leader().await, cluster.kv_connections("client"));
+    let commands = cluster.kv_status(leader).await.replica.commands;
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
     for command in [
         Command::Put(bytes_of_len(MAX_KEY + 1), b("v")),
@@ -72,9 +72,9 @@ async fn invalid_requests_are_rejected_before_logging() {
         );
     }
     // Nothing was proposed, so nothing was logged anywhere.
-    assert_eq!(cluster.status(leader).await.replica.consensus.batches, batches);
+    assert_eq!(cluster.kv_status(leader).await.replica.commands, commands);
     // The client checks the limits itself, and accepts sizes exactly at the limit.
-    let mut client = cluster.client(2);
+    let mut client = cluster.kv_client(2);
     assert_eq!(client.put(bytes_of_len(MAX_KEY + 1), b("v")).await, Err(Error::TooLarge));
     assert_eq!(client.get(bytes_of_len(MAX_KEY + 1)).await, Err(Error::TooLarge));
     client

@@ -165,7 +165,7 @@ fn mass_expiry_is_split_into_bounded_log_entries() {
     for count in [32_768, 7_232] {
         let commands = timers.fire(table.state(), Time::ZERO.plus(MAX_DURATION));
         assert!(matches!(&commands[..], [Command::Expire(owners)] if owners.len() == count));
-        assert!(protocol::codec::size(&commands) < paxosrsm::single_node::MAX_COMMAND as u64);
+        assert!(protocol::codec::size(&commands) < paxosrsm::consensus::MAX_COMMAND_BYTES as u64);
     }
 }
 

@@ -1,15 +1,26 @@
 //! The tests of the lock table and the lock service.
 
+// Helpers, without tests
 mod commands;
-mod golden;
-mod leases;
+mod reference_model;
+
+// The lock table
 mod limits;
+mod random;
+
+// Leases on one replica
+mod leases;
+
+// Three replicas and their clients
+mod service;
+
+// Recorded traces and byte formats
+mod golden;
+mod scripts;
+
+// The example
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
-mod random;
-mod reference_model;
-mod scripts;
-mod service;
 
 #[test]
 fn quickstart_runs() {

@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    ops::Deref,
     sync::Arc,
     time::Duration,
 };
@@ -12,16 +12,15 @@ use lockmgr::{
     Command, Connections, Error, LockLoss, LockStateMachine, LogEntry, MAX_DURATION, Name, Owner,
     OwnerOptions, Policy, Refusal, Session, StartTimestamp, Token,
 };
-use net::{Addr, FaultInjector, MemoryNetwork, Network};
 use paxosrsm::{
-    Codec, Config, NetworkConfig,
+    Codec,
     client_service::RequestValidator,
     message::{ReplicaStatus, Reply, Request},
     paxos,
-    server::ReplicaNode,
-    storage::NodeStorage,
+    server::ReplicaHandle,
 };
 use protocol::{NodeId, Rng};
+use testkit::{Parts, Service, TestCluster};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::commands::{acquire, exclusive};
@@ -31,39 +30,24 @@ const LEASE: Duration = Duration::from_secs(9);
 const WAIT: Duration = Duration::from_secs(60);
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-struct TestCluster {
-    network: Arc<dyn Network>,
-    faults: FaultInjector,
-    addrs: BTreeMap<NodeId, Addr>,
-    nodes: Vec<ReplicaNode<paxos::Config>>,
+/// A cluster of the lock service, with the calls that the tests make.
+struct LockService(TestCluster);
+
+impl Deref for LockService {
+    type Target = TestCluster;
+
+    fn deref(&self) -> &TestCluster {
+        &self.0
+    }
 }
 
-impl TestCluster {
+impl LockService {
     async fn start(policy: Policy) -> Self {
-        let (network, faults): (Arc<dyn Network>, _) =
-            (Arc::new(MemoryNetwork::new()), FaultInjector::new());
-        let addrs = BTreeMap::from(NODES.map(|node| (node, Addr::from(&*format!("{node}:1")))));
-        let mut nodes = Vec::new();
-        for me in NODES {
-            let network = Arc::new(faults.wrap(Arc::clone(&network), &me.to_string()));
-            let (engine, seed) = (paxos::Config::new(me, NODES.to_vec()), me.0.into());
-            let network_config =
-                NetworkConfig { network, parent: None, me, addrs: addrs.clone(), seed };
-            let node = lockmgr::server::open(
-                engine,
-                Config::new(me),
-                NodeStorage::in_memory(seed),
-                network_config,
-                policy,
-            );
-            nodes.push(node.await.expect("the replica starts"));
-        }
-        Self { network, faults, addrs, nodes }
+        Self(TestCluster::group(Parts::default().in_memory(), Service::Locks(policy)).await)
     }
 
     fn connect(&self, label: &str) -> Connections {
-        let network = Arc::new(self.faults.wrap(Arc::clone(&self.network), label));
-        Connections::new(network, self.addrs.clone(), 0)
+        Connections::new(self.network(label), self.addrs(), 0)
     }
 
     async fn session(&self, label: &str, options: OwnerOptions) -> Session {
@@ -93,8 +77,8 @@ impl TestCluster {
 
     async fn leader(&self) -> ReplicaStatus {
         loop {
-            for node in &self.nodes {
-                if let Ok(Reply::Status(status)) = node.handle.request(None, Request::Status).await
+            for handle in NODES.map(|node| self.handle::<ReplicaHandle<paxos::Config>>(node)) {
+                if let Ok(Reply::Status(status)) = handle.request(None, Request::Status).await
                     && status.replica.consensus.leader == Some(status.replica.me)
                 {
                     return status.replica;
@@ -107,7 +91,7 @@ impl TestCluster {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_logs_nothing_and_release_wakes_waiter() {
-    let cluster = TestCluster::start(Policy::Detect).await;
+    let cluster = LockService::start(Policy::Detect).await;
     let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
     let (granted, released_at) = tokio::join!(b.acquire(exclusive("a"), WAIT), async {
         sleep(SECOND / 5).await;
@@ -127,7 +111,7 @@ async fn waiting_logs_nothing_and_release_wakes_waiter() {
 
 #[tokio::test(start_paused = true)]
 async fn holders_and_waiters_survive_failover() {
-    let cluster = TestCluster::start(Policy::Detect).await;
+    let cluster = LockService::start(Policy::Detect).await;
     let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
     let (granted, ()) = tokio::join!(b.acquire(exclusive("a"), WAIT), async {
         sleep(SECOND).await;
@@ -142,7 +126,7 @@ async fn holders_and_waiters_survive_failover() {
 
 #[tokio::test(start_paused = true)]
 async fn quorum_loss_blocks_renewals_but_keeps_locks() {
-    let cluster = TestCluster::start(Policy::Detect).await;
+    let cluster = LockService::start(Policy::Detect).await;
     let mut a = cluster.holder("a").await;
     let leader = cluster.leader().await.me;
     for follower in NODES.iter().filter(|node| **node != leader) {
@@ -158,7 +142,7 @@ async fn quorum_loss_blocks_renewals_but_keeps_locks() {
 
 #[tokio::test(start_paused = true)]
 async fn unreachable_holder_loses_its_lock_after_lease_and_lock_delay() {
-    let cluster = TestCluster::start(Policy::Detect).await;
+    let cluster = LockService::start(Policy::Detect).await;
     let b = cluster.holder("b").await;
     let a = cluster
         .session("a", OwnerOptions { lock_delay: 5 * SECOND, ..OwnerOptions::session(LEASE) })
@@ -178,7 +162,7 @@ async fn unreachable_holder_loses_its_lock_after_lease_and_lock_delay() {
 #[tokio::test(start_paused = true)]
 async fn every_policy_resolves_deadlock_against_younger_session() {
     for policy in lockmgr::POLICIES {
-        let cluster = TestCluster::start(policy).await;
+        let cluster = LockService::start(policy).await;
         let (older, younger) = (cluster.holder("a").await, cluster.holder("b").await);
         let (granted, ()) = tokio::join!(older.acquire(exclusive("b"), WAIT), async {
             sleep(SECOND).await;
@@ -207,7 +191,7 @@ async fn every_policy_resolves_deadlock_against_younger_session() {
 
 #[tokio::test(start_paused = true)]
 async fn dropped_and_unanswered_requests_leak_no_locks() {
-    let cluster = TestCluster::start(Policy::Detect).await;
+    let cluster = LockService::start(Policy::Detect).await;
     let (a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
     assert!(timeout(SECOND, b.acquire(exclusive("a"), WAIT)).await.is_err());
     sleep(SECOND).await;
@@ -232,7 +216,7 @@ async fn dropped_and_unanswered_requests_leak_no_locks() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_requests_are_cleaned_up_after_outage() {
-    let cluster = TestCluster::start(Policy::Detect).await;
+    let cluster = LockService::start(Policy::Detect).await;
     let (mut a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
     // With a zero timeout, a request is never sent.
     (a.timeout, b.timeout) = (Duration::ZERO, SECOND);
@@ -252,7 +236,7 @@ async fn failed_requests_are_cleaned_up_after_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn client_cancels_wait_prolonged_by_failover() {
-    let cluster = TestCluster::start(Policy::Detect).await;
+    let cluster = LockService::start(Policy::Detect).await;
     let (a, mut b) = (cluster.holder("a").await, cluster.holder("b").await);
     b.timeout = SECOND;
     let wait = timeout(3 * LEASE, b.acquire(exclusive("a"), 2 * LEASE));
@@ -266,7 +250,7 @@ async fn client_cancels_wait_prolonged_by_failover() {
 
 #[tokio::test(start_paused = true)]
 async fn dropped_release_completes_and_dropped_session_expires() {
-    let cluster = TestCluster::start(Policy::Detect).await;
+    let cluster = LockService::start(Policy::Detect).await;
     let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
     cluster.partition_replicas();
     sleep(LEASE).await;
@@ -280,7 +264,7 @@ async fn dropped_release_completes_and_dropped_session_expires() {
 
 #[tokio::test(start_paused = true)]
 async fn lease_counts_from_send_time_of_renewal() {
-    let cluster = TestCluster::start(Policy::Detect).await;
+    let cluster = LockService::start(Policy::Detect).await;
     cluster.leader().await;
     let (started, a) = (Instant::now(), cluster.holder("a").await);
     NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", SECOND / 4));
@@ -292,7 +276,7 @@ async fn lease_counts_from_send_time_of_renewal() {
 
 #[tokio::test(start_paused = true)]
 async fn holder_keeps_its_lock_while_replies_are_slower_than_one_attempt() {
-    let cluster = TestCluster::start(Policy::Detect).await;
+    let cluster = LockService::start(Policy::Detect).await;
     let a = cluster.holder("a").await;
     NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", SECOND * 5 / 4));
     let loss = timeout(3 * LEASE, a.wait_for_loss()).await;
@@ -301,7 +285,7 @@ async fn holder_keeps_its_lock_while_replies_are_slower_than_one_attempt() {
 
 #[tokio::test(start_paused = true)]
 async fn cancellation_ends_while_replies_are_slower_than_one_attempt() {
-    let cluster = TestCluster::start(Policy::Detect).await;
+    let cluster = LockService::start(Policy::Detect).await;
     let a = cluster.holder("a").await;
     NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", SECOND * 5 / 4));
     assert!(timeout(SECOND / 2, a.try_acquire(exclusive("b"))).await.is_err());
@@ -316,7 +300,7 @@ async fn cancellation_ends_while_replies_are_slower_than_one_attempt() {
 #[tokio::test(start_paused = true)]
 async fn holder_with_slow_replies_stops_using_its_lock_before_the_next_grant() {
     for delay in [SECOND / 2, SECOND * 3 / 2, 3 * SECOND] {
-        let cluster = TestCluster::start(Policy::Detect).await;
+        let cluster = LockService::start(Policy::Detect).await;
         let (a, b) = (cluster.holder("a").await, cluster.holder("b").await);
         NODES.iter().for_each(|node| cluster.faults.delay(&node.to_string(), "a", delay));
         sleep(LEASE).await;
@@ -328,7 +312,7 @@ async fn holder_with_slow_replies_stops_using_its_lock_before_the_next_grant() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_session_learns_of_wound_immediately() {
-    let cluster = TestCluster::start(Policy::WoundWait).await;
+    let cluster = LockService::start(Policy::WoundWait).await;
     let (older, younger) = (cluster.holder("a").await, cluster.holder("b").await);
     let (waited, _) = tokio::join!(younger.acquire(exclusive("a"), WAIT), async {
         sleep(SECOND).await;
@@ -344,7 +328,7 @@ async fn waiting_session_learns_of_wound_immediately() {
 
 #[tokio::test(start_paused = true)]
 async fn hundreds_of_waiters_share_one_connection() {
-    let cluster = TestCluster::start(Policy::Detect).await;
+    let cluster = LockService::start(Policy::Detect).await;
     let connections = cluster.connect("all");
     let open = |_| Session::open(connections.clone(), OwnerOptions::session(MAX_DURATION), WAIT, 0);
     let sessions: Vec<_> = join_all((0..300).map(open)).await.into_iter().flatten().collect();
@@ -397,7 +381,7 @@ fn mutual_exclusion_holds_under_partitions() {
 
 /// Runs three competing clients under random partitions. Returns how many holders lost the lock.
 async fn compete(seed: u64) -> u64 {
-    let (cluster, name) = (TestCluster::start(Policy::Detect).await, Name::from("k"));
+    let (cluster, name) = (LockService::start(Policy::Detect).await, Name::from("k"));
     let (end, clients) = (Instant::now() + 40 * SECOND, ["a", "b", "c"]);
     let (latest_token, expiries) = (Cell::new(None), Cell::new(0));
     let sessions = RefCell::new(Vec::<std::sync::Weak<Session>>::new());

@@ -48,6 +48,15 @@ fn output_of(test: &str) -> String {
     printed
 }
 
+/// Ends this process, which runs one example, unless the example ends in time.
+fn limit_run_time() {
+    thread::spawn(|| {
+        thread::sleep(TEST_TIMEOUT);
+        eprintln!("the example did not end within {TEST_TIMEOUT:?}");
+        process::exit(1);
+    });
+}
+
 #[test]
 fn counter_has_at_most_55_lines() {
     assert!(include_str!("../../examples/counter.rs").lines().count() <= 55);
@@ -56,6 +65,7 @@ fn counter_has_at_most_55_lines() {
 #[test]
 fn timing_counter_agrees_within_a_second() {
     if env::var_os(ARGUMENTS).is_some() {
+        limit_run_time();
         let started = Instant::now();
         counter::main().unwrap();
         return assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
@@ -73,6 +83,7 @@ fn instances_agree_and_forget() {
 #[test]
 fn async_counter_adds_and_stops() {
     if env::var_os(ARGUMENTS).is_some() {
+        limit_run_time();
         return asynchronous::main().unwrap();
     }
     let printed = output_of("examples::async_counter_adds_and_stops");

@@ -8,8 +8,8 @@ use paxos::{
     agreement::{Accepted, Nack, Prepare, Promise, Proposal, Record},
     core::{
         Accept, Fetch, FetchReply, Forward, ForwardReply, Heartbeat, HeartbeatReply, KnownVote,
-        LocalReply, LocalRequest, NodeRecord, PeerRequest, Probe, ProbeReply, Reply, Request,
-        TimeoutNow, Watermark,
+        LocalRequest, NodeRecord, PeerRequest, Probe, ProbeReply, Reply, Request, TimeoutNow,
+        Watermark,
     },
 };
 use protocol::{NodeId, Time, codec};
@@ -101,12 +101,12 @@ fn peer_messages_match_golden_bytes() {
     );
     golden.add_messages(&requests, variants);
     add_replies(&mut golden);
-    golden.finish();
     let local = Request::from(LocalRequest::PauseDelivery);
     assert!(codec::encode(&local, 100).is_err(), "local requests must not be encodable");
     let [bare, wrapped] =
         [codec::encode(&requests[0], 100), codec::encode(&Request::from(requests[0].clone()), 100)];
     assert_eq!(bare.unwrap(), wrapped.unwrap());
+    golden.finish();
 }
 
 fn add_replies(golden: &mut Golden) {
@@ -151,7 +151,7 @@ fn add_replies(golden: &mut Golden) {
         Reply::ForwardReply(ForwardReply::Chosen(slot, value)),
         Reply::ForwardReply(ForwardReply::Forgotten(slot)),
         Reply::ForwardReply(ForwardReply::NotLeader(Some(NodeId(3)))),
-        Reply::LocalReply(LocalReply::Ack),
+        Reply::Ack,
         Reply::Durable,
     ];
     let variants = sim::variants!(Reply:
@@ -164,7 +164,7 @@ fn add_replies(golden: &mut Golden) {
         "chosen" => Reply::ForwardReply(ForwardReply::Chosen(..)),
         "forgotten" => Reply::ForwardReply(ForwardReply::Forgotten(_)),
         "not leader" => Reply::ForwardReply(ForwardReply::NotLeader(_)),
-        "local" => Reply::LocalReply(_),
+        "local" => Reply::Ack,
         "durable" => Reply::Durable,
     );
     golden.add_messages(&replies, variants);

@@ -20,6 +20,8 @@ use protocol::{Action, CallId, DurableCore, Lsn, NodeId, Time};
 const NODES: usize = 3;
 /// The maximum number of states in one search.
 const MAX_STATES: usize = 12_000;
+/// The maximum number of actions and timers on the way to one state.
+const MAX_STEPS: u32 = 100_000;
 
 enum Payload {
     Request(Request),
@@ -63,6 +65,7 @@ struct World {
     has_second_command: bool,
     /// The number of timer expirations on each node.
     wake_counts: [u32; NODES],
+    steps: u32,
 }
 
 /// The request ids of the two commands.
@@ -92,9 +95,14 @@ impl World {
             failed_calls: Vec::new(),
             has_second_command: false,
             wake_counts: [0; NODES],
+            steps: 0,
         };
         // Only the first node's timers fire, so it wins the election.
-        while !is_leader(&world, 0) {
+        for round in 0.. {
+            if is_leader(&world, 0) {
+                break;
+            }
+            assert!(round < 1000, "no leader is elected");
             world.wake(0);
             world.deliver_all();
         }
@@ -104,6 +112,8 @@ impl World {
     /// Executes the actions of `node` until it is idle. Its records become durable immediately.
     fn process_actions(&mut self, node: usize) {
         loop {
+            self.steps += 1;
+            assert!(self.steps < MAX_STEPS, "the nodes never become idle");
             let records = self.durable_cores[node].drain_records().count();
             if records > 0 {
                 let saved = self.durable_cores[node].saved_lsn();

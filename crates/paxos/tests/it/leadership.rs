@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use paxos::{
     Bytes, Config, Mode, RequestError,
-    core::{LocalReply, LocalRequest, MAX_CLOCK_DRIFT_PERCENT, RoleChangeReason},
+    core::{LocalRequest, MAX_CLOCK_DRIFT_PERCENT, RoleChangeReason},
 };
 use protocol::{NodeId, Rng};
 use sim::{Fault, FaultPlan, World};
@@ -49,8 +49,7 @@ fn transfer_waits_for_no_lease_and_leaves_no_outcome_unknown() {
             assert_eq!(leader(&world), Some(successor));
             run_millis(&mut world, 200);
         }
-        let unknown = LocalReply::Error(RequestError::OutcomeUnknown);
-        assert!(world.system.replies.values().all(|reply| *reply != unknown));
+        assert!(!world.system.errors.contains(&RequestError::OutcomeUnknown));
     });
 }
 

@@ -1,21 +1,38 @@
 //! Integration tests of `paxos`.
 #![allow(unreachable_pub, reason = "a test binary exports nothing")]
 
-mod examples;
-mod golden;
-mod instances;
-mod interleavings;
-mod leadership;
-mod model_check;
-mod node;
-mod random_runs;
+// Helpers, without tests
+mod sim_cluster;
+
+// One replica, whose peers are played by the test
 mod replica;
-mod restored_copies;
+
+// A group of replicas in scripted scenarios
 mod scenarios;
-mod scripts;
+
+// The interface: `Node` and `RawNode`
+mod node;
+
+// Every order of messages
+mod interleavings;
+mod model_check;
+
+// Random faults and slow hardware
+mod leadership;
+mod random_runs;
+mod restored_copies;
+mod slow_hardware;
+mod testing;
+
+// Real files, sockets and processes
+#[cfg(feature = "wal")]
+mod conformance;
+mod examples;
+mod instances;
 #[cfg(feature = "net")]
 mod server;
-mod sim_cluster;
-mod slow_hardware;
 mod storages;
-mod testing;
+
+// Recorded traces and byte formats
+mod golden;
+mod scripts;

@@ -158,9 +158,12 @@ impl Group {
     /// Lets time pass. A node is polled only when its deadline asks for it.
     fn run(&mut self, millis: u64) {
         let end = self.now.plus(Duration::from_millis(millis));
+        let mut turns = 0;
         while let Some(next) = self.members.iter_mut().min_by_key(|member| member.deadline())
             && next.deadline() <= end
         {
+            turns = if next.deadline() > self.now { 0 } else { turns + 1 };
+            assert!(turns < 100_000, "the nodes never become idle");
             self.now = self.now.max(next.deadline());
             let (held, passed): (Vec<_>, _) = next.turn(self.now).into_iter().partition(&self.hold);
             self.held.extend(held);

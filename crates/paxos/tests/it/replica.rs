@@ -1,19 +1,28 @@
 //! Tests of a single core whose peers are played by the test, and their shared harness.
 
+// The rules of the acceptor, the proposer and the learner
+mod rules;
+
+// Their edge cases
 mod agreement;
+
+// One replica: elections, recovery and catching up
 mod catch_up;
 mod elections;
+mod leader_recovery;
+
+// One replica: reads, leases and transfers of leadership
+mod leases;
+mod reads;
+mod transfers;
+
+// One replica: limits, invalid messages and lost votes
 mod flow_control;
 mod instances;
 mod invalid_messages;
-mod leader_recovery;
-mod leases;
 mod limits;
 mod liveness;
 mod lost_votes;
-mod reads;
-mod rules;
-mod transfers;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,8 +33,8 @@ use paxos::{
     Ballot, Config, Mode, RequestError, Slot, Value,
     agreement::{Accepted, Nack, Prepare, Promise, Proposal, Record},
     core::{
-        Accept, FetchReply, Heartbeat, HeartbeatReply, LocalReply, LocalRequest, NodeRecord,
-        Output, Paxos, PeerRequest, ProbeReply, Reply, Request, Watermark,
+        Accept, FetchReply, Heartbeat, HeartbeatReply, LocalRequest, NodeRecord, Output, Paxos,
+        PeerRequest, ProbeReply, Reply, Request, Watermark,
     },
 };
 use sim::Driver;
@@ -84,10 +93,6 @@ fn page(slots: std::ops::Range<u64>) -> FetchReply {
     let committed = Slot(slots.end);
     let chosen = slots.map(|slot| (Slot(slot), value("v"))).collect();
     FetchReply { chosen, committed, floor: Slot(0), snapshot: None }
-}
-
-fn error(error: RequestError) -> Reply {
-    LocalReply::Error(error).into()
 }
 
 fn is_prepare(request: &Request) -> bool {
@@ -182,11 +187,20 @@ impl Harness {
         self.driver.replies.iter().find(|(id, _)| *id == request_id).map(|(_, reply)| reply.clone())
     }
 
-    fn call_local(&mut self, request: LocalRequest) -> Option<LocalReply> {
-        match self.call(None, request)? {
-            Reply::LocalReply(reply) => Some(reply),
-            other => panic!("expected a local reply, got {other:?}"),
-        }
+    /// Returns the error with which a local request has failed.
+    fn error_of(&self, request_id: u64) -> Option<RequestError> {
+        self.driver.outputs.iter().find_map(|output| match output {
+            Output::Failed { responder, error } if responder.request_id() == Some(request_id) => {
+                Some(*error)
+            }
+            _ => None,
+        })
+    }
+
+    /// Delivers a local request. Returns its result if there already is one.
+    fn call_local(&mut self, request: LocalRequest) -> Option<Result<(), RequestError>> {
+        let ack = self.call(None, request).map(|_| Ok(()));
+        ack.or(self.error_of(self.last_request_id).map(Err))
     }
 
     /// Delivers `reply` for the latest call to `from` that matches `filter`.

@@ -15,7 +15,7 @@ use paxos::{
     server::{self, Events, Handle, MAX_PENDING_REQUESTS, Refused, StartError},
 };
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::examples::{TEST_TIMEOUT, free_addrs};
 
@@ -79,8 +79,9 @@ async fn wait_until(condition: &dyn Fn() -> bool) {
 
 impl Server {
     async fn recv(&mut self) -> Result<Option<Event<usize>>, Error> {
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
-            match timeout(TEST_TIMEOUT, self.events.recv()).await.expect("an event in time") {
+            match timeout_at(deadline, self.events.recv()).await.expect("an event in time") {
                 Ok(Some(Event::LeaderChanged { .. })) => {}
                 other => return other,
             }

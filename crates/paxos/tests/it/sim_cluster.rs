@@ -7,11 +7,10 @@ use std::{
 
 use bytes::Bytes;
 use paxos::{
-    Config, Fate, Mode, Slot, Value,
+    Config, Fate, Mode, RequestError, Slot, Value,
     core::{
-        LocalReply, LocalRequest, NodeRecord, Output, Paxos, PeerRequest, Reply, Request,
-        RoleChangeReason,
-        invariants::{InvariantChecker, check_reply_is_durable, check_request_is_durable},
+        LocalRequest, NodeRecord, Output, Paxos, Reply, Request, RoleChangeReason,
+        invariants::{InvariantChecker, check_reply_is_durable},
     },
 };
 use protocol::{Action, Lsn, NodeId, Responder};
@@ -38,8 +37,8 @@ pub struct SimCluster {
     /// The highest ballot that has won an election.
     elected: paxos::Ballot,
     pub role_changes: Vec<(NodeId, RoleChangeReason)>,
-    /// The core's own replies to local requests. It sends none for a command or read that succeeds.
-    pub replies: BTreeMap<u64, LocalReply>,
+    /// The errors of all failed requests.
+    pub errors: Vec<RequestError>,
     pending_appends: BTreeMap<u64, Bytes>,
     /// The slot after the highest one that a client has seen.
     observed_end: Slot,
@@ -83,7 +82,7 @@ impl SimCluster {
             elections: 0,
             elected: paxos::Ballot::NONE,
             role_changes: Vec::new(),
-            replies: BTreeMap::new(),
+            errors: Vec::new(),
             pending_appends: BTreeMap::new(),
             observed_end: Slot(0),
             pending_reads: BTreeMap::new(),
@@ -113,7 +112,7 @@ impl SystemUnderTest for SimCluster {
     type Core = Paxos;
 
     fn recover(&mut self, node: NodeId, seed: u64, records: Vec<(Lsn, NodeRecord)>) -> Paxos {
-        self.checker.on_crash(node);
+        self.checker.on_start(node);
         *self.incarnations.entry(node).or_default() += 1;
         let mut config = match self.mode {
             Mode::Append => Config::new(node, self.nodes.clone()),
@@ -160,6 +159,7 @@ impl SystemUnderTest for SimCluster {
                 self.role_changes.push((node, reason));
                 self.elections += u64::from(reason == RoleChangeReason::Elected);
             }
+            Output::Failed { error, .. } => self.errors.push(error),
             Output::VotesLost if self.restored == Some(node) => self.restored = None,
             Output::VotesLost => {
                 self.violation.get_or_insert(format!("{node} reports lost votes"));
@@ -171,10 +171,7 @@ impl SystemUnderTest for SimCluster {
         }
     }
 
-    fn on_reply(&mut self, request_id: u64, reply: Reply, _: &mut Io<Paxos>) {
-        let Reply::LocalReply(local_reply) = reply else { return };
-        self.replies.insert(request_id, local_reply);
-    }
+    fn on_reply(&mut self, _: u64, _: Reply, _: &mut Io<Paxos>) {}
 
     fn on_timer(&mut self, _: u64, io: &mut Io<Paxos>) {
         if self.remaining_commands == 0 {
@@ -247,13 +244,7 @@ impl SystemUnderTest for SimCluster {
                 }
                 check_reply_is_durable(node, reply, durable)
             }
-            Action::Send { request, .. } => {
-                if let Request::Peer(PeerRequest::Prepare(prepare, _)) = request {
-                    let incarnation = self.incarnations.get(&node).copied().unwrap_or_default();
-                    self.checker.check_prepare(node, incarnation, prepare.ballot)?;
-                }
-                check_request_is_durable(node, request, durable)
-            }
+            Action::Send { request, .. } => self.checker.check_request(node, request, durable),
             _ => Ok(()),
         }
     }

@@ -101,7 +101,7 @@ fn large_values_on_a_narrow_link_do_not_depose_the_leader() {
         (1..=10).for_each(|request_id| group.submit(leader, request_id, large_command()));
         // Sending the ten values takes 10.5 s, so the limit leaves almost no time for resending.
         wait_until(&mut group, 12, &|group| has_delivered(group, 10));
-        assert!(group.system.replies.is_empty(), "no command has failed");
+        assert!(group.system.errors.is_empty(), "no command has failed");
         assert_eq!(group.system.elections, elections);
     });
 }

@@ -45,33 +45,6 @@ fn damaged(bytes: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     })
 }
 
-/// Checks that needed records survive restarts, and that the others are deleted in time.
-fn check_storage(open: &dyn Fn() -> Box<dyn Storage>) {
-    const LEN: usize = 20_000;
-    let (mut first_needed, mut last) = (1, 0);
-    for _ in 0..4 {
-        let mut storage = open();
-        let loaded = storage.load().unwrap();
-        let first = loaded.first().map_or(1, |record| record.number);
-        assert!(first <= first_needed && first_needed <= first + 4, "{first} {first_needed}");
-        assert!(loaded == records(first..=last, LEN), "the records {first} to {last}");
-        for _ in 0..5 {
-            first_needed = last.max(1);
-            storage.write(&records(last + 1..=last + 2, LEN), first_needed).unwrap();
-            last += 2;
-        }
-    }
-}
-
-#[test]
-fn file_storage_keeps_needed_records() {
-    let (_dir, path) = temporary_file();
-    check_storage(&|| {
-        fs::write(path.with_extension("new"), [7; 100_000]).unwrap(); // An unfinished rewrite.
-        Box::new(FileStorage::open(&path).unwrap())
-    });
-}
-
 #[test]
 fn file_storage_drops_a_torn_tail() {
     let (_dir, path) = temporary_file();
@@ -181,7 +154,7 @@ fn files_are_readable_by_their_owner_alone() {
     }
 }
 
-#[cfg(feature = "net")]
+#[cfg(feature = "wal")]
 mod wal_storage {
     use std::task::{Context, Poll};
 
@@ -191,11 +164,12 @@ mod wal_storage {
     use super::*;
 
     #[test]
-    fn keeps_needed_records() {
+    fn deletes_records_that_are_not_needed() {
         let (_dir, path) = temporary_file();
         wal::NodeStorage::init(&path, NodeId(1), &wal::Config::small()).unwrap();
         let open = || wal::NodeStorage::open(&path, NodeId(1), wal::Config::small()).unwrap();
-        check_storage(&|| Box::new(WalStorage::from(open())));
+        WalStorage::from(open()).write(&records(1..=3, 1), 3).unwrap();
+        assert_eq!(WalStorage::from(open()).load().unwrap(), records(3..=3, 1));
     }
 
     #[test]

@@ -1,54 +1,11 @@
-//! Runs the conformance suites on this crate's implementations.
+//! Runs the conformance suite on this crate's state machines.
 
 use bytes::Bytes;
-use paxos::Config;
 use paxosrsm::{
-    ClientId, ConsensusEngine, SeqNum, Sessions, SingleNode, SingleNodeEngine, Slot,
-    conformance::{self, CommandRecorder, MAX_TRAILING_SLOTS},
+    ClientId, SeqNum, Sessions,
+    conformance::{self, CommandRecorder},
     sessions::Command,
 };
-use protocol::{Lsn, NodeId};
-
-const MAX_BATCH_COMMANDS: usize = 1024;
-
-pub(crate) fn members(count: u16) -> Vec<NodeId> {
-    (1..=count).map(NodeId).collect()
-}
-
-pub(crate) fn paxos_factory(
-    members: &[NodeId],
-    max_batch_commands: usize,
-) -> impl Fn(NodeId, u64, Slot, Vec<(Lsn, paxos::core::NodeRecord)>) -> Result<paxos::core::Paxos, String>
-{
-    move |me, seed, applied, records| {
-        let config = Config {
-            trailing_slots: MAX_TRAILING_SLOTS,
-            max_batch_commands,
-            ..Config::new(me, members.to_vec())
-        };
-        config.recover(seed, applied, records)
-    }
-}
-
-#[test]
-fn single_node_passes_consensus_suite() {
-    conformance::consensus(
-        &members(1),
-        |me, seed, applied, records| -> Result<SingleNode, String> {
-            SingleNodeEngine(me).recover(seed, applied, records)
-        },
-    );
-}
-
-#[test]
-fn one_paxos_replica_passes_consensus_suite() {
-    conformance::consensus(&members(1), paxos_factory(&members(1), MAX_BATCH_COMMANDS));
-}
-
-#[test]
-fn three_paxos_replicas_pass_consensus_suite() {
-    conformance::consensus(&members(3), paxos_factory(&members(3), MAX_BATCH_COMMANDS));
-}
 
 #[test]
 fn command_recorder_passes_state_machine_suite() {

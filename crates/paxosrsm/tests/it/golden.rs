@@ -6,7 +6,7 @@ use sim::Golden;
 
 use paxosrsm::{
     conformance::CommandRecorder,
-    consensus::{RequestError, Slot, Status},
+    consensus::{RequestError, Role, Slot, Status},
     message::{
         ClientReply, NodeStatus, ReplicaStatus, Reply, Request, SnapshotFileChunk, SnapshotReply,
     },
@@ -87,15 +87,12 @@ fn stored_formats_match_golden_bytes() {
 
 fn status() -> NodeStatus {
     let consensus = Status {
-        role: "leader".to_owned(),
+        role: Role::Leader,
+        term: 4,
         leader: Some(NodeId(1)),
         committed: Slot(9),
         floor: Slot(2),
-        peers: vec![(NodeId(2), Slot(8))],
-        batches: (4, 5),
-        campaigns: 6,
-        lease_reads: 9,
-        ..Status::default()
+        voters: vec![NodeId(1), NodeId(2)],
     };
     let replica = ReplicaStatus {
         me: NodeId(1),
@@ -104,6 +101,7 @@ fn status() -> NodeStatus {
         applied_hash: 300,
         recent_hashes: vec![(Slot(8), 7)],
         snapshot: Slot(2),
+        entries: 3,
         commands: 7,
         state_bytes: 900,
         is_disk_stalled: false,
@@ -185,14 +183,12 @@ fn replica_messages_match_golden_bytes() {
 /// The hash is stored in snapshots and compared across program versions, so it must not change.
 #[test]
 fn fingerprints_match_golden_values() {
-    let hash = |bytes: &[u8]| fingerprint(7, bytes);
-    let hashes =
-        [hash(b""), hash(b"a"), hash(b"12345678"), hash(b"0123456789abcdef0123456789abcdef!")];
-    assert_eq!(hashes.map(|hash| format!("{hash:016x}")), GOLDEN_FINGERPRINTS);
+    let mut golden = golden_file("fingerprints");
+    for text in ["", "a", "12345678", "0123456789abcdef0123456789abcdef!"] {
+        golden.add(&format!("{text:?}"), &fingerprint(7, text.as_bytes()).to_be_bytes());
+    }
+    golden.finish();
 }
-
-const GOLDEN_FINGERPRINTS: [&str; 4] =
-    ["99db5685c9d648b0", "3ca9463484358c8f", "29954068b51342b6", "c5cd88442ad99c1d"];
 
 #[test]
 fn decoding_random_bytes_never_panics() {

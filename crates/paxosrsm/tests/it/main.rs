@@ -1,18 +1,30 @@
 //! Tests of the clerk, sessions, the replica and the conformance suites.
 
-mod broken;
+// Sessions, the clerk and the map
 mod clerk;
-mod conformance;
-mod golden;
 mod paged_map;
+mod sessions;
+
+// One replica
 mod read_queue;
 mod replica;
-mod scripts;
-mod server;
-mod sessions;
+
+// Snapshots
 mod snapshot_transfer;
 mod snapshot_worker;
 
+// The conformance suites
+mod conformance;
+mod flawed_state_machines;
+
+// Real servers
+mod server;
+
+// Recorded traces and byte formats
+mod golden;
+mod scripts;
+
+// The example
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 

@@ -10,7 +10,7 @@ use paxosrsm::{
     state_machine::StateMachine,
 };
 
-use super::broken::state_machines::{NO_FLAW, WordList};
+use super::flawed_state_machines::{NO_FLAW, WordList};
 
 const ME: NodeId = NodeId(1);
 const MIB: usize = 1 << 20;

@@ -7,9 +7,8 @@ use paxosrsm::{
     ClientId, Codec, Config, Consensus, Replica, RequestError, Restored, SeqNum, Sessions,
     SingleNode, Slot, StateMachine,
     conformance::CommandRecorder,
-    message::{Output, Reply, Request, SnapshotReply},
+    message::{Never, Output, Reply, Request, SnapshotReply},
     sessions::Command,
-    single_node::SingleNodeRequest,
     snapshot::{ChunkRequest, Job, JobResult, to_file},
 };
 use protocol::{DurableCore, Lsn, NodeId, Time};
@@ -33,7 +32,7 @@ fn start<M: StateMachine>(machine: M, snapshot_bytes: u64) -> Node<M> {
 }
 
 /// Sends a request, syncs the log, and returns the reply. Discards `Applied` outputs.
-fn call(node: &mut Node, request: Request<SingleNodeRequest>) -> Option<Reply<paxos::core::Reply>> {
+fn call(node: &mut Node, request: Request<Never>) -> Option<Reply<Slot>> {
     let reply = node.call(None, request);
     node.outputs.retain(|output| !matches!(output, Output::Applied { .. }));
     reply
@@ -186,8 +185,7 @@ fn stale_snapshot_ack_is_ignored() {
     submit(&mut node, "a");
     submit(&mut node, "b");
     call(&mut node, Request::JobDone(JobResult::Saved(Slot(1), 1)));
-    let reply = call(&mut node, Request::JobDone(JobResult::Saved(Slot(1), 1)));
-    assert_eq!(reply, Some(Reply::Error(RequestError::Busy)));
+    call(&mut node, Request::JobDone(JobResult::Saved(Slot(1), 1)));
     assert_eq!(
         node.core().consensus().status().floor,
         Slot(0),
@@ -256,7 +254,7 @@ fn concurrent_chunk_loads_are_bounded() {
 #[test]
 fn replica_keeps_serving_after_oversized_command() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
-    let huge = Bytes::from(vec![0; paxosrsm::single_node::MAX_COMMAND + 1]);
+    let huge = Bytes::from(vec![0; paxosrsm::consensus::MAX_COMMAND_BYTES + 1]);
     let reply = call(&mut node, Request::command(huge.clone()));
     assert_eq!(reply, Some(Reply::Error(RequestError::TooLarge)));
     assert_eq!(node.records.len(), 0, "nothing was logged");

@@ -17,10 +17,9 @@ use paxosrsm::{
     conformance::CommandRecorder,
     message::{Reply, Request},
     server::{self, GroupRequest, ReplicaNode},
-    single_node,
     storage::NodeStorage,
 };
-use protocol::{Gid, NodeId, codec};
+use protocol::{Gid, NodeId};
 use tokio::{sync::mpsc, time::timeout};
 use wal::{SnapshotId, StreamId};
 
@@ -90,17 +89,6 @@ async fn client_service_refuses_consensus_requests() {
     let fetch = Request::Consensus(Fetch { from: Slot(0), failures: 0 }.into());
     let reply = client.call(ME, (Gid::NONE, fetch)).await.expect("a reply");
     assert_eq!(reply, Reply::Error(RequestError::Malformed));
-}
-
-/// A peer that could forge `SingleNodeRequest::Durable` would commit commands that are not on disk.
-#[test]
-fn single_node_requests_cannot_be_decoded() {
-    for variant in 0..2 {
-        let (index, size_limit) = (9, 100);
-        let decoded =
-            codec::decode::<single_node::SingleNodeRequest>(&[variant, index], size_limit);
-        assert!(decoded.is_err());
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,12 +5,11 @@ use std::time::Duration;
 use protocol::{NodeId, SeqNum};
 use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
 
-use super::test_cluster::b;
-use crate::{
-    Clerk,
+use pbservice::{
+    Clerk, ClientReply, Command, Request, RequestError, Response, SessionId, Submit,
     clerk::{Attempt, AttemptResult, NextStep, Target},
-    message::{ClientReply, Command, Request, RequestError, Response, SessionId, Submit},
 };
+use testkit::b;
 
 /// The target of an attempt that fetches the view: no server and no request.
 const VIEW_SERVICE: (Option<u16>, Option<Request>) = (None, None);

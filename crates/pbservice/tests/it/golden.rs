@@ -7,9 +7,8 @@ use pbservice::{
 };
 use protocol::{NodeId, codec};
 use sim::Golden;
+use testkit::b;
 use viewservice::{Incarnation, Member, MemberAddr, View, ViewNum};
-
-use super::test_cluster::b;
 
 fn file(name: &str) -> Golden {
     Golden::new(env!("CARGO_MANIFEST_DIR"), &format!("tests/golden/{name}.txt"))

@@ -16,10 +16,9 @@ use pbservice::{
     server::{PEER_SERVICE, SERVICE},
 };
 use protocol::NodeId;
+use testkit::{TestCluster, b, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use viewservice::{Incarnation, Member, ViewNum};
-
-use super::test_cluster::{TestCluster, b, wait_until};
 
 /// A running pair and a well-behaved client.
 struct Fixture {
@@ -33,7 +32,7 @@ impl Fixture {
     async fn new() -> Self {
         let network = Arc::new(MemoryNetwork::new());
         let cluster = TestCluster::pair(network.clone()).await;
-        let mut client = cluster.client(1);
+        let mut client = cluster.pb_client(1);
         client.put(b("k"), b("")).await.expect("put");
         Self { network, cluster, client, appends: 0 }
     }
@@ -45,14 +44,14 @@ impl Fixture {
         let expected = b(&"x".repeat(self.appends));
         assert_eq!(self.client.get(b("k")).await, Ok(Some(expected)));
         for (id, role) in [(1, ServerRole::PairedPrimary), (2, ServerRole::Backup)] {
-            assert_eq!(self.cluster.status(id).await.role, role);
-            let counters = self.cluster.running[&id].counters.snapshot();
+            assert_eq!(self.cluster.pb_status(id).await.role, role);
+            let counters = self.cluster.running[&NodeId(id)].counters.snapshot();
             assert_eq!((counters["panics"], counters["decoder_panics"]), (0, 0));
         }
     }
 
     async fn handshake(&self, id: u16, node: Option<u16>, service: &str) -> Connection {
-        let addr = &self.cluster.running[&id].addr;
+        let addr = &self.cluster.running[&NodeId(id)].addr;
         let mut stream = self.network.connect(addr).await.expect("connect");
         handshake::client_handshake(
             &mut stream,
@@ -65,14 +64,14 @@ impl Fixture {
 
     /// Sends `bytes` to n1, which must close the connection and increment `counter`.
     async fn send_garbage(&mut self, service: &str, bytes: &[u8], counter: &'static str) {
-        let before = self.cluster.running[&1].counters.snapshot()[counter];
+        let before = self.cluster.running[&NodeId(1)].counters.snapshot()[counter];
         let mut stream = self.handshake(1, Some(2), service).await;
         // The server may close the connection before reading everything.
         let _ = stream.write_all(bytes).await;
         let _ = stream.shutdown().await;
         let _ = stream.read_to_end(&mut Vec::new()).await;
         wait_until(counter, async || {
-            self.cluster.running[&1].counters.snapshot()[counter] == before + 1
+            self.cluster.running[&NodeId(1)].counters.snapshot()[counter] == before + 1
         })
         .await;
         self.assert_healthy().await;
@@ -84,7 +83,7 @@ impl Fixture {
     }
 
     fn connect(&self, node: Option<u16>, service: &str) -> FakePrimary {
-        let addr = |id: u16| (NodeId(id), self.cluster.running[&id].addr.clone());
+        let addr = |id: u16| (NodeId(id), self.cluster.running[&NodeId(id)].addr.clone());
         let config = PeersConfig {
             identity: net::Identity::caller(node.map(NodeId)),
             service: service.to_owned(),
@@ -141,14 +140,14 @@ async fn garbage_closes_only_offending_connection() {
     }
     // Garbage instead of a handshake.
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 64], &[0xFF; 64]] {
-        let addr = fixture.cluster.running[&1].addr.clone();
+        let addr = fixture.cluster.running[&NodeId(1)].addr.clone();
         let mut stream = fixture.network.connect(&addr).await.expect("connect");
         let _ = stream.write_all(bytes).await;
         let _ = stream.shutdown().await;
         let _ = stream.read_to_end(&mut Vec::new()).await;
         fixture.assert_healthy().await;
     }
-    fixture.cluster.shutdown().await;
+    fixture.cluster.stop_all().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -157,14 +156,14 @@ async fn oversized_request_is_rejected_without_effect() {
     let config = PeersConfig {
         identity: net::Identity::client(),
         service: SERVICE.to_owned(),
-        addrs: [(NodeId(1), fixture.cluster.running[&1].addr.clone())].into(),
+        addrs: [(NodeId(1), fixture.cluster.running[&NodeId(1)].addr.clone())].into(),
         limits: ConnectionLimits::CLIENT,
         call_timeout: |_: &Request| Duration::from_secs(5),
         seed: 1,
     };
     let peers = Peers::<Request, Reply>::new(fixture.network.clone(), config);
     let bytes_of_len = |size: usize| Bytes::from(vec![b'x'; size]);
-    let before = fixture.cluster.status(1).await;
+    let before = fixture.cluster.pb_status(1).await;
     for command in [
         Command::Put(bytes_of_len(MAX_KEY + 1), b("v")),
         Command::Put(b("k"), bytes_of_len(MAX_VALUE + 1)),
@@ -188,10 +187,10 @@ async fn oversized_request_is_rejected_without_effect() {
     let submit = Submit { session: SessionId::lowest(77), seq: SeqNum(1), command };
     let result = peers.call(NodeId(1), Request::Submit(submit)).await;
     assert!(matches!(result, Ok(Reply::Client(Err(RequestError::SessionExpired)))), "{result:?}");
-    let after = fixture.cluster.status(1).await;
+    let after = fixture.cluster.pb_status(1).await;
     assert_eq!((after.bytes, after.sessions), (before.bytes, before.sessions));
     fixture.assert_healthy().await;
-    fixture.cluster.shutdown().await;
+    fixture.cluster.stop_all().await;
 }
 
 /// Forwards that do not come from the primary of the view, or that no primary would send.
@@ -200,7 +199,7 @@ async fn forged_forward_is_rejected() {
     let mut fixture = Fixture::new().await;
     let view = fixture.cluster.view_status().await.view;
     let primary = view.primary.as_ref().expect("a primary").member;
-    let position = fixture.cluster.status(2).await.last;
+    let position = fixture.cluster.pb_status(2).await.last;
     let put = StreamItem::Apply {
         session: SessionId::lowest(1),
         seq: SeqNum(1_000),
@@ -269,7 +268,7 @@ async fn forged_forward_is_rejected() {
     // A forward after a gap has no effect and returns the last position.
     let forward = ForwardBatch { first: Position(position.0 + 9), ..forged };
     let result = as_primary.call(n2, forward).await.expect("call").expect("accepted");
-    assert_eq!(result, ForwardAck { view: known, up_to: fixture.cluster.status(2).await.last });
+    assert_eq!(result, ForwardAck { view: known, up_to: fixture.cluster.pb_status(2).await.last });
     fixture.assert_healthy().await;
-    fixture.cluster.shutdown().await;
+    fixture.cluster.stop_all().await;
 }

@@ -1,20 +1,36 @@
 //! All tests of the crate.
 #![allow(unreachable_pub, reason = "test modules export nothing")]
 
-mod clerk;
-mod durability;
-mod golden;
-mod invalid_messages;
-mod model_check;
+// Helpers, without tests
 mod recorder;
-mod replica;
-mod serving;
-mod sessions;
-mod shutdown;
-mod state;
-mod tcp;
-mod test_cluster;
 
+// The clerk
+mod clerk;
+
+// One replica
+mod replica;
+
+// Every order of messages
+mod model_check;
+
+// Simulated scenarios
+mod scenarios;
+
+// Simulated random faults
+mod random_runs;
+
+// Real servers
+mod durability;
+mod invalid_messages;
+mod serving;
+mod shutdown;
+mod tcp;
+
+// Recorded traces and byte formats
+mod golden;
+mod scripts;
+
+// The example
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 
@@ -22,3 +38,7 @@ mod quickstart;
 fn quickstart_runs() {
     quickstart::main().expect("the example succeeds");
 }
+
+/// The simulations spend a third of their time in the system's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

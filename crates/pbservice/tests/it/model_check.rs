@@ -1,6 +1,6 @@
 //! Model checks of the production cores in small clusters: exhaustive searches and random walks.
 //!
-//! Start with `scenarios`. `model` defines the actions and invariants, `sim_cluster` executes them,
+//! Start with `scenarios`. `model` defines the actions and invariants, `state` executes them,
 //! and `history` checks linearizability. `canonical` and `reduction` merge equivalent states.
 
 mod actors;
@@ -9,4 +9,4 @@ mod history;
 mod model;
 mod reduction;
 mod scenarios;
-mod sim_cluster;
+mod state;

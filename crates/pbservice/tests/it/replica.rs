@@ -13,12 +13,12 @@ use viewservice::{
     Incarnation, JoinReply, Member, MemberAddr, Ping, PingReply, SERVICE_NODE, View, ViewNum,
 };
 
-use super::test_cluster::b;
-use crate::{
-    ClientReply, Command, Config, ForwardError, Output, Position, Record, Replica, Reply, Request,
-    RequestError, SeqNum, SessionId,
-    message::{ForwardAck, ForwardBatch, Get, Ignored, OpenSession, StreamItem, Submit},
+use pbservice::{
+    ClientReply, Command, Config, ForwardAck, ForwardBatch, ForwardError, Get, Ignored,
+    OpenSession, Output, Position, Record, Replica, Reply, Request, RequestError, SeqNum,
+    SessionId, StreamItem, Submit,
 };
+use testkit::b;
 
 mod backup;
 mod invalid_messages;

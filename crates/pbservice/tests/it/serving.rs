@@ -5,18 +5,16 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use net::{FaultInjector, MemoryNetwork, Network, TcpNetwork};
 use pbservice::{Client, Error, MAX_KEY, MAX_VALUE, ServerRole};
-use protocol::Rng;
+use protocol::{NodeId, Rng};
+use testkit::{Parts, TestCluster, VIEW_LABEL, b, wait_until};
 use tokio::time::Instant;
 
-use super::{
-    recorder::{Recorder, RecordingClient},
-    test_cluster::{TestCluster, VIEW_LABEL, b, wait_until},
-};
+use super::recorder::{Recorder, RecordingClient};
 
 /// Returns a running pair and a client that has set `k` to `a`.
 async fn pair_with_value() -> (TestCluster, Client) {
     let cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
-    let mut client = cluster.client(1);
+    let mut client = cluster.pb_client(1);
     client.put(b("k"), b("a")).await.expect("put");
     (cluster, client)
 }
@@ -47,33 +45,34 @@ async fn exercise_client(client: &mut Client) {
 
 /// Exercises a lone primary, then a pair, then the promoted backup.
 async fn serve_through_view_changes(network: Arc<dyn Network>) {
-    let mut cluster = TestCluster::new(network).await;
-    let mut early = cluster.client(1);
+    let mut cluster =
+        TestCluster::primary_backup(Parts::default().in_memory().network(network)).await;
+    let mut early = cluster.pb_client(1);
     early.timeout = Duration::from_millis(100);
     let error = early.put(b("k"), b("v")).await.expect_err("there is no server");
     assert_eq!(
         error.to_string(),
         "not applied: no responsible server was reachable: there is no primary yet"
     );
-    cluster.start(1).await;
+    cluster.start(NodeId(1)).await;
     cluster.wait_for_members(1, None).await;
-    let mut client = cluster.client(2);
+    let mut client = cluster.pb_client(2);
     exercise_client(&mut client).await;
-    cluster.start(2).await;
+    cluster.start(NodeId(2)).await;
     cluster.wait_for_members(1, Some(2)).await;
     assert_eq!(client.delete(b("new")).await, Ok(true));
-    exercise_client(&mut cluster.client(3)).await;
-    cluster.start(3).await;
-    cluster.kill(1);
+    exercise_client(&mut cluster.pb_client(3)).await;
+    cluster.start(NodeId(3)).await;
+    cluster.kill(NodeId(1));
     cluster.wait_for_members(2, Some(3)).await;
     assert_eq!(client.get(b("kept")).await, Ok(Some(b("for later"))));
     assert_eq!(client.delete(b("new")).await, Ok(true));
     exercise_client(&mut client).await;
-    let (primary, backup) = (cluster.status(2).await, cluster.status(3).await);
+    let (primary, backup) = (cluster.pb_status(2).await, cluster.pb_status(3).await);
     assert_eq!((primary.role, backup.role), (ServerRole::PairedPrimary, ServerRole::Backup));
     assert_eq!((primary.keys, primary.bytes), (backup.keys, backup.bytes));
     assert_eq!(primary.sessions, backup.sessions);
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -89,8 +88,8 @@ async fn serves_through_view_changes_over_tcp() {
 #[tokio::test(start_paused = true)]
 async fn status_reports_role_and_contents() {
     let mut cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
-    cluster.client(1).put(b("key"), b("value")).await.expect("put");
-    let connections = cluster.connections("operator");
+    cluster.pb_client(1).put(b("key"), b("value")).await.expect("put");
+    let connections = cluster.pb_connections("operator");
     let view = connections.view_status().await.expect("the node is running").view;
     for (server, role) in
         [(&view.primary, ServerRole::PairedPrimary), (&view.backup, ServerRole::Backup)]
@@ -104,7 +103,7 @@ async fn status_reports_role_and_contents() {
         assert!(status.log.is_none(), "an in-memory server has no log");
         assert!(status.connections > 0);
     }
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 /// The isolated primary keeps running, and later rejoins as the backup.
@@ -120,8 +119,8 @@ async fn client_quickly_abandons_isolated_primary() {
     cluster.faults.rejoin("n1");
     let view = cluster.wait_for_members(2, Some(1)).await;
     assert_eq!(client.get(b("k")).await, Ok(Some(b("ab"))));
-    assert_eq!(cluster.status(1).await.view, view);
-    cluster.shutdown().await;
+    assert_eq!(cluster.pb_status(1).await.view, view);
+    cluster.stop_all().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,7 +136,7 @@ async fn pair_serves_without_view_service() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(cluster.view_status().await.view, before, "no server was suspected");
     assert_eq!(client.get(b("k")).await, Ok(Some(b(&format!("a{}", "b".repeat(20))))));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 /// Only the link between the servers is cut. The backup is dropped from the view, reappointed
@@ -166,18 +165,18 @@ async fn partitioned_pair_keeps_serving_and_resyncs() {
     assert!(view_changes < 20, "{view_changes} view changes in twenty seconds");
     cluster.faults.clear();
     cluster.wait_for_members(1, Some(2)).await;
-    cluster.kill(1);
+    cluster.kill(NodeId(1));
     assert_eq!(client.get(b("k")).await, Ok(Some(b(&format!("ab{}", "+".repeat(200))))));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 /// Covers a short and a long outage.
 #[tokio::test(start_paused = true)]
 async fn interrupted_transfer_completes_later() {
-    let mut cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
-    cluster.start(1).await;
+    let mut cluster = TestCluster::primary_backup(Parts::default().in_memory()).await;
+    cluster.start(NodeId(1)).await;
     cluster.wait_for_members(1, None).await;
-    let mut client = cluster.client(1);
+    let mut client = cluster.pb_client(1);
     let value = Bytes::from(vec![7; 100 << 10]);
     for number in 0..100 {
         client.put(b(&format!("k{number:02}")), value.clone()).await.expect("put");
@@ -186,10 +185,10 @@ async fn interrupted_transfer_completes_later() {
     for (from, to) in [("n1", "n2"), ("n2", "n1")] {
         cluster.faults.delay(from, to, Duration::from_millis(5));
     }
-    cluster.start(2).await;
+    cluster.start(NodeId(2)).await;
     for outage_ms in [200, 5_000] {
         wait_until("the transfer has begun", async || {
-            let status = cluster.status(2).await;
+            let status = cluster.pb_status(2).await;
             assert!(!status.is_complete, "the transfer finished too early");
             status.keys > 5
         })
@@ -201,37 +200,36 @@ async fn interrupted_transfer_completes_later() {
         }
     }
     cluster.wait_for_members(1, Some(2)).await;
-    let (primary, backup) = (cluster.status(1).await, cluster.status(2).await);
+    let (primary, backup) = (cluster.pb_status(1).await, cluster.pb_status(2).await);
     assert_eq!((primary.keys, primary.bytes), (backup.keys, backup.bytes));
-    cluster.kill(1);
+    cluster.kill(NodeId(1));
     assert_eq!(client.get(b("log")).await, Ok(Some(b("xxxx"))));
     assert_eq!(client.get(b("k99")).await, Ok(Some(value)));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 /// Three clients run while random servers crash and restart without state.
 #[tokio::test(start_paused = true)]
 async fn history_is_linearizable_across_repeated_crashes() {
-    let mut cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
+    let mut cluster = TestCluster::primary_backup(Parts::default().in_memory()).await;
     for id in 1..=3 {
-        cluster.start(id).await;
+        cluster.start(NodeId(id)).await;
     }
     cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
     let recorder = Recorder::new();
     let deadline = Instant::now() + Duration::from_secs(20);
     let clients: Vec<_> = (1..=3)
         .map(|number| {
-            let client = recorder.wrap(cluster.client(number));
+            let client = recorder.wrap(cluster.pb_client(number));
             tokio::spawn(run_workload(client, number, deadline))
         })
         .collect();
     let mut rng = Rng::new(11);
     while Instant::now() < deadline {
-        let ids: Vec<u16> = cluster.running.keys().copied().collect();
-        let victim = ids[rng.below(ids.len() as u64) as usize];
-        cluster.kill(victim);
+        let victim = 1 + rng.below(3) as u16;
+        cluster.kill(NodeId(victim));
         tokio::time::sleep(Duration::from_secs(1)).await;
-        cluster.start(victim).await;
+        cluster.start(NodeId(victim)).await;
         // Wait for a synced backup, or the next crash could destroy the only copy.
         cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
         tokio::time::sleep(Duration::from_millis(rng.below(1000))).await;
@@ -244,7 +242,7 @@ async fn history_is_linearizable_across_repeated_crashes() {
     assert!(longest < Duration::from_secs(5), "maximum latency: {longest:?}");
     recorder.assert_linearizable();
     assert!(cluster.view_status().await.view.number.0 > 8, "too few view changes");
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 async fn run_workload(mut client: RecordingClient, number: u64, deadline: Instant) {
@@ -268,20 +266,20 @@ async fn run_workload(mut client: RecordingClient, number: u64, deadline: Instan
 
 #[tokio::test(start_paused = true)]
 async fn pair_forms_and_fails_over_with_round_trips_above_300_ms() {
-    let mut cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
+    let mut cluster = TestCluster::primary_backup(Parts::default().in_memory()).await;
     let labels = [VIEW_LABEL, "n1", "n2", "c1"];
     for from in labels {
         for to in labels {
             cluster.faults.delay(from, to, Duration::from_millis(155));
         }
     }
-    cluster.start(1).await;
+    cluster.start(NodeId(1)).await;
     cluster.wait_for_members(1, None).await;
-    cluster.start(2).await;
+    cluster.start(NodeId(2)).await;
     cluster.wait_for_members(1, Some(2)).await;
-    let mut client = cluster.client(1);
+    let mut client = cluster.pb_client(1);
     client.put(b("k"), b("v")).await.expect("put");
-    cluster.kill(1);
+    cluster.kill(NodeId(1));
     assert_eq!(client.get(b("k")).await, Ok(Some(b("v"))));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }

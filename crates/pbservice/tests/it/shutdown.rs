@@ -2,13 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use net::{Addr, MemoryNetwork, Network, TcpNetwork};
-use pbservice::{Client, Config, Error, NodeOptions, NodeStorage, OpenError, Request, Superseded};
+use net::{Addr, Inbox, MemoryNetwork, Network, TcpNetwork};
+use pbservice::{
+    Client, Config, Error, NodeOptions, NodeStorage, OpenError, Reply, Request, Superseded,
+};
 use protocol::NodeId;
+use testkit::{Parts, TestCluster, b, wait_until};
 use tokio::runtime::Handle;
 use viewservice::ViewRole;
-
-use super::test_cluster::{TestCluster, b, label, wait_until};
 
 fn alive_tasks() -> usize {
     Handle::current().metrics().num_alive_tasks()
@@ -19,13 +20,14 @@ async fn assert_no_leaks(network: Arc<dyn Network>) {
     let before = alive_tasks();
     for _ in 0..2 {
         let mut cluster = TestCluster::pair(Arc::clone(&network)).await;
-        cluster.start(3).await;
-        let mut client = cluster.client(1);
+        cluster.start(NodeId(3)).await;
+        let mut client = cluster.pb_client(1);
         client.put(b("k"), b("v")).await.expect("put");
         let addrs: Vec<Addr> = cluster.running.values().map(|node| node.addr.clone()).collect();
-        let handles: Vec<_> = cluster.running.values().map(|node| node.handle.clone()).collect();
-        cluster.kill(1);
-        cluster.shutdown().await;
+        let handles: Vec<_> =
+            (1..=3).map(|id| cluster.handle::<Inbox<Request, Reply>>(NodeId(id))).collect();
+        cluster.kill(NodeId(1));
+        cluster.stop_all().await;
         for handle in handles {
             wait_until("the core has stopped", async || {
                 handle.request(None, Request::Status).await.is_err()
@@ -59,33 +61,33 @@ async fn shutdown_leaks_nothing_over_tcp() {
 #[tokio::test(start_paused = true)]
 async fn newer_incarnation_supersedes_silent_older_one() {
     let mut cluster = TestCluster::pair(Arc::new(MemoryNetwork::new())).await;
-    cluster.start(3).await;
-    let mut client = cluster.client(1);
+    cluster.start(NodeId(3)).await;
+    let mut client = cluster.pb_client(1);
     client.put(b("k"), b("v")).await.expect("put");
     let before = cluster.view_status().await.view;
-    let second = cluster.open(2, "second", NodeStorage::in_memory(9)).await;
+    let second = cluster.open_duplicate(NodeId(2), "second").await;
     for _ in 0..20 {
         tokio::time::sleep(Duration::from_millis(100)).await;
         client.append(b("k"), b("+")).await.expect("append");
     }
     assert_eq!(cluster.view_status().await.view, before, "the node id is in use");
-    let Ok(pbservice::Reply::Status(status)) = second.handle.request(None, Request::Status).await
-    else {
+    let handle = second.handle.downcast_ref::<Inbox<Request, Reply>>().expect("a server");
+    let Ok(Reply::Status(status)) = handle.request(None, Request::Status).await else {
         panic!("the second process should be waiting to join")
     };
     assert_eq!(status.server.member, None);
 
     // Isolate the first process until the second process has taken over its id.
-    cluster.faults.isolate(&label(2));
+    cluster.faults.isolate("n2");
     wait_until("the second process has joined", async || {
         let view_status = cluster.view_status().await;
         view_status.servers.iter().any(|entry| entry.server.addr == second.addr.as_str())
     })
     .await;
-    cluster.faults.rejoin(&label(2));
+    cluster.faults.rejoin("n2");
     let error = cluster
         .running
-        .get_mut(&2)
+        .get_mut(&NodeId(2))
         .expect("the node is running")
         .wait()
         .await
@@ -99,24 +101,24 @@ async fn newer_incarnation_supersedes_silent_older_one() {
         format!("this server was superseded by {by}, which has the same node id")
     );
     let network = cluster.network("observer");
-    let addr = cluster.running[&2].addr.clone();
+    let addr = cluster.running[&NodeId(2)].addr.clone();
     wait_until("the listener is closed", async || network.connect(&addr).await.is_err()).await;
-    cluster.running.remove(&2).expect("n2 was started").shutdown().await.expect("shutdown");
+    cluster.stop(NodeId(2)).await;
 
     let view = cluster.wait_for_view("there is a backup", |view| view.backup.is_some()).await;
     assert_eq!(view.role(view.member_of(NodeId(1)).expect("n1")), ViewRole::Primary);
     assert_eq!(client.get(b("k")).await, Ok(Some(b(&format!("v{}", "+".repeat(20))))));
     second.shutdown().await.expect("shutdown");
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn invalid_config_fails_to_open() {
-    let cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
+    let cluster = TestCluster::primary_backup(Parts::default().in_memory()).await;
     let options = |addr: &Addr| NodeOptions {
         network: cluster.network("n"),
         addr: addr.clone(),
-        view_addr: cluster.view_addr.clone(),
+        view_addr: cluster.view_addr(),
         storage: NodeStorage::in_memory(1),
     };
     let open_error =
@@ -130,20 +132,20 @@ async fn invalid_config_fails_to_open() {
     assert!(error.to_string().contains("n0 is reserved for the view service"), "{error}");
     let error = open_error(Config::new(NodeId(1), "a".repeat(257)), &Addr::any()).await;
     assert!(error.to_string().contains("the address has 257 bytes"), "{error}");
-    let error = open_error(Config::new(NodeId(1), ""), &cluster.view_addr).await;
+    let error = open_error(Config::new(NodeId(1), ""), &cluster.view_addr()).await;
     assert!(matches!(error, OpenError::Listen { .. }), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn new_server_does_not_serve_without_view_service() {
-    let mut cluster = TestCluster::new(Arc::new(MemoryNetwork::new())).await;
-    cluster.service = None;
-    cluster.start(1).await;
-    let connections = cluster.connections("c");
+    let mut cluster = TestCluster::primary_backup(Parts::default().in_memory()).await;
+    cluster.kill(viewservice::SERVICE_NODE);
+    cluster.start(NodeId(1)).await;
+    let connections = cluster.pb_connections("c");
     let mut client = Client::new(connections, 1);
     client.timeout = Duration::from_secs(2);
     let error = client.put(b("k"), b("v")).await.expect_err("there is no primary");
     let Error::Unreachable(reason) = &error else { panic!("{error}") };
     assert!(reason.starts_with(": the view service: not connected"), "{reason}");
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }

@@ -8,11 +8,9 @@ use std::{
 use net::{Addr, ConnectionLimits, Network, PeerTransport, Peers, PeersConfig, TcpNetwork};
 use pbservice::{ClientReply, Get, Reply, Request, RequestError, server::SERVICE};
 use protocol::NodeId;
+use testkit::{TestCluster, VIEW_LABEL, b, wait_until};
 
-use super::{
-    recorder::Recorder,
-    test_cluster::{TestCluster, VIEW_LABEL, b, wait_until},
-};
+use super::recorder::Recorder;
 
 /// Connects directly to n1, with a long timeout and no failover.
 fn connect_to_n1(network: Arc<dyn Network>, addr: &Addr) -> Peers<Request, Reply> {
@@ -38,12 +36,12 @@ async fn timing_backup_takes_over_within_one_second() {
     let mut elapsed = Vec::new();
     for _ in 0..rounds {
         let mut cluster = TestCluster::pair(Arc::new(TcpNetwork)).await;
-        let mut client = cluster.client(1);
+        let mut client = cluster.pb_client(1);
         for number in 0..20 {
             client.put(b(&format!("k{number}")), b("v")).await.expect("put");
             client.append(b("log"), b(&format!("{number};"))).await.expect("append");
         }
-        cluster.kill(1);
+        cluster.kill(NodeId(1));
         let start = Instant::now();
         let view = cluster.wait_for_members(2, None).await;
         elapsed.push(start.elapsed());
@@ -54,7 +52,7 @@ async fn timing_backup_takes_over_within_one_second() {
         let log: String = (0..20).map(|number| format!("{number};")).collect();
         assert_eq!(client.get(b("log")).await, Ok(Some(b(&log))));
         client.append(b("log"), b("on")).await.expect("append");
-        cluster.shutdown().await;
+        cluster.stop_all().await;
     }
     elapsed.sort_unstable();
     let median = elapsed[rounds / 2];
@@ -65,11 +63,11 @@ async fn timing_backup_takes_over_within_one_second() {
 async fn delayed_get_to_old_primary_is_not_stale() {
     let mut cluster = TestCluster::pair(Arc::new(TcpNetwork)).await;
     let recorder = Recorder::new();
-    let mut client1 = recorder.wrap(cluster.client(1));
-    let mut client2 = recorder.wrap(cluster.client(2));
+    let mut client1 = recorder.wrap(cluster.pb_client(1));
+    let mut client2 = recorder.wrap(cluster.pb_client(2));
     let key = b("k");
     client1.put(&key, &b("1")).await.expect("put");
-    let direct = connect_to_n1(cluster.network("direct"), &cluster.running[&1].addr);
+    let direct = connect_to_n1(cluster.network("direct"), &cluster.running[&NodeId(1)].addr);
     let get = |key| Request::Get(Get { key });
     // Connect before the link becomes slow.
     let before = direct.call(NodeId(1), get(key.clone())).await;
@@ -102,15 +100,15 @@ async fn delayed_get_to_old_primary_is_not_stale() {
     assert!(elapsed > Duration::from_secs(4), "the get was not delayed: {elapsed:?}");
     assert!(elapsed < Duration::from_secs(10), "too slow: {elapsed:?}");
     // The old primary learned of the view change from its backup.
-    let fenced = cluster.status(1).await;
+    let fenced = cluster.pb_status(1).await;
     assert_eq!((fenced.view.number.0, fenced.role), (2, pbservice::ServerRole::Fenced));
     cluster.faults.clear();
     wait_until("the old primary adopts a newer view", async || {
-        cluster.status(1).await.view.number.0 > 2
+        cluster.pb_status(1).await.view.number.0 > 2
     })
     .await;
     recorder.assert_linearizable();
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
@@ -121,7 +119,7 @@ async fn saturating_clients_do_not_starve_pings() {
     let before = cluster.view_status().await.view;
     let recorder = Recorder::new();
     let end = tokio::time::Instant::now() + duration;
-    let connections = cluster.connections("clients");
+    let connections = cluster.pb_connections("clients");
     let clients: Vec<_> = (0..CLIENTS)
         .map(|number| {
             let client = pbservice::Client::new(connections.clone(), number);
@@ -149,5 +147,5 @@ async fn saturating_clients_do_not_starve_pings() {
     let (acknowledged, _) = recorder.stats();
     assert!(acknowledged > 10 * CLIENTS, "{acknowledged}");
     recorder.assert_linearizable();
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }

@@ -14,11 +14,9 @@ use shardkv::{
     RefusalReason, Response, ShardMap, ShardReply, ShardRequest, StartTimestamp, Step, TxnId,
     Version, WrongGroup,
 };
+use testkit::direct::{Harness, joining, members};
 
-use crate::{
-    fixture::{b, body, exec_command, id, written},
-    harness::{Harness, joining, members},
-};
+use crate::fixture::{b, body, exec_command, id, written};
 
 /// Returns configuration 1: group 1 owns shards 0 and 2, and group 2 owns shards 1 and 3.
 fn first_map() -> ShardMap {

@@ -8,18 +8,17 @@ use net::TcpNetwork;
 use protocol::NodeId;
 use shardkv::{
     Client, Command, Decision, Error, Gid, MiniTransaction, Op, ParticipantCommand, QUEUE_TIMEOUT,
-    ShardId, ShardRequest, TxnId,
+    ShardId, ShardRequest, TxnId, server::NoResolver,
 };
+use testkit::{Parts, SHARDS, TestCluster, b};
 
-use crate::{
-    fixture::{append, prepare_command},
-    test_cluster::{SHARDS, TestCluster, b},
-};
+use crate::fixture::{append, prepare_command};
 
 #[tokio::test]
 async fn keys_stay_available_as_groups_join_and_leave() {
-    let cluster = TestCluster::with_network(Arc::new(TcpNetwork), &[&[1, 2], &[3]]).await;
-    let client = cluster.client(1);
+    let parts = Parts::fast().network(Arc::new(TcpNetwork));
+    let mut cluster = TestCluster::sharded_on(parts, &[&[1, 2], &[3]], Arc::new(NoResolver)).await;
+    let client = cluster.shard_client(1);
     cluster.join(1).await;
     for number in 0..50 {
         let key = b(&format!("key/{number}"));
@@ -59,14 +58,14 @@ async fn keys_stay_available_as_groups_join_and_leave() {
     assert!(again.is_err_and(|current| current > Some(version)));
     assert_eq!(client.delete(key.clone()).await, Ok(true));
     assert_eq!(client.cas(key, Expect::Value(b("new")), b("x")).await, Ok(Err(None)));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn concurrent_appends_apply_exactly_once_during_migration() {
-    let cluster = TestCluster::new(&[&[1], &[2]]).await;
+    let mut cluster = TestCluster::sharded(&[&[1], &[2]]).await;
     cluster.join(1).await;
-    let client = cluster.client(1);
+    let client = cluster.shard_client(1);
     let append = |number: u32| {
         let client = client.clone();
         let key = b(&format!("k{}", number % 8));
@@ -85,14 +84,14 @@ async fn concurrent_appends_apply_exactly_once_during_migration() {
             assert_eq!(text.matches(&format!("[{number}]")).count(), 1, "{number} in {text}");
         }
     }
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn data_survives_restart_of_all_groups() {
-    let mut cluster = TestCluster::new(&[&[1, 2]]).await;
+    let mut cluster = TestCluster::sharded(&[&[1, 2]]).await;
     cluster.join(1).await;
-    let client = cluster.client(1);
+    let client = cluster.shard_client(1);
     for number in 0..40 {
         client.put(b(&format!("k{number}")), b("v")).await.expect("put");
     }
@@ -101,7 +100,7 @@ async fn data_survives_restart_of_all_groups() {
     for node in nodes {
         cluster.stop(node).await;
     }
-    let mut reader = cluster.client(2);
+    let mut reader = cluster.shard_client(2);
     reader.timeout = Duration::from_millis(300);
     assert!(matches!(reader.get(b("k1")).await, Err(Error::Unreachable(_))));
     for node in nodes {
@@ -110,16 +109,16 @@ async fn data_survives_restart_of_all_groups() {
     for number in 0..40 {
         assert!(client.get(b(&format!("k{number}"))).await.expect("get").is_some());
     }
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 /// The shard changes owner after each of the first two pages.
 #[tokio::test]
 async fn scan_finds_every_key_despite_migration() {
-    let cluster = TestCluster::new(&[&[1, 2]]).await;
+    let mut cluster = TestCluster::sharded(&[&[1, 2]]).await;
     cluster.join(1).await;
     cluster.join(2).await;
-    let client = cluster.client(1);
+    let client = cluster.shard_client(1);
     let map = client.latest_map().await.expect("a map");
     let shard = map.shard_of(b"{7}");
     for batch in 0..10 {
@@ -148,7 +147,7 @@ async fn scan_finds_every_key_despite_migration() {
         }
     }
     assert_eq!(found.len(), 10_000);
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 /// Prepares an append of `x` to `a`. Returns the transaction id and the request that commits it.
@@ -169,9 +168,9 @@ async fn lock_key_a(client: &Client) -> (TxnId, ShardRequest) {
 
 #[tokio::test]
 async fn blocked_read_falls_back_to_command_then_read() {
-    let cluster = TestCluster::new(&[&[1]]).await;
+    let mut cluster = TestCluster::sharded(&[&[1]]).await;
     cluster.join(1).await;
-    let mut client = cluster.client(1);
+    let mut client = cluster.shard_client(1);
     client.timeout = Duration::from_secs(30);
     let large = b(&"v".repeat(MAX_VALUE / 16));
     client.put(b("b"), large.clone()).await.expect("put");
@@ -193,14 +192,14 @@ async fn blocked_read_falls_back_to_command_then_read() {
         let values = found.expect("the values").into_iter().flatten().map(|(value, _)| value);
         assert!(values.eq([vec![b(committed)], vec![large.clone(); copies]].concat()));
     }
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn blocked_read_succeeds_while_shardmaster_is_down() {
-    let mut cluster = TestCluster::new(&[&[1]]).await;
+    let mut cluster = TestCluster::sharded(&[&[1]]).await;
     cluster.join(1).await;
-    let (writer, mut reader) = (cluster.client(1), cluster.client(2));
+    let (writer, mut reader) = (cluster.shard_client(1), cluster.shard_client(2));
     reader.timeout = Duration::from_secs(6);
     assert_eq!(reader.get(b("a")).await, Ok(None));
     let (_, commit) = lock_key_a(&writer).await;
@@ -210,7 +209,7 @@ async fn blocked_read_succeeds_while_shardmaster_is_down() {
         writer.request(commit).await
     });
     assert_eq!(found, Ok(vec![Some((b("x"), shardkv::Version(1))), None]));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 async fn skip_minutes(minutes: u64) {
@@ -221,9 +220,9 @@ async fn skip_minutes(minutes: u64) {
 
 #[tokio::test]
 async fn client_id_renewal_waits_out_shardmaster_outage() {
-    let mut cluster = TestCluster::new(&[&[1]]).await;
+    let mut cluster = TestCluster::sharded(&[&[1]]).await;
     cluster.join(1).await;
-    let client = cluster.client(1);
+    let client = cluster.shard_client(1);
     let current_id = async || client.open_txn().await.expect("an id").client;
     let first = current_id().await;
     cluster.stop_masters().await;
@@ -231,7 +230,7 @@ async fn client_id_renewal_waits_out_shardmaster_outage() {
     client.put(b("k"), b("v")).await.expect("put");
     assert_eq!(current_id().await, first);
     for node in 1..=3 {
-        cluster.start_master(NodeId(node)).await;
+        cluster.start(NodeId(node)).await;
     }
     for tries in 0.. {
         skip_minutes(10).await;
@@ -240,14 +239,14 @@ async fn client_id_renewal_waits_out_shardmaster_outage() {
         }
         assert!(tries < 20, "the id was never renewed");
     }
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn active_client_renews_id_in_background() {
-    let cluster = TestCluster::new(&[&[1]]).await;
+    let mut cluster = TestCluster::sharded(&[&[1]]).await;
     cluster.join(1).await;
-    let client = cluster.client(1);
+    let client = cluster.shard_client(1);
     let current_id = async || client.open_txn().await.expect("an id").client;
     let first = current_id().await;
     skip_minutes(16).await;
@@ -258,14 +257,14 @@ async fn active_client_renews_id_in_background() {
         assert!(!client.is_stale());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn reply_polled_after_deadline_is_returned() {
-    let cluster = TestCluster::new(&[&[1]]).await;
+    let mut cluster = TestCluster::sharded(&[&[1]]).await;
     cluster.join(1).await;
-    let client = cluster.client(1);
+    let client = cluster.shard_client(1);
     client.put(b("k"), b("v")).await.expect("the first put registers and connects");
     let mut late = client.clone();
     for tries in 1.. {
@@ -288,13 +287,13 @@ async fn reply_polled_after_deadline_is_returned() {
         }
         assert!(tries < 20, "no reply was returned");
     }
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn group_on_new_addresses_is_reachable_after_repeated_join() {
-    let mut cluster = TestCluster::new(&[&[1], &[2]]).await;
-    let mut client = cluster.client(1);
+    let mut cluster = TestCluster::sharded(&[&[1], &[2]]).await;
+    let mut client = cluster.shard_client(1);
     client.timeout = Duration::from_secs(20);
     cluster.join(1).await;
     client.put(b("k"), b("a")).await.expect("put");
@@ -304,5 +303,5 @@ async fn group_on_new_addresses_is_reachable_after_repeated_join() {
     // Group 2 must pull its shards from the new addresses.
     cluster.join(2).await;
     assert_eq!(client.get(b("k")).await.expect("get").map(|(value, _)| value), Some(b("ab")));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }

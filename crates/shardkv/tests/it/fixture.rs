@@ -1,18 +1,13 @@
-//! Test helpers that build commands and step through migrations.
+//! Test helpers that build commands.
 
 use bytes::Bytes;
 use paxosrsm::{ClientId, SeqNum, StateMachine};
-use shardmaster::{Change, ExpiredClients};
-
 use shardkv::{
-    Command, Gid, Group, IncomingShard, MigratorCommand, MiniTransaction, Op, OpResult,
-    ParticipantCommand, PendingMigrations, Query, QueryResult, RequestOutcome, Response, Shard,
-    ShardId, StartTimestamp, TransferChunk, TransferCursor, TxnId, Version,
-    migrator::{Migrator, MigratorReply, MigratorRequest},
+    Command, Group, MiniTransaction, Op, OpResult, ParticipantCommand, Query, QueryResult,
+    RequestOutcome, Response, ShardId, StartTimestamp, TxnId, Version,
 };
-
-use crate::harness::{Harness, drive};
-pub use crate::test_cluster::b;
+use shardmaster::ExpiredClients;
+pub use testkit::{b, direct::pending_migrations};
 
 pub fn id(client: u64, seq: u64) -> TxnId {
     TxnId { client: ClientId::lowest(client), seq: SeqNum(seq) }
@@ -72,153 +67,5 @@ pub fn value(group: &Group, key: &str) -> Option<Bytes> {
     match group.query(Query::Read(vec![b(key)])) {
         QueryResult::Read(mut read) => read.pop().and_then(|read| read.value),
         other => panic!("{key} cannot be read: {other:?}"),
-    }
-}
-
-pub fn pending_migrations(group: &Group) -> PendingMigrations {
-    match group.query(Query::PendingMigrations) {
-        QueryResult::PendingMigrations(migrations) => *migrations,
-        other => panic!("expected pending migrations: {other:?}"),
-    }
-}
-
-/// Migrates shards step by step, without a migrator.
-impl Harness {
-    pub fn assign(&mut self, shard: u16, to: u32) {
-        self.change(Change::Move(ShardId(shard), Gid(to)));
-    }
-
-    /// Assigns a shard to group 2 and reconfigures groups 1 and 2.
-    pub fn begin_migration(&mut self, shard: u16) {
-        self.assign(shard, 2);
-        assert!(self.reconfigure(Gid(1)) && self.reconfigure(Gid(2)));
-    }
-
-    /// Copies one chunk to group 2 without freezing the old owner.
-    pub fn copy_chunk(&mut self) -> TransferChunk {
-        let (incoming, chunk) = self.fetch(Gid(2)).expect("a chunk");
-        assert_eq!(self.install(Gid(2), &incoming, &chunk), Response::Ok);
-        chunk
-    }
-
-    /// Advances a group to its next configuration, if possible. Returns whether it advanced.
-    pub fn reconfigure(&mut self, gid: Gid) -> bool {
-        let group = self.groups.get_mut(&gid).expect("the group exists");
-        let PendingMigrations { config: current, can_reconfigure, identity, .. } =
-            pending_migrations(group);
-        let next = self.master.query(shardmaster::Query::NextConfig { gid, current, identity });
-        let shardmaster::QueryResult::NextConfig(map, _) = next else {
-            panic!("expected NextConfig")
-        };
-        let Some(map) = map.filter(|_| can_reconfigure) else { return false };
-        assert_eq!(
-            group.apply(Command::Migrator(MigratorCommand::Reconfigure(Box::new(map)))),
-            Response::Ok
-        );
-        true
-    }
-
-    /// Reads the next chunk of the first incoming shard of group `to`. Returns `None` if there is
-    /// no such shard or no old owner offers it.
-    pub fn fetch(&self, to: Gid) -> Option<(IncomingShard, TransferChunk)> {
-        let migrations = pending_migrations(&self.groups[&to]);
-        migrations.incoming.into_iter().find_map(|incoming| {
-            let IncomingShard { shard, config, cursor, .. } = incoming;
-            match self.groups[&incoming.from].query(Query::Chunk { shard, config, from: cursor }) {
-                QueryResult::Chunk(chunk) => Some((incoming, chunk)),
-                _ => None,
-            }
-        })
-    }
-
-    pub fn install(
-        &mut self,
-        to: Gid,
-        incoming: &IncomingShard,
-        chunk: &TransferChunk,
-    ) -> Response {
-        let IncomingShard { shard, config, cursor, .. } = *incoming;
-        let chunk = chunk.clone();
-        self.group(to.0).apply(Command::Migrator(MigratorCommand::Install {
-            shard,
-            config,
-            from: cursor,
-            chunk,
-        }))
-    }
-
-    /// Copies one chunk and returns whether there was one. Freezes the old owner when the copy
-    /// catches up, and compares both copies after the last chunk.
-    pub fn step_migration(&mut self, to: Gid) -> bool {
-        let Some((incoming, chunk)) = self.fetch(to) else { return false };
-        assert_eq!(self.install(to, &incoming, &chunk), Response::Ok);
-        let IncomingShard { shard, config, from, .. } = incoming;
-        if chunk.is_caught_up {
-            let response = self
-                .group(from.0)
-                .apply(Command::Migrator(MigratorCommand::Freeze { shard, config }));
-            assert_eq!(response, Response::Ok);
-        }
-        if chunk.next == TransferCursor::End {
-            let (old, new) = self.old_and_new_copy(to, &incoming);
-            assert_eq!(new.debug_dump(), old.debug_dump(), "the copy of {shard} differs");
-        }
-        true
-    }
-
-    /// Returns the old owner's frozen copy of a shard and the new owner's copy.
-    pub fn old_and_new_copy(&self, to: Gid, incoming: &IncomingShard) -> (&Shard, &Shard) {
-        let key = (incoming.shard, incoming.config);
-        let mut retired = self.groups[&incoming.from].retired();
-        let (.., old) =
-            retired.find(|(shard, config, _)| (*shard, *config) == key).expect("the old copy");
-        let mut owned = self.groups[&to].owned();
-        let (_, new) = owned.find(|(shard, _)| *shard == incoming.shard).expect("the new copy");
-        (&old.shard, &new.shard)
-    }
-
-    /// Reconfigures all groups and copies shards until nothing changes.
-    pub fn finish_migrations(&mut self) {
-        let gids: Vec<Gid> = self.groups.keys().copied().collect();
-        let mut made_progress = true;
-        while made_progress {
-            made_progress = false;
-            for gid in &gids {
-                made_progress |= self.reconfigure(*gid);
-                made_progress |= self.step_migration(*gid);
-            }
-        }
-    }
-}
-
-/// Migrates shards with real migrators.
-impl Harness {
-    pub fn overview(&self) -> shardmaster::Overview {
-        match self.master.query(shardmaster::Query::Overview) {
-            shardmaster::QueryResult::Overview(overview) => overview,
-            other => panic!("expected an overview: {other:?}"),
-        }
-    }
-
-    /// Runs the migrators until nothing changes. The `dead` groups neither act nor answer, and
-    /// neither do groups that have left and are no longer draining.
-    pub fn migrate_without(&mut self, dead: &[u32]) {
-        loop {
-            let (before, overview) = (self.clone(), self.overview());
-            let mut running = overview.draining_groups();
-            running.extend(overview.map.groups.keys());
-            running.retain(|gid| !dead.contains(&gid.0));
-            for gid in &running {
-                drive(&mut Migrator::new(*gid), |request| match request {
-                    MigratorRequest::RemoteQuery(to, ..) if !running.contains(&to) => {
-                        MigratorReply::Timeout
-                    }
-                    request => self.run(*gid, request),
-                });
-            }
-            if self.master == before.master && self.groups == before.groups {
-                return;
-            }
-        }
     }
 }

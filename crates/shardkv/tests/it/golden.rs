@@ -14,11 +14,9 @@ use shardkv::{
     PreparedTxn, Query, QueryResult, ReadResult, RequestOutcome, RequestRecord, Response, ShardId,
     TransferChunk, TransferCursor, TransferItem, TxnStatus, Version, Vote, Write, WrongGroup,
 };
+use testkit::direct::{Harness, members};
 
-use crate::{
-    fixture::{b, exec, expired, id, pending_migrations, prepare_command},
-    harness::{Harness, members},
-};
+use crate::fixture::{b, exec, expired, id, pending_migrations, prepare_command};
 
 /// Pairs each item with the key `k`.
 fn keyed<T>(items: Vec<T>) -> Vec<(Bytes, T)> {

@@ -3,19 +3,17 @@
 use paxosrsm::StateMachine;
 use shardkv::{Command, ConfigNum, Gid, Group, MigratorCommand, Response, ShardId};
 use shardmaster::{Change, GroupIdentity, JoiningGroup};
+use testkit::direct::{Harness, IDENTITY, joining, members};
 
-use crate::{
-    fixture::{append, b, exec, exec_command, id, prepare_command, value, written},
-    harness::{Harness, IDENTITY, joining, members},
-};
+use crate::fixture::{append, b, exec, exec_command, id, prepare_command, value, written};
 
 /// The freeze that group 2 would send next in [`half_migrated`].
 const FREEZE: Command =
     Command::Migrator(MigratorCommand::Freeze { shard: ShardId(0), config: ConfigNum(2) });
 
-/// Returns three groups and one shard, which group 2 has copied from group 1 but not frozen.
-fn half_migrated() -> Harness {
-    let mut harness = Harness::new(1, &[1, 2, 3]);
+/// Returns the groups `gids` and one shard, which group 2 has copied from group 1 but not frozen.
+fn half_migrated(gids: &[u32]) -> Harness {
+    let mut harness = Harness::new(1, gids);
     exec(harness.group(1), id(1, 1), append("0k", "a"));
     harness.begin_migration(0);
     harness.copy_chunk();
@@ -28,7 +26,7 @@ fn leaving(gids: &[u32]) -> Change {
 
 #[test]
 fn old_owner_keeps_shard_when_dead_group_leaves() {
-    let mut harness = half_migrated();
+    let mut harness = half_migrated(&[1, 2]);
     harness.change(leaving(&[2]));
     harness.migrate_without(&[2]);
     assert!(harness.overview().is_installed(ConfigNum(3)));
@@ -41,7 +39,7 @@ fn old_owner_keeps_shard_when_dead_group_leaves() {
 
 #[test]
 fn shard_skips_dead_group_which_can_join_again() {
-    let mut harness = half_migrated();
+    let mut harness = half_migrated(&[1, 2, 3]);
     harness.change(leaving(&[1, 2]));
     assert!(harness.reconfigure(Gid(1)));
     assert_eq!(harness.group(1).apply(FREEZE), Response::Refused);
@@ -59,7 +57,7 @@ fn shard_skips_dead_group_which_can_join_again() {
 
 #[test]
 fn frozen_shard_waits_for_its_new_owner() {
-    let mut harness = half_migrated();
+    let mut harness = half_migrated(&[1, 2]);
     assert_eq!(harness.group(1).apply(FREEZE), Response::Ok);
     harness.change(leaving(&[2]));
     harness.migrate_without(&[2]);

@@ -5,11 +5,9 @@ use paxosrsm::StateMachine;
 use shardkv::{
     Command, Group, MAX_KEPT_READ_BYTES, MigratorCommand, Op, OpResult, RequestOutcome, Response,
 };
+use testkit::direct::Harness;
 
-use crate::{
-    fixture::{append, b, body, exec, exec_command, expired, id, value},
-    harness::Harness,
-};
+use crate::fixture::{append, b, body, exec, exec_command, expired, id, value};
 
 /// Returns a store in which these clients have used up the budget of shard 0, in this order.
 fn full_budget(clients: [u64; MAX_KEPT_READ_BYTES / MAX_VALUE]) -> Harness {

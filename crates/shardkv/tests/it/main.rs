@@ -1,26 +1,49 @@
 //! Tests of the sharded store.
 #![allow(unreachable_pub, reason = "a test program exports nothing")]
 
-mod clerk;
-mod end_to_end;
+// Helpers, without tests
 mod fixture;
-mod golden;
-mod handover;
-mod harness;
+
+// One group
 mod kept_reads;
-mod master_calls;
-mod migrator;
-mod model_check;
-#[path = "../../examples/quickstart.rs"]
-mod quickstart;
-mod scripts;
 mod state_machine;
-mod test_cluster;
-mod transfer;
 mod txn;
 mod txn_scheduler;
+
+// The clerk
+mod clerk;
+
+// Migration
+mod handover;
+mod migrator;
+mod transfer;
+
+// Migration with messages in any order
+mod model_check;
+
+// Real servers
+mod end_to_end;
+mod master_calls;
+
+// Simulated scenarios
+mod scenarios;
+
+// Simulated random faults
+mod random_runs;
+
+// Recorded traces and byte formats
+mod golden;
+mod scripts;
+
+// The example
+#[path = "../../examples/quickstart.rs"]
+mod quickstart;
 
 #[test]
 fn quickstart_runs() {
     quickstart::main().expect("the example succeeds");
 }
+
+/// The simulations spend a third of their time in the system's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -4,17 +4,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use shardkv::Client;
+use testkit::TestCluster;
 use tokio::time::{Instant, sleep};
-
-use crate::test_cluster::TestCluster;
 
 /// Lets a client fetch a map and an id, then stops the shardmaster and returns the client.
 async fn cut_off_client() -> Client {
-    let cluster = TestCluster::new(&[]).await;
-    let mut client = cluster.client(1);
+    let mut cluster = TestCluster::sharded(&[]).await;
+    let mut client = cluster.shard_client(1);
     client.timeout = Duration::from_secs(60);
     client.open_txn().await.expect("an id");
-    cluster.shutdown().await;
+    cluster.stop_all().await;
     tokio::time::pause();
     client
 }
@@ -47,8 +46,8 @@ async fn failed_renewal_does_not_make_id_younger() {
 /// for a newer map, so the timeout itself must start the fetch.
 #[tokio::test]
 async fn request_that_times_out_refreshes_map() {
-    let cluster = TestCluster::new(&[&[1]]).await;
-    let mut client = cluster.client(1);
+    let mut cluster = TestCluster::sharded(&[&[1]]).await;
+    let mut client = cluster.shard_client(1);
     let stale = client.latest_map().await.expect("a map").num;
     cluster.join(1).await;
     client.timeout = Duration::ZERO;
@@ -58,5 +57,5 @@ async fn request_that_times_out_refreshes_map() {
         assert!(client.get("key".into()).await.is_err());
         sleep(Duration::from_millis(10)).await;
     }
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }

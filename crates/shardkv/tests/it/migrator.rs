@@ -13,11 +13,9 @@ use shardkv::{
         POLL_INTERVAL, Requests,
     },
 };
+use testkit::direct::members;
 
-use crate::{
-    fixture::{b, expired},
-    harness::members,
-};
+use crate::fixture::{b, expired};
 
 /// A time between the first poll and the second.
 const NOW: Time = Time(1);

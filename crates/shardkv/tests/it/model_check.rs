@@ -23,8 +23,7 @@ use shardkv::{
 };
 use shardmaster::{Change, Gid, ShardId};
 use sim::{Model, explore};
-
-use crate::harness::{Harness, drive, joining};
+use testkit::direct::{Harness, drive, joining};
 
 /// A state-changing request, with the group whose migrator sent it. A client's request is modeled
 /// as a `LocalCommand` of the group that receives it.

@@ -12,11 +12,9 @@ use shardkv::{
     Command, Gid, MigratorCommand, OpResult, Query, QueryResult, RequestOutcome, Response,
     migrator::{Migrator, MigratorReply, MigratorRequest, Requests},
 };
+use testkit::direct::{Harness, joining};
 
-use crate::{
-    fixture::{append, exec, id, value},
-    harness::{Harness, joining},
-};
+use crate::fixture::{append, exec, id, value};
 
 struct ScriptRunner {
     harness: Harness,
@@ -132,7 +130,11 @@ impl Runner for ScriptRunner {
                 self.migrators.remove(&gid).map(|_| String::new()).ok_or("no leader")?
             }
             "get" => {
-                let value = value(self.harness.group(gid.0), &next_arg()?).ok_or("no value")?;
+                let (group, key) = (self.harness.group(gid.0), next_arg()?);
+                if group.shard_for_key(key.as_bytes()).is_none() {
+                    return Ok(format!("{gid}  replies wrong group"));
+                }
+                let value = value(group, &key).ok_or("no value")?;
                 format!("{gid}  replies {:?}", String::from_utf8_lossy(&value))
             }
             "append" => {

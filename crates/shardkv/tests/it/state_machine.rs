@@ -12,13 +12,10 @@ use shardkv::{
     ParticipantCommand, Query, QueryResult, ReadResult, RequestOutcome, Response, ShardId, TxnId,
     TxnStatus, Version, Vote, WrongGroup,
 };
+use testkit::direct::Harness;
 
-use crate::{
-    fixture::{
-        append, b, body, committed, exec, exec_command, expired, id, prepare_command, value,
-        written,
-    },
-    harness::Harness,
+use crate::fixture::{
+    append, b, body, committed, exec, exec_command, expired, id, prepare_command, value, written,
 };
 
 fn group_with_all_shards(shards: u16) -> Group {

@@ -15,13 +15,11 @@ use shardkv::{
     Response, ShardId, TransferChunk, TransferCursor, TransferItem, TxnId, Version, Write,
     WrongGroup,
 };
+use testkit::direct::{Harness, joining};
 
-use crate::{
-    fixture::{
-        append, b, body, exec, exec_command, expired, id, pending_migrations, prepare_command,
-        value, written,
-    },
-    harness::{Harness, joining},
+use crate::fixture::{
+    append, b, body, exec, exec_command, expired, id, pending_migrations, prepare_command, value,
+    written,
 };
 
 /// Three clients that write at random, wherever the shard is served.

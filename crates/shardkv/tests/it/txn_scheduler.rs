@@ -12,11 +12,9 @@ use shardkv::{
     Response, ShardId, StartTimestamp, StuckTxn, Version,
 };
 use sim::Driver;
+use testkit::direct::Harness;
 
-use crate::{
-    fixture::{append, b, exec_command, id, prepare_command, value},
-    harness::Harness,
-};
+use crate::fixture::{append, b, exec_command, id, prepare_command, value};
 
 struct Leader(Driver<Replica<SingleNode, Group>>);
 

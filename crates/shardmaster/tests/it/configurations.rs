@@ -49,6 +49,19 @@ fn invalid_change_creates_no_configuration() {
 }
 
 #[test]
+fn given_owners_replace_only_the_balancing_of_the_first_join() {
+    let Change::Join(groups) = join(&[1, 2]) else { panic!("expected Join") };
+    let start = |owners: &[Gid]| ShardMaster::with_owners(Scheme::HashTag, groups.clone(), owners);
+    let owners = |map: &ShardMap| Vec::from_iter(map.assignments.iter().map(|shard| shard.gid));
+    let mut joined = ShardMaster::new(Scheme::HashTag, 4);
+    let balanced = owners(&assert_applied(&mut joined, join(&[1, 2])));
+    assert_eq!(start(&balanced), Ok(joined));
+    assert_eq!(owners(start(&[Gid(2); 3]).expect("valid owners").latest()), [Gid(2); 3]);
+    assert_eq!(start(&[Gid(3)]), Err(Refusal::NoSuchGroup(Gid(3))));
+    assert_eq!(start(&[]), Err(Refusal::InvalidShardCount));
+}
+
+#[test]
 fn configuration_records_previous_owners() {
     let mut master = ShardMaster::new(Scheme::HashTag, 4);
     let first = assert_applied(&mut master, join(&[1]));
@@ -319,7 +332,9 @@ fn repeated_join_updates_only_addresses() {
     let mut master = ShardMaster::new(Scheme::HashTag, 2);
     assert_applied(&mut master, join_at(&[1, 2], 1, "old:1", 7));
     assert_applied(&mut master, join_at(&[3], 3, "old:3", 9));
-    let mut expected = assert_applied(&mut master, Change::Move(ShardId(0), Gid(2)));
+    // One group gets both shards, so that any balancing would show.
+    let unbalance = Change::Move(ShardId(0), master.latest().owner(ShardId(1)));
+    let mut expected = assert_applied(&mut master, unbalance);
     expected.num = expected.num.next();
     for group in expected.groups.values_mut().take(2) {
         group.members.insert(NodeId(1), "new:1".to_owned());

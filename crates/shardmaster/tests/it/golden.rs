@@ -87,7 +87,9 @@ fn master() -> ShardMaster {
     ] {
         master.apply(command);
     }
-    report(&mut master, 1, 1, &[(0, 300), (2, 200)]);
+    let shards = master.latest().shards_of(Gid(1)).map(|shard| shard.0);
+    let load = Vec::from_iter(shards.zip([300, 200]));
+    report(&mut master, 1, 1, &load);
     for _ in 0..3 {
         (1..=2).for_each(|gid| report(&mut master, gid, 1, &[]));
         master.apply(Command::Tick);

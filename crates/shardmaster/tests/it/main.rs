@@ -1,16 +1,30 @@
 //! Tests of the shardmaster.
 #![allow(unreachable_pub, reason = "a test program exports nothing")]
 
+// Helpers, without tests
+mod fixture;
+
+// Keys, shards and their balance
 mod balance;
+mod partition;
+
+// Configurations and client ids
 mod client_ids;
 mod configurations;
-mod fixture;
+
+// Rebalancing by load
+mod rebalance;
+
+// Simulated scenarios
+mod scenarios;
+
+// Recorded traces and byte formats
 mod golden;
-mod partition;
+mod scripts;
+
+// The example
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
-mod rebalance;
-mod scripts;
 
 #[test]
 fn quickstart_runs() {

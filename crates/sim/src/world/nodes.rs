@@ -8,7 +8,7 @@ use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Time};
 
 use super::{
     DISK_STALL_TIMEOUT, Event, PEER_REQUEST_BASE, Payload, Record, SystemUnderTest, Violation,
-    World,
+    World, target_node,
 };
 use crate::Fault;
 
@@ -272,20 +272,19 @@ impl<S: SystemUnderTest> World<S> {
                     self.crash(node);
                 }
             }
-            Fault::Cut(from, to) => {
-                self.cuts.insert((*from, *to));
-            }
+            Fault::Cut(from, to) => _ = self.cuts.insert((*from, *to)),
             Fault::Partition(groups) => self.partition(groups),
-            Fault::Deaf(node) => {
-                self.deaf.insert(*node);
-            }
+            Fault::Deaf(node) => _ = self.deaf.insert(*node),
             Fault::Lossy(node, loss) => {
                 self.lossy.insert(*node, *loss);
             }
             Fault::Delay(from, to, range) => {
                 self.delayed.insert((*from, *to), *range);
             }
+            Fault::Hold(from, to, rate) => self.held.entry((*from, *to)).or_default().0 = *rate,
+            Fault::Release(from, to, rate) => self.release((*from, *to), *rate),
             Fault::Heal => {
+                self.held.clear();
                 self.cuts.clear();
                 self.partition_count = 0;
                 self.deaf.clear();
@@ -296,6 +295,7 @@ impl<S: SystemUnderTest> World<S> {
             Fault::Pause(node, duration) => {
                 self.set_fault_end(*node, *duration, |state, end| state.paused_until = end)
             }
+            Fault::Resume(node) => self.resume(*node),
             Fault::SlowDisk(node, duration) => {
                 self.set_fault_end(*node, *duration, |state, end| state.slow_disk_until = end);
             }
@@ -334,6 +334,22 @@ impl<S: SystemUnderTest> World<S> {
         if let Some(state) = self.nodes.get_mut(&node) {
             set(state, end);
         }
+    }
+
+    /// Ends the pause of `node`, and lets the events that wait for its end run now.
+    fn resume(&mut self, node: NodeId) {
+        let Some(state) = self.nodes.get_mut(&node).filter(|state| state.paused_until > self.now)
+        else {
+            return;
+        };
+        let end = std::mem::replace(&mut state.paused_until, self.now);
+        let mut entries = std::mem::take(&mut self.queue).into_vec();
+        for Reverse(entry) in &mut entries {
+            if entry.at == end && target_node(&entry.event) == Some(node) {
+                entry.at = self.now;
+            }
+        }
+        self.queue = entries.into();
     }
 
     fn partition(&mut self, groups: &[Vec<NodeId>]) {
@@ -548,9 +564,10 @@ impl<S: SystemUnderTest> World<S> {
         self.outstanding.retain(|(caller, call_incarnation, _), _| {
             *caller != node || *call_incarnation == incarnation
         });
-        // Client requests that have arrived and wait in a slow node's inbox are lost with it.
+        // Client requests that have arrived and wait in the node's inbox are lost with it.
+        let arrived_by = self.now.max(state.paused_until);
         self.queue.retain(|Reverse(entry)| {
-            !(entry.is_slowed
+            !((entry.is_slowed || entry.at <= arrived_by)
                 && matches!(entry.event, Event::ClientRequest { node: to, .. } if to == node))
         });
         self.system.on_crash(node);

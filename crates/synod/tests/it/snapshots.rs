@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use kvpaxos::{Client, Connections};
 use net::TcpNetwork;
-use paxosrsm::message::NodeStatus;
+use paxosrsm::{consensus::Role, message::NodeStatus};
 use protocol::NodeId;
 use tokio::runtime::{Builder, Runtime};
 
@@ -70,7 +70,7 @@ impl Operator {
     fn leader_first(&mut self) -> [NodeId; 3] {
         self.put([0], &VALUE);
         let mut nodes = NODES;
-        nodes.sort_by_cached_key(|node| self.status(*node).replica.consensus.role != "leader");
+        nodes.sort_by_cached_key(|node| self.status(*node).replica.consensus.role != Role::Leader);
         nodes
     }
 
@@ -222,7 +222,7 @@ fn large_store_takes_and_installs_snapshots_without_pause() {
     let mut store = TestCluster::kv();
     let mut operator = Operator::new(&store);
     let [leader, other, lagging] = operator.leader_first();
-    let ballot = operator.status(leader).replica.consensus.ballot;
+    let term = operator.status(leader).replica.consensus.term;
     (0..KEYS).step_by(1000).for_each(|first| operator.put(first..first + 1000, &VALUE));
     let loaded_mb = memory_mb(&store, leader, "VmRSS:");
 
@@ -254,7 +254,7 @@ fn large_store_takes_and_installs_snapshots_without_pause() {
     let peaks = [leader, other, lagging].map(|node| memory_mb(&store, node, "VmHWM:"));
     println!("slowest put {slowest:?}, sync {sync:?}; {loaded_mb} MB loaded, peaks {peaks:?} MB");
     assert!(store.log(lagging).contains("installed a snapshot"));
-    assert_eq!(operator.status(leader).replica.consensus.ballot, ballot, "there was an election");
+    assert_eq!(operator.status(leader).replica.consensus.term, term, "there was an election");
     assert!(slowest <= Duration::from_millis(100) + sync);
     let snapshot_mb = KEYS * 280 / 1_000_000;
     assert!(peaks[0] < loaded_mb + snapshot_mb, "a snapshot was built in memory");

@@ -1,6 +1,6 @@
 //! `synod status`: its verdict and its exit code.
 
-use paxosrsm::message::NodeStatus;
+use paxosrsm::{consensus::Role, message::NodeStatus};
 use protocol::{Gid, NodeId};
 use synod::health::{self, GroupStatus, ShardCounts};
 use testbed::Topology;
@@ -29,7 +29,7 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
         replica.is_full = letter == 'f';
         replica.applied_hash = u64::from(letter == 'x');
         replica.consensus.voters.clone_from(&voters);
-        replica.consensus.role = if node.0 == 1 { "leader" } else { "follower" }.to_owned();
+        replica.consensus.role = if node.0 == 1 { Role::Leader } else { Role::Follower };
         replica.consensus.leader = (letter != 'c').then_some(NodeId(1));
         (*node, if letter == 'd' { Err("refused".to_owned()) } else { Ok(status) })
     });

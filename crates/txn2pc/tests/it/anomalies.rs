@@ -1,9 +1,10 @@
 //! Interleaves two interactive transactions to provoke isolation anomalies. Labels such as P4 and
 //! G2 are those of Martin Kleppmann's *Hermitage* test suite.
 
+use testkit::b;
 use txn2pc::{AbortReason, Client, Error, MiniTransaction, Op, OpenTxn, Txn};
 
-use crate::{end_to_end::start_cluster, test_cluster::b};
+use crate::end_to_end::start_cluster;
 
 /// Returns whether a commit failed because of a concurrent transaction.
 fn is_conflict(result: Result<Vec<txn2pc::OpResult>, Error>) -> bool {
@@ -78,9 +79,11 @@ async fn check_read_only_anomaly(client1: &Client, client2: &Client) {
 
 #[tokio::test]
 async fn isolation_anomalies_are_prevented() {
-    let cluster = start_cluster().await;
-    let (client1, client2) =
-        (Client::new(cluster.connections(1), 1), Client::new(cluster.connections(2), 2));
+    let mut cluster = start_cluster().await;
+    let (client1, client2) = (
+        Client::new(cluster.shard_connections(1), 1),
+        Client::new(cluster.shard_connections(2), 2),
+    );
     let map = client1.store().latest_map().await.expect("a map");
     assert_ne!(map.owner(map.shard_of(&b("x"))), map.owner(map.shard_of(&b("k"))));
 
@@ -143,5 +146,5 @@ async fn isolation_anomalies_are_prevented() {
     check_read_skew_with_delete(&client1, &client2).await;
     check_read_only_anomaly(&client1, &client2).await;
     check_read_for_update(&client1, &client2).await;
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }

@@ -2,16 +2,13 @@
 //! A key's first digit is its shard.
 
 use shardkv::{Command, Decision, ParticipantCommand, ShardRequest};
+use testkit::{b, direct::Harness};
 use txn2pc::{
     AckAt, Compare, Coordinator, MiniTransaction, Op, Outcome, OutgoingRequest, RequestDriver,
     ShardId, StartTimestamp,
 };
 
-use crate::{
-    direct::{id, on_each_key},
-    harness::Harness,
-    test_cluster::b,
-};
+use crate::fixture::{id, on_each_key};
 
 const KEYS: [&str; 2] = ["0a", "1b"];
 

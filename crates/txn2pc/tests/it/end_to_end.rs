@@ -4,30 +4,32 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use net::MemoryNetwork;
 use protocol::NodeId;
 use shardkv::{
     Command, ParticipantCommand, QUEUE_TIMEOUT, Query, QueryResult, ShardId, ShardReply,
     ShardRequest, StartTimestamp, TxnStatus,
 };
+use testkit::{Parts, TestCluster, b};
 use tokio::{sync::Barrier, time::Instant};
 use txn2pc::{
     AbortReason, AckAt, Client, Compare, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult,
     RecoveryRunner, TxnHandle,
 };
 
-use crate::test_cluster::{TestCluster, b};
-
 /// Starts groups 1 and 2 on three shared nodes. Group 3 runs on three others and has not joined.
+/// The keys `x` and `k` are in different groups.
 pub async fn start_cluster() -> TestCluster {
-    let cluster = TestCluster::with_resolver(
-        Arc::new(MemoryNetwork::new()),
-        &[&[1, 2], &[3]],
-        Arc::new(RecoveryRunner),
-    )
-    .await;
+    let cluster =
+        TestCluster::sharded_on(Parts::fast(), &[&[1, 2], &[3]], Arc::new(RecoveryRunner)).await;
     cluster.join(1).await;
     cluster.join(2).await;
+    let mut master = cluster.master();
+    let map = master.map(None).await.expect("a map");
+    let (x, k) = (map.shard_of(b"x"), map.shard_of(b"k"));
+    if map.owner(x) == map.owner(k) {
+        let num = master.move_shard(k, shardkv::Gid(3 - map.owner(x).0)).await.expect("move");
+        assert_eq!(master.wait_until_installed(num, Duration::from_secs(20)).await, Ok(true));
+    }
     cluster
 }
 
@@ -54,15 +56,15 @@ async fn total(client: &Client) -> i64 {
 
 #[tokio::test]
 async fn transfers_conserve_total_while_group_joins() {
-    let cluster = start_cluster().await;
-    let bank = Client::new(cluster.connections(1), 1);
+    let mut cluster = start_cluster().await;
+    let bank = Client::new(cluster.shard_connections(1), 1);
     let deposits = (0..10).map(|number| (account(number), Op::Put(b("100"))));
     bank.txn(MiniTransaction { compares: Vec::new(), ops: deposits.collect() })
         .await
         .expect("ten accounts");
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..6_u64 {
-        let mut client = Client::new(cluster.connections(10 + worker), 10 + worker);
+        let mut client = Client::new(cluster.shard_connections(10 + worker), 10 + worker);
         client.ack_at = [AckAt::Votes, AckAt::DecisionLogged][worker as usize % 2];
         workers.spawn(async move {
             for round in 0..40 {
@@ -83,15 +85,15 @@ async fn transfers_conserve_total_while_group_joins() {
         worker.expect("no panic");
         assert_eq!(total(&bank).await, 1000);
     }
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn concurrent_increments_lose_no_update() {
-    let cluster = start_cluster().await;
+    let mut cluster = start_cluster().await;
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..6_u64 {
-        let client = Client::new(cluster.connections(worker), worker);
+        let client = Client::new(cluster.shard_connections(worker), worker);
         workers.spawn(async move {
             for _ in 0..10 {
                 let counted = client.run(|txn| async move {
@@ -109,17 +111,17 @@ async fn concurrent_increments_lose_no_update() {
         });
     }
     workers.join_all().await;
-    let client = Client::new(cluster.connections(99), 99);
+    let client = Client::new(cluster.shard_connections(99), 99);
     let read = client.get_many(vec![b("counter"), b("mirror")]).await.expect("both");
     let read: Vec<i64> = read.into_iter().map(|read| parse_number(read.value)).collect();
     assert_eq!(read, [60, -60]);
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn canceled_calls_conserve_total_and_release_session() {
-    let cluster = start_cluster().await;
-    let bank = Client::new(cluster.connections(1), 1);
+    let mut cluster = start_cluster().await;
+    let bank = Client::new(cluster.shard_connections(1), 1);
     let deposits = (0..10).map(|number| (account(number), Op::Put(b("100"))));
     bank.txn(MiniTransaction { compares: Vec::new(), ops: deposits.collect() })
         .await
@@ -136,13 +138,13 @@ async fn canceled_calls_conserve_total_and_release_session() {
         let put = bank.store().put(account(0), Bytes::from(round.to_string()));
         put.await.expect("the session is not full");
     }
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn timing_crashed_client_leaves_nothing_locked() {
-    let cluster = start_cluster().await;
-    let client = Client::new(cluster.connections(1), 1);
+    let mut cluster = start_cluster().await;
+    let client = Client::new(cluster.shard_connections(1), 1);
     client.txn(transfer(0, 0, 0)).await.expect("the first transaction registers");
     let store = client.store();
     let map = store.latest_map().await.expect("a map");
@@ -186,13 +188,13 @@ async fn timing_crashed_client_leaves_nothing_locked() {
         assert_eq!(client.status(&handle).await, Ok(Some(status)));
         assert_eq!(client.resolve(&handle).await, Ok(Some(status)));
     }
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn failed_transaction_leaves_no_writes_or_locks() {
-    let cluster = start_cluster().await;
-    let client = Client::new(cluster.connections(1), 1);
+    let mut cluster = start_cluster().await;
+    let client = Client::new(cluster.shard_connections(1), 1);
     let put = |key: &str, value: &str| (b(key), Op::Put(b(value)));
     client
         .txn(MiniTransaction { compares: Vec::new(), ops: vec![put("a", "x"), put("b", "y")] })
@@ -231,14 +233,16 @@ async fn failed_transaction_leaves_no_writes_or_locks() {
     let unknown =
         TxnHandle { id: "99.1".parse::<TxnHandle>().expect("a handle").id, participants: vec![] };
     assert_eq!(client.resolve(&unknown).await, Ok(None));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn timing_oversized_or_canceled_transaction_releases_locks() {
-    let cluster = start_cluster().await;
-    let (client1, client2) =
-        (Client::new(cluster.connections(1), 1), Client::new(cluster.connections(2), 2));
+    let mut cluster = start_cluster().await;
+    let (client1, client2) = (
+        Client::new(cluster.shard_connections(1), 1),
+        Client::new(cluster.shard_connections(2), 2),
+    );
     let large = Bytes::from(vec![7; 900_000]);
     for _ in 0..3 {
         let txn = client1.begin();
@@ -261,14 +265,14 @@ async fn timing_oversized_or_canceled_transaction_releases_locks() {
     assert_eq!(canceled.await, Ok(Some(b("free"))));
     let read = client2.store().get(b("first")).await.expect("get").expect("the key exists");
     assert_eq!(read.0, b("free"));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 /// Each of two transactions locks one key, and then wants the other's key in another group.
 #[tokio::test]
 async fn transactions_that_wait_for_each_other_both_commit() {
-    let cluster = start_cluster().await;
-    let client = Client::new(cluster.connections(1), 1);
+    let mut cluster = start_cluster().await;
+    let client = Client::new(cluster.shard_connections(1), 1);
     let map = client.store().latest_map().await.expect("a map");
     assert_ne!(map.owner(map.shard_of(b"x")), map.owner(map.shard_of(b"k")));
     let barrier = Barrier::new(2);
@@ -291,7 +295,7 @@ async fn transactions_that_wait_for_each_other_both_commit() {
     }
     let read = client.get_many(vec![b("x"), b("k")]).await.expect("both");
     assert!(read.iter().all(|read| read.value == Some(b("8"))), "{read:?}");
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 /// Two of the three nodes that host groups 1 and 2.
@@ -328,7 +332,7 @@ pub async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
 #[tokio::test]
 async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
     let mut cluster = start_cluster().await;
-    let mut store = cluster.client(1);
+    let mut store = cluster.shard_client(1);
     store.put(account(0), b("0")).await.expect("the first put registers");
     store.timeout = Duration::from_secs(1);
     let client = Client::from_store(store.clone(), 1);
@@ -350,18 +354,18 @@ async fn only_oldest_unknown_outcome_beyond_limit_is_forgotten() {
     let is_kept =
         async || matches!(status(1).await, Some(TxnStatus::Committed | TxnStatus::Aborted));
     wait_until("the next is kept", is_kept).await;
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn unknown_outcome_can_be_queried_after_outage() {
     let mut cluster = start_cluster().await;
-    let client = Client::new(cluster.connections(1), 1);
+    let client = Client::new(cluster.shard_connections(1), 1);
     client.txn(transfer(0, 1, 0)).await.expect("the first transaction registers");
     let (store, handle) =
         (client.store(), time_out_writes(&mut cluster, &client, 1).await.remove(0));
     for node in 1..=3 {
-        cluster.start_master(NodeId(node)).await;
+        cluster.start(NodeId(node)).await;
     }
     wait_until("the shardmaster is back", async || store.latest_map().await.is_ok()).await;
     for node in MAJORITY {
@@ -378,13 +382,13 @@ async fn unknown_outcome_can_be_queried_after_outage() {
         GlobalTxnStatus::Aborted
     };
     assert_eq!(client.status(&handle).await, Ok(Some(status)));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn write_with_stale_fencing_token_is_aborted() {
-    let cluster = start_cluster().await;
-    let client = Client::new(cluster.connections(1), 1);
+    let mut cluster = start_cluster().await;
+    let client = Client::new(cluster.shard_connections(1), 1);
     let write = |token| {
         let add = Op::Add { delta: 1, min: 0, max: i64::MAX };
         let ops = vec![(b("lock"), Op::Token(txn2pc::Token(token))), (account(0), add)];
@@ -393,15 +397,15 @@ async fn write_with_stale_fencing_token_is_aborted() {
     write(2).await.expect("the newest token");
     assert_eq!(write(1).await, Err(Error::Aborted(AbortReason::StaleToken(b("lock")))));
     assert_eq!(total(&client).await, 1);
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn blocked_read_too_large_for_transaction_is_retried() {
     // Without a resolver, the key stays locked until the test resolves the transaction.
-    let cluster = TestCluster::new(&[&[1]]).await;
+    let mut cluster = TestCluster::sharded(&[&[1]]).await;
     cluster.join(1).await;
-    let client = Client::from_store(cluster.client(1), 1);
+    let client = Client::from_store(cluster.shard_client(1), 1);
     let (store, large) = (client.store(), b(&"v".repeat(64 << 10)));
     let id = store.open_txn().await.expect("an id");
     let shards = vec![store.map().expect("a map").shard_of(b"a")];
@@ -420,5 +424,5 @@ async fn blocked_read_too_large_for_transaction_is_retried() {
         client.resolve(&TxnHandle { id, participants: shards }).await
     });
     assert!(read.expect("the values").into_iter().map(|read| read.value).eq(vec![Some(large); 20]));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }

@@ -1,23 +1,31 @@
 //! Tests of cross-group transactions.
 #![allow(unreachable_pub, reason = "a test program exports nothing")]
 
-mod anomalies;
+// Helpers, without tests
+mod fixture;
+
+// One transaction at a time
 mod attempts;
-mod direct;
-mod end_to_end;
+
+// Every order of messages
 mod model_check;
+
+// Real servers: isolation, fairness and outages
+mod anomalies;
+mod end_to_end;
 mod outages;
-mod scripts;
 mod shared_client;
 
-/// Shared with the tests of `shardkv`.
-#[path = "../../../shardkv/tests/it/test_cluster.rs"]
-#[allow(dead_code, reason = "the tests of shardkv use the rest")]
-mod test_cluster;
+// Simulated scenarios
+mod scenarios;
 
-#[path = "../../../shardkv/tests/it/harness.rs"]
-mod harness;
+// Simulated random faults
+mod random_runs;
 
+// Recorded traces and byte formats
+mod scripts;
+
+// The example
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 
@@ -25,3 +33,7 @@ mod quickstart;
 fn quickstart_runs() {
     quickstart::main().expect("the example succeeds");
 }
+
+/// The simulations spend a third of their time in the system's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

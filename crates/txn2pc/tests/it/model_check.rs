@@ -15,16 +15,13 @@ use shardkv::{
     TxnStatus,
 };
 use sim::{Model, explore};
+use testkit::{b, direct::Harness};
 use txn2pc::{
     AckAt, Compare, Coordinator, GlobalTxnStatus, MiniTransaction, Op, Outcome, OutgoingRequest,
     RequestDriver, RequestResult, Resolver, ShardId, StartTimestamp, TxnId,
 };
 
-use crate::{
-    direct::{deliver, expire, id, on_each_key, shards_of, value},
-    harness::Harness,
-    test_cluster::b,
-};
+use crate::fixture::{deliver, expire, id, on_each_key, shards_of, value};
 
 const ID: TxnId = id(1, 1);
 /// One key in each group. A group's index is the number of its only shard.

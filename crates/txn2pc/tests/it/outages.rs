@@ -7,6 +7,7 @@ use futures_util::{FutureExt, future::join_all};
 use paxosrsm::StateMachine;
 use shardkv::{ClientId, Gid, Query, QueryResult, ShardRequest, StuckTxn, TxnStatus};
 use shardmaster::{Change, Scheme};
+use testkit::{TestCluster, b, direct::Harness};
 use tokio::time::{Instant, sleep};
 use txn2pc::{
     AckAt, Client, Coordinator, Error, FINISH_TIMEOUT, GlobalTxnStatus, Op, OutgoingRequest,
@@ -14,10 +15,8 @@ use txn2pc::{
 };
 
 use crate::{
-    direct::{deliver, expire, id, on_each_key, shards_of},
     end_to_end::start_cluster,
-    harness::Harness,
-    test_cluster::{TestCluster, b},
+    fixture::{deliver, expire, id, on_each_key, shards_of},
 };
 
 /// The only shard of group 3, the group that becomes unreachable.
@@ -105,11 +104,11 @@ fn transaction_stays_atomic_when_group_returns_after_client_expired() {
 
 #[tokio::test]
 async fn coordinators_end_while_group_is_away() {
-    let cluster = start_cluster().await;
-    let client = Client::new(cluster.connections(1), 1);
+    let mut cluster = start_cluster().await;
+    let client = Client::new(cluster.shard_connections(1), 1);
     let write = || client.txn(on_each_key(&["x", "k"], Op::Put(b("v"))));
     write().await.expect("the first transaction registers");
-    cluster.shutdown().await;
+    cluster.stop_all().await;
     tokio::time::pause();
     for result in join_all((0..10).map(|_| write())).await {
         assert!(matches!(result, Err(Error::OutcomeUnknown(_))), "{result:?}");
@@ -123,7 +122,7 @@ async fn coordinators_end_while_group_is_away() {
 /// Group 1 has left, but still serves all shards, because group 2 is dead.
 #[tokio::test]
 async fn transaction_is_found_at_group_that_has_left() {
-    let mut cluster = TestCluster::new(&[&[1], &[2]]).await;
+    let mut cluster = TestCluster::sharded(&[&[1], &[2]]).await;
     cluster.join(1).await;
     let group = cluster.identify(2).await;
     for node in cluster.members(2).into_keys() {
@@ -132,22 +131,22 @@ async fn transaction_is_found_at_group_that_has_left() {
     let mut master = cluster.master();
     master.join(Gid(2), group).await.expect("join");
     master.leave(Gid(1)).await.expect("leave");
-    let client = Client::new(cluster.connections(1), 1);
+    let client = Client::new(cluster.shard_connections(1), 1);
     let previous = client.store().open_txn().await.expect("an id");
     client.txn(on_each_key(&["x", "k"], Op::Put(b("v")))).await.expect("a commit");
     let id = shardkv::TxnId { seq: shardkv::SeqNum(previous.seq.0 + 1), ..previous };
     let status = client.status(&TxnHandle { id, participants: Vec::new() }).await;
     assert_eq!(status, Ok(Some(GlobalTxnStatus::Committed)));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn status_is_unavailable_while_participants_are_away() {
-    let cluster = start_cluster().await;
-    let client = Client::new(cluster.connections(1), 1);
+    let mut cluster = start_cluster().await;
+    let client = Client::new(cluster.shard_connections(1), 1);
     let handles = ["9.1@0,1", "9.1"].map(|text| text.parse::<TxnHandle>().expect("a handle"));
     assert_eq!(client.status(&handles[0]).await, Ok(None));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
     tokio::time::pause();
     for handle in &handles {
         for result in [client.status(handle).await, client.resolve(handle).await] {
@@ -159,21 +158,21 @@ async fn status_is_unavailable_while_participants_are_away() {
 /// With the client's first map, a transaction would name the wrong shards as its participants.
 #[tokio::test]
 async fn client_that_started_before_first_group_uses_final_sharding() {
-    let cluster = TestCluster::new(&[&[1, 2]]).await;
-    let client = Client::new(cluster.connections(1), 1);
+    let mut cluster = TestCluster::sharded(&[&[1, 2]]).await;
+    let client = Client::new(cluster.shard_connections(1), 1);
     client.store().open_txn().await.expect("a map and an id");
     cluster.master().change(Change::SetSharding(Scheme::FirstByte, 2)).await.expect("two shards");
     cluster.join(1).await;
     cluster.join(2).await;
     client.txn(on_each_key(&["0a", "1a"], Op::Put(b("v")))).await.expect("a commit");
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn new_client_waits_for_shardmaster_until_its_timeout() {
-    let cluster = TestCluster::new(&[]).await;
-    let client = Client::new(cluster.connections(1), 1);
-    cluster.shutdown().await;
+    let mut cluster = TestCluster::sharded(&[]).await;
+    let client = Client::new(cluster.shard_connections(1), 1);
+    cluster.stop_all().await;
     tokio::time::pause();
     let started = Instant::now();
     let result = client.get_many(vec![b("k")]).await;
@@ -184,11 +183,11 @@ async fn new_client_waits_for_shardmaster_until_its_timeout() {
 /// An id that stays open makes the shards keep all later outcomes of its client.
 #[tokio::test]
 async fn transaction_dropped_before_first_group_leaves_no_id_open() {
-    let cluster = TestCluster::new(&[]).await;
-    let client = Client::new(cluster.connections(1), 1);
+    let mut cluster = TestCluster::sharded(&[]).await;
+    let client = Client::new(cluster.shard_connections(1), 1);
     let before = client.store().open_txn().await.expect("an id");
     assert_eq!(client.txn(on_each_key(&["k"], Op::Delete)).now_or_never(), None);
     let after = client.store().open_txn().await.expect("an id");
     assert_eq!(after.seq.0, before.seq.0 + 1, "the dropped transaction took an id");
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }

@@ -14,14 +14,12 @@ use shardkv::{
     ShardReply, ShardRequest, StartTimestamp, TxnId, Vote,
 };
 use shardmaster::Change;
+use testkit::direct::Harness;
 use txn2pc::{
     AckAt, Coordinator, Outcome, OutgoingRequest, RequestDriver, RequestResult, Resolver,
 };
 
-use crate::{
-    direct::{expire, id, shards_of},
-    harness::Harness,
-};
+use crate::fixture::{expire, id, shards_of};
 
 type BoxError = Box<dyn Error>;
 

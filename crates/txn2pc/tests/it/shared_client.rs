@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, future::join_all};
 use shardkv::{MAX_RECORDS, MAX_WAITING_CALLS, wall_clock};
+use testkit::b;
 use txn2pc::{Client, Op, StartTimestamp};
 
 use crate::{
-    direct::on_each_key,
     end_to_end::{start_cluster, wait_until},
-    test_cluster::b,
+    fixture::on_each_key,
 };
 
 #[tokio::test]
 async fn many_tasks_on_one_key_all_commit() {
-    let cluster = start_cluster().await;
-    let mut store = cluster.client(1);
+    let mut cluster = start_cluster().await;
+    let mut store = cluster.shard_client(1);
     store.timeout = Duration::from_secs(20);
     let client = Client::from_store(store, 1);
     let extend = |_| {
@@ -30,13 +30,13 @@ async fn many_tasks_on_one_key_all_commit() {
     let mut lengths = Vec::from_iter(results.into_iter().map(|result| result.expect("a commit")));
     lengths.sort_unstable();
     assert_eq!(lengths, Vec::from_iter(0..128));
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn commit_overtakes_requests_that_wait_for_it() {
-    let cluster = start_cluster().await;
-    let client = Client::new(cluster.connections(1), 1);
+    let mut cluster = start_cluster().await;
+    let client = Client::new(cluster.shard_connections(1), 1);
     let holder = client.begin();
     holder.get_for_update("x").await.expect("the lock");
     // These reads are polled only once, so they keep all `MAX_WAITING_CALLS` permits.
@@ -48,14 +48,14 @@ async fn commit_overtakes_requests_that_wait_for_it() {
     holder.get("x/other").await.expect("a read");
     holder.put("x", "first");
     holder.commit().await.expect("a commit");
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn open_transaction_does_not_stop_others() {
     const BATCH: usize = 64;
-    let cluster = start_cluster().await;
-    let client = Client::new(cluster.connections(1), 1);
+    let mut cluster = start_cluster().await;
+    let client = Client::new(cluster.shard_connections(1), 1);
     let open = client.begin();
     open.get_for_update("k").await.expect("the lock");
     for _ in 0..=MAX_RECORDS / BATCH {
@@ -65,15 +65,15 @@ async fn open_transaction_does_not_stop_others() {
     assert_eq!(open.get("x").await.expect("a read").expect("a value").len(), MAX_RECORDS + BATCH);
     open.put("k", "late");
     open.commit().await.expect("the open transaction keeps its id");
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
 async fn slow_client_adopts_the_time_of_the_leader() {
     const HOUR_MICROS: u64 = 3_600_000_000;
-    let cluster = start_cluster().await;
+    let mut cluster = start_cluster().await;
     for is_locking in [false, true] {
-        let mut store = cluster.client(1);
+        let mut store = cluster.shard_client(1);
         store.clock = || StartTimestamp(wall_clock().0 - HOUR_MICROS);
         let client = Client::from_store(store, 1);
         // A new leader accepts any timestamp until it has read its clock, hence the repetition.
@@ -92,5 +92,5 @@ async fn slow_client_adopts_the_time_of_the_leader() {
         };
         wait_until("the clock is corrected", is_corrected).await;
     }
-    cluster.shutdown().await;
+    cluster.stop_all().await;
 }

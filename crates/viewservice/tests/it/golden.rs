@@ -63,7 +63,6 @@ fn golden_bytes_of_every_record() {
         bytes
     };
     golden.add_all(&values, variants, bytes_of, |bytes| decode::<Record>(bytes).expect("a record"));
-    golden.finish();
     for record in &values {
         let mut bytes = bytes_of(record);
         for end in 0..bytes.len() {
@@ -76,6 +75,7 @@ fn golden_bytes_of_every_record() {
         let error = decode::<Record>(&bytes).expect_err("another version").to_string();
         assert!(error.contains("a record of version 4"), "{error}");
     }
+    golden.finish();
 }
 
 #[test]

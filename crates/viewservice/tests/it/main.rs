@@ -1,16 +1,28 @@
 //! All tests of the crate.
 #![allow(unreachable_pub, reason = "test modules export nothing")]
 
-mod golden;
+// Helpers, without tests
 mod harness;
+
+// View changes
+mod scenarios;
+
+// The pinger, restarts and invalid messages
 mod invalid_messages;
-mod model_check;
 mod pinger;
 mod recovery;
-mod scenarios;
-mod scripts;
+
+// Every order of events
+mod model_check;
+
+// A real server
 mod server;
 
+// Recorded traces and byte formats
+mod golden;
+mod scripts;
+
+// The example
 #[path = "../../examples/quickstart.rs"]
 mod quickstart;
 

@@ -6,15 +6,15 @@
 //! The store is reduced to the number of the last acknowledged write. Any server that could reply
 //! to a client must have that write.
 
-mod sim_cluster;
+mod state;
 
 use std::{collections::BTreeSet, hash::Hash};
 
 use protocol::NodeId;
-use sim_cluster::{NO_LOST_WRITES, NODES, Options, SimCluster, Step};
+use state::{ModelState, NO_LOST_WRITES, NODES, Options, Step};
 use viewservice::{Member, MemberAddr, Suspicions, ViewNum};
 
-impl sim::Model for SimCluster {
+impl sim::Model for ModelState {
     type Action = Step;
 
     fn actions(&self) -> Vec<Step> {
@@ -42,13 +42,13 @@ impl sim::Model for SimCluster {
 }
 
 /// View 2 with n1 as primary and n2 as backup, acknowledged, and n3 idle.
-fn pair(options: Options) -> SimCluster {
-    let mut cluster = SimCluster::empty(options);
+fn pair(options: Options) -> ModelState {
+    let mut cluster = ModelState::empty(options);
     for node in 1..=NODES {
         cluster.apply(Step::Join { node });
         cluster.apply(Step::Sync);
     }
-    let deliver_ping = |cluster: &mut SimCluster, node: u16, candidate: Option<u16>| {
+    let deliver_ping = |cluster: &mut ModelState, node: u16, candidate: Option<u16>| {
         let server = |node: u16| {
             let incarnation = cluster.servers[usize::from(node) - 1].incarnation.expect("joined");
             MemberAddr { member: Member { node: NodeId(node), incarnation }, addr: String::new() }
@@ -63,7 +63,7 @@ fn pair(options: Options) -> SimCluster {
         cluster.apply(Step::DeliverPing { ping, suspicions });
         cluster.apply(Step::Sync);
     };
-    let adopt = |cluster: &mut SimCluster, node| {
+    let adopt = |cluster: &mut ModelState, node| {
         let view = cluster.memory.view.clone();
         cluster.apply(Step::Adopt { node, view })
     };
@@ -82,7 +82,7 @@ fn pair(options: Options) -> SimCluster {
 }
 
 /// Checks that all invariants hold, and that every primary/backup combination is reached.
-fn check(start: SimCluster) {
+fn check(start: ModelState) {
     let mut pairs = BTreeSet::new();
     let depth = if sim::is_soak() { 12 } else { 10 };
     let explored = sim::explore(start, depth, |cluster| {
@@ -100,7 +100,7 @@ fn check(start: SimCluster) {
 #[test]
 fn invariants_hold_from_empty_cluster() {
     for has_slow_disk in [false, true] {
-        check(SimCluster::empty(Options { has_slow_disk, ..Options::default() }));
+        check(ModelState::empty(Options { has_slow_disk, ..Options::default() }));
     }
 }
 

@@ -69,10 +69,10 @@ fn isolated_leader_releases_its_clients() {
     node.become_leader(Vec::new());
     let [proposed, _, queued] = [1, 1, 1].map(|bytes| node.append(bytes));
     node.run_millis(1200);
-    let not_leader = Some(error(RequestError::NotLeader(None)));
-    assert_eq!(node.reply_to(proposed), Some(error(RequestError::OutcomeUnknown)));
-    assert_eq!(node.reply_to(queued), not_leader);
-    assert_eq!(node.call(None, LocalRequest::Propose(Bytes::new())), not_leader);
+    let not_leader = Some(RequestError::NotLeader(None));
+    assert_eq!(node.error_of(proposed), Some(RequestError::OutcomeUnknown));
+    assert_eq!(node.error_of(queued), not_leader);
+    assert_eq!(node.call_local(LocalRequest::Propose(Bytes::new())), not_leader.map(Err));
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn deposed_leader_names_its_successor() {
             node.reply(N2, is_heartbeat, Nack { promised, committed: Slot(0) });
         }
         for request_id in request_ids {
-            assert_eq!(node.reply_to(request_id), Some(error(RequestError::NotLeader(Some(N3)))));
+            assert_eq!(node.error_of(request_id), Some(RequestError::NotLeader(Some(N3))));
         }
     }
 }

@@ -10,10 +10,10 @@ fn value_above_size_limit_is_rejected() {
         let mut node = Harness::new(Mode::Append);
         node.become_leader(Vec::new());
         let reply = node.call_local(LocalRequest::Propose(big.clone()));
-        assert_eq!(reply == Some(LocalReply::Error(RequestError::TooLarge)), !fits, "{size} bytes");
+        assert_eq!(reply == Some(Err(RequestError::TooLarge)), !fits, "{size} bytes");
         let mut node = Harness::new(Mode::Explicit);
         let reply = node.call_local(LocalRequest::Start(Slot(0), big));
-        assert_eq!(reply == Some(LocalReply::Ack), fits, "{size} bytes");
+        assert_eq!(reply == Some(Ok(())), fits, "{size} bytes");
     }
 }
 
@@ -28,8 +28,7 @@ fn full_command_queue_returns_busy() {
         node.become_leader(Vec::new());
         let rejected = sizes.iter().filter(|size| {
             let command = Bytes::from(vec![0; **size]);
-            node.call_local(LocalRequest::Propose(command))
-                == Some(LocalReply::Error(RequestError::Busy))
+            node.call_local(LocalRequest::Propose(command)) == Some(Err(RequestError::Busy))
         });
         assert_eq!(rejected.count(), rejections, "{sizes:?}");
     }
@@ -41,9 +40,9 @@ fn full_read_queue_returns_busy() {
     limited.max_queue_bytes = 10;
     let mut node = Harness::recover(limited, Vec::new());
     node.become_leader(Vec::new());
-    let busy = Some(Reply::LocalReply(LocalReply::Error(RequestError::Busy)));
+    let busy = Some(Err(RequestError::Busy));
     for (size, is_rejected) in [(9, false), (2, true), (1, false), (1, true)] {
-        let reply = node.call(None, LocalRequest::ReadIndex(Bytes::from(vec![0; size])));
+        let reply = node.call_local(LocalRequest::ReadIndex(Bytes::from(vec![0; size])));
         assert_eq!(reply == busy, is_rejected, "{size} bytes");
     }
 }
@@ -65,7 +64,7 @@ fn trailing_log_is_bounded_by_slots_and_bytes() {
                 Accept { ballot: leader, slot: Slot(slot), value, watermark, in_flight_kib: 0 };
             node.call(Some(N2), accept);
         }
-        assert_eq!(node.call_local(LocalRequest::Compact(Slot(6))), Some(LocalReply::Ack));
+        assert_eq!(node.call_local(LocalRequest::Compact(Slot(6))), Some(Ok(())));
         assert_eq!(node.core().learner().floor(), Slot(floor), "{slots} slots, {bytes} bytes");
     }
 }
@@ -77,8 +76,8 @@ fn too_many_pending_starts_return_busy() {
     let mut node = Harness::recover(limited, Vec::new());
     let replies: Vec<_> =
         (0..3).map(|slot| node.call_local(LocalRequest::Start(Slot(slot), Bytes::new()))).collect();
-    let busy = LocalReply::Error(RequestError::Busy);
-    assert_eq!(replies, [Some(LocalReply::Ack), Some(LocalReply::Ack), Some(busy)]);
+    let busy = Err(RequestError::Busy);
+    assert_eq!(replies, [Some(Ok(())), Some(Ok(())), Some(busy)]);
 }
 
 #[test]

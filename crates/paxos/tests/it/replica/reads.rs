@@ -41,7 +41,7 @@ fn half_confirmed_read_fails_when_the_leader_is_deposed() {
     assert!(!node.is_ready(request_id));
     node.call(Some(N3), prepare(ballot(2, N3)));
     confirm(&mut node, &[4], old, 1);
-    assert_eq!(node.reply_to(request_id), Some(error(RequestError::NotLeader(Some(N3)))));
+    assert_eq!(node.error_of(request_id), Some(RequestError::NotLeader(Some(N3))));
 }
 
 #[test]
@@ -104,9 +104,9 @@ fn reads_in_every_stage_count_toward_the_limits_until_they_are_answered() {
         let mut node = Harness::recover(config, Vec::new());
         let ballot = node.become_leader(vec![proposal(0, ballot(0, N3), "delays the reads")]);
         let is_admitted = |node: &mut Harness| {
-            let reply = node.call(None, LocalRequest::ReadIndex("q".into()));
+            let reply = node.call_local(LocalRequest::ReadIndex("q".into()));
             node.wake(Duration::ZERO);
-            reply != Some(error(RequestError::Busy))
+            reply != Some(Err(RequestError::Busy))
         };
         assert!(is_admitted(&mut node));
         confirm(&mut node, &[2], ballot, 1);
@@ -122,5 +122,5 @@ fn explicit_mode_has_no_reads() {
     let mut node = Harness::new(Mode::Explicit);
     node.become_leader(Vec::new());
     let request_id = read(&mut node);
-    assert_eq!(node.reply_to(request_id), Some(error(RequestError::Malformed)));
+    assert_eq!(node.error_of(request_id), Some(RequestError::Malformed));
 }

@@ -211,7 +211,7 @@ fn leader_proposes_and_announces_only_above_committed_slots() {
     node.reply(N2, is_accept, Nack { promised: ballot, committed: Slot(8) });
     node.run_millis(10);
     node.reply(N2, is_fetch, page(0..8));
-    assert_eq!(node.reply_to(overtaken), Some(error(RequestError::OutcomeUnknown)));
+    assert_eq!(node.error_of(overtaken), Some(RequestError::OutcomeUnknown));
     node.append(1);
     assert!(matches!(node.proposals()[..], [(Slot(5), _), (Slot(8), _)]));
     node.reply(N2, is_accept, vote(ballot, 8));

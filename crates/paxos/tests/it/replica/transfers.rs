@@ -24,7 +24,7 @@ fn leader_finishes_its_proposals_and_steps_down() {
     let ballot = node.become_leader(Vec::new());
     grant(&mut node, N2, ballot);
     let proposed = node.append(1);
-    assert_eq!(node.call_local(LocalRequest::Transfer(N3)), Some(LocalReply::Ack));
+    assert_eq!(node.call_local(LocalRequest::Transfer(N3)), Some(Ok(())));
     offer(&mut node, ballot, 0);
     let queued = node.append(1);
     node.reply(N2, is_accept, vote(ballot, 0));
@@ -34,20 +34,20 @@ fn leader_finishes_its_proposals_and_steps_down() {
     assert_eq!(node.recipients(is_timeout_now), [N3]);
     assert!(!reads_alone(&mut node), "the lease is given up");
     assert!(node.is_ready(proposed));
-    assert_eq!(node.reply_to(queued), Some(error(RequestError::NotLeader(Some(N3)))));
+    assert_eq!(node.error_of(queued), Some(RequestError::NotLeader(Some(N3))));
 }
 
 #[test]
 fn transfer_needs_a_leader_and_a_member_and_can_be_cancelled() {
     let mut node = Harness::new(Mode::Append);
     assert_eq!(
-        node.call(None, LocalRequest::Transfer(N3)),
-        Some(error(RequestError::NotLeader(None)))
+        node.call_local(LocalRequest::Transfer(N3)),
+        Some(Err(RequestError::NotLeader(None)))
     );
     let ballot = node.become_leader(Vec::new());
     assert_eq!(
-        node.call(None, LocalRequest::Transfer(NodeId(9))),
-        Some(error(RequestError::Malformed))
+        node.call_local(LocalRequest::Transfer(NodeId(9))),
+        Some(Err(RequestError::Malformed))
     );
     node.call(None, LocalRequest::Transfer(N3));
     node.call(None, LocalRequest::Transfer(N1));

@@ -6,7 +6,7 @@ use pbservice::ServerRole::{Backup, Fenced, Idle};
 use protocol::Rng;
 use sim::Model;
 
-use super::{actors::Endpoint, sim_cluster::SimCluster};
+use super::{actors::Endpoint, state::ModelState};
 
 /// A budget value that is never used up.
 pub(crate) const UNLIMITED: u8 = u8::MAX;
@@ -75,12 +75,12 @@ pub(crate) enum Action {
 /// A state of the search, and the highest view number to explore.
 #[derive(Clone)]
 pub(crate) struct ModelCheck {
-    pub(crate) cluster: SimCluster,
+    pub(crate) cluster: ModelState,
     last_view: u64,
 }
 
 /// A description and a predicate for a state that must be reachable.
-pub(crate) type Goal = (&'static str, fn(&SimCluster) -> bool);
+pub(crate) type Goal = (&'static str, fn(&ModelState) -> bool);
 
 /// The empty budget, which scenarios extend.
 pub(crate) const NO_FAULTS: Budget = Budget {
@@ -240,7 +240,7 @@ impl Model for ModelCheck {
 
 impl ModelCheck {
     /// Explores at most `view_changes` view changes from `cluster`.
-    pub(crate) fn new(cluster: SimCluster, view_changes: u64) -> Self {
+    pub(crate) fn new(cluster: ModelState, view_changes: u64) -> Self {
         Self { last_view: cluster.view().number.0.saturating_add(view_changes), cluster }
     }
 
@@ -300,7 +300,7 @@ impl ActionPicker {
     }
 
     /// Returns the index of a randomly chosen action.
-    pub(crate) fn choose(&mut self, cluster: &SimCluster, actions: &[Action]) -> usize {
+    pub(crate) fn choose(&mut self, cluster: &ModelState, actions: &[Action]) -> usize {
         let weights: Vec<u64> = actions.iter().map(|action| self.weight(cluster, action)).collect();
         let mut remaining = self.rng.below(weights.iter().sum::<u64>().max(1));
         weights
@@ -315,7 +315,7 @@ impl ActionPicker {
 
     /// Returns the relative probability of `action`: a fixed base weight times this walk's weight
     /// for the action's kind.
-    fn weight(&self, cluster: &SimCluster, action: &Action) -> u64 {
+    fn weight(&self, cluster: &ModelState, action: &Action) -> u64 {
         let (base_weight, kind) = match action {
             Action::Deliver(message, _) => {
                 let message = &cluster.messages[*message];

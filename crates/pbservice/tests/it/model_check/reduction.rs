@@ -6,10 +6,10 @@ use protocol::NodeId;
 use super::{
     actors::{CallKind, Endpoint, Message, Payload},
     canonical::digest,
-    sim_cluster::SimCluster,
+    state::ModelState,
 };
 
-impl SimCluster {
+impl ModelState {
     /// Applies the reductions and recomputes the digest.
     ///
     /// Identical messages are merged, since the budget controls duplication.

@@ -10,7 +10,7 @@ use super::{
     actors::{Payload, Reductions},
     history::Op::{Append, Get, Open},
     model::{Budget, Goal, ModelCheck, NO_FAULTS, UNLIMITED},
-    sim_cluster::SimCluster,
+    state::ModelState,
 };
 
 /// The behavior that these reductions omit is covered by the replica tests and the random walks.
@@ -44,14 +44,14 @@ const UNLIMITED_FAULTS: Budget = Budget {
 };
 
 /// Prepares `cluster` as the initial state of a search.
-fn configure(mut cluster: SimCluster, reductions: Reductions, budget: Budget) -> SimCluster {
+fn configure(mut cluster: ModelState, reductions: Reductions, budget: Budget) -> ModelState {
     (cluster.reductions, cluster.budget) = (reductions, budget);
     cluster.canonicalize();
     cluster
 }
 
 /// Returns whether the forward with only the first append is in flight.
-fn is_first_forward_in_flight(cluster: &SimCluster) -> bool {
+fn is_first_forward_in_flight(cluster: &ModelState) -> bool {
     cluster.messages.iter().any(|message| match &*message.payload {
         Payload::Request(Request::Forward(forward)) => forward.items.len() == 1,
         _ => false,
@@ -60,8 +60,8 @@ fn is_first_forward_in_flight(cluster: &SimCluster) -> bool {
 
 /// Returns a cluster with two forwards in flight: one with the first client's append, and its retry
 /// with both clients' appends.
-fn two_forwards() -> SimCluster {
-    let mut cluster = SimCluster::new(2, &[&[Append('a'), Get], &[Append('b')]]).paired();
+fn two_forwards() -> ModelState {
+    let mut cluster = ModelState::new(2, &[&[Append('a'), Get], &[Append('b')]]).paired();
     cluster.send_request(0, FIRST_OP, PRIMARY);
     cluster.canonicalize();
     cluster.send_request(1, FIRST_OP, PRIMARY);
@@ -75,7 +75,7 @@ fn two_forwards() -> SimCluster {
 #[ignore = "runs in soak"]
 fn reordered_forwards_stay_linearizable() {
     let budget = Budget { attempts: 2, ticks: 1, suspicions: 1, ..NO_FAULTS };
-    let goals: &[Goal] = &[("all clients finish", SimCluster::is_done)];
+    let goals: &[Goal] = &[("all clients finish", ModelState::is_done)];
     ModelCheck::new(configure(two_forwards(), KEEP_STALE_FORWARDS, budget.clone()), 1)
         .explore(ANY_DEPTH, goals);
 
@@ -106,7 +106,7 @@ fn reordered_forwards_stay_linearizable() {
 #[test]
 #[ignore = "runs in soak"]
 fn promoted_backup_has_writes_from_before_transfer() {
-    let mut cluster = SimCluster::new(1, &[&[Append('a')], &[Append('b'), Get]]).alone();
+    let mut cluster = ModelState::new(1, &[&[Append('a')], &[Append('b'), Get]]).alone();
     cluster.send_request(0, FIRST_OP, PRIMARY);
     let mut cluster = cluster.run_until(|cluster| cluster.clients[0].is_done());
     cluster.start(NodeId(2));
@@ -135,14 +135,14 @@ fn promoted_backup_has_writes_from_before_transfer() {
 #[ignore = "runs in soak"]
 fn one_client_with_one_server_is_linearizable() {
     let program: &[_] = &[Open, Append('a'), Append('b'), Get];
-    let cluster = SimCluster::new(1, &[program]).run_until(SimCluster::is_acknowledged);
+    let cluster = ModelState::new(1, &[program]).run_until(ModelState::is_acknowledged);
     let budget = Budget { attempts: 3, ticks: UNLIMITED, duplicates: 2, ..NO_FAULTS };
     let cluster = configure(cluster, Reductions::default(), budget);
     let goals: &[Goal] = &[("the client reads both appends", has_read_ab)];
     ModelCheck::new(cluster, u64::MAX).explore(ANY_DEPTH, goals);
 }
 
-fn has_read_ab(cluster: &SimCluster) -> bool {
+fn has_read_ab(cluster: &ModelState) -> bool {
     cluster.clients[0].last_read.as_deref() == Some("ab")
 }
 
@@ -151,11 +151,11 @@ fn has_read_ab(cluster: &SimCluster) -> bool {
 #[ignore = "runs in soak"]
 fn one_client_with_three_servers_is_linearizable() {
     let start = |program, budget| {
-        configure(SimCluster::new(3, &[program]).paired(), ALL_REDUCTIONS, budget)
+        configure(ModelState::new(3, &[program]).paired(), ALL_REDUCTIONS, budget)
     };
     let long: &[_] = &[Append('a'), Append('b'), Get];
     let short: &[_] = &[Append('a'), Get];
-    let done: Goal = ("all clients finish", SimCluster::is_done);
+    let done: Goal = ("all clients finish", ModelState::is_done);
     let failed_over: Goal = ("another primary answers", |cluster| {
         cluster.is_done() && cluster.primary() != Some(NodeId(1))
     });
@@ -202,7 +202,7 @@ fn one_client_with_three_servers_is_linearizable() {
 fn two_clients(budget: Budget) -> ModelCheck {
     let programs: [&[_]; 2] = [&[Append('a'), Append('b'), Get], &[Append('x'), Append('y'), Get]];
     ModelCheck::new(
-        configure(SimCluster::new(3, &programs).paired(), Reductions::default(), budget),
+        configure(ModelState::new(3, &programs).paired(), Reductions::default(), budget),
         u64::MAX,
     )
 }

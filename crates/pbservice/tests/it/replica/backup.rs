@@ -6,7 +6,7 @@ use protocol::NodeId;
 use viewservice::{Incarnation, Member, ViewNum};
 
 use super::*;
-use crate::ServerRole;
+use pbservice::ServerRole;
 
 /// Builds the stream item for a command in session 1.
 fn apply_item(seq: u64, command: Command) -> StreamItem {
@@ -59,7 +59,7 @@ fn forward_for_another_view_is_rejected() {
     // The unknown view triggers a ping as soon as the one in flight completes.
     backup.deliver_view(view(5, &[member(1), member(2)]));
     assert!(backup.pings.len() > pings);
-    assert_eq!(backup.core().state().progress(), &crate::state::TransferProgress::start());
+    assert_eq!(backup.core().state().progress(), &pbservice::TransferProgress::start());
     assert_eq!(backup.deliver_forward(Some(NodeId(1)), forward(5)), Ok(Position(1)));
 }
 

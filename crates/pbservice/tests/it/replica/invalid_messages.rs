@@ -6,11 +6,10 @@
 use protocol::Rng;
 
 use super::*;
-use crate::{
-    MAX_KEY, MAX_VALUE,
+use pbservice::{
+    MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, MAX_KEY, MAX_VALUE, PAIR_OVERHEAD, Response, SessionRow,
+    TransferProgress,
     config::{MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
-    message::{MAX_CHUNK_BYTES, MAX_CHUNK_ROWS, PAIR_OVERHEAD, Response, SessionRow},
-    state::TransferProgress,
 };
 
 fn bytes_of_len(bytes: usize) -> Bytes {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use protocol::Rng;
 
 use super::*;
-use crate::{message::Response, state::State};
+use pbservice::{Response, State};
 
 /// Small enough to cause frequent checkpoints.
 const CHECKPOINT_BYTES: usize = 64 << 10;
@@ -110,7 +110,7 @@ fn every_primary_log_prefix_recovers_matching_state() {
             let restarted =
                 Harness::durable(RESTARTED, CHECKPOINT_BYTES, retained(&harness, up_to));
             let status = restarted.core().state().classify(SessionId::lowest(1), SeqNum(seq));
-            assert!(matches!(status, crate::sessions::RequestStatus::Duplicate(_)));
+            assert!(matches!(status, pbservice::sessions::RequestStatus::Duplicate(_)));
         }
         checkpoints += harness.truncations.len();
         records += records_in_checkpoints(&harness);
@@ -388,7 +388,7 @@ fn checkpoint_resumes_after_restart() {
 #[test]
 fn checkpoint_of_large_values_is_spread_over_many_writes() {
     let (mut primary, ..) = run_workload(1, 0);
-    let value = Bytes::from(vec![0; crate::MAX_VALUE]);
+    let value = Bytes::from(vec![0; pbservice::MAX_VALUE]);
     for seq in 1..=40 {
         let start = primary.disk.len();
         let command = Command::Put(b(&(seq % 16).to_string()), value.clone());

@@ -4,11 +4,9 @@
 //! backup reports a newer view.
 
 use super::*;
-use crate::{
-    ServerRole,
+use pbservice::{
+    NodeStatus, Response, ServerRole, State, TransferProgress,
     config::{BACKUP_TIMEOUT, FORWARD_BACKOFF},
-    message::{NodeStatus, Response},
-    state::{State, TransferProgress},
 };
 
 #[test]

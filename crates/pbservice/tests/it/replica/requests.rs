@@ -4,10 +4,9 @@
 //! that the backup is still in the view.
 
 use super::*;
-use crate::{
-    MAX_KEY, MAX_VALUE, ServerRole,
+use pbservice::{
+    MAX_KEY, MAX_VALUE, Response, ServerRole,
     config::{MAX_PENDING_BYTES, MAX_PENDING_REPLIES, MAX_QUEUE_BYTES, MAX_QUEUE_ITEMS},
-    message::Response,
 };
 
 fn bytes_of_len(bytes: usize) -> Bytes {
@@ -130,7 +129,7 @@ fn get_after_failed_forward_waits_for_retry() {
     primary.driver.durable_core.on_call_failed(primary.driver.now, NodeId(2), call);
     let read = primary.send(get("k"));
     assert!(primary.forwards.is_empty(), "retried without backoff");
-    primary.advance(crate::config::FORWARD_BACKOFF);
+    primary.advance(pbservice::config::FORWARD_BACKOFF);
     let (retry, second) = primary.take_forward();
     assert_ne!(call, retry);
     assert_eq!((second.first, &second.items), (first.first, &first.items), "no probe is needed");

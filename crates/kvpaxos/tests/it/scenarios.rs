@@ -1,0 +1,6 @@
+//! Simulations of the whole store that follow a script; see `testkit::simulation::scenarios`.
+
+mod basics;
+mod compaction;
+mod durability;
+mod faults;

@@ -1,0 +1,37 @@
+//! Runs whose sizes, workload and faults are drawn from the seed.
+
+use testkit::simulation::{
+    random_runs::{run, run_seeds, run_shards},
+    shard::{Params, params::random_plan},
+    sim_cluster::scenario,
+};
+
+/// The rare states that `cargo xtask soak` must reach, as labels of code probes.
+const PROBES: &[&str] = &[
+    "client used a stale shard map",
+    "client expired",
+    "outcome unknown",
+    "shard returned to an earlier owner",
+    "leader replaced while receiving a shard",
+    "leader replaced while sending a shard",
+    "retry answered after a move",
+    "snapshot restored with a partially received shard",
+    "frozen shard had no new owner",
+    "migrated shard dropped",
+    "value chosen by a second leader",
+    "snapshot taken",
+    "snapshot installed from a peer",
+];
+
+#[test]
+fn shards_survive_faults() {
+    run_seeds(100, run_shards, PROBES);
+}
+
+#[test]
+fn eight_groups_survive_faults() {
+    scenario(10, |seed| {
+        let params = Params { groups: 8, shards: 10, ..Params::from_seed(seed) };
+        run(&params, random_plan(seed, &params));
+    });
+}

@@ -1,0 +1,262 @@
+//! Real servers of any service in one process, which a test can stop, crash and cut off.
+
+mod parts;
+mod primary_backup;
+mod sharded;
+
+use std::{
+    any::Any,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use net::{
+    Addr, FaultInjector, Network, RunningNode,
+    conformance::{free_addrs, open_when_free},
+};
+use paxosrsm::{NetworkConfig, message::NodeStatus};
+use protocol::{Gid, NodeId};
+use tempfile::TempDir;
+use wal::{Disk, NodeStorage, OpenError, SimDisk};
+
+pub use parts::{Parts, Service};
+pub use primary_backup::VIEW_LABEL;
+pub use sharded::{Placement, SHARDS};
+
+/// The time limit for any expected event. Generous, because tests may run on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for which a client of the cluster retries a request.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// A running server. [`TestCluster::handle`] returns its handle with the type of its service.
+type Server = RunningNode<Box<dyn Any + Send + Sync>>;
+
+/// What a node keeps while its server is down.
+struct Host {
+    service: Service,
+    /// The addresses of this node and of the others that it was added with.
+    addrs: BTreeMap<NodeId, Addr>,
+    /// The node's disk, unless the [`Parts`] supply one.
+    disk: SimDisk,
+}
+
+/// A cluster of real servers in one process.
+///
+/// The fault injector knows a node by its id, such as `n1`, and a client by the label with which it
+/// has connected. Methods panic if a server fails or an event does not happen within a minute.
+pub struct TestCluster {
+    /// The parts of the servers that start from now on.
+    pub parts: Parts,
+    /// The faults between the nodes and their clients.
+    pub faults: FaultInjector,
+    /// The running servers.
+    pub running: BTreeMap<NodeId, Server>,
+    /// The number of power cuts so far, which seeds what the next one destroys.
+    pub power_cuts: u64,
+    hosts: BTreeMap<NodeId, Host>,
+    dir: TempDir,
+}
+
+impl TestCluster {
+    /// Creates a cluster without nodes.
+    #[must_use]
+    pub fn new(parts: Parts) -> Self {
+        let (running, hosts, power_cuts) = Default::default();
+        let (faults, dir) = (FaultInjector::new(), TempDir::new().expect("a directory"));
+        Self { parts, faults, running, hosts, dir, power_cuts }
+    }
+
+    /// Starts one group of `service`, whose nodes are numbered from 1.
+    pub async fn group(parts: Parts, service: Service) -> Self {
+        let mut cluster = Self::new(parts);
+        cluster.add_group(service, 1).await;
+        cluster
+    }
+
+    /// Starts a key/value store, and waits until all its nodes accept clients.
+    pub async fn kv(parts: Parts) -> Self {
+        let cluster = Self::group(parts, Service::Kv).await;
+        let connections = cluster.kv_connections("operator");
+        for node in cluster.nodes() {
+            wait_until("the node is founded", async || connections.status(node).await.is_ok())
+                .await;
+        }
+        cluster
+    }
+
+    /// Starts the replicas of `service`, numbered from `first`.
+    async fn add_group(&mut self, service: Service, first: u16) {
+        let nodes = Vec::from_iter((first..first + self.parts.replicas).map(NodeId));
+        self.add_hosts(&service, free_addrs(&*self.parts.network, &nodes).await);
+        for node in nodes {
+            self.start(node).await;
+        }
+    }
+
+    fn add_hosts(&mut self, service: &Service, addrs: BTreeMap<NodeId, Addr>) {
+        let host = || Host { service: service.clone(), addrs: addrs.clone(), disk: SimDisk::new() };
+        self.hosts.extend(addrs.keys().map(|node| (*node, host())));
+    }
+
+    /// Returns all nodes, running or not.
+    #[must_use]
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.hosts.keys().copied().collect()
+    }
+
+    /// Returns the addresses of the first group: the only one, or the shardmaster.
+    #[must_use]
+    pub fn addrs(&self) -> BTreeMap<NodeId, Addr> {
+        self.hosts.values().next().expect("the cluster has nodes").addrs.clone()
+    }
+
+    /// Returns the network with the faults that apply to `label`.
+    #[must_use]
+    pub fn network(&self, label: &str) -> Arc<dyn Network> {
+        Arc::new(self.faults.wrap(Arc::clone(&self.parts.network), label))
+    }
+
+    /// Returns the handle of a running server, whose type depends on the service.
+    #[must_use]
+    pub fn handle<H: Clone + 'static>(&self, node: NodeId) -> H {
+        self.running[&node].handle.downcast_ref::<H>().expect("the service's handle").clone()
+    }
+
+    fn open_storage(&self, node: NodeId) -> Result<Vec<NodeStorage>, OpenError> {
+        let host = &self.hosts[&node];
+        let disk: Arc<dyn Disk> = match &self.parts.open_disk {
+            Some(open) => {
+                let dir = self.dir.path().join(node.to_string());
+                std::fs::create_dir_all(&dir).expect("a data directory");
+                open(&dir)?
+            }
+            None => Arc::new(host.disk.clone()),
+        };
+        let groups = match &host.service {
+            Service::Shards(groups, _) => groups.clone(),
+            _ => BTreeSet::from([Gid::NONE]),
+        };
+        (self.parts.open_storage)(disk, node, &groups)
+    }
+
+    async fn open(
+        &self,
+        me: NodeId,
+        label: &str,
+        storages: Vec<NodeStorage>,
+    ) -> Result<Server, OpenError> {
+        let Host { service, addrs, .. } = &self.hosts[&me];
+        let network_config = NetworkConfig {
+            seed: storages[0].seed,
+            ..NetworkConfig::new(&self.network(label), me, addrs.clone())
+        };
+        self.parts.open(service.clone(), storages, network_config, self.addrs()).await
+    }
+
+    /// Starts a node's server from its storage.
+    ///
+    /// # Errors
+    ///
+    /// If the server refuses to start.
+    pub async fn try_start(&mut self, node: NodeId) -> Result<(), OpenError> {
+        let open = || async { self.open(node, &node.to_string(), self.open_storage(node)?).await };
+        let server =
+            open_when_free(open, |error| matches!(error, OpenError::Listen { .. })).await?;
+        self.running.insert(node, server);
+        Ok(())
+    }
+
+    /// Starts a node's server from its storage.
+    pub async fn start(&mut self, node: NodeId) {
+        self.try_start(node).await.unwrap_or_else(|error| panic!("{node} does not start: {error}"));
+    }
+
+    /// Starts all servers that are down.
+    pub async fn start_all(&mut self) {
+        for node in self.nodes() {
+            if !self.running.contains_key(&node) {
+                self.start(node).await;
+            }
+        }
+    }
+
+    /// Stops a server, and waits until it has released its files and its address.
+    pub async fn stop(&mut self, node: NodeId) {
+        let server = self.running.remove(&node).expect("the node is running");
+        server.shutdown().await.unwrap_or_else(|error| panic!("{node} has failed: {error}"));
+    }
+
+    /// Stops a server without waiting.
+    pub fn kill(&mut self, node: NodeId) {
+        drop(self.running.remove(&node).expect("the node is running"));
+    }
+
+    /// Returns a node's simulated disk.
+    pub fn disk(&mut self, node: NodeId) -> &mut SimDisk {
+        &mut self.hosts.get_mut(&node).expect("a known node").disk
+    }
+
+    /// Stops all servers, the first group last.
+    pub async fn stop_all(&mut self) {
+        while let Some((&node, _)) = self.running.last_key_value() {
+            self.stop(node).await;
+        }
+    }
+
+    /// Stops these servers at one moment. A simulated disk may lose whatever was not synced.
+    pub async fn cut_power(&mut self, nodes: &[NodeId]) {
+        // Nothing here waits, so no server can acknowledge a write that its disk's image lacks.
+        let stop = |node: &NodeId| {
+            self.power_cuts += 1;
+            let seed = self.power_cuts;
+            *self.disk(*node) = self.disk(*node).crash_image(seed);
+            self.running.remove(node).expect("the node is running").shutdown()
+        };
+        let shutdowns = Vec::from_iter(nodes.iter().map(stop));
+        for result in futures_util::future::join_all(shutdowns).await {
+            result.expect("no server has failed");
+        }
+    }
+
+    /// Connects to the key/value store under the fault label `label`.
+    #[must_use]
+    pub fn kv_connections(&self, label: &str) -> kvpaxos::Connections {
+        kvpaxos::Connections::new(self.network(label), self.addrs(), 1)
+    }
+
+    /// Returns a client of the key/value store with a long timeout.
+    #[must_use]
+    pub fn kv_client(&self, seed: u64) -> kvpaxos::Client {
+        let mut client = kvpaxos::Client::new(self.kv_connections("client"), seed);
+        client.timeout = CLIENT_TIMEOUT;
+        client
+    }
+
+    /// Returns the status of a node of the key/value store.
+    pub async fn kv_status(&self, node: NodeId) -> NodeStatus {
+        self.kv_connections("operator").status(node).await.expect("a status")
+    }
+
+    /// Waits until a node of the key/value store reports itself as the leader.
+    pub async fn kv_leader(&self) -> NodeId {
+        let connections = self.kv_connections("operator");
+        testbed::cluster::wait_for_leader(&connections, None).await.expect("a leader")
+    }
+}
+
+/// Polls `condition` until it holds.
+///
+/// # Panics
+///
+/// After a minute.
+pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let wait = async {
+        while !condition().await {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let is_met = tokio::time::timeout(TIMEOUT, wait).await.is_ok();
+    assert!(is_met, "progress: timed out waiting until {description}");
+}

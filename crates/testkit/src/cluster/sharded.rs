@@ -1,0 +1,123 @@
+//! A sharded store in a [`TestCluster`]: a shardmaster, and the nodes that host groups.
+
+use std::{sync::Arc, time::Duration};
+
+use net::conformance::free_addrs;
+use protocol::{Gid, NodeId};
+use shardkv::{
+    Client, Connections,
+    server::{IntentResolver, NoResolver},
+};
+use shardmaster::{GroupMembers, JoiningGroup};
+
+use super::{Parts, Service, TIMEOUT, TestCluster};
+
+/// The number of shards in a [`TestCluster`].
+pub const SHARDS: u16 = 16;
+
+/// Lists of group ids. The groups of each list share their nodes.
+pub type Placement = &'static [&'static [u32]];
+
+impl Parts {
+    /// Returns real files and short timeouts, for tests that run in real time.
+    #[must_use]
+    pub fn fast() -> Self {
+        let new_engine = |me, members: &[NodeId]| paxos::Config {
+            heartbeat_interval: Duration::from_millis(40),
+            election_timeout: Duration::from_millis(250),
+            probe_timeout: Duration::from_millis(60),
+            ..paxos::Config::new(me, members.to_vec())
+        };
+        Self::default().consensus(new_engine).in_files().snapshot_bytes(1 << 20)
+    }
+}
+
+impl TestCluster {
+    /// Starts a sharded store on [`Parts::fast`], which resolves no stuck transactions.
+    pub async fn sharded(placement: Placement) -> Self {
+        Self::sharded_on(Parts::fast(), placement, Arc::new(NoResolver)).await
+    }
+
+    /// Starts a sharded store that no group has joined yet. The nodes of the shardmaster are numbered
+    /// from 1, those of the first list of groups from 11, and so on.
+    pub async fn sharded_on(
+        parts: Parts,
+        placement: Placement,
+        resolver: Arc<dyn IntentResolver>,
+    ) -> Self {
+        let mut cluster = Self::group(parts, Service::Master).await;
+        for (row, gids) in (1..).zip(placement) {
+            let groups = gids.iter().copied().map(Gid).collect();
+            cluster.add_group(Service::Shards(groups, Arc::clone(&resolver)), row * 10 + 1).await;
+        }
+        cluster
+    }
+
+    /// Connects to the sharded store.
+    #[must_use]
+    pub fn shard_connections(&self, seed: u64) -> Connections {
+        Connections::new(self.network("client"), self.addrs(), seed)
+    }
+
+    /// Returns a client of the sharded store.
+    #[must_use]
+    pub fn shard_client(&self, seed: u64) -> Client {
+        Client::new(self.shard_connections(seed), seed)
+    }
+
+    /// Returns a client of the shardmaster.
+    #[must_use]
+    pub fn master(&self) -> shardmaster::Client {
+        shardmaster::Client::new(self.shard_connections(77).master().clone(), 77)
+    }
+
+    /// Returns the nodes of a group with their addresses.
+    #[must_use]
+    pub fn members(&self, gid: u32) -> GroupMembers {
+        let host = self.hosts.values().find(
+            |host| matches!(&host.service, Service::Shards(groups, _) if groups.contains(&Gid(gid))),
+        );
+        let addrs = &host.expect("a known group").addrs;
+        addrs.iter().map(|(node, addr)| (*node, addr.to_string())).collect()
+    }
+
+    /// Returns what the shardmaster must know to add a group.
+    pub async fn identify(&self, gid: u32) -> JoiningGroup {
+        let addrs = self.members(gid).into_iter().map(|(node, addr)| (node, addr.into())).collect();
+        self.shard_connections(78).identify(Gid(gid), addrs, TIMEOUT).await.expect("an identity")
+    }
+
+    /// Adds a group, and waits until it serves its shards.
+    pub async fn join(&self, gid: u32) {
+        let mut master = self.master();
+        let num = master.join(Gid(gid), self.identify(gid).await).await.expect("join");
+        let installed = master.wait_until_installed(num, TIMEOUT).await;
+        assert_eq!(installed, Ok(true), "progress: group {gid} installs its shards");
+    }
+
+    /// Removes a group, and waits until it has handed its shards over.
+    pub async fn leave(&self, gid: u32) {
+        let mut master = self.master();
+        let num = master.leave(Gid(gid)).await.expect("leave");
+        let installed = master.wait_until_installed(num, TIMEOUT).await;
+        assert_eq!(installed, Ok(true), "progress: group {gid} hands over its shards");
+    }
+
+    /// Restarts the nodes of a group on new addresses.
+    pub async fn relocate(&mut self, gid: u32) {
+        let nodes = Vec::from_iter(self.members(gid).into_keys());
+        let addrs = free_addrs(&*self.parts.network, &nodes).await;
+        for node in nodes {
+            self.stop(node).await;
+            self.hosts.get_mut(&node).expect("a known node").addrs = addrs.clone();
+            self.start(node).await;
+        }
+    }
+
+    /// Stops the shardmaster's nodes.
+    pub async fn stop_masters(&mut self) {
+        for node in self.addrs().into_keys() {
+            self.stop(node).await;
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! A sharded store without a network or replicas: each request is applied by a function call.
+
+mod migration;
+mod routing;
+
+use std::collections::BTreeMap;
+
+use paxosrsm::StateMachine;
+use protocol::NodeId;
+use shardkv::{
+    Gid, Group, Response,
+    migrator::{Migrator, MigratorReply, MigratorRequest},
+};
+use shardmaster::{
+    Change, Command, GroupIdentity, GroupMembers, JoiningGroup, Query, QueryResult, Scheme,
+    ShardMaster,
+};
+
+pub use migration::pending_migrations;
+pub use routing::{deliver, shards_of, value};
+
+/// The identity of every group, unless a test replaces one.
+pub const IDENTITY: GroupIdentity = GroupIdentity(7);
+
+/// A shardmaster and its groups. A key belongs to the shard that its first digit names.
+#[derive(Clone)]
+pub struct Harness {
+    pub master: ShardMaster,
+    pub groups: BTreeMap<Gid, Group>,
+}
+
+/// Returns the replicas of a group, for example nodes 11, 12 and 13 for group 1.
+pub fn members(gid: u32) -> GroupMembers {
+    (1..=3).map(|index| (NodeId(gid as u16 * 10 + index), format!("host-{gid}:{index}"))).collect()
+}
+
+fn joining_groups(gids: &[u32]) -> BTreeMap<Gid, JoiningGroup> {
+    let group = |gid| JoiningGroup { members: members(gid), identity: IDENTITY };
+    gids.iter().map(|gid| (Gid(*gid), group(*gid))).collect()
+}
+
+pub fn joining(gids: &[u32]) -> Change {
+    Change::Join(joining_groups(gids))
+}
+
+impl Harness {
+    /// Creates a store whose shards are assigned to `gids` round-robin.
+    pub fn new(shards: u16, gids: &[u32]) -> Self {
+        let master = ShardMaster::new(Scheme::FirstByte, shards);
+        let mut harness = Self { master, groups: BTreeMap::new() };
+        if !gids.is_empty() {
+            let owners = Vec::from_iter(gids.iter().copied().map(Gid).cycle().take(shards.into()));
+            let master = ShardMaster::with_owners(Scheme::FirstByte, joining_groups(gids), &owners);
+            harness.master = master.expect("valid groups");
+            for gid in gids {
+                harness.group(*gid);
+            }
+            harness.migrate();
+        }
+        harness
+    }
+
+    /// Returns a group, which is created on first use.
+    pub fn group(&mut self, gid: u32) -> &mut Group {
+        self.groups.entry(Gid(gid)).or_insert_with(|| {
+            let mut group = Group::new(Gid(gid));
+            group.apply(shardkv::Command::Identify(IDENTITY));
+            group
+        })
+    }
+
+    /// Creates the next configuration. No group knows it yet.
+    pub fn change(&mut self, change: Change) {
+        let response = self.master.apply(Command::Change(change));
+        assert!(matches!(response, shardmaster::Response::Changed(_)), "{response:?}");
+        for gid in self.master.latest().groups.clone().keys() {
+            self.group(gid.0);
+        }
+    }
+
+    /// Runs all migrators for long enough to install a few configurations.
+    pub fn migrate(&mut self) {
+        let mut migrators: Vec<_> =
+            self.groups.keys().map(|gid| (*gid, Migrator::new(*gid))).collect();
+        for _ in 0..16 {
+            for (gid, migrator) in &mut migrators {
+                drive(migrator, |request| self.run(*gid, request));
+            }
+        }
+    }
+
+    /// Executes a request from the migrator of group `local`.
+    pub fn run(&mut self, local: Gid, request: MigratorRequest) -> MigratorReply {
+        let query_master = |query| match self.master.query(query) {
+            QueryResult::NextConfig(map, expired) => MigratorReply::NextConfig(map, expired),
+            QueryResult::Installed(installed) => MigratorReply::Installed(installed),
+            other => panic!("unexpected answer: {other:?}"),
+        };
+        match request {
+            MigratorRequest::LocalQuery(query) => {
+                MigratorReply::QueryResult(self.group(local.0).query(query))
+            }
+            MigratorRequest::RemoteQuery(gid, _, query) => {
+                MigratorReply::QueryResult(self.group(gid.0).query(query))
+            }
+            MigratorRequest::LocalCommand(command) => {
+                MigratorReply::Response(self.group(local.0).apply(command))
+            }
+            MigratorRequest::RemoteCommand(gid, _, command) => {
+                MigratorReply::Response(self.group(gid.0).apply(command))
+            }
+            MigratorRequest::NextConfig(gid, current, identity) => {
+                query_master(Query::NextConfig { gid, current, identity })
+            }
+            MigratorRequest::Installed(groups) => query_master(Query::Installed(groups)),
+            MigratorRequest::LatestConfig => {
+                MigratorReply::LatestConfig(self.master.latest().clone())
+            }
+            MigratorRequest::Report(report) => {
+                self.master.apply(Command::Report(report));
+                MigratorReply::Response(Response::Ok)
+            }
+        }
+    }
+}
+
+/// Ticks `migrator` at its deadline and passes its requests to `run` until it is idle.
+pub fn drive(migrator: &mut Migrator, mut run: impl FnMut(MigratorRequest) -> MigratorReply) {
+    let now = migrator.deadline();
+    let mut requests = migrator.tick(now, true);
+    while !requests.is_empty() {
+        let (id, request) = requests.remove(0);
+        requests.extend(migrator.on_reply(now, id, run(request)));
+    }
+}

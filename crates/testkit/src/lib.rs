@@ -1,0 +1,47 @@
+//! Gives a verdict on a part that replaces one of Synod's, from a test in your own crate.
+//!
+//! ```no_run
+//! use paxosrsm::SingleNodeEngine;
+//! use testkit::Parts;
+//!
+//! let new_engine = |me, _: &[_]| SingleNodeEngine(me);
+//! testkit::check_consensus(&[1], new_engine);
+//! testkit::check_stores(Parts::default().consensus(new_engine).replicas(1));
+//! ```
+//!
+//! - [`check_consensus`] runs a consensus core in a deterministic simulation.
+//! - [`check_stores`] runs the real servers of the key/value store, the sharded store and a bank on
+//!   any [`Parts`]: consensus, log, disk and network.
+//!
+//! The suites of the other parts are in the crates of their traits. `docs/swap.md` is a walk through
+//! all of them.
+//!
+//! # Limits
+//!
+//! A suite that passes has found no bug in its runs, which is no proof. The runs are short enough
+//! for every commit; with `SYNOD_SOAK=N` in the environment, a simulation takes twenty times the
+//! seeds, and others for each `N`.
+//!
+//! # Where to start reading
+//!
+//! Synod's own tests use the same equipment: [`TestCluster`] for real servers in one process,
+//! [`simulation`] for whole stores on a simulated network, and [`direct`] for a sharded store
+//! without replicas.
+
+mod cluster;
+mod consensus;
+#[allow(missing_docs, reason = "equipment of Synod's own tests")]
+pub mod direct;
+#[allow(missing_docs, reason = "equipment of Synod's own tests")]
+pub mod simulation;
+mod stores;
+
+pub use cluster::{Parts, Placement, SHARDS, Service, TestCluster, VIEW_LABEL, wait_until};
+pub use consensus::{MAX_TRAILING_ENTRIES, check_consensus};
+pub use stores::check_stores;
+
+/// Converts a string to `Bytes`.
+#[must_use]
+pub fn b(text: &str) -> bytes::Bytes {
+    text.to_owned().into()
+}

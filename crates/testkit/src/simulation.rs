@@ -1,0 +1,24 @@
+//! Deterministic simulations of the replicated store ([`kv`]), the primary/backup store ([`pb`]) and
+//! the sharded store ([`shard`]).
+//!
+//! The simulations run the production logic of servers (cores) and clients (clerks) without I/O,
+//! and check invariants after every event. After the fault phase, the store must reach quiescence and
+//! its clients' history must be linearizable.
+//!
+//! Start reading at [`sim_cluster`], which drives a store. In [`random_runs`] the seed determines
+//! sizes, workload and faults, while [`scenarios`] follow scripts. The tests themselves are in the
+//! crates of their layers.
+
+pub mod clients;
+pub mod code_probes;
+pub mod group;
+pub mod history;
+pub mod hosts;
+pub mod kv;
+pub mod pb;
+pub mod random_runs;
+pub mod scenarios;
+pub mod shard;
+pub mod sim_cluster;
+pub mod slow_hardware;
+pub mod workload;

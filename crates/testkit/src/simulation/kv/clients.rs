@@ -1,0 +1,92 @@
+//! Connects the clerk of the replicated store to the simulated clients.
+
+use bytes::Bytes;
+use histcheck::{Completion, Invocation, ReturnValue};
+use kvpaxos::{Command, Expect, Query, QueryResult, Response};
+use paxosrsm::{
+    Codec, Consensus, RequestError,
+    clerk::{Attempt, AttemptResult, NextStep},
+    message::Request,
+};
+
+use super::Node;
+use crate::simulation::{
+    clients::{Clerk, RpcResult, Step},
+    code_probes::CodeProbes,
+    history::OperationResult,
+};
+
+impl<C: Consensus> Clerk<Node<C>> for paxosrsm::Clerk {
+    fn begin(&mut self, action: Invocation) -> Step<Node<C>> {
+        let command = match action {
+            Invocation::Get { key } => return send(self.query(Query::Get(key.into()).to_bytes())),
+            Invocation::Put { key, value } => Command::Put(key.into(), value.into()),
+            Invocation::Append { key, value } => Command::Append(key.into(), value.into()),
+            Invocation::Delete { key } => Command::Delete(key.into()),
+            Invocation::Cas { key, expect, value } => {
+                let expect = expect.map_or(Expect::Absent, |value| Expect::Value(value.into()));
+                Command::Cas(key.into(), expect, value.into())
+            }
+            Invocation::Txn { .. } => unreachable!("this store has no transactions"),
+        };
+        send(self.submit(command.to_bytes()))
+    }
+
+    fn on_result(
+        &mut self,
+        action: &Invocation,
+        result: RpcResult<Node<C>>,
+        probes: &mut CodeProbes,
+    ) -> Step<Node<C>> {
+        let attempt_result = match result {
+            RpcResult::Reply(reply) => reply.into(),
+            RpcResult::Unreachable => AttemptResult::Unreachable,
+            RpcResult::Timeout => AttemptResult::NoReply,
+        };
+        match attempt_result {
+            AttemptResult::Error(RequestError::Busy) => probes.hit("refused as busy"),
+            AttemptResult::Error(RequestError::OutcomeUnknown) => {
+                probes.hit("leader deposed with commands in flight")
+            }
+            _ => {}
+        }
+        match self.on_result(attempt_result) {
+            NextStep::Retry(next) => send(next),
+            NextStep::Done(bytes) => Step::End(decode(action, &bytes)),
+            NextStep::Error(_) => Step::End((Completion::Fail, None)),
+            NextStep::OutcomeUnknown => {
+                probes.hit("session expired, outcome unknown");
+                Step::End((Completion::Unknown, None))
+            }
+        }
+    }
+
+    fn give_up(&mut self) {
+        self.abandon();
+    }
+}
+
+fn send<C: Consensus>(next: Attempt) -> Step<Node<C>> {
+    Step::Send(next.delay, next.to, Request::Client(next.request))
+}
+
+pub(crate) fn decode(action: &Invocation, bytes: &Bytes) -> OperationResult {
+    if let Invocation::Get { .. } = action {
+        let Some(QueryResult::One(found)) = QueryResult::decode(bytes) else {
+            panic!("invalid result of a get: {bytes:?}")
+        };
+        let (value, version) = found.map(|(value, version)| (value.to_vec(), version.0)).unzip();
+        return (Completion::Ok(ReturnValue::Value(value)), version);
+    }
+    let answer = if let Invocation::Cas { .. } = action {
+        ReturnValue::Swapped(true)
+    } else {
+        ReturnValue::Done
+    };
+    match Response::decode(bytes).expect("a response") {
+        Response::Written(version) => (Completion::Ok(answer), Some(version.0)),
+        Response::Deleted(_) => (Completion::Ok(answer), None),
+        Response::CompareFailed(_) => (Completion::Ok(ReturnValue::Swapped(false)), None),
+        Response::TooLarge => (Completion::Fail, None),
+    }
+}

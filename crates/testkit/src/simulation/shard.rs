@@ -1,0 +1,388 @@
+//! The simulated sharded store: a shardmaster, replica groups, migrators, clients and
+//! administrators.
+//!
+//! Everything outside the nodes runs on callbacks: each timer and request carries the code to run
+//! when it completes.
+
+pub mod admin;
+pub mod background;
+pub mod clients;
+mod invariants;
+pub mod network;
+pub mod node;
+pub mod params;
+pub mod script;
+pub mod txn_script;
+pub mod txn_workload;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use paxos::core::Paxos;
+use paxosrsm::{
+    Codec, Consensus, Replica, Sessions, StateMachine,
+    message::{Output, Reply, Request},
+};
+use protocol::{Action, Gid, NodeId, Rng, Time};
+use shardkv::{Group, StuckTxn, migrator::Migrator};
+use shardmaster::ShardMaster;
+use sim::{
+    CheckResult, ClusterView, Fault, FaultPlan, LinkProfile, Record, SystemUnderTest, World,
+};
+use txn2pc::RecoveryManager;
+
+use crate::simulation::{
+    code_probes::CodeProbes,
+    group::{ReplicaGroup, consensus::CheckedPaxos},
+    hosts::{Hosts, Timers},
+    sim_cluster::{SimStore, StoreParams},
+    workload::Workload,
+};
+use background::BackgroundTasks;
+use node::{Machine, ObservedGroup, gid_of};
+
+pub use admin::Admin;
+pub use params::Params;
+
+/// A Multi-Paxos replica of the shardmaster or of a group.
+pub type Node = Replica<Paxos, Machine>;
+
+type Io = sim::Io<Node>;
+
+/// The code to run when the result of a request arrives.
+type Callback<T> = Box<dyn FnOnce(&mut ShardedStore, &mut Io, T)>;
+
+/// The clients, background tasks and checkers of the store. The simulator owns the nodes.
+pub struct ShardedStore {
+    pub params: Params,
+    pub probes: CodeProbes,
+    rng: Rng,
+    admins: Vec<Admin>,
+    clients: Vec<clients::Client>,
+    /// The clients that register a new id before the old one expires.
+    renewing_clients: Vec<usize>,
+    /// The client of each stream. A stream runs one operation at a time; a client may have several.
+    stream_clients: Vec<usize>,
+    workload: Workload,
+    txn_workload: txn_workload::TxnWorkload,
+    scripted_txns: txn_script::ScriptedTxns,
+    groups: BTreeMap<Gid, ReplicaGroup>,
+    tasks: BTreeMap<NodeId, BackgroundTasks>,
+    migration_checker: invariants::MigrationChecker,
+    /// Every configuration that any shardmaster replica has created.
+    maps: BTreeMap<shardkv::ConfigNum, shardmaster::ShardMap>,
+    leaders: BTreeSet<NodeId>,
+    pending: network::PendingRequests,
+    timers: Timers<Callback<()>>,
+    link_profile: LinkProfile,
+    fault_phase_end: Time,
+    hosts: Hosts,
+    /// When the shardmaster's clock ticks next.
+    next_tick: Time,
+    /// When the next random configuration change is due.
+    next_change: Time,
+}
+
+impl ShardedStore {
+    pub fn new(params: Params, plan: &FaultPlan) -> Self {
+        let group = |gid| {
+            let protocol = CheckedPaxos::boxed(&params.group);
+            (Gid(gid), ReplicaGroup::new(&params.group, params.members(Gid(gid)), protocol))
+        };
+        let mut store = Self {
+            probes: CodeProbes::default(),
+            rng: Rng::new(plan.seed).fork(0xC1_1E_48),
+            admins: Vec::new(),
+            clients: Vec::new(),
+            renewing_clients: Vec::new(),
+            stream_clients: Vec::new(),
+            workload: Workload::new(
+                params.workload,
+                params.workload.clients * params.streams_per_client,
+                plan.fault_phase_end,
+            ),
+            txn_workload: Default::default(),
+            scripted_txns: Default::default(),
+            groups: (0..=params.groups).map(group).collect(),
+            tasks: BTreeMap::new(),
+            migration_checker: Default::default(),
+            maps: BTreeMap::new(),
+            leaders: BTreeSet::new(),
+            pending: Default::default(),
+            timers: Timers::new(0),
+            link_profile: plan.profile.clone(),
+            fault_phase_end: plan.fault_phase_end,
+            hosts: Hosts::new(plan),
+            next_tick: Time::ZERO,
+            next_change: Time::ZERO,
+            params,
+        };
+        store.add_admin();
+        for _ in 0..store.params.workload.clients {
+            let client = store.add_client(None);
+            if !store.rng.chance(store.params.expiring_client_rate) {
+                store.renewing_clients.push(client);
+            }
+            for _ in 0..store.params.streams_per_client {
+                store.add_stream(client);
+            }
+        }
+        store
+    }
+
+    fn schedule(
+        &mut self,
+        io: &mut Io,
+        delay: Duration,
+        callback: impl FnOnce(&mut Self, &mut Io) + 'static,
+    ) {
+        self.timers.schedule(io, delay, Box::new(|store, io, ()| callback(store, io)));
+    }
+
+    /// Calls `callback` after a random delay of at most `max_delay`.
+    fn schedule_within(
+        &mut self,
+        io: &mut Io,
+        max_delay: Duration,
+        callback: impl FnOnce(&mut Self, &mut Io) + 'static,
+    ) {
+        let delay = io.rng.between(Duration::from_micros(1), max_delay);
+        self.schedule(io, delay, callback);
+    }
+
+    /// Returns the size of a replica's newest snapshot.
+    pub fn snapshot_bytes(&self, node: NodeId) -> u64 {
+        let newest = self.groups[&gid_of(node)].snapshots.newest(node);
+        newest.map_or(0, |(_, snapshot)| snapshot.len() as u64)
+    }
+
+    /// Rebuilds a node from its snapshot and durable records.
+    fn recover_node(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
+        let gid = gid_of(node);
+        let empty = if gid != Gid::NONE {
+            let mut group = Group::new(gid);
+            group.apply(shardkv::Command::Identify(admin::IDENTITY));
+            Machine::Group(Box::new(ObservedGroup::new(group)))
+        } else {
+            let master = ShardMaster::new(self.params.scheme, self.params.shards);
+            Machine::Master(Box::new(Sessions::new(master)))
+        };
+        self.groups[&gid].recover(node, seed, records, empty)
+    }
+
+    /// Checks the migration invariants at a group's replica, or records a shardmaster's new
+    /// configurations.
+    fn check_migration(&mut self, node: NodeId, core: &Node) -> CheckResult {
+        let (gid, upto) = (gid_of(node), core.applied());
+        let Some(machine) = core.machine() else { return Ok(()) };
+        if let Some(master) = machine.master() {
+            let first_new = self.maps.keys().next_back().map_or(0, |num| num.0 + 1);
+            let new = (first_new..=master.latest().num.0).map(shardkv::ConfigNum);
+            self.maps.extend(new.filter_map(|num| Some((num, master.map(num)?.clone()))));
+            return Ok(());
+        }
+        let (Some(group), Some(observed)) = (machine.group(), machine.observed()) else {
+            return Ok(());
+        };
+        self.migration_checker.check_transfers(gid, observed)?;
+        let map = self.maps.get(&group.map().num);
+        self.migration_checker.check(gid, upto, group, map, &mut self.probes)
+    }
+}
+
+impl SystemUnderTest for ShardedStore {
+    type Core = Node;
+
+    fn recover(&mut self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
+        let gid = gid_of(node);
+        self.hosts.on_start(node, &mut self.probes);
+        self.leaders.remove(&node);
+        let core = self.recover_node(node, seed, records);
+        if let Some(group) = core.machine().and_then(Machine::group)
+            && group.owned().any(|(_, owned)| !owned.phase.is_serving() && !owned.shard.is_empty())
+        {
+            self.probes.hit("snapshot restored with a partially received shard");
+        }
+        self.groups.get_mut(&gid_of(node)).expect("a known group").on_start(node, &core);
+        if gid != Gid::NONE {
+            let client = self.add_client(Some(node));
+            let (migrator, recovery_manager) = (Migrator::new(gid), RecoveryManager::new(gid));
+            self.tasks.insert(node, BackgroundTasks { migrator, recovery_manager, client });
+        }
+        core
+    }
+
+    fn size(&self, payload: sim::Payload<'_, Node>) -> u64 {
+        payload.encoded_size()
+    }
+
+    fn call_timeout(&self, request: &Request<paxos::core::Request>) -> Option<Duration> {
+        Some(paxosrsm::server::call_timeout::<paxos::Config>(request))
+    }
+
+    fn describe(&self, _: NodeId, core: &Node) -> String {
+        let status = Consensus::status(core.consensus());
+        let group = core.machine().and_then(Machine::group).map(|group| {
+            let owned: Vec<String> = group
+                .owned()
+                .map(|(shard, owned)| format!("{} {:?}", shard.0, owned.phase))
+                .collect();
+            let retired: Vec<String> = group
+                .retired()
+                .map(|(shard, config, retired)| {
+                    format!("{} at {} to {:?}", shard.0, config.0, retired.to)
+                })
+                .collect();
+            format!("; {}: {owned:?}, retired {retired:?}", group.map().num)
+        });
+        let newest = core
+            .machine()
+            .and_then(Machine::master)
+            .map(|master| format!("; {}", master.latest().num));
+        let applied = core.applied().0;
+        let details = group.or(newest).unwrap_or_default();
+        format!("{} in term {}, applied {applied}{details}", status.role, status.term)
+    }
+
+    fn pending_work(&self, _: Time) -> Vec<String> {
+        let mut pending = self.workload.describe_pending();
+        pending.extend(self.txn_workload.pending.iter().map(|txn| format!("transaction {txn:?}")));
+        pending
+    }
+
+    fn on_output(&mut self, node: NodeId, output: Output, io: &mut Io) {
+        if let Output::Notification(notification) = &output {
+            let stuck = StuckTxn::decode(notification).expect("a stuck transaction");
+            self.run_recovery_manager(io, node, |recovery_manager, group_by_owner| {
+                recovery_manager.on_stuck(stuck, group_by_owner)
+            });
+        }
+        let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
+        group.on_output(node, output, &self.hosts, &mut self.probes, io);
+    }
+
+    fn on_reply(&mut self, request_id: u64, reply: Reply<paxos::core::Reply>, io: &mut Io) {
+        self.deliver_reply(io, request_id, reply);
+    }
+
+    fn on_timer(&mut self, token: u64, io: &mut Io) {
+        // The simulator fires timer 0 once, when the run starts.
+        if token == 0 {
+            for stream in self.workload.random_clients.clone() {
+                self.schedule_within(io, Duration::from_millis(50), move |store, io| {
+                    store.begin_operation(io, stream)
+                });
+            }
+            for _ in 0..self.params.txn_clients {
+                let client = self.add_client(None);
+                self.schedule_txn(io, client, None);
+            }
+            return self.poll(io);
+        }
+        match self.timers.pending.remove(&token) {
+            Some(callback) => callback(self, io, ()),
+            None => {
+                for group in self.groups.values_mut() {
+                    group.on_timer(token, &self.hosts, &mut self.probes, io);
+                }
+            }
+        }
+    }
+
+    fn on_crash(&mut self, node: NodeId) {
+        self.hosts.down.insert(node);
+        if let Some(tasks) = self.tasks.remove(&node) {
+            self.kill_client(tasks.client, |_| false);
+        }
+    }
+
+    fn check_action(
+        &mut self,
+        node: NodeId,
+        action: &Action<Node>,
+        durable: &[Record<Node>],
+    ) -> CheckResult {
+        let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
+        group.check_action(node, action, durable, &mut self.probes)
+    }
+
+    fn check_invariants(&mut self, node: NodeId, view: &ClusterView<'_, Node>) -> CheckResult {
+        let Some(core) = view.core(node) else { return Ok(()) };
+        let gid = gid_of(node);
+        let group = self.groups.get_mut(&gid).expect("a known group");
+        let deposed = group.check(node, view, &mut self.probes)?;
+        if core.consensus().is_leader() {
+            self.leaders.insert(node);
+            if deposed.is_some_and(|old| old != node) {
+                if self.migration_checker.is_receiving(gid) {
+                    self.probes.hit("leader replaced while receiving a shard");
+                }
+                if self.migration_checker.is_sending(gid) {
+                    self.probes.hit("leader replaced while sending a shard");
+                }
+                if core
+                    .machine()
+                    .and_then(Machine::group)
+                    .is_some_and(|group| !group.prepared().is_empty())
+                {
+                    self.probes.hit("leader replaced with a prepared transaction");
+                }
+            }
+        } else {
+            self.leaders.remove(&node);
+        }
+        self.check_migration(node, core)
+    }
+
+    fn check_quiescent(&self, view: &ClusterView<'_, Node>) -> CheckResult {
+        self.workload.check_quiescent()?;
+        if self.txn_workload.finished_clients < self.params.txn_clients {
+            return Err("transactions are still pending".into());
+        }
+        let must_join = self.params.change_interval.is_some() && !self.absent_groups().is_empty();
+        if must_join || !self.admins.iter().all(Admin::is_idle) {
+            return Err("configurations are still being changed".into());
+        }
+        invariants::check_quiescent(view, self.maps.values().next_back())?;
+        self.groups.values().try_for_each(|group| group.check_quiescent(view))
+    }
+}
+
+impl StoreParams for Params {
+    type Store = ShardedStore;
+
+    fn nodes(&self) -> Vec<NodeId> {
+        Self::nodes(self)
+    }
+
+    fn store(&self, plan: &FaultPlan) -> ShardedStore {
+        ShardedStore::new(self.clone(), plan)
+    }
+}
+
+impl SimStore for ShardedStore {
+    fn workload(&self) -> &Workload {
+        &self.workload
+    }
+
+    fn workload_mut(&mut self) -> &mut Workload {
+        &mut self.workload
+    }
+
+    fn on_heal_all(&mut self, now: Time) {
+        self.hosts.faults.push((now, Fault::Heal));
+        self.params.workload.loss = 0;
+        self.link_profile.duplication = 0;
+        self.link_profile.stragglers = 0;
+    }
+
+    fn on_submit(&mut self, client: usize, io: &mut Io) {
+        self.begin_operation(io, client);
+    }
+
+    fn verify(world: &World<Self>) -> CodeProbes {
+        invariants::verify(world)
+    }
+}

@@ -1,0 +1,51 @@
+//! Runs whose sizes, workload and faults are drawn from the seed.
+
+use std::time::Duration;
+
+use testkit::simulation::{
+    random_runs::{run, run_seeds, run_transactions, with_drift},
+    shard::{Params, params::random_plan},
+    sim_cluster::scenario,
+    slow_hardware::{self, group_params, workload},
+};
+
+/// The rare states that `cargo xtask soak` must reach, as labels of code probes.
+const PROBES: &[&str] = &[
+    "client crashed during a transaction",
+    "transaction resolved by recovery",
+    "prepared transaction moved",
+    "transactions conflicted",
+    "leader replaced with a prepared transaction",
+    "in-doubt transaction committed",
+    "in-doubt transaction aborted",
+    "client expired",
+    "shard returned to an earlier owner",
+];
+
+#[test]
+fn transactions_survive_faults() {
+    run_seeds(150, run_transactions, PROBES);
+}
+
+#[test]
+fn transactions_with_leader_leases_survive_faults() {
+    scenario(10, |seed| {
+        let mut params = Params::with_transactions(seed);
+        params.group.leader_lease = true;
+        run(&params, with_drift(random_plan(seed, &params)));
+    });
+}
+
+#[test]
+fn shards_and_transactions_make_progress_on_slow_hardware() {
+    scenario(10, |seed| {
+        let params = Params {
+            group: group_params(seed, 3),
+            workload: workload(seed),
+            change_interval: Some(Duration::from_secs(4)),
+            txn_clients: 2,
+            ..Params::new(2, 3, 4)
+        };
+        slow_hardware::run(&params, random_plan(seed, &params));
+    });
+}
