@@ -1,0 +1,73 @@
+//! The log on redb: its conformance, and the storage of a node that uses it.
+
+use std::{collections::BTreeSet, io, sync::Arc};
+
+use protocol::{Gid, Log, Lsn, NodeId, Rng};
+use swaps::redb_log::RedbLog;
+use testkit::Parts;
+use wal::conformance::{Directory, check_log, check_log_on};
+use wal::{Disk, NodeStorage, OpenError, RealDisk, SimDisk, await_durable};
+
+#[test]
+fn conforms() {
+    check_log(RedbLog::open);
+}
+
+#[test]
+fn conforms_on_real_disk() {
+    check_log_on(|dir: &Directory| {
+        let disk = RealDisk::open(dir.path()).map_err(io::Error::other)?;
+        RedbLog::open(Arc::new(disk), Gid::NONE)
+    });
+}
+
+fn open_storage(
+    disk: Arc<dyn Disk>,
+    node: NodeId,
+    groups: &BTreeSet<Gid>,
+) -> Result<Vec<NodeStorage>, OpenError> {
+    NodeStorage::open_custom(disk, node, groups, RedbLog::open)
+}
+
+#[test]
+fn carries_the_stores() {
+    testkit::check_stores(Parts::default().storage(open_storage));
+}
+
+#[test]
+fn node_starts_after_a_power_cut_at_any_point_of_its_first_start() {
+    let open = |disk: &SimDisk| open_storage(Arc::new(disk.clone()), NodeId(1), &[Gid(1)].into());
+    let disk = SimDisk::new();
+    disk.start_trace();
+    let _storages = open(&disk).unwrap();
+    disk.take_trace().unwrap().for_each_crash_image(0, 4, &mut Rng::new(0), |point, image| {
+        let storages = open(image).unwrap_or_else(|error| panic!("at change {point}: {error}"));
+        assert_eq!(storages[0].recovered, (Lsn(1), Vec::new()));
+    });
+}
+
+/// The file grows far enough that redb shrinks it after each truncation.
+#[test]
+fn space_of_truncated_records_is_reused() {
+    let disk = SimDisk::new();
+    let open = |disk: SimDisk| RedbLog::open(Arc::new(disk), Gid(1)).unwrap();
+    let ((mut log, ..), mut last) = (open(disk.clone()), 0);
+    for round in 0..10 {
+        // Small commits follow the truncation, because redb frees pages only in later ones.
+        for len in [100_000; 20].into_iter().chain([1; 5]) {
+            log.append(&vec![round; len]);
+            log.submit();
+            last = await_durable(&mut log, Lsn(last + 1)).unwrap().0;
+            if len == 1 {
+                log.truncate_prefix(Lsn(last));
+            }
+        }
+        let (_, first, records) = open(disk.crash_image(round.into()));
+        assert_eq!(
+            (first.0 + records.len() as u64 - 1, records.last()),
+            (last, Some(&vec![round]))
+        );
+    }
+    let size = disk.open("log-1.redb", false).unwrap().size().unwrap();
+    assert!(size < 10_000_000, "{size} bytes after 20 MB of records");
+}
