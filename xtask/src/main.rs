@@ -8,6 +8,7 @@ mod process;
 mod programs;
 mod standalone;
 mod test_all;
+mod test_layer;
 mod tidy;
 
 use std::{
@@ -23,6 +24,8 @@ use process::{cargo, run_inherited, stdout};
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 enum Command {
+    /// Run the tests of one layer, simplest first, then those above. The last line is the verdict.
+    Test(test_layer::Options),
     /// Build and run all tests and checks. The last line is the verdict.
     TestAll {
         /// Run only the test programs that have changed since they last passed.
@@ -66,7 +69,7 @@ enum Command {
     Mutants(mutants::Options),
     /// Run servers and clients in virtual time: `--seeds A..B`, or `--seed N --trace`.
     Virtual(Arguments),
-    /// Measure a table (peers, core, wal, rpc, pb, shards, groups, txn, lock) or run `synod bench`.
+    /// Measure a table of docs/performance.md, such as `peers`, or run `synod bench`.
     Bench(Arguments),
     /// Kill real processes at random under load: `--seconds N`, `--seed N`.
     Chaos(Arguments),
@@ -126,6 +129,7 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<bool> {
     let workspace = Workspace::find()?;
     match command {
+        Command::Test(options) => test_layer::run(&workspace, &options),
         Command::TestAll { changed } => test_all::run(&workspace, changed),
         Command::Tidy => tidy::run(&workspace),
         Command::Standalone => standalone::run(&workspace),

@@ -64,10 +64,12 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
         }
     }
     let mutated = entry::apply(tree, &all)?;
+    let for_suites = Vec::from_iter(selected.iter().filter_map(|mutant| mutant.for_suite()));
     let mut passed = selected.len();
     if options.list {
         selected.iter().for_each(|mutant| println!("{:<40}{}", mutant.name, mutant.why));
     } else if !selected.is_empty() {
+        selected.extend(&for_suites);
         let programs = build(workspace, &mutated, &selected)?;
         passed = count_caught(&programs, &selected, options.name.is_some());
     }
@@ -81,6 +83,8 @@ pub(crate) fn build_one(workspace: &Workspace, name: &str) -> Result<Vec<Program
     let (tree, all) = load(workspace)?;
     let selected = select(&all, Some(name))?;
     selected[0].locate(&tree)?;
+    let for_suite = selected[0].for_suite();
+    let selected = Vec::from_iter(selected.into_iter().chain(&for_suite));
     build(workspace, &entry::apply(tree, &all)?, &selected)
 }
 

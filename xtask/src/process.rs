@@ -74,6 +74,15 @@ impl ProcessOutput {
 
 /// Runs a program and captures its output. After `timeout`, kills it and its children.
 pub(crate) fn run_with_timeout(command: &mut Command, timeout: Duration) -> Result<ProcessOutput> {
+    run_until(command, |elapsed| elapsed >= timeout)
+}
+
+/// Runs a program and captures its output. Kills it and its children once `must_stop` is true of
+/// its running time.
+pub(crate) fn run_until(
+    command: &mut Command,
+    must_stop: impl Fn(Duration) -> bool,
+) -> Result<ProcessOutput> {
     let started = Instant::now();
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
     let mut child = command.spawn().with_context(|| format!("cannot run {command:?}"))?;
@@ -83,7 +92,7 @@ pub(crate) fn run_with_timeout(command: &mut Command, timeout: Duration) -> Resu
         if let Some(status) = child.try_wait()? {
             break Some(status);
         }
-        if started.elapsed() >= timeout {
+        if must_stop(started.elapsed()) {
             kill_group(&mut child)?;
             break None;
         }

@@ -29,6 +29,8 @@ pub(crate) struct Program {
     pub(crate) package: String,
     pub(crate) path: PathBuf,
     pub(crate) folder: PathBuf,
+    /// Whether the program has the unit tests of a library.
+    pub(crate) is_library: bool,
 }
 
 impl Program {
@@ -39,9 +41,15 @@ impl Program {
         command
     }
 
+    /// Returns the full names of the tests that `filter` selects.
+    pub(crate) fn list(&self, filter: &[&str]) -> Result<Vec<String>> {
+        let list = stdout(self.command().arg("--list").args(filter))?;
+        Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+    }
+
     /// Counts the tests that `filter` selects.
     pub(crate) fn count(&self, filter: &[&str]) -> Result<usize> {
-        Ok(stdout(self.command().arg("--list").args(filter))?.matches(": test\n").count())
+        Ok(self.list(filter)?.len())
     }
 }
 
@@ -66,7 +74,8 @@ pub(crate) fn build_with(mut build: Command) -> Result<Vec<Program>> {
         // The id ends with `#NAME@VERSION`, or with `#VERSION` if the folder has the package's name.
         let (_, id) = message["package_id"].as_str()?.rsplit_once('#')?;
         let package = id.split_once('@').map_or(&*name, |(package, _)| package).to_owned();
-        Some(Program { name, package, path, folder })
+        let is_library = message["target"]["kind"][0] == "lib";
+        Some(Program { name, package, path, folder, is_library })
     };
     Ok(tests.filter_map(program).collect())
 }

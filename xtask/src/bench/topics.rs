@@ -47,6 +47,13 @@ pub(super) const TOPICS: &[Topic] = &[
         columns: &["records_per_sync"],
     },
     Topic {
+        name: "swaps",
+        feature: Some("swaps"),
+        sides: &[("synod", "--side synod"), ("raft", "--side raft"), ("redb", "--side redb")],
+        grids: &["--op put,txn --clients 1,64 --warmup 1 --seconds 3"],
+        columns: &["p50_ms", "p99_ms"],
+    },
+    Topic {
         name: "rpc",
         feature: Some("stack"),
         sides: &[("net", "--side net"), ("tarpc", "--side tarpc")],

@@ -12,6 +12,9 @@ pub(crate) const ENV_VAR: &str = "XTASK_MUTANT";
 /// In a replacement, the boolean expression that is true while the mutant is enabled.
 const SWITCH: &str = "MUTANT";
 
+/// The package that runs the public suites on Synod's own parts.
+const SUITE_PACKAGE: &str = "synod-tests";
+
 /// The contents of each file, by its path in the repository.
 pub(super) type Tree = BTreeMap<String, Vec<u8>>;
 
@@ -27,9 +30,10 @@ struct Entry {
     caught_by: String,
     #[serde(rename = "in")]
     package: Option<String>,
+    suite: Option<String>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Edit {
     file: String,
@@ -38,13 +42,15 @@ struct Edit {
 }
 
 /// A deliberate bug, and the test that must catch it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Mutant {
     pub(super) name: String,
     pub(super) why: String,
     pub(super) caught_by: String,
     /// The package of the test.
     pub(super) package: String,
+    /// A test of a public suite in [`SUITE_PACKAGE`], which must catch it too.
+    suite: Option<String>,
     edits: Vec<Edit>,
 }
 
@@ -63,7 +69,7 @@ pub(super) fn parse(tree: &Tree) -> Result<Vec<Mutant>> {
         let file = path.strip_prefix("tests/mutants/");
         let Some(owner) = file.and_then(|file| file.strip_suffix(".toml")) else { continue };
         let entries: BTreeMap<String, Entry> = toml::from_slice(bytes).context(path.clone())?;
-        for (name, Entry { why, file, find, replace, also, caught_by, package }) in entries {
+        for (name, Entry { why, file, find, replace, also, caught_by, package, suite }) in entries {
             ensure!(mutants.iter().all(|other| other.name != name), "{path}: {name} exists twice");
             let mut edits = Vec::from_iter([Edit { file, find, replace }].into_iter().chain(also));
             for edit in &mut edits {
@@ -72,7 +78,7 @@ pub(super) fn parse(tree: &Tree) -> Result<Vec<Mutant>> {
                 edit.file = format!("crates/{owner}/{}", edit.file);
             }
             let package = package.unwrap_or_else(|| owner.to_owned());
-            mutants.push(Mutant { name, why, caught_by, package, edits });
+            mutants.push(Mutant { name, why, caught_by, package, suite, edits });
         }
     }
     Ok(mutants)
@@ -83,6 +89,11 @@ fn text<'a>(tree: &'a Tree, file: &str) -> Result<&'a str> {
 }
 
 impl Mutant {
+    /// Returns this mutant with the test of its suite as the one that must catch it.
+    pub(super) fn for_suite(&self) -> Option<Self> {
+        Some(Self { caught_by: self.suite.clone()?, package: SUITE_PACKAGE.into(), ..self.clone() })
+    }
+
     /// Finds the place of each edit. Fails unless each matches exactly once.
     pub(super) fn locate(&self, tree: &Tree) -> Result<Vec<Site<'_>>> {
         let mut sites = Vec::new();
