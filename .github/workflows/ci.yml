@@ -38,6 +38,7 @@ jobs:
         with:
           workspaces: . -> target/mutants/target
       - run: cargo xtask mutants --strict
+      - run: cargo test --package swaps --all-features
 
   dependencies:
     runs-on: ubuntu-latest

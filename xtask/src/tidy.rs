@@ -24,7 +24,7 @@ const MACHINE_PATHS: [&str; 3] =
 const ARCHITECTURE: &str = "docs/architecture.md";
 
 /// Crates that every crate may use in its tests.
-const TEST_TOOLS: [&str; 2] = ["sim", "histcheck"];
+const TEST_TOOLS: [&str; 3] = ["sim", "histcheck", "testkit"];
 
 /// Runs all checks and prints what they find. Returns false if they found anything.
 pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
@@ -49,6 +49,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     }
     findings.extend(imports::mutual_imports(&files));
     findings.extend(stale_scripts(&files));
+    findings.extend(uncompiled_snippets(&files));
     findings.extend(unreachable_tests(&files));
     let mut cargo = cargo(&workspace.root);
     let metadata = stdout(cargo.args(["metadata", "--format-version", "1", "--no-deps"]))?;
@@ -70,6 +71,19 @@ fn text_after<'a>(files: &'a Files, suffix: &str, marker: &str) -> Vec<(&'a str,
     files
         .flat_map(|(path, text)| text.split(marker).skip(1).map(|rest| (path.as_str(), rest)))
         .collect()
+}
+
+/// Finds Rust blocks of the guide to replacing a layer that are in no source file.
+fn uncompiled_snippets(files: &Files) -> Vec<String> {
+    let unindent = |text: &str| Vec::from_iter(text.lines().map(str::trim)).join("\n");
+    let sources = files.iter().filter(|(path, _)| path.ends_with(".rs"));
+    let sources = Vec::from_iter(sources.map(|(_, text)| unindent(text)));
+    let uncompiled = |(page, rest): (&str, &str)| {
+        let snippet = unindent(rest.split("```").next()?);
+        (!sources.iter().any(|source| source.contains(&snippet)))
+            .then(|| format!("{page}: no source file has the snippet {snippet:?}"))
+    };
+    text_after(files, "docs/swap.md", "```rust\n").into_iter().filter_map(uncompiled).collect()
 }
 
 /// Finds blocks marked `<!-- script: NAME -->` that differ from the golden script of that name.

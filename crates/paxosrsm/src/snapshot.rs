@@ -20,7 +20,7 @@ use wal::{
 use crate::{LazySnapshot, Slot, SnapshotReader, StateMachine, read_serde};
 
 /// The first byte of a snapshot's payload. Snapshots of other versions are rejected.
-const FORMAT_VERSION: u8 = 3;
+const FORMAT_VERSION: u8 = 4;
 
 /// A state machine of any type.
 pub type AnyMachine = Box<dyn Any + Send>;

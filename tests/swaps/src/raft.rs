@@ -14,7 +14,8 @@
 //! | [`Output::NeedSnapshot`] | a `MsgSnapshot` without data |
 //!
 //! Members are fixed and trusted: raft-rs may panic on a well-formed message that lies. A leader
-//! does not step down for a stalled disk.
+//! does not step down for a stalled disk. A member that finds its log to be an older copy exits, but
+//! would vote again after a restart.
 
 mod message;
 mod queue;
