@@ -81,6 +81,9 @@ enum Event<C: Core> {
     Fault(Fault),
 }
 
+/// The rate at which a link holds messages back, per mille, and these messages.
+type HeldMessages<C> = (u64, Vec<Event<C>>);
+
 struct ScheduledEvent<C: Core> {
     at: Time,
     /// Orders events that have the same time.
@@ -155,8 +158,7 @@ pub struct World<S: SystemUnderTest> {
     lossy: BTreeMap<NodeId, u64>,
     /// The delay range of each delayed link.
     delayed: BTreeMap<(NodeId, NodeId), (Duration, Duration)>,
-    /// The rate at which each link holds messages back, per mille, and these messages.
-    held: BTreeMap<(NodeId, NodeId), (u64, Vec<Event<S::Core>>)>,
+    held: BTreeMap<(NodeId, NodeId), HeldMessages<S::Core>>,
     /// The time at which each link of slow hardware will have sent its queued messages.
     link_busy_until: BTreeMap<(NodeId, NodeId), Time>,
     /// The caller, its incarnation and the call id of each delivered peer request, by request id.

@@ -20,9 +20,9 @@ use protocol::{Gid, NodeId};
 use tempfile::TempDir;
 use wal::{Disk, NodeStorage, OpenError, SimDisk};
 
-pub use parts::{Parts, Service};
+pub use parts::{Parts, SHARDS, Service};
 pub use primary_backup::VIEW_LABEL;
-pub use sharded::{Placement, SHARDS};
+pub use sharded::Placement;
 
 /// The time limit for any expected event. Generous, because tests may run on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -21,7 +21,8 @@ fn stores_work_on_paxos_and_simulated_disks() {
 
 #[test]
 fn stores_work_on_paxos_with_files_and_tcp() {
-    check_stores(Parts::default().consensus(multi_paxos).in_files().network(Arc::new(TcpNetwork)));
+    let parts = Parts::default().consensus(multi_paxos).in_files();
+    check_stores(parts.network(Arc::new(TcpNetwork)));
 }
 
 #[tokio::test]

@@ -15,7 +15,10 @@ use shardmaster::{Scheme, ShardMaster};
 use viewservice::SERVICE_NODE;
 use wal::{Disk, DiskIdentity, MemoryLog, NodeStorage, OpenError, RealDisk};
 
-use super::{SHARDS, Server};
+use super::Server;
+
+/// The number of shards in a sharded store.
+pub const SHARDS: u16 = 16;
 
 /// What a node of a [`TestCluster`](super::TestCluster) runs.
 #[derive(Clone)]
@@ -175,7 +178,7 @@ fn wal_opener(config: wal::Config) -> Arc<OpenStorage> {
         if let Err(OpenError::Empty { .. }) = DiskIdentity::peek(&*disk) {
             wal::init(&*disk, wal::random_disk_id(), node, &config)?;
         }
-        NodeStorage::open_shared_on(disk, node, config.clone(), groups)
+        NodeStorage::open_shared_on(disk, node, config, groups)
     })
 }
 

@@ -12,9 +12,6 @@ use shardmaster::{GroupMembers, JoiningGroup};
 
 use super::{Parts, Service, TIMEOUT, TestCluster};
 
-/// The number of shards in a [`TestCluster`].
-pub const SHARDS: u16 = 16;
-
 /// Lists of group ids. The groups of each list share their nodes.
 pub type Placement = &'static [&'static [u32]];
 

@@ -24,9 +24,8 @@ use consensus::{CoreOf, Protocol};
 use invariants::ReplicaChecker;
 use snapshots::{QueueId, SimSnapshots};
 
-/// The worker reports the end of a write in a request whose id is this base plus the index of the
-/// new snapshot, or plus 0 if there is none. That lets `check_action` recognize the reply. Clients use
-/// lower ids.
+/// The base of the request ids with which the worker reports the end of a write, so that
+/// `check_action` recognizes the reply. It adds the index of the new snapshot, if there is one.
 const WRITE_REQUEST_ID_BASE: u64 = 1 << 40;
 
 type Node<E, M> = Replica<CoreOf<E>, M>;

@@ -107,7 +107,9 @@ impl ReplicaChecker {
 
     /// Records that a replica has installed a snapshot from a peer.
     pub(super) fn on_installed(&mut self, node: NodeId, upto: Slot) {
-        self.replicas.entry(node).or_default().applied = upto;
+        let observed = self.replicas.entry(node).or_default();
+        // The core may postpone its truncations until it has caught up with this state.
+        (observed.applied, observed.saved) = (upto, Default::default());
     }
 
     /// Detects a resumed transfer: a repeated request for any chunk but the first.
