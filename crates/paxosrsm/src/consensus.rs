@@ -136,6 +136,8 @@ pub struct Status {
     pub committed: Slot,
     /// The first entry that has not been truncated.
     pub floor: Slot,
+    /// The number of reads since the start that a leader lease has confirmed, if the core has leases.
+    pub lease_reads: u64,
 }
 
 /// The role of a member.

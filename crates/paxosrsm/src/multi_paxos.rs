@@ -42,13 +42,14 @@ impl Consensus for Paxos {
     }
 
     fn status(&self) -> Status {
-        let paxos::Status { ballot, leader, voters, committed, floor, .. } = Self::status(self);
+        let paxos::Status { ballot, leader, voters, committed, floor, lease_reads, .. } =
+            Self::status(self);
         let role = match self.role() {
             core::Role::Follower => Role::Follower,
             core::Role::Candidate(_) => Role::Candidate,
             core::Role::Leader(_) => Role::Leader,
         };
-        Status { role, term: ballot.round, leader, voters, committed, floor }
+        Status { role, term: ballot.round, leader, voters, committed, floor, lease_reads }
     }
 
     fn on_snapshot_rejected(&mut self) {

@@ -147,7 +147,8 @@ impl Consensus for SingleNode {
 
     fn status(&self) -> Status {
         let Self { me, committed, floor, .. } = *self;
-        Status { role: Role::Leader, term: 0, leader: Some(me), voters: vec![me], committed, floor }
+        let (role, leader, voters) = (Role::Leader, Some(me), vec![me]);
+        Status { role, leader, voters, committed, floor, ..Status::default() }
     }
 }
 

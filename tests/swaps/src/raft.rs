@@ -210,6 +210,7 @@ impl Consensus for RaftCore {
             voters: store.voters.voters.iter().copied().map(node_id).collect(),
             committed: self.next.max(Slot(raft.raft_log.committed)),
             floor: Slot(store.floor()),
+            lease_reads: 0,
         }
     }
 }

@@ -89,6 +89,7 @@ fn status() -> NodeStatus {
     let consensus = Status {
         role: Role::Leader,
         term: 4,
+        lease_reads: 9,
         leader: Some(NodeId(1)),
         committed: Slot(9),
         floor: Slot(2),

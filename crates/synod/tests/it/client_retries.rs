@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use lockmgr::{LockMode, LockSpec, OwnerOptions, Policy, Session};
-use net::{FaultInjector, MemoryNetwork};
+use net::{FaultInjector, MemoryNetwork, Network};
 use synod::{CliError, Exit};
 use testkit::{Parts, Service, TestCluster};
 use tokio::time::{Instant, sleep};
@@ -13,6 +13,8 @@ use txn2pc::{MiniTransaction, Op};
 
 const SECOND: Duration = Duration::from_secs(1);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The fault injector's label for all servers.
+const SERVERS: &str = "servers";
 /// 8 Mbit/s, in bytes per second.
 const SLOW_LINK: u64 = 1_000_000;
 
@@ -29,15 +31,20 @@ enum Kind {
 struct Store {
     kind: Kind,
     cluster: TestCluster,
+    network: MemoryNetwork,
+    /// Knows all servers by one label, so that a client has one link to them.
+    faults: FaultInjector,
 }
 
 impl Store {
     async fn start(kind: Kind) -> Self {
-        let parts = Parts::default().in_memory();
+        let (network, faults) = (MemoryNetwork::new(), FaultInjector::new());
+        let servers = Arc::new(faults.wrap(Arc::new(network.clone()), SERVERS));
+        let parts = Parts::default().in_memory().network(servers.clone());
         let cluster = match kind {
             Kind::Kv => TestCluster::kv(parts).await,
             Kind::Lock => TestCluster::group(parts, Service::Locks(Policy::Detect)).await,
-            Kind::Pb => TestCluster::pair(Arc::new(MemoryNetwork::new())).await,
+            Kind::Pb => TestCluster::pair(servers).await,
             Kind::Shard | Kind::Txn => {
                 let resolver = Arc::new(txn2pc::RecoveryRunner);
                 let cluster = TestCluster::sharded_on(parts, &[&[1, 2]], resolver).await;
@@ -46,24 +53,24 @@ impl Store {
                 cluster
             }
         };
-        let store = Self { kind, cluster };
+        let store = Self { kind, cluster, network, faults };
         // This also shows that every client accepts the longest timeout.
         let mut client = store.client("first", Duration::MAX).await;
         client.write("first", Bytes::new()).await.unwrap();
         store
     }
 
-    /// Calls `inject` with the fault label of each server.
-    fn for_servers(&self, inject: impl Fn(&FaultInjector, &str)) {
-        self.cluster
-            .nodes()
-            .iter()
-            .for_each(|node| inject(&self.cluster.faults, &node.to_string()));
+    fn network(&self, label: &str) -> Arc<dyn Network> {
+        Arc::new(self.faults.wrap(Arc::new(self.network.clone()), label))
+    }
+
+    fn pb(&self, label: &str) -> pbservice::Connections {
+        pbservice::Connections::new(self.network(label), self.cluster.view_addr(), 0)
     }
 
     async fn client(&self, label: &str, timeout: Duration) -> Client {
         let seed = timeout.as_millis() as u64;
-        let (network, addrs) = (|| self.cluster.network(label), || self.cluster.addrs());
+        let (network, addrs) = (|| self.network(label), || self.cluster.addrs());
         let sharded = || {
             let mut client =
                 shardkv::Client::new(shardkv::Connections::new(network(), addrs(), 0), seed);
@@ -72,12 +79,13 @@ impl Store {
         };
         match self.kind {
             Kind::Kv => {
-                let mut client = kvpaxos::Client::new(self.cluster.kv_connections(label), seed);
+                let mut client =
+                    kvpaxos::Client::new(kvpaxos::Connections::new(network(), addrs(), 0), seed);
                 client.timeout = timeout;
                 Client::Kv(client)
             }
             Kind::Pb => {
-                let mut client = pbservice::Client::new(self.cluster.pb_connections(label), seed);
+                let mut client = pbservice::Client::new(self.pb(label), seed);
                 client.timeout = timeout;
                 Client::Pb(client)
             }
@@ -150,17 +158,17 @@ async fn not_applied_is_true_whenever_the_time_ends() {
         let write = async |step: u32| {
             let (name, timeout) = (format!("client-{step}"), latency * step * 3 / 4);
             let mut client = store.client(&name, timeout).await;
-            store.for_servers(|faults, server| faults.delay(&name, server, latency));
-            store.for_servers(|faults, server| faults.delay(server, &name, latency));
+            store.faults.delay(&name, SERVERS, latency);
+            store.faults.delay(SERVERS, &name, latency);
             let (result, ()) = tokio::join!(client.write(&name, Bytes::new()), async {
                 // A transaction would otherwise learn its outcome shortly after the timeout.
                 sleep(timeout).await;
-                store.for_servers(|faults, server| faults.cut(server, &name));
+                store.faults.cut(SERVERS, &name);
             });
             (name, result.map_or_else(|error| error.exit, |()| Exit::Ok), client)
         };
         let outcomes = join_all((0..32).map(&write)).await;
-        store.cluster.faults.clear();
+        store.faults.clear();
         sleep(SECOND).await;
         let mut observer = store.client("observer", Duration::MAX).await;
         for (name, exit, _) in outcomes.iter().filter(|(_, exit, _)| *exit != Exit::Unknown) {
@@ -179,8 +187,8 @@ async fn not_applied_is_true_whenever_the_time_ends() {
 async fn large_values_cross_a_slow_link() {
     for kind in [Kind::Kv, Kind::Pb, Kind::Shard, Kind::Txn] {
         let store = Store::start(kind).await;
-        store.for_servers(|faults, server| faults.throttle("client", server, SLOW_LINK));
-        store.for_servers(|faults, server| faults.throttle(server, "client", SLOW_LINK));
+        store.faults.throttle("client", SERVERS, SLOW_LINK);
+        store.faults.throttle(SERVERS, "client", SLOW_LINK);
         let mut client = store.client("client", DEFAULT_TIMEOUT).await;
         let start = Instant::now();
         client.write("large", large_value()).await.unwrap();
@@ -193,8 +201,8 @@ async fn large_values_cross_a_slow_link() {
 #[tokio::test(start_paused = true)]
 async fn small_requests_do_not_end_a_large_one() {
     let store = Store::start(Kind::Pb).await;
-    store.for_servers(|faults, server| faults.throttle("client", server, SLOW_LINK));
-    let connections = store.cluster.pb_connections("client");
+    store.faults.throttle("client", SERVERS, SLOW_LINK);
+    let connections = store.pb("client");
     let client = |seed| pbservice::Client::new(connections.clone(), seed);
     let keep_reading = async |seed| {
         let mut reader = client(seed);

@@ -1,6 +1,4 @@
-//! Tests of the replaced parts. Each needs its feature.
+//! Tests of the replaced parts. They need all features.
 
-#[cfg(feature = "raft")]
 mod raft;
-#[cfg(feature = "redb")]
 mod redb_log;

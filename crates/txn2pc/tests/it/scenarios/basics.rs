@@ -60,15 +60,13 @@ fn transaction_across_partition_blocks_until_healing() {
     scenario_on(4, serving_groups(2, NO_LOSS), |cluster, _| {
         let [client1, client2] =
             [11, 21].map(|node| cluster.world.system.add_client(Some(NodeId(node))));
-        cluster.commit(client1, &txn_of(&[("0", put_op("a")), ("1", put_op("a"))]));
-        cluster.commit(client2, &txn_of(&[("1", put_op("a"))]));
+        let key_in = |gid| KEYS.into_iter().find(|key| cluster.owner(key) == gid).expect("a key");
+        let (first, second) = (key_in(1), key_in(2));
+        cluster.commit(client1, &txn_of(&[(first, put_op("a")), (second, put_op("a"))]));
+        cluster.commit(client2, &txn_of(&[(second, put_op("a"))]));
         let nodes = |from: &[u16]| from.iter().map(|node| NodeId(*node)).collect::<Vec<_>>();
         let groups = vec![nodes(&[1, 11, 12, 13]), nodes(&[2, 3, 21, 22, 23])];
         cluster.inject_link_fault(Fault::Partition(groups));
-        let key_in =
-            |cluster: &ShardedCluster, gid| KEYS.into_iter().find(|key| cluster.owner(key) == gid);
-        let (first, second) =
-            (key_in(cluster, 1).unwrap_or("0"), key_in(cluster, 2).unwrap_or("1"));
         let cross_group = cluster
             .submit_txn(client1, txn_of(&[(first, put_op("both")), (second, put_op("both"))]));
         cluster.run_for(Duration::from_secs(5));
