@@ -50,7 +50,7 @@ pub(super) const TOPICS: &[Topic] = &[
         name: "swaps",
         feature: Some("swaps"),
         sides: &[("synod", "--side synod"), ("raft", "--side raft"), ("redb", "--side redb")],
-        grids: &["--op put,txn --clients 1,64 --warmup 1 --seconds 3"],
+        grids: &["--op put,txn --clients 1,64 --warmup 1 --seconds 2"],
         columns: &["p50_ms", "p99_ms"],
     },
     Topic {
