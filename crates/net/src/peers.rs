@@ -695,6 +695,14 @@ impl<Q, R: DeserializeOwned + Send + 'static> PerClassTransport<Q, R> {
     }
 }
 
+impl<Q, R> PerClassTransport<Q, R> {
+    /// Returns the connections of each class.
+    #[must_use]
+    pub fn pools(&self) -> [Arc<ConnectionPool>; 3] {
+        [&self.control, &self.slow, &self.bulk].map(|peers| Arc::clone(&peers.pool))
+    }
+}
+
 impl Server {
     /// Serves `service` under `name` to peers that use a [`PerClassTransport`].
     #[must_use]

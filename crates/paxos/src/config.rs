@@ -1,13 +1,10 @@
 //! Options and limits of a Paxos node.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use protocol::NodeId;
 
-use crate::Slot;
-
-/// The maximum group size.
-pub const MAX_MEMBERS: usize = 15;
+use crate::{MAX_ADDRESS_BYTES, MAX_VOTERS, Slot};
 
 /// The maximum size of a value or command, in bytes: 1 MiB of data plus 16 KiB for its encoding.
 pub const MAX_VALUE: usize = (1 << 20) + (16 << 10);
@@ -32,8 +29,17 @@ pub enum Mode {
 pub struct Config {
     /// The id of this node.
     pub me: NodeId,
-    /// All voters, including this node. At most [`MAX_MEMBERS`].
+    /// The voters that found the group, including this node: at most [`MAX_VOTERS`]. Empty for a node
+    /// that [joins](Self::join). Once the node has a membership, this option is ignored.
     pub members: Vec<NodeId>,
+    /// The addresses at which the members reach each other. Default: none.
+    ///
+    /// This node's own entry goes into the membership when it founds or joins the group. An entry that
+    /// differs from that of the last start overrides the membership's, until that member is moved.
+    pub addresses: BTreeMap<NodeId, String>,
+    /// A description of the initial state. Founders with different ones do not form a group. Default:
+    /// empty.
+    pub origin: String,
     /// The way values are assigned to slots. Default: `Append`.
     pub mode: Mode,
     /// The time after which a [`Node`](crate::Node) fails an unfinished request. Default: 5 s.
@@ -105,13 +111,15 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns the default configuration of node `me`, for a replicated log. `members` includes `me`
-    /// and must be the same set on all nodes.
+    /// Returns the default configuration of node `me`, which founds a replicated log with `members`.
+    /// These include `me`, and must be the same set on all of them.
     #[must_use]
     pub fn new(me: NodeId, members: impl IntoIterator<Item = NodeId>) -> Self {
         Self {
             me,
             members: members.into_iter().collect(),
+            addresses: BTreeMap::new(),
+            origin: String::new(),
             mode: Mode::Append,
             request_timeout: Duration::from_secs(5),
             compact_after: 64 << 20,
@@ -135,6 +143,23 @@ impl Config {
         }
     }
 
+    /// Returns the default configuration of a node that waits until an existing group adds it. `me`
+    /// must be an id that the group has never used.
+    #[must_use]
+    pub fn join(me: NodeId) -> Self {
+        Self::new(me, [])
+    }
+
+    /// Returns this configuration with [`addresses`](Self::addresses).
+    #[must_use]
+    pub fn with_addresses(
+        self,
+        addresses: impl IntoIterator<Item = (NodeId, impl ToString)>,
+    ) -> Self {
+        let addresses = addresses.into_iter().map(|(node, it)| (node, it.to_string())).collect();
+        Self { addresses, ..self }
+    }
+
     /// Returns the default configuration for [`Mode::Explicit`].
     #[must_use]
     pub fn explicit(me: NodeId, members: impl IntoIterator<Item = NodeId>) -> Self {
@@ -153,11 +178,14 @@ impl Config {
         if sorted.len() != self.members.len() {
             return Err(ConfigError::DuplicateMember);
         }
-        if !sorted.contains(&self.me) {
+        if !sorted.is_empty() && !sorted.contains(&self.me) {
             return Err(ConfigError::NotAMember(self.me));
         }
-        if sorted.len() > MAX_MEMBERS {
+        if sorted.len() > MAX_VOTERS {
             return Err(ConfigError::TooManyMembers(sorted.len()));
+        }
+        if self.addresses.values().any(|address| address.len() > MAX_ADDRESS_BYTES) {
+            return Err(ConfigError::AddressTooLong);
         }
         let counts = [
             self.max_in_flight_batches,
@@ -190,9 +218,18 @@ pub enum ConfigError {
     /// `members` does not contain this node.
     #[error("{0} is not among the members: add it, or use a member's id")]
     NotAMember(NodeId),
-    /// There are more than [`MAX_MEMBERS`] members.
-    #[error("too many members: {0}, but the maximum is {MAX_MEMBERS}")]
+    /// There are more than [`MAX_VOTERS`] members.
+    #[error("too many members: {0}, but the maximum is {MAX_VOTERS}")]
     TooManyMembers(usize),
+    /// An address exceeds [`MAX_ADDRESS_BYTES`].
+    #[error("an address has more than {MAX_ADDRESS_BYTES} bytes")]
+    AddressTooLong,
+    /// The log was created with another node id or another mode.
+    #[error("the log belongs to another node id or mode: use its original configuration")]
+    WrongLog,
+    /// The application has a state but the log has no record, so the node has lost its votes.
+    #[error("the node has a snapshot but its log is empty, so it must not vote: replace the node")]
+    LogLost,
     /// A limit or interval that must be positive is zero.
     #[error(
         "max_in_flight_batches, max_undecided_slots, max_in_flight_per_peer, max_batch_commands, \
@@ -205,7 +242,7 @@ pub enum ConfigError {
          max_page_bytes must not exceed 1 MiB"
     )]
     BatchTooLarge,
-    /// This node is new, and the given peer has other `members` or another `mode`.
+    /// This node is new, and the given peer has other `members`, or another `mode` or `origin`.
     #[error(
         "{0} has other members or another mode than this new node: correct the configuration, and \
          empty the storage of each new node whose configuration changes"

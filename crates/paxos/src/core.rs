@@ -8,13 +8,16 @@
 //! | handing chosen values to the application | `delivery`, `catch_up`, `compaction` |
 //! | progress | `election`, `heartbeat`, `replication`, `backlog`, `timeouts`, `transfer` |
 //! | linearizable reads | `read_index`, `lease` |
+//! | founding, and changes of the membership | `joining`, `membership`, `change`, `addresses` |
 //! | storage that was restored from a copy | `lost_votes` |
 //! | the interface of [`Mode::Explicit`] | `instances` |
 
 #![deny(clippy::disallowed_methods)]
 
+mod addresses;
 mod backlog;
 mod catch_up;
+mod change;
 mod compaction;
 mod delivery;
 mod election;
@@ -22,8 +25,10 @@ mod heartbeat;
 mod instances;
 #[cfg(feature = "testing")]
 pub mod invariants;
+pub(crate) mod joining;
 mod lease;
 mod lost_votes;
+mod membership;
 mod message;
 mod phase1;
 mod phase2;
@@ -31,34 +36,41 @@ mod read_index;
 mod record;
 mod replication;
 mod request;
+mod status;
 mod timeouts;
 mod transfer;
 mod validation;
+
+use std::sync::Arc;
 
 use protocol::{CallId, Core, Effects, Input, Lsn, NodeId, PeerReply, Responder, Time};
 
 pub use lease::MAX_CLOCK_DRIFT_PERCENT;
 pub use message::{
     Accept, Fetch, FetchReply, Forward, ForwardReply, Heartbeat, HeartbeatReply, KnownVote,
-    MAX_RANGES, PeerRequest, Probe, ProbeReply, Reply, Request, TimeoutNow, Watermark,
+    MAX_RANGES, PeerRequest, Probe, ProbeReply, Reply, Request, Stamp, TimeoutNow, Watermark,
 };
 pub use record::{MAX_RECORD, NodeRecord};
-pub use request::{
-    Ack, Fate, Ignored, LocalRequest, Output, RequestError, RoleChangeReason, Status,
-};
+pub use request::{Ack, Fate, Ignored, LocalRequest, Output, RequestError, RoleChangeReason};
+pub use status::{PeerHealth, Status};
 
 use crate::{
-    Ballot, Config, ConfigError, Mode, Slot,
-    agreement::{self, Acceptor, Candidate, Leader, Learner, Members},
+    Ballot, Config, ConfigError, Membership, Mode, Slot,
+    agreement::{self, Acceptor, Candidate, Leader, Learner},
+    founding::Founding,
 };
+use addresses::Addresses;
 use backlog::Backlog;
 use catch_up::CatchUp;
+use change::Change;
 use compaction::Compaction;
 use delivery::Delivery;
 use election::Election;
 use instances::InstanceState;
 use lease::Leases;
 use lost_votes::KnownVotes;
+use membership::Contacts;
+use message::OtherMembership;
 use phase1::Prepares;
 use read_index::Reads;
 use replication::Replication;
@@ -91,24 +103,31 @@ impl Role {
 pub struct Paxos {
     pub(crate) config: Config,
     // The state on which agreement depends.
-    members: Members,
+    /// The newest membership that is known to be chosen. It has no voters before the first.
+    membership: Arc<Membership>,
     acceptor: Acceptor,
     learner: Learner,
     role: Role,
     // The state of the other files.
+    addresses: Addresses,
     backlog: Backlog,
     catch_up: CatchUp,
+    change: Option<Change>,
     compaction: Compaction,
+    contacts: Contacts,
     delivery: Delivery,
     election: Election,
+    founding: Founding,
     instances: InstanceState,
     known_votes: KnownVotes,
     leases: Leases,
     prepares: Prepares,
     reads: Reads,
     replication: Replication,
-    /// Whether the first `Wake` has been handled.
+    /// Whether the node has begun to work with its membership.
     is_started: bool,
+    /// The time of the latest step.
+    now: Time,
 }
 
 /// The effects of one step.
@@ -121,10 +140,15 @@ impl Core for Paxos {
     type Output = Output;
 
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Fx) {
+        self.now = now;
         match input {
             input if self.known_votes.is_stopped => self.step_while_stopped(input, fx),
-            Input::Request { responder, request: Request::Peer(request) } => {
-                self.on_peer_request(now, responder, request, fx)
+            input if !self.has_membership() => self.step_without_membership(now, input, fx),
+            Input::Request { responder, request: Request::Peer(stamp, request) } => {
+                self.on_peer_request(now, responder, stamp, request, fx)
+            }
+            Input::Request { responder, request: Request::Founding(roster) } => {
+                self.on_late_founder(responder, &roster, fx)
             }
             Input::Request { responder, request: Request::Local(request) } => {
                 self.on_local_request(now, responder, request, fx)
@@ -137,11 +161,14 @@ impl Core for Paxos {
     }
 
     fn deadline(&self) -> Option<Time> {
-        if !self.is_started {
+        if !self.has_membership() {
+            return self.founding.deadline();
+        } else if !self.is_started {
             return Some(Time::ZERO);
-        }
-        if self.known_votes.is_stopped {
+        } else if self.known_votes.is_stopped {
             return None;
+        } else if !self.is_member() {
+            return Some(self.election.timeout_at);
         }
         let of_role = match self.role {
             Role::Follower => self.election.deadline(),
@@ -163,14 +190,23 @@ impl Paxos {
         &mut self,
         now: Time,
         responder: Responder,
+        stamp: Stamp,
         request: PeerRequest,
         fx: &mut Fx,
     ) {
-        let Some(peer) = responder.peer().filter(|peer| self.members.contains(*peer)) else {
-            return ignore(Ignored::NotAMember, fx);
-        };
-        if !validation::is_valid_request(peer, &request) {
+        let Some(peer) = responder.peer() else { return ignore(Ignored::NotAMember, fx) };
+        if !validation::is_valid_request(peer, &stamp, &request) {
             return ignore(Ignored::Invalid, fx);
+        }
+        if !self.check_stamp(now, stamp, fx) {
+            let own = OtherMembership(Some(Arc::clone(&self.membership)));
+            return fx.reply_immediately(responder, own);
+        }
+        // A removed node probes the voters to find out when it may stop.
+        let is_admitted =
+            self.membership.member(peer).is_some() || matches!(request, PeerRequest::Probe(_));
+        if !is_admitted || !self.is_member() {
+            return ignore(Ignored::NotAMember, fx);
         }
         self.probe_unanswered(now, peer, fx);
         let can_vote = self.known_votes.can_vote_for(now, peer);
@@ -204,6 +240,11 @@ impl Paxos {
         match request {
             LocalRequest::Propose(command) => return self.on_command(responder, command, fx),
             LocalRequest::ReadIndex(query) => return self.on_read(responder, query, fx),
+            LocalRequest::ChangeMembership { expected, change } => {
+                return self.on_change(now, responder, expected, &change, fx);
+            }
+            LocalRequest::ForceMembership => result = self.on_force(now, fx),
+            LocalRequest::Resign => self.on_resign(now),
             LocalRequest::Compact(upto) => self.on_compact(upto, fx),
             LocalRequest::PauseDelivery => self.on_pause_delivery(),
             LocalRequest::Install(upto) => self.on_install(upto, fx),
@@ -222,7 +263,15 @@ impl Paxos {
         if !validation::is_valid_reply(&reply) {
             return ignore(Ignored::Invalid, fx);
         }
+        if self.membership.member(origin.from()).is_none() {
+            return self.on_call_failed(now, origin.from(), origin.call(), fx);
+        }
+        if !matches!(reply, Reply::Membership(_) | Reply::Founding(_)) {
+            self.contacts.on_reply(now, origin.from(), &reply);
+        }
         match reply {
+            Reply::Membership(theirs) => self.on_other_membership(now, &origin, theirs, fx),
+            _ if !self.is_member() => {}
             Reply::Promise(promise) => self.on_promise(now, origin.map(|()| promise), fx),
             Reply::Accepted(accepted) => self.on_accepted(now, &origin.map(|()| accepted), fx),
             Reply::Nack(nack) => self.on_nack(now, &origin, nack, fx),
@@ -230,8 +279,18 @@ impl Paxos {
             Reply::ProbeReply(reply) => self.on_probe_reply(now, &origin, &reply, fx),
             Reply::FetchReply(reply) => self.on_fetch_reply(&origin, reply, fx),
             Reply::ForwardReply(reply) => self.on_forward_reply(now, origin.call(), reply, fx),
-            Reply::Durable if origin.from() == self.config.me => self.leases.on_length_durable(),
+            Reply::Durable if origin.from() == self.config.me => self.on_durable(origin.call(), fx),
+            Reply::Founding(_) => {}
             Reply::Durable | Reply::Ack => ignore(Ignored::Unsolicited, fx),
+        }
+    }
+
+    /// Handles the notice that all records saved before `call` are durable.
+    fn on_durable(&mut self, call: CallId, fx: &mut Fx) {
+        self.leases.on_durable(call);
+        if self.contacts.durable_notice == Some(call) {
+            self.contacts.get_mut(self.config.me).membership = Some(self.membership.number);
+            self.tick_change(fx);
         }
     }
 
@@ -244,17 +303,12 @@ impl Paxos {
     }
 
     fn on_wake(&mut self, now: Time, fx: &mut Fx) {
-        // Finish the parts of recovery that need a clock or have effects.
         if !self.is_started {
-            self.is_started = true;
-            if self.delivery.next > self.learner.committed() {
-                // The snapshot covers slots that the recovered log does not mark as committed.
-                self.truncate_log(self.delivery.next, fx);
-            }
-            self.start_leases(now, fx);
-            self.start_vote_check(now, fx);
-            self.start_election_timer(now, fx);
-            self.deliver(fx);
+            self.announce_membership(fx);
+            self.start(now, fx);
+        }
+        if !self.is_member() {
+            return self.tick_removed(now, fx);
         }
         self.tick_leases(now, fx);
         self.known_votes.tick(now, fx);
@@ -262,6 +316,7 @@ impl Paxos {
         self.tick_instances(now, fx);
         if self.is_leader() {
             self.tick_transfer(now);
+            self.tick_change(fx);
             self.tick_proposals(now, fx);
             self.tick_reads(now, fx);
             if self.replication.heartbeat_deadline() <= now {
@@ -271,17 +326,27 @@ impl Paxos {
         self.tick_catch_up(now, fx);
     }
 
+    /// Finishes the parts of recovery that need a clock or have effects.
+    fn start(&mut self, now: Time, fx: &mut Fx) {
+        self.is_started = true;
+        self.start_leases(now, fx);
+        self.start_vote_check(now, fx);
+        self.start_election_timer(now, fx);
+        self.deliver(fx);
+    }
+
     /// Recovers a node from the `records` of its log, oldest first. A new node has none.
     ///
     /// `applied` is the first slot that the application's snapshot does not cover; delivery resumes
-    /// there. `seed` randomizes timeouts and must differ on each start.
+    /// there. `seed` randomizes timeouts and a new node's disk id, and must differ on each start.
     ///
     /// The log may start after `applied`, for example if the newest snapshot was damaged. The node
     /// then votes as usual, and gets the missing values or a snapshot from its peers.
     ///
     /// # Errors
     ///
-    /// If `config` is invalid, or if slots are missing and the node has no peers.
+    /// If `config` is invalid or does not fit the log, if the log is lost but not the snapshot, or if
+    /// slots are missing and the node has no peers.
     pub fn recover(
         config: Config,
         seed: u64,
@@ -289,28 +354,46 @@ impl Paxos {
         records: impl IntoIterator<Item = (Lsn, NodeRecord)>,
     ) -> Result<Self, ConfigError> {
         config.validate()?;
-        let members = Members::new(config.members.iter().copied());
-        let mut known_votes = KnownVotes::new(members.iter().filter(|node| *node != config.me));
+        let mut records = records.into_iter().peekable();
+        if applied > Slot(0) && records.peek().is_none() {
+            return Err(ConfigError::LogLost);
+        }
+        let (mut roster, mut membership) = (None, Arc::<Membership>::default());
+        let (mut addresses, mut known_votes) = (Addresses::default(), KnownVotes::new());
         let (mut compaction, mut leases) = (Compaction::new(applied), Leases::default());
-        let (acceptor, learner) =
-            agreement::recover(records.into_iter().filter_map(|(lsn, record)| {
-                known_votes.replay(&record);
-                leases.replay(&record);
-                let NodeRecord::Agreement(record) = record else { return None };
-                compaction.on_saved(lsn, &record);
-                Some(record)
-            }));
+        let (acceptor, learner) = agreement::recover(records.filter_map(|(lsn, record)| {
+            known_votes.replay(&record);
+            leases.replay(&record);
+            match record {
+                NodeRecord::Agreement(record) => {
+                    compaction.on_saved(lsn, &record);
+                    return Some(record);
+                }
+                NodeRecord::Roster(saved) => roster = Some(*saved),
+                NodeRecord::Membership(saved) => membership = saved,
+                NodeRecord::Addresses(saved) => addresses = Addresses(saved),
+                _ => {}
+            }
+            None
+        }));
+        known_votes.ask_voters(&membership, config.me);
+        let mut contacts = Contacts::default();
+        contacts.get_mut(config.me).membership = Some(membership.number);
         let floor = learner.floor();
         let delivered = if config.mode == Mode::Explicit { applied.max(floor) } else { applied };
-        if delivered < floor && config.members.len() == 1 {
+        if delivered < floor && membership.members().count() == 1 {
             return Err(ConfigError::LogTruncated { floor, applied });
         }
         Ok(Self {
             backlog: Backlog::recover(&acceptor, &learner, delivered),
+            addresses,
             catch_up: CatchUp::default(),
+            change: None,
             compaction,
+            contacts,
             delivery: Delivery::new(delivered),
             election: Election::new(seed),
+            founding: joining::recover_founding(&config, seed, roster)?,
             instances: InstanceState::recover(&acceptor, &learner),
             known_votes,
             leases,
@@ -318,7 +401,8 @@ impl Paxos {
             reads: Reads::default(),
             replication: Replication::default(),
             is_started: false,
-            members,
+            now: Time::ZERO,
+            membership,
             acceptor,
             learner,
             role: Role::Follower,
@@ -350,42 +434,24 @@ impl Paxos {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// Returns whether the group has other members.
+    /// Returns the newest membership that this node knows to be chosen, once it has one.
     #[must_use]
-    pub fn has_peers(&self) -> bool {
-        self.config.members.len() > 1
+    pub fn membership(&self) -> Option<&Arc<Membership>> {
+        self.has_membership().then_some(&self.membership)
     }
 
-    /// Returns a summary of the node's state for monitoring.
-    #[must_use]
-    pub fn status(&self) -> Status {
-        let role = match self.role {
-            Role::Follower => "follower",
-            Role::Candidate(_) => "candidate",
-            Role::Leader(_) => "leader",
-        };
-        Status {
-            me: self.config.me,
-            role: role.to_owned(),
-            ballot: self.role.ballot().or(self.election.following).unwrap_or_default(),
-            leader: self.reachable_leader(),
-            promised: self.acceptor.promised(),
-            committed: self.learner.committed(),
-            delivered: self.delivery.next,
-            floor: self.learner.floor(),
-            undecided: self.replication.undecided.len() as u64,
-            queued: self.replication.queue.len() as u64,
-            voters: self.members.iter().collect(),
-            peers: self.replication.peers.iter().map(|(id, peer)| (*id, peer.committed)).collect(),
-            campaigns: self.election.campaigns,
-            batches: self.replication.batches,
-            lease_reads: self.reads.lease_reads,
-        }
-    }
-
-    /// Returns the other members.
+    /// Returns the other voters and learners.
     fn peers(&self) -> impl Iterator<Item = NodeId> {
-        self.members.iter().filter(|node| *node != self.config.me)
+        self.membership.members().map(|(node, _)| node).filter(|node| *node != self.config.me)
+    }
+
+    fn other_voters(&self) -> impl Iterator<Item = NodeId> {
+        self.membership.voters.keys().copied().filter(|node| *node != self.config.me)
+    }
+
+    /// Returns whether this node is a quorum by itself.
+    pub(crate) fn is_only_voter(&self) -> bool {
+        self.is_voter() && self.membership.voters.len() == 1
     }
 }
 

@@ -16,10 +16,10 @@ pub enum Error {
     /// The storage failed, or its records are damaged or incomplete.
     #[error("the node's storage failed: {0}")]
     Storage(#[from] io::Error),
-    /// The storage was created with another node id, other members or another mode.
+    /// The storage was created with another node id or another mode.
     #[error(
-        "the storage was created with another node id, other members or another mode: open it \
-         with its original configuration"
+        "the storage was created with another node id or another mode: open it with its \
+         original configuration"
     )]
     WrongStorage,
     /// `applied` lies before the start of the log, so the commands in between are gone.
@@ -39,9 +39,12 @@ pub enum Error {
     /// An older copy of the storage gets this error too, if a peer knows of a later vote.
     #[error(
         "this node has lost its log and must not vote again: start it with its original storage, \
-         or run the group without it"
+         or replace it by a node with a new id"
     )]
     StorageLost,
+    /// This node was removed from its group, which no longer needs its storage.
+    #[error("this node was removed from its group: stop it, and do not use its id again")]
+    Removed,
 }
 
 impl Error {
@@ -53,6 +56,7 @@ impl Error {
             Self::WrongStorage => Self::WrongStorage,
             Self::StateTooOld => Self::StateTooOld,
             Self::StorageLost => Self::StorageLost,
+            Self::Removed => Self::Removed,
         }
     }
 }

@@ -1,10 +1,12 @@
 //! What a node reports to its program.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{Message, RequestError, SnapshotChunk, Status};
+use crate::{Membership, Message, RequestError, SnapshotChunk, Status};
 
 /// Something that the program must do or may want to know.
 ///
@@ -12,8 +14,8 @@ use crate::{Message, RequestError, SnapshotChunk, Status};
 /// event comes only once, so a program that cannot handle it must drop the node and open it again.
 ///
 /// `C` is the program's means to answer a client, such as the sender of a channel. Each `client`
-/// passed to `propose` or `read` comes back in exactly one event, unless the node fails or is
-/// dropped first.
+/// passed to `propose`, `read` or `change_membership` comes back in exactly one event, unless the
+/// node fails or is dropped first.
 #[derive(Debug)]
 pub enum Event<C> {
     /// Send this message to node [`Message::to`]. Do not wait for that node, and do not report a
@@ -35,7 +37,7 @@ pub enum Event<C> {
         /// The client to answer.
         client: C,
     },
-    /// A proposal or a read failed.
+    /// A proposal, a read or a change of the membership failed.
     Failed {
         /// The client to answer.
         client: C,
@@ -47,6 +49,16 @@ pub enum Event<C> {
     LeaderChanged {
         /// The leader, which may be this node.
         leader: Option<NodeId>,
+    },
+    /// This node has a new membership, or a change that it was asked for is complete.
+    ///
+    /// Without a client, the event comes at each start and whenever the node learns of a change, though
+    /// a node that lags may skip some. [`Node::address`](crate::Node::address) is already up to date.
+    MembershipChanged {
+        /// The membership.
+        membership: Arc<Membership>,
+        /// The client to answer, in a further event once a majority of the new voters has the change.
+        client: Option<C>,
     },
     /// The log has grown by [`compact_after`](crate::Config::compact_after) bytes. Save the state
     /// durably, then call [`compact`](crate::Node::compact). Until then the log keeps growing, in
@@ -76,6 +88,4 @@ pub struct NodeStatus {
     pub applied: u64,
     /// The size of the records that the storage must keep, in bytes.
     pub log_bytes: u64,
-    /// The members for which the first start of the group still waits.
-    pub waiting_for: Vec<NodeId>,
 }

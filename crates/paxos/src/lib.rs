@@ -96,7 +96,7 @@
 //! **Which node takes requests?** Only the leader, also for reads. A follower fails them with
 //! [`RequestError::NotLeader`], which names the leader. While no leader is known, requests wait for
 //! up to [`Config::request_timeout`], then fail with `NotLeader(None)`. If a new group finds no
-//! leader, [`status().waiting_for`](NodeStatus::waiting_for) lists the members that it still needs.
+//! leader, [`Status::waiting_for`] lists the members that it still needs.
 //!
 //! **How do I read?** Call [`Node::read`], and answer from your state at [`Event::ReadReady`]. That
 //! event follows every command that the read must see. Reading your state at any other time may
@@ -252,6 +252,7 @@ mod error;
 mod event;
 mod file_storage;
 mod files;
+pub mod founding;
 mod instances;
 mod message;
 mod node;
@@ -266,19 +267,20 @@ mod value;
 #[cfg(feature = "wal")]
 mod wal_storage;
 
-pub use agreement::{Ballot, Slot};
-pub use bytes::Bytes;
-pub use config::{
-    Config, ConfigError, MAX_BATCH_COMMANDS, MAX_COMMAND_BYTES, MAX_MEMBERS, MAX_VALUE, Mode,
+pub use agreement::{
+    Ballot, ChangeError, GroupIdentity, MAX_ADDRESS_BYTES, MAX_LEARNERS, MAX_VOTERS, Member,
+    Membership, MembershipChange, Slot,
 };
-pub use core::{Fate, RequestError, Status};
+pub use bytes::Bytes;
+pub use config::{Config, ConfigError, MAX_BATCH_COMMANDS, MAX_COMMAND_BYTES, MAX_VALUE, Mode};
+pub use core::{Fate, PeerHealth, RequestError, Status};
 pub use error::Error;
 pub use event::{Event, NodeStatus};
 pub use file_storage::FileStorage;
 pub use instances::Instances;
 pub use message::{Message, SnapshotChunk};
 pub use node::Node;
-pub use protocol::{NodeId, Rng, Time};
+pub use protocol::{DiskId, NodeId, Rng, Time};
 pub use raw_node::{DiskDone, DiskJob, RawNode, Work};
 pub use snapshot_file::SnapshotFile;
 pub use storage::{MemoryStorage, Storage, StoredRecord};

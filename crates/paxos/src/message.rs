@@ -3,16 +3,17 @@
 use std::io::{self, Read, Write};
 
 use bytes::Bytes;
-use protocol::{DiskId, NodeId, Roster, codec};
+use protocol::{NodeId, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    GroupIdentity,
     core::{PeerRequest, Reply, Request},
     error::invalid_data,
 };
 
 /// The version of the encoding of [`Message`], including the core's requests and replies.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
 /// A message from one node to another.
 ///
@@ -25,16 +26,14 @@ pub struct Message {
     version: Version,
     from: NodeId,
     to: NodeId,
-    /// The random id of the sender's storage.
-    pub(crate) disk: DiskId,
+    /// The sender's group, once it has a membership.
+    pub(crate) group: Option<GroupIdentity>,
     pub(crate) body: Body,
 }
 
 /// The content of a [`Message`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Body {
-    /// The sender's durable roster, during the first start of a group.
-    Roster(Box<Roster>),
     /// A call from one core to another.
     Request(UniqueId, Request),
     /// The reply to the call with this id.
@@ -74,7 +73,7 @@ pub(crate) enum ChunkReply {
 /// The id of a call or transfer. A node never reuses one, even after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct UniqueId {
-    /// A number that grows with each start of the node.
+    /// A number that is random for each storage, and grows with each start of the node.
     pub(crate) incarnation: u64,
     pub(crate) seq: u64,
 }
@@ -99,8 +98,8 @@ impl Message {
     /// The maximum size of the result of [`to_bytes`](Self::to_bytes): 2 MiB.
     pub const MAX_BYTES: usize = 2 << 20;
 
-    pub(crate) fn new(from: NodeId, to: NodeId, disk: DiskId, body: Body) -> Self {
-        Self { version: Version(VERSION), from, to, disk, body }
+    pub(crate) fn new(from: NodeId, to: NodeId, group: Option<GroupIdentity>, body: Body) -> Self {
+        Self { version: Version(VERSION), from, to, group, body }
     }
 
     /// Returns the sender.
@@ -125,6 +124,7 @@ impl Message {
             Body::Request(
                 _,
                 Request::Peer(
+                    _,
                     PeerRequest::Accept(_) | PeerRequest::Fetch(_) | PeerRequest::Forward(_),
                 ),
             )
@@ -132,7 +132,7 @@ impl Message {
             | Body::FetchChunk { .. }
             | Body::FetchChunkReply { .. } => false,
             Body::Reply(_, Reply::Promise(promise)) => promise.votes.is_empty(),
-            Body::Roster(_) | Body::Request(..) | Body::Reply(..) => true,
+            Body::Request(..) | Body::Reply(..) => true,
         }
     }
 

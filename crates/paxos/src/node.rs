@@ -8,7 +8,7 @@ use std::{
 
 use protocol::{NodeId, SuspendedTime, Time};
 
-use crate::{Config, Error, Event, Message, NodeStatus, RawNode, Storage, Work};
+use crate::{Config, Error, Event, MembershipChange, Message, NodeStatus, RawNode, Storage, Work};
 
 /// The time between two calls of [`Storage::check`].
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -75,7 +75,8 @@ impl<S: Storage, C> Node<S, C> {
     /// with its initial state. All later commands are reported again, without clients.
     ///
     /// The first start of a group needs all members, because each notes the storage of the others.
-    /// From then on a majority is enough.
+    /// From then on a majority is enough. A node with [`Config::join`] waits until it is
+    /// [added](Self::change_membership).
     ///
     /// # Errors
     ///
@@ -120,17 +121,57 @@ impl<S: Storage, C> Node<S, C> {
         self.raw.read(client);
     }
 
-    /// Asks this leader to hand over to the member `to`, for example before it shuts down.
+    /// Asks this leader to hand over to the voter `to`. Before a shutdown, use [`resign`](Self::resign).
     ///
     /// The leader finishes the commands that it has sent. Later ones fail with `NotLeader`. If `to`
     /// is down or does not catch up within two election timeouts, the leader carries on. The call
-    /// has no effect on a follower, or if `to` is no member.
+    /// has no effect on a follower, or if `to` is no voter.
     ///
     /// [`Event::LeaderChanged`] normally reports `None` first, then `to`. No event reports a failure:
     /// if [`leader`](Self::leader) is not `to` after five election timeouts, repeat the call on the
     /// current leader or choose another member.
     pub fn transfer_leadership(&mut self, to: NodeId) {
         self.raw.transfer_leadership(to);
+    }
+
+    /// Prepares a shutdown: this node never becomes the leader again, and if it is the leader, it hands
+    /// over to the first voter that can take over.
+    ///
+    /// Keep the loop running until [`leader`](Self::leader) names another node, but at most for two
+    /// election timeouts. That spares the group an election timeout.
+    pub fn resign(&mut self) {
+        self.raw.resign();
+    }
+
+    /// Asks this leader to change the membership, whose present [number](crate::Membership::number)
+    /// must be `expected`. `client` comes back in [`Event::MembershipChanged`] or [`Event::Failed`].
+    ///
+    /// A new node is opened with [`Config::join`] and the group's initial state. Add it as a learner,
+    /// with the [`member`](crate::Status::member) in its status, and promote it once it has caught up.
+    /// A removed node's `poll` returns [`Error::Removed`].
+    ///
+    /// The errors are those of [`propose`](Self::propose), and
+    /// [`Refused`](crate::RequestError::Refused) for a change that is invalid or would endanger the
+    /// majority. Because of `expected`, a repeat is safe also after `OutcomeUnknown`. A leader that is
+    /// asked to remove itself hands over instead, and fails the request with `NotLeader`.
+    pub fn change_membership(&mut self, expected: u64, change: MembershipChange, client: C) {
+        self.raw.change_membership(expected, change, client);
+    }
+
+    /// Makes this member the only voter, after its group has lost a majority for good.
+    ///
+    /// **Committed commands may be lost**, so pick the survivor that has committed most, stop all other
+    /// members, and call this once. They get [`Error::Removed`] if they ever reach the new group. The
+    /// call has no effect on a node that is no member, or is installing a snapshot.
+    pub fn force_membership(&mut self) {
+        self.raw.force_membership();
+    }
+
+    /// Returns the address to which to send the messages for `node`, if one is known. Addresses come
+    /// from [`Config::addresses`] and from the membership.
+    #[must_use]
+    pub fn address(&self, node: NodeId) -> Option<&str> {
+        self.raw.address(node)
     }
 
     /// Returns the next event, or `None` at the end of the turn.
@@ -141,7 +182,7 @@ impl<S: Storage, C> Node<S, C> {
     ///
     /// # Errors
     ///
-    /// If the storage fails or the group refuses this node. All later calls fail too.
+    /// If the storage fails, or the group refuses this node or has removed it. All later calls fail too.
     pub fn poll(&mut self) -> Result<Option<Event<C>>, Error> {
         if self.raw.core().config.leader_lease {
             self.suspended.update();

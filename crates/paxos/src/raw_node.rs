@@ -8,7 +8,6 @@
 mod calls;
 mod delivery;
 mod download;
-mod founding;
 mod log;
 mod requests;
 mod upload;
@@ -20,19 +19,21 @@ use std::{
     io::Read,
 };
 
+use bytes::Bytes;
 use protocol::{NodeId, Rng, SyncMonitor, Time};
 
 pub use log::{DiskDone, DiskJob};
 
 use crate::{
-    Config, ConfigError, Error, Event, Message, Mode, NodeStatus, StoredRecord,
+    Config, ConfigError, Error, Event, GroupIdentity, MembershipChange, Message, Mode, NodeStatus,
+    Slot, StoredRecord,
     core::{LocalRequest, Output, Paxos, Reply},
+    founding::Refusal,
     message::{Body, UniqueId},
 };
 use calls::Calls;
 use delivery::{Delivery, slot_of};
 use download::Download;
-use founding::Founding;
 use log::Log;
 use requests::Requests;
 use upload::Upload;
@@ -76,8 +77,10 @@ pub struct RawNode<C> {
     paxos: protocol::DurableCore<Paxos>,
     log: Log,
     sync_monitor: SyncMonitor,
-    /// `Some` until the node may vote. The core gets no input before that.
-    founding: Option<Founding>,
+    /// Whether the core has had its first input, which waits until the log is open.
+    is_started: bool,
+    /// The latest address of each node that this one has heard of since its start.
+    addresses: BTreeMap<NodeId, String>,
     calls: Calls,
     requests: Requests<C>,
     delivery: Delivery,
@@ -113,26 +116,28 @@ impl<C> RawNode<C> {
         let me = config.me;
         let seed = config.seed.unwrap_or_else(|| RandomState::new().hash_one(()));
         let mut rng = Rng::new(seed).fork(me.0.into());
-        let (log, records) = Log::recover(founding::new_roster(&config, &mut rng), records)?;
-        let slot = slot_of(applied);
-        let mut core = match Paxos::recover(config, rng.next_u64(), slot, records) {
+        let (log, records) = Log::recover(rng.next_u64(), records)?;
+        let slot = if records.is_empty() { Slot(0) } else { slot_of(applied) };
+        let core = match Paxos::recover(config, rng.next_u64(), slot, records) {
             Err(ConfigError::LogTruncated { .. }) => return Err(Error::StateTooOld),
+            Err(ConfigError::WrongLog) => return Err(Error::WrongStorage),
             result => result?,
         };
         if core.config.mode == Mode::Append && slot < core.learner().floor() {
             return Err(Error::StateTooOld);
         }
-        core.rewind_to_log();
-        // Commands are committed only after founding, and a sole member votes for each of them.
-        let could_have_applied = log.roster.is_founded
-            && (core.has_peers()
+        // Only a member gets commands, and the only voter votes for each of them.
+        let could_have_applied = core.membership().is_some()
+            && (!core.is_only_voter()
                 || core.acceptor().vote(slot).is_some()
-                || core.learner().value(slot).is_some());
+                || slot <= core.learner().committed());
+        let addresses = core.config.addresses.clone();
         let mut node = Self {
             paxos: protocol::DurableCore::new(me, core, log.durable),
             log,
             sync_monitor: SyncMonitor::default(),
-            founding: Some(Founding::default()),
+            is_started: false,
+            addresses,
             calls: Calls::default(),
             requests: Requests::new(),
             delivery: Delivery::new(applied),
@@ -149,7 +154,7 @@ impl<C> RawNode<C> {
             last_seq: 0,
             failure: (applied > 0 && !could_have_applied).then_some(Error::StorageLost),
         };
-        node.save_identity();
+        node.save_mark();
         Ok(node)
     }
 
@@ -161,15 +166,34 @@ impl<C> RawNode<C> {
 
     /// See [`Node::propose`](crate::Node::propose).
     pub fn propose(&mut self, command: impl Into<Vec<u8>>, client: C) {
-        self.start_turn();
         // The log may keep this buffer, so free its spare capacity.
-        self.add_request(Some(command.into().into_boxed_slice().into()), client);
+        self.add_request(LocalRequest::Propose(command.into().into_boxed_slice().into()), client);
     }
 
     /// See [`Node::read`](crate::Node::read).
     pub fn read(&mut self, client: C) {
-        self.start_turn();
-        self.add_request(None, client);
+        self.add_request(LocalRequest::ReadIndex(Bytes::new()), client);
+    }
+
+    /// See [`Node::change_membership`](crate::Node::change_membership).
+    pub fn change_membership(&mut self, expected: u64, change: MembershipChange, client: C) {
+        self.add_request(LocalRequest::ChangeMembership { expected, change }, client);
+    }
+
+    /// See [`Node::force_membership`](crate::Node::force_membership).
+    pub fn force_membership(&mut self) {
+        self.submit(LocalRequest::ForceMembership);
+    }
+
+    /// See [`Node::address`](crate::Node::address).
+    #[must_use]
+    pub fn address(&self, node: NodeId) -> Option<&str> {
+        self.addresses.get(&node).map(String::as_str).filter(|address| !address.is_empty())
+    }
+
+    /// See [`Node::resign`](crate::Node::resign).
+    pub fn resign(&mut self) {
+        self.submit(LocalRequest::Resign);
     }
 
     /// See [`Node::transfer_leadership`](crate::Node::transfer_leadership).
@@ -185,11 +209,11 @@ impl<C> RawNode<C> {
     ///
     /// # Errors
     ///
-    /// If the group refuses this node. All later calls fail too.
+    /// If the group refuses this node or has removed it. All later calls fail too.
     pub fn poll(&mut self, now: Time) -> Result<Option<Work<C>>, Error> {
         let turn_start = *self.turn_start.get_or_insert(now);
         if self.failure.is_none() {
-            self.handle_input(now, turn_start);
+            self.handle_input(now);
             self.run_core(now, turn_start);
         }
         if let Some(error) = &self.failure {
@@ -213,7 +237,7 @@ impl<C> RawNode<C> {
             return Time::ZERO;
         }
         let timers = [
-            self.founding.as_ref().map(Founding::deadline).or_else(|| self.paxos.deadline()),
+            self.paxos.deadline().filter(|_| self.is_started),
             self.sync_monitor.deadline(),
             self.calls.deadline(),
             self.requests.deadline().filter(|_| !self.are_events_paused),
@@ -281,7 +305,6 @@ impl<C> RawNode<C> {
             consensus: self.core().status(),
             applied: self.delivery.applied,
             log_bytes: self.log.bytes,
-            waiting_for: self.missing_founders(),
         }
     }
 
@@ -289,7 +312,7 @@ impl<C> RawNode<C> {
         self.paxos.core()
     }
 
-    /// Queues a request to the core for the next `poll` after founding. Its reply is dropped.
+    /// Queues a request to the core for the next `poll`. Its reply is dropped.
     pub(crate) fn submit(&mut self, request: LocalRequest) {
         self.is_idle = false;
         self.submitted.push_back(request);
@@ -311,35 +334,40 @@ impl<C> RawNode<C> {
 
     fn next_id(&mut self) -> UniqueId {
         self.last_seq += 1;
-        UniqueId { incarnation: self.log.incarnation, seq: self.last_seq }
+        UniqueId { incarnation: self.log.incarnation(), seq: self.last_seq }
     }
 
     fn send(&mut self, to: NodeId, body: Body) {
-        self.outbox.push_back(Message::new(self.config().me, to, self.log.roster.disk, body));
+        self.outbox.push_back(Message::new(self.config().me, to, self.group(), body));
     }
 
-    fn handle_input(&mut self, now: Time, turn_start: Time) {
+    fn group(&self) -> Option<GroupIdentity> {
+        self.core().membership().map(|membership| membership.group)
+    }
+
+    fn handle_input(&mut self, now: Time) {
         if self.log.durable > self.paxos.durable_lsn() {
             self.paxos.on_durable(now, self.log.durable);
         }
-        self.tick_founding(now, turn_start);
+        if !self.is_started && self.log.is_open() {
+            self.is_started = true;
+            self.paxos.wake(now);
+        }
         while let Some(message) = self.inbox.pop_front() {
             self.on_message(now, message);
         }
-        self.tick_founding(now, turn_start);
         self.start_request_timers(now);
     }
 
     fn on_message(&mut self, now: Time, message: Message) {
         let (from, me) = (message.from(), self.config().me);
-        if message.to() != me || from == me || !self.config().members.contains(&from) {
+        if message.to() != me || from == me || !self.is_started {
             return;
         }
         match message.body {
-            Body::Roster(roster) => self.on_roster(from, *roster),
-            _ if self.founding.is_some() || !self.log.roster.admits(from, message.disk) => {}
             Body::Request(call, request) => self.on_peer_request(now, from, call, request),
             Body::Reply(call, reply) => self.on_peer_reply(now, from, call, reply),
+            _ if message.group.is_none() || message.group != self.group() => {}
             Body::FetchChunk { download, offset } => {
                 self.on_fetch_chunk(now, from, download, offset);
             }
@@ -349,7 +377,7 @@ impl<C> RawNode<C> {
 
     /// Passes local requests to the core and runs the timers, until nothing more is due.
     fn run_core(&mut self, now: Time, turn_start: Time) {
-        if self.founding.is_some() {
+        if !self.is_started {
             return;
         }
         self.tick_calls(now, turn_start);
@@ -396,7 +424,21 @@ impl<C> RawNode<C> {
                 self.events.extend(client.map(|client| Event::Failed { client, error }));
             }
             Output::NeedSnapshot { from, .. } => self.on_snapshot_needed(now, from),
-            Output::VotesLost => self.fail(Error::StorageLost),
+            Output::Membership { membership, addresses } => {
+                self.addresses.extend(addresses);
+                self.events.push_back(Event::MembershipChanged { membership, client: None });
+            }
+            Output::Changed { responder, membership } => {
+                let client = responder.request_id().and_then(|id| self.requests.finish(id));
+                if client.is_some() {
+                    self.events.push_back(Event::MembershipChanged { membership, client });
+                }
+            }
+            Output::Removed => self.fail(Error::Removed),
+            Output::FounderDiffers { peer, .. } | Output::Refused(Refusal::Foreign(peer)) => {
+                self.fail(ConfigError::PeerDiffers(peer).into())
+            }
+            Output::VotesLost | Output::Refused(_) => self.fail(Error::StorageLost),
             Output::Contradiction { slot } => {
                 tracing::error!(%slot, "a peer has another value: the nodes may have diverged");
             }

@@ -9,8 +9,8 @@
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let id = NodeId(1);
-//! let (config, addresses) = (Config::new(id, [id]), [(id, "127.0.0.1:0")]);
-//! let (handle, mut events) = server::start(config, addresses, MemoryStorage::default(), 0).await?;
+//! let config = Config::new(id, [id]).with_addresses([(id, "127.0.0.1:0")]);
+//! let (handle, mut events) = server::start(config, None, MemoryStorage::default(), 0).await?;
 //! handle.propose("hello", "my client")?;
 //! while let Some(event) = events.recv().await? {
 //! #   assert!(!matches!(event, Event::Failed { .. }), "{event:?}");
@@ -34,7 +34,6 @@
 mod transport;
 
 use std::{
-    collections::BTreeMap,
     fmt,
     io::{self, Read},
     panic::resume_unwind,
@@ -44,9 +43,10 @@ use std::{
         mpsc::{Receiver, Sender, channel},
     },
     thread::{self, JoinHandle},
+    time::Instant,
 };
 
-use net::{Addr, RunningNode, limits::MAX_REQUEST_BATCH};
+use net::{RunningNode, limits::MAX_REQUEST_BATCH};
 use tokio::sync::{
     OwnedSemaphorePermit, Semaphore,
     mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
@@ -54,7 +54,7 @@ use tokio::sync::{
 };
 
 use self::transport::Outbox;
-use crate::{Config, Error, Event, Message, Node, NodeId, NodeStatus, Storage};
+use crate::{Config, Error, Event, MembershipChange, Message, Node, NodeId, NodeStatus, Storage};
 
 /// The maximum number of requests whose event the program has not read yet.
 pub const MAX_PENDING_REQUESTS: usize = 16_384;
@@ -66,13 +66,16 @@ pub const MAX_PENDING_BYTES: usize = 32 << 20;
 /// The capacity of the channel of events. Further events wait in the node.
 const MAX_UNREAD_EVENTS: usize = 4096;
 
+/// The longest time that a stopping leader waits for its successor, in election timeouts.
+const HANDOVER_TIMEOUTS: u32 = 2;
+
 /// The reason why a server did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// [`Node::open`] failed.
     #[error(transparent)]
     Open(#[from] Error),
-    /// The addresses do not include this member.
+    /// [`Config::addresses`] does not include this member.
     #[error("{0} has no address: give one for each member")]
     NoAddress(NodeId),
     /// The node's own address is invalid or in use.
@@ -83,29 +86,28 @@ pub enum StartError {
 /// Opens a node as [`Node::open`] does, and runs it until [`Handle::stop`] is called or its
 /// [`Events`] are dropped.
 ///
-/// `addresses` holds the `host:port` of each member. The node listens on its own entry, which may
-/// differ from the one that its peers have, as with `0.0.0.0:7101`.
+/// [`Config::addresses`] must hold the `host:port` of this node and of each founder. The node listens
+/// on its own entry, unless `listen` names another address, such as `0.0.0.0:7101`.
 ///
 /// # Errors
 ///
 /// If the node cannot be opened, or an address is missing or unavailable.
 pub async fn start<C: Send + 'static>(
     config: Config,
-    addresses: impl IntoIterator<Item = (NodeId, impl ToString)>,
+    listen: Option<&str>,
     storage: impl Storage + Send + 'static,
     applied: u64,
 ) -> Result<(Handle<C>, Events<C>), StartError> {
-    let addrs: BTreeMap<NodeId, Addr> =
-        addresses.into_iter().map(|(id, addr)| (id, addr.to_string().into())).collect();
     config.validate().map_err(Error::Config)?;
-    if let Some(member) = config.members.iter().find(|member| !addrs.contains_key(member)) {
-        return Err(StartError::NoAddress(*member));
+    let (me, addresses) = (config.me, &config.addresses);
+    if let Some(node) = config.members.iter().chain([&me]).find(|it| !addresses.contains_key(it)) {
+        return Err(StartError::NoAddress(*node));
     }
-    let me = config.me;
+    let listen = listen.unwrap_or(&addresses[&me]).to_owned();
     let (inbox, inputs) = channel();
     let peer_inbox = inbox.clone();
     let deliver = move |message, permit| _ = peer_inbox.send(Input::Peer(message, permit));
-    let (network, outbox) = transport::start(me, addrs, Box::new(deliver)).await?;
+    let (network, outbox) = transport::start(me, &listen.into(), Box::new(deliver)).await?;
 
     let opened = tokio::task::spawn_blocking(move || Node::open(config, storage, applied)).await;
     let node = match opened.unwrap_or_else(|error| resume_unwind(error.into_panic())) {
@@ -163,7 +165,7 @@ impl<C> Handle<C> {
     ///
     /// If too many requests are pending, or the node has stopped.
     pub fn propose(&self, command: impl Into<Vec<u8>>, client: C) -> Result<(), Refused<C>> {
-        self.request(Some(command.into()), client)
+        self.request(Request::Propose(command.into()), client)
     }
 
     /// Calls [`Node::read`]. `client` comes back in one event, unless the node stops first.
@@ -172,7 +174,26 @@ impl<C> Handle<C> {
     ///
     /// If too many requests are pending, or the node has stopped.
     pub fn read(&self, client: C) -> Result<(), Refused<C>> {
-        self.request(None, client)
+        self.request(Request::Read, client)
+    }
+
+    /// Calls [`Node::change_membership`]. `client` comes back in one event, unless the node stops first.
+    ///
+    /// # Errors
+    ///
+    /// If too many requests are pending, or the node has stopped.
+    pub fn change_membership(
+        &self,
+        expected: u64,
+        change: MembershipChange,
+        client: C,
+    ) -> Result<(), Refused<C>> {
+        self.request(Request::Change(expected, change), client)
+    }
+
+    /// Calls [`Node::force_membership`].
+    pub fn force_membership(&self) {
+        _ = self.inbox.send(Input::ForceMembership);
     }
 
     /// Calls [`Node::compact`].
@@ -208,24 +229,27 @@ impl<C> Handle<C> {
         self.status.borrow().consensus.leader
     }
 
-    /// Tells the node to stop. It drops the clients of unfinished requests, whose outcome is
-    /// unknown. [`Events::recv`] reports when it has stopped.
+    /// Tells the node to stop. [`Events::recv`] reports when it has.
+    ///
+    /// A leader first hands over to another voter, for at most two election timeouts. The node drops
+    /// the clients of requests that are still unfinished then, whose outcome is unknown.
     pub fn stop(&self) {
-        _ = self.inbox.send(Input::Stop);
+        _ = self.inbox.send(Input::Resign);
     }
 
-    fn request(&self, command: Option<Vec<u8>>, client: C) -> Result<(), Refused<C>> {
-        let Some(permit) = self.budget.reserve(command.as_ref().map_or(0, Vec::len)) else {
+    fn request(&self, request: Request, client: C) -> Result<(), Refused<C>> {
+        let bytes = if let Request::Propose(command) = &request { command.len() } else { 0 };
+        let Some(permit) = self.budget.reserve(bytes) else {
             return Err(Refused::Busy(client));
         };
-        self.inbox.send(Input::Request(command, (client, permit))).map_err(|error| match error.0 {
+        self.inbox.send(Input::Request(request, (client, permit))).map_err(|error| match error.0 {
             Input::Request(_, (client, _)) => Refused::Stopped(client),
             _ => unreachable!("`send` returns the input that it was given"),
         })
     }
 }
 
-/// The events of a running node, except for [`Event::Send`]. Dropping this stops the node.
+/// The events of a running node, except for [`Event::Send`]. Dropping this stops the node at once.
 pub struct Events<C> {
     receiver: UnboundedReceiver<Event<Pending<C>>>,
     /// The total [`weight`] of the events in the channel.
@@ -286,6 +310,9 @@ fn release_permit<C>(event: Event<Pending<C>>) -> Event<C> {
         Event::Failed { client: (client, _), error } => Event::Failed { client, error },
         Event::Send(message) => Event::Send(message),
         Event::LeaderChanged { leader } => Event::LeaderChanged { leader },
+        Event::MembershipChanged { membership, client } => {
+            Event::MembershipChanged { membership, client: client.map(|(client, _)| client) }
+        }
         Event::CompactionDue => Event::CompactionDue,
         Event::SnapshotRequested { by } => Event::SnapshotRequested { by },
         Event::SnapshotChunk(chunk) => Event::SnapshotChunk(chunk),
@@ -316,15 +343,24 @@ type Pending<C> = (C, OwnedSemaphorePermit);
 /// must not be lost.
 enum Input<C> {
     Peer(Message, OwnedSemaphorePermit),
-    /// A command, or a read if there is none.
-    Request(Option<Vec<u8>>, Pending<C>),
+    Request(Request, Pending<C>),
     Compact(u64),
     SendSnapshot(NodeId, u64, Box<dyn Read + Send>),
     SnapshotInstalled(u64),
     TransferLeadership(NodeId),
     /// The channel of events is no longer full.
     Wake,
+    ForceMembership,
+    /// Stop once another node leads.
+    Resign,
     Stop,
+}
+
+/// A call that has a client.
+enum Request {
+    Propose(Vec<u8>),
+    Read,
+    Change(u64, MembershipChange),
 }
 
 /// The state of the node's thread.
@@ -340,13 +376,29 @@ struct Driver<S, C> {
 
 impl<S: Storage, C> Driver<S, C> {
     fn run(mut self) -> Result<(), Error> {
+        let mut stop_by = None;
         loop {
             let first = self.inputs.recv_timeout(self.node.timeout());
             for input in first.into_iter().chain(self.inputs.try_iter().take(MAX_REQUEST_BATCH)) {
                 match input {
                     Input::Peer(message, _permit) => self.node.receive(message),
-                    Input::Request(Some(command), client) => self.node.propose(command, client),
-                    Input::Request(None, client) => self.node.read(client),
+                    Input::Request(Request::Propose(command), client) => {
+                        self.node.propose(command, client)
+                    }
+                    Input::Request(Request::Read, client) => self.node.read(client),
+                    Input::Request(Request::Change(expected, change), client) => {
+                        self.node.change_membership(expected, change, client)
+                    }
+                    Input::ForceMembership => self.node.force_membership(),
+                    Input::Resign => {
+                        let core = self.node.raw.core();
+                        if !core.is_leader() && stop_by.is_none() || core.is_only_voter() {
+                            return Ok(());
+                        }
+                        let wait = core.config.election_timeout * HANDOVER_TIMEOUTS;
+                        stop_by.get_or_insert(Instant::now() + wait);
+                        self.node.resign();
+                    }
                     Input::Compact(index) => self.node.compact(index),
                     Input::SendSnapshot(to, index, data) => {
                         self.node.send_snapshot(to, index, data)
@@ -359,13 +411,18 @@ impl<S: Storage, C> Driver<S, C> {
             }
             while let Some(event) = self.poll()? {
                 if let Event::Send(message) = event {
-                    self.outbox.send(message);
+                    self.outbox.send(self.node.address(message.to()), message);
                 } else {
                     self.unread.fetch_add(weight(&event), SeqCst);
                     _ = self.events.send(event);
                 }
             }
-            self.status.send_replace(self.node.status());
+            let status = self.node.status();
+            let has_successor = status.consensus.leader.is_some_and(|it| it != status.consensus.me);
+            self.status.send_replace(status);
+            if stop_by.is_some_and(|deadline| has_successor || Instant::now() >= deadline) {
+                return Ok(());
+            }
         }
     }
 

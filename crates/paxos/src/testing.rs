@@ -55,10 +55,17 @@ mod world;
 
 use std::{
     any::Any,
+    collections::BTreeMap,
     panic::{self, AssertUnwindSafe},
 };
 
-use protocol::Rng;
+use protocol::{DiskId, Lsn, Rng};
+
+use crate::{
+    Config, Member, Membership,
+    core::{NodeRecord, joining::new_roster},
+    founding::Roster,
+};
 
 /// How often each situation occurred in all runs of [`simulate`] together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -112,6 +119,23 @@ pub fn simulate<M: Default + Clone + PartialEq + 'static>(
     }
     assert!(report.commands > 0, "nothing was simulated: pass at least one seed");
     report
+}
+
+/// Returns the records with which a node of `config` has founded its group, for tests of the
+/// [`core`](crate::core) that begin after founding. Put them before the node's own records.
+///
+/// The disk id of each founder is its node id. A node that joins gets no records.
+pub fn founded(config: &Config) -> impl Iterator<Item = (Lsn, NodeRecord)> + use<> {
+    let founder = |node: &crate::NodeId| {
+        let address = config.addresses.get(node).cloned().unwrap_or_default();
+        (*node, Member::new(DiskId(node.0.into()), address))
+    };
+    let list: BTreeMap<_, _> = config.members.iter().map(founder).collect();
+    let records = list.get(&config.me).map(|own| {
+        let roster = Roster { list: list.clone(), ..new_roster(config, own.disk) };
+        [roster.into(), NodeRecord::Membership(Membership::founded(list.clone()).into())]
+    });
+    records.into_iter().flatten().map(|record| (Lsn(0), record))
 }
 
 /// A state machine without its type, so that the simulator is compiled only once.

@@ -1,9 +1,11 @@
 //! The value of a slot, and the encoding of several commands into one value.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
+
+use crate::Membership;
 
 /// The maximum command count in a batch header. A higher count means the batch is malformed.
 const MAX_COMMANDS: u32 = 1 << 20;
@@ -15,6 +17,8 @@ pub enum Value {
     Noop,
     /// Application data: a [batch](Self::batch) of commands, or the value of an instance.
     Data(Bytes),
+    /// The group's next membership. To the application it is a no-op.
+    Membership(Arc<Membership>),
 }
 
 impl Value {
@@ -37,7 +41,7 @@ impl Value {
     #[must_use]
     pub fn commands(&self) -> Option<Vec<Bytes>> {
         match self {
-            Self::Noop => Some(Vec::new()),
+            Self::Noop | Self::Membership(_) => Some(Vec::new()),
             Self::Data(batch) => unpack(batch),
         }
     }
@@ -46,9 +50,15 @@ impl Value {
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         match self {
-            Self::Noop => &[],
+            Self::Noop | Self::Membership(_) => &[],
             Self::Data(bytes) => bytes,
         }
+    }
+
+    /// Returns whether this is a membership.
+    #[must_use]
+    pub fn is_membership(&self) -> bool {
+        matches!(self, Self::Membership(_))
     }
 
     /// Returns the size in bytes.
@@ -63,6 +73,7 @@ impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Noop => write!(f, "no-op"),
+            Self::Membership(membership) => write!(f, "{membership}"),
             Self::Data(bytes) if bytes.len() <= 24 && bytes.iter().all(u8::is_ascii_graphic) => {
                 write!(f, "{:?}", String::from_utf8_lossy(bytes))
             }

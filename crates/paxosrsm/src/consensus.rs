@@ -3,13 +3,15 @@
 //! [`Consensus`] is the I/O-free core that orders commands. To run one in a server, also implement
 //! [`ConsensusEngine`](crate::ConsensusEngine).
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use bytes::Bytes;
 use protocol::{Core, Effects, Immediate, NodeId, Responder, Time};
 use serde::{Deserialize, Serialize};
 
-pub use paxos::{RequestError, Slot};
+pub use paxos::{
+    ChangeError, Member, Membership, MembershipChange, PeerHealth, RequestError, Slot, founding,
+};
 pub use tracing::Level;
 
 /// A core that orders commands in a replicated log. An *entry* of that log holds any number of
@@ -32,6 +34,8 @@ pub use tracing::Level;
 ///   member had returned to a client when the read began.
 /// - **Progress.** While a majority is up and connected, it elects a leader and commits. Every
 ///   connected member catches up.
+/// - **Membership.** A core outputs its [`Membership`] before any entry. A new group gets its first
+///   one from [`founding`], which also keeps a node from voting after it has lost its log.
 ///
 /// Set `Core::Output` to [`Output`], and emit it with [`Effects::output_immediately`]. A core with
 /// outputs of its own converts them instead, and the replica drops those that do not convert.
@@ -69,6 +73,26 @@ pub trait Consensus: Core<Output: TryInto<Output>> {
     /// Returns a summary for monitoring.
     fn status(&self) -> Status;
 
+    /// Returns the newest membership that this member knows, once it has one.
+    fn membership(&self) -> Option<&Arc<Membership>>;
+
+    /// Asks this leader to change the membership with the number `expected`. Returns `responder` in
+    /// [`Output::Changed`] or [`Output::Failed`]. A core with fixed members returns it at once instead,
+    /// as the default does.
+    fn change_membership(
+        &mut self,
+        _now: Time,
+        _expected: u64,
+        _change: &MembershipChange,
+        responder: Responder,
+        _fx: &mut Effects<Self>,
+    ) -> Option<Responder> {
+        Some(responder)
+    }
+
+    /// Prepares a shutdown: the core should hand over its leadership, and not lead again.
+    fn resign(&mut self, _now: Time) {}
+
     /// Reports that the snapshot named by [`Output::NeedSnapshot`] is unusable. The next such output
     /// should name another peer.
     fn on_snapshot_rejected(&mut self) {}
@@ -96,9 +120,16 @@ pub enum Output {
         /// The query, unchanged.
         query: Bytes,
     },
-    /// A proposal or read has failed.
+    /// A change of the membership is complete.
+    Changed {
+        /// The responder of the change.
+        responder: Responder,
+        /// The new membership.
+        membership: Arc<Membership>,
+    },
+    /// A proposal, read or change has failed.
     Failed {
-        /// The responder of the proposal or read.
+        /// The responder of the request.
         responder: Responder,
         /// The reason, which also tells whether a command may still be committed.
         error: RequestError,
@@ -111,14 +142,32 @@ pub enum Output {
         /// The index of the peer's latest snapshot, as its replica has reported it.
         upto: Slot,
     },
-    /// This member has found that its log is an older copy, and has stopped. The process exits.
-    VotesLost,
+    /// This member has started with a membership, or has a newer one.
+    Membership {
+        /// The membership.
+        membership: Arc<Membership>,
+        /// Where to reach the members. One that is missing keeps its configured address.
+        addresses: BTreeMap<NodeId, String>,
+    },
+    /// This member takes no further part in its group.
+    Stopped(Stop),
     /// A line for the operator's log. [`Level::ERROR`] means that a guarantee may be broken.
     Notice(Level, String),
 }
 impl Immediate for Output {
     const SAFE_BECAUSE: &'static str =
         "committed entries are durable on a majority; other outputs claim no durability";
+}
+
+/// The reason why a replica has stopped for good.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// Its group has removed it.
+    Removed,
+    /// It has found that its log is an older copy.
+    VotesLost,
+    /// Its log is new, and its group does not accept it.
+    Refused(founding::Refusal),
 }
 
 /// A summary of a consensus core, as `synod status` shows it.
@@ -130,8 +179,14 @@ pub struct Status {
     pub term: u64,
     /// The leader, if this member is in contact with one.
     pub leader: Option<NodeId>,
-    /// The members that vote, in ascending order.
-    pub voters: Vec<NodeId>,
+    /// The newest membership that this member knows, once it has one.
+    pub membership: Option<Arc<Membership>>,
+    /// This node's disk and address, once they are durable. A group needs them to add the node.
+    pub member: Option<Member>,
+    /// The other members, if the core keeps track of them. Only a leader is in contact with all.
+    pub peers: Vec<PeerHealth>,
+    /// The founders for which the first start of the group still waits.
+    pub waiting_for: Vec<NodeId>,
     /// All entries below this index are known to be committed.
     pub committed: Slot,
     /// The first entry that has not been truncated.

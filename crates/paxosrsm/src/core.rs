@@ -19,7 +19,10 @@ use bytes::Bytes;
 use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time};
 
 use crate::{
-    consensus::{self, Consensus, MAX_COMMAND_BYTES, RequestError, Slot},
+    consensus::{
+        self, ChangeError, Consensus, Level, MAX_COMMAND_BYTES, MembershipChange, RequestError,
+        Slot,
+    },
     message::{ClientReply, ClientRequest, NodeStatus, Output, ReplicaStatus, Reply, Request},
     snapshot::Restored,
     state_machine::{StateMachine, fingerprint},
@@ -70,8 +73,6 @@ pub type Replica<C, M> = ReplicaCore<C, TypedApplication<M>>;
 pub struct ReplicaCore<C, S: ?Sized> {
     config: Config,
     consensus: C,
-    /// The number of members that vote.
-    voters: usize,
     application: Box<S>,
     /// The next index to apply.
     applied: Slot,
@@ -191,7 +192,14 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             consensus::Output::NeedSnapshot { from, upto } => {
                 self.on_need_snapshot(now, from, upto, fx)
             }
-            consensus::Output::VotesLost => fx.output_immediately(Output::VotesLost),
+            consensus::Output::Changed { responder, membership } => {
+                fx.reply(responder, membership.into())
+            }
+            consensus::Output::Membership { membership, addresses } => {
+                fx.output_immediately(Output::Notice(Level::INFO, format!("has {membership}")));
+                fx.output_immediately(Output::Membership { membership, addresses })
+            }
+            consensus::Output::Stopped(reason) => fx.output_immediately(Output::Stopped(reason)),
             consensus::Output::Notice(level, text) => {
                 fx.output_immediately(Output::Notice(level, text))
             }
@@ -261,7 +269,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let Restored { machine: application, applied, applied_hash, size } = restored;
         Self {
             config,
-            voters: consensus.status().voters.len(),
             consensus,
             application,
             applied,
@@ -340,6 +347,40 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.forwarded.insert(call, Forwarded { responder, is_command, bytes });
     }
 
+    /// Passes a change of the membership to the consensus core or, like a command, to the leader.
+    fn change_membership(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        (expected, change): (u64, MembershipChange),
+        fx: &mut Effects<Self>,
+    ) {
+        let can_forward = responder.peer().is_none() && self.forwarded.len() < MAX_FORWARDED;
+        match self.consensus.leader().filter(|leader| *leader != self.config.me && can_forward) {
+            Some(leader) => {
+                let call = fx.send(leader, Request::ChangeMembership { expected, change });
+                self.forwarded.insert(call, Forwarded { responder, is_command: true, bytes: 0 });
+            }
+            None => {
+                let mut unsupported = None;
+                self.with_consensus(now, fx, |core, fx| {
+                    unsupported = core.change_membership(now, expected, &change, responder, fx);
+                });
+                if let Some(responder) = unsupported {
+                    fx.reply_immediately(
+                        responder,
+                        RequestError::Refused(ChangeError::Unsupported),
+                    );
+                }
+            }
+        }
+    }
+
+    /// Returns whether the group has other voters, from which this one could get a snapshot.
+    fn has_peers(&self) -> bool {
+        self.consensus.membership().is_some_and(|membership| membership.voters.len() > 1)
+    }
+
     fn take_forwarded(&mut self, call: CallId) -> Option<Forwarded> {
         let forwarded = self.forwarded.remove(&call)?;
         self.forwarded_bytes -= forwarded.bytes;
@@ -366,6 +407,13 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
             }
             Request::Client(request) => self.on_client_request(now, responder, request, fx),
+            Request::ChangeMembership { expected, change } => {
+                self.change_membership(now, responder, (expected, change), fx)
+            }
+            Request::Resign => {
+                self.consensus.resign(now);
+                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
+            }
             Request::Chunk(request) => self.on_chunk_request(responder, request, fx),
             Request::JobDone(result) => {
                 self.on_job_done(now, result, fx);
@@ -399,6 +447,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                         ClientReply { bytes, leader_hint: Some(sender.from()) },
                     );
                 }
+                Reply::Membership(membership) => fx.reply(responder, membership.into()),
                 Reply::Error(error) => fx.reply_immediately(responder, error),
                 _ => fx.reply_immediately(responder, RequestError::OutcomeUnknown),
             };

@@ -2,12 +2,14 @@
 //!
 //! A message that implements [`Immediate`] may be sent before pending log records are durable.
 
+use std::{collections::BTreeMap, sync::Arc};
+
 use bytes::Bytes;
 use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    consensus::{Level, RequestError, Slot, Status},
+    consensus::{Level, Membership, MembershipChange, RequestError, Slot, Status, Stop},
     snapshot::{ChunkRequest, Digest, Job, JobResult},
 };
 
@@ -39,6 +41,16 @@ pub enum Request<Q> {
     SnapshotDamaged(Slot),
     /// Tells the leader how much space a follower has left.
     PeerHeadroom(PeerHeadroom),
+    /// Asks for a change of the membership. A follower forwards it to the leader.
+    ChangeMembership {
+        /// The number of the present membership, so that a repeated request cannot act twice.
+        expected: u64,
+        /// The change.
+        change: MembershipChange,
+    },
+    /// Local: the node is about to stop, so the replica should hand over its leadership.
+    #[serde(skip)]
+    Resign,
     /// Local: this many bytes are left before the replica's disk reserve or quota. Sent once per
     /// [`SPACE_INTERVAL`](wal::space::SPACE_INTERVAL).
     #[serde(skip)]
@@ -100,6 +112,8 @@ pub enum Reply<R> {
     Status(Box<NodeStatus>),
     /// The reply to [`Request::Digest`].
     Digest(Digest),
+    /// The reply to [`Request::ChangeMembership`], once the change is complete.
+    Membership(Arc<Membership>),
 }
 
 /// The result of a successful [`ClientRequest`].
@@ -216,8 +230,15 @@ pub enum Output {
     },
     /// A snapshot downloaded from a peer has replaced this replica's state.
     SnapshotInstalled(Slot),
-    /// The replica's log is an older copy, so it has stopped voting. The process should exit.
-    VotesLost,
+    /// See [`consensus::Output::Membership`](crate::consensus::Output::Membership).
+    Membership {
+        /// The membership.
+        membership: Arc<Membership>,
+        /// Where to reach the members.
+        addresses: BTreeMap<NodeId, String>,
+    },
+    /// The replica takes no further part in its group.
+    Stopped(Stop),
     /// An encoded message from the leader's scheduler to another task in this process. It may be
     /// dropped, so the scheduler must repeat it.
     Notification(Bytes),
@@ -247,4 +268,5 @@ impl_from!(
     Reply::Snapshot(SnapshotReply),
     Reply::Status(Box<NodeStatus>),
     Reply::Digest(Digest),
+    Reply::Membership(Arc<Membership>),
 );

@@ -1,6 +1,6 @@
 //! Multi-Paxos as a [`Consensus`]. No other file of the replica knows the protocol.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::ConnectionClass;
@@ -12,7 +12,7 @@ use protocol::{NodeId, Responder, Time};
 
 use crate::{
     ConsensusEngine, RecoveredRecords,
-    consensus::{Consensus, Level, Output, Role, Slot, Status},
+    consensus::{Consensus, Level, Membership, MembershipChange, Output, Role, Slot, Status, Stop},
     server::{self, MountServices, NodeSetup, StartFuture},
 };
 
@@ -42,14 +42,44 @@ impl Consensus for Paxos {
     }
 
     fn status(&self) -> Status {
-        let paxos::Status { ballot, leader, voters, committed, floor, lease_reads, .. } =
-            Self::status(self);
+        let status = Self::status(self);
         let role = match self.role() {
             core::Role::Follower => Role::Follower,
             core::Role::Candidate(_) => Role::Candidate,
             core::Role::Leader(_) => Role::Leader,
         };
-        Status { role, term: ballot.round, leader, voters, committed, floor, lease_reads }
+        Status {
+            role,
+            term: status.ballot.round,
+            leader: status.leader,
+            membership: status.membership,
+            member: status.member,
+            peers: status.peers,
+            waiting_for: status.waiting_for,
+            committed: status.committed,
+            floor: status.floor,
+            lease_reads: status.lease_reads,
+        }
+    }
+
+    fn membership(&self) -> Option<&Arc<Membership>> {
+        Self::membership(self)
+    }
+
+    fn change_membership(
+        &mut self,
+        now: Time,
+        expected: u64,
+        change: &MembershipChange,
+        responder: Responder,
+        fx: &mut Fx,
+    ) -> Option<Responder> {
+        self.on_change(now, responder, expected, change, fx);
+        None
+    }
+
+    fn resign(&mut self, now: Time) {
+        self.on_resign(now);
     }
 
     fn on_snapshot_rejected(&mut self) {
@@ -69,7 +99,18 @@ impl TryFrom<core::Output> for Output {
             core::Output::ReadReady { responder, query } => Self::ReadReady { responder, query },
             core::Output::Failed { responder, error } => Self::Failed { responder, error },
             core::Output::NeedSnapshot { from, upto } => Self::NeedSnapshot { from, upto },
-            core::Output::VotesLost => Self::VotesLost,
+            core::Output::Changed { responder, membership } => {
+                Self::Changed { responder, membership }
+            }
+            core::Output::Membership { membership, addresses } => {
+                Self::Membership { membership, addresses }
+            }
+            core::Output::Removed => Self::Stopped(Stop::Removed),
+            core::Output::VotesLost => Self::Stopped(Stop::VotesLost),
+            core::Output::Refused(refusal) => Self::Stopped(Stop::Refused(refusal)),
+            core::Output::FounderDiffers { peer, reason } => {
+                Self::Notice(Level::WARN, format!("cannot found the group with {peer}: {reason}"))
+            }
             core::Output::RoleChanged { ballot, reason, .. } => describe_role(ballot, reason),
             core::Output::Contradiction { slot } => Self::Notice(
                 Level::ERROR,
@@ -111,7 +152,9 @@ impl ConsensusEngine for paxos::Config {
     fn connection_class(request: &Request) -> ConnectionClass {
         // `Prepare` is bulk traffic, because its reply can carry large values.
         match request {
-            Request::Peer(
+            Request::Founding(_)
+            | Request::Peer(
+                _,
                 PeerRequest::Heartbeat(_) | PeerRequest::Probe(_) | PeerRequest::TimeoutNow(_),
             ) => ConnectionClass::Control,
             _ => ConnectionClass::Bulk,

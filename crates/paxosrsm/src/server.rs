@@ -211,9 +211,9 @@ pub(crate) async fn start<E: ConsensusEngine>(
             // Dropping is safe: the scheduler repeats its notifications.
             Output::Notification(notification) => drop(notification_tx.try_send(notification)),
             Output::Notice(level, text) => log_notice(group, level, &text),
-            Output::VotesLost => drop(stop_tx.try_send(net::IdentityError::OlderCopy)),
+            Output::Stopped(_) => drop(stop_tx.try_send(net::IdentityError::OlderCopy)),
             Output::Job(job) => jobs.submit(job),
-            Output::Applied { .. } | Output::SnapshotInstalled(_) => {}
+            Output::Applied { .. } | Output::Membership { .. } | Output::SnapshotInstalled(_) => {}
         };
         let transport = ReplicaTransport::<E> { group, connections: connections.clone() };
         let driver = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });

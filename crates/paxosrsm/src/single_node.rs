@@ -3,7 +3,7 @@
 //! The node logs a command and replies to itself. `DurableCore` holds that reply until the record is
 //! durable, so its arrival means that the command is committed.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use protocol::{Core, Effects, Input, Lsn, NodeId, Responder, Time};
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ConsensusEngine, RecoveredRecords,
-    consensus::{Consensus, Output, Role, Slot, Status},
+    consensus::{Consensus, Member, Membership, Output, Role, Slot, Status},
     message::Never,
 };
 
@@ -19,6 +19,8 @@ use crate::{
 #[derive(Debug)]
 pub struct SingleNode {
     me: NodeId,
+    /// The membership, which has only this node.
+    membership: Arc<Membership>,
     /// Commands that are logged but not yet output. The first has the index `committed`.
     pending: VecDeque<(Bytes, Option<Responder>)>,
     /// The first index that is not yet committed.
@@ -55,6 +57,7 @@ impl SingleNode {
     ) -> Result<Self, String> {
         let mut node = Self {
             me,
+            membership: Arc::new(Membership::founded([(me, Member::default())].into())),
             pending: VecDeque::new(),
             committed: applied,
             next: applied,
@@ -147,8 +150,12 @@ impl Consensus for SingleNode {
 
     fn status(&self) -> Status {
         let Self { me, committed, floor, .. } = *self;
-        let (role, leader, voters) = (Role::Leader, Some(me), vec![me]);
-        Status { role, leader, voters, committed, floor, ..Status::default() }
+        let (role, leader, membership) = (Role::Leader, Some(me), self.membership().cloned());
+        Status { role, leader, membership, committed, floor, ..Status::default() }
+    }
+
+    fn membership(&self) -> Option<&Arc<Membership>> {
+        Some(&self.membership)
     }
 }
 
@@ -164,6 +171,8 @@ impl Core for SingleNode {
             Input::Reply(durable) => self.commit(*durable.reply(), fx),
             Input::Wake if !self.has_started => {
                 self.has_started = true;
+                let (membership, addresses) = (Arc::clone(&self.membership), Default::default());
+                fx.output_immediately(Output::Membership { membership, addresses });
                 self.commit(self.next, fx);
             }
             _ => {}

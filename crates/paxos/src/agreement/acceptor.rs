@@ -38,7 +38,7 @@ impl Acceptor {
     ///
     /// # Errors
     ///
-    /// If a higher ballot was promised, or the slot is committed.
+    /// If a higher ballot was promised, the slot is committed, or a membership is proposed above a gap.
     ///
     /// # Panics
     ///
@@ -50,6 +50,9 @@ impl Acceptor {
         let (ballot, slot, committed) = (proposal.ballot, proposal.slot, self.committed);
         if slot < committed {
             return Err(self.nack()); // The slot is decided, and its earlier vote is forgotten.
+        }
+        if proposal.value.is_membership() && committed < slot {
+            return Err(self.nack()); // The new voters' quorums may have no other trace of the gap.
         }
         assert!(!self.is_contradicted_by(&proposal), "{ballot} proposed two values in slot {slot}");
         // A vote is also a promise, or a lower ballot could replace it.

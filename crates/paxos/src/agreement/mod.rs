@@ -22,7 +22,7 @@
 //!
 //! | rule | where |
 //! |---|---|
-//! | **Quorums.** Any two quorums have an acceptor in common. | [`Members::is_quorum`] |
+//! | **Quorums.** Any two quorums have an acceptor in common. | [`Membership::is_quorum`] |
 //! | **P1a.** An acceptor votes only if it has promised no higher ballot. | [`Acceptor::on_proposal`] |
 //! | **Reports.** A promise counts once it has reported the acceptor's latest vote in each slot. | [`Acceptor::on_prepare`], [`Candidate::has_won`] |
 //! | **P2c.** A leader proposes the value of the highest vote that was reported, if there is one. | [`Candidate::on_promise`], [`Leader::propose`] |
@@ -55,9 +55,32 @@
 //! The learner keeps the values until the application no longer needs them. It then *truncates*
 //! them, up to a slot called the *floor*.
 //!
+//! # Changing the voters
+//!
+//! A [`Membership`] is a value like any other, and takes effect as soon as it is chosen. A first
+//! reading can skip these rules.
+//!
+//! | rule | where |
+//! |---|---|
+//! | **One voter.** Consecutive memberships differ by at most one voter, so their quorums intersect. | [`Membership::apply`] |
+//! | **Alone.** A leader proposes a membership only after all its earlier slots are chosen, and nothing else until it is chosen. | [`Leader::can_propose`], [`Leader::propose`] |
+//! | **No gap below.** An acceptor votes for a membership only if it has committed all earlier slots. | [`Acceptor::on_proposal`] |
+//! | **The leader continues** with the membership that it has chosen, at the same ballot. | [`Leader::on_accepted`] |
+//! | **Same membership.** Nodes exchange messages only while their newest chosen memberships are the same. A proposer that learns of a newer one gives up its ballot. | the caller: [`Stamp`](crate::core::Stamp) |
+//! | **One disk.** An id belongs to one disk, and never returns once removed. | [`Membership::apply`], [`founding`](crate::founding) |
+//!
+//! Step 1 above still holds for ballots whose memberships are at most one apart. A candidate that is
+//! two behind cannot win: the newer change was chosen by a quorum of the membership in between, and
+//! one of those nodes is in the candidate's quorum and tells it so. A candidate that is two ahead has
+//! in its quorum a node that voted for its membership. That node has no gap below, so its promise
+//! reports all older slots as committed. Without that rule, {1,2} of {1,2,3} could choose a value,
+//! and after two additions {3,4,5} would be a quorum without a trace of it.
+//!
 //! # What the caller must guarantee
 //!
-//! - All nodes have the same [`Members`], and no message is forged or altered.
+//! - No message is forged or altered.
+//! - It saves a newer membership before any record that follows from it, and keeps the rule *same
+//!   membership*.
 //! - It appends every [`Record`] that it is given to the log, and deletes records only as
 //!   [`checkpoint`] allows. [`DurableCore`](protocol::DurableCore) then holds each reply until the
 //!   log is synced.
@@ -68,14 +91,17 @@
 //! Nodes 1 and 2 choose "red". Node 3 then wants "blue", and must propose "red".
 //!
 //! ```
+//! use std::sync::Arc;
+//!
 //! use paxos::{NodeId, Slot, Value, agreement::*};
 //! use protocol::PeerReply;
 //!
 //! let mut acceptors = [(); 3].map(|()| Acceptor::default());
 //! let mut logs = [(); 3].map(|()| Vec::new());
 //! let id = |index: usize| NodeId(index as u16 + 1);
+//! let group = Arc::new(Membership::founded((0..3).map(|i| (id(i), Member::default())).collect()));
 //! let mut lead = |me: usize, quorum: [usize; 2], value: &'static str| {
-//!     let candidate = Candidate::new(Members::new((0..3).map(id)), id(me), &mut acceptors[me], 0);
+//!     let candidate = Candidate::new(group.clone(), id(me), &mut acceptors[me], 0);
 //!     let mut candidate = candidate.save(|record| logs[me].push(record));
 //!     for i in quorum {
 //!         let promise = acceptors[i].on_prepare(candidate.prepare(id(i))).unwrap();
@@ -98,7 +124,7 @@
 //!
 //! # Reading order
 //!
-//! `ballot.rs`, `quorum.rs` and `message.rs` define the terms. `acceptor.rs`, `proposer.rs` and
+//! `ballot.rs`, `membership.rs` and `message.rs` define the terms. `acceptor.rs`, `proposer.rs` and
 //! `learner.rs` hold the three roles, and `recovery.rs` the restart. `tests/it/model_check.rs`
 //! checks these very types under every order of messages and crashes.
 
@@ -107,15 +133,18 @@
 mod acceptor;
 mod ballot;
 mod learner;
+mod membership;
 mod message;
 mod proposer;
-mod quorum;
 mod recovery;
 
 pub use acceptor::Acceptor;
 pub use ballot::{Ballot, Slot};
 pub use learner::{Contradiction, Learner};
+pub use membership::{
+    ChangeError, GroupIdentity, MAX_ADDRESS_BYTES, MAX_LEARNERS, MAX_VOTERS, Member, Membership,
+    MembershipChange,
+};
 pub use message::{Accepted, AfterSave, Chosen, Nack, Prepare, Promise, Proposal, Record};
 pub use proposer::{Candidate, Leader, StaleBallot};
-pub use quorum::Members;
 pub use recovery::{checkpoint, recover};

@@ -7,13 +7,16 @@
 //! Replies are counted as [`PeerReply`]s, which exist only once the sender's records are durable. A
 //! node's own promise and vote are no exception.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use protocol::{NodeId, PeerReply};
 use rangemap::RangeSet;
 
 use super::{
-    Accepted, Acceptor, AfterSave, Ballot, Chosen, Members, Prepare, Promise, Proposal, Slot,
+    Accepted, Acceptor, AfterSave, Ballot, Chosen, Membership, Prepare, Promise, Proposal, Slot,
 };
 use crate::Value;
 
@@ -21,7 +24,7 @@ use crate::Value;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Candidate {
     ballot: Ballot,
-    members: Members,
+    membership: Arc<Membership>,
     /// The highest `committed` of any promise. Votes below it may be forgotten.
     start: Slot,
     /// The highest vote reported in each slot.
@@ -40,7 +43,7 @@ impl Candidate {
     /// The ballot is above the promise of the node's own `acceptor`, which now promises it. That
     /// promise is durable before any `Prepare` leaves, so not even a restart repeats the ballot.
     pub fn new(
-        members: Members,
+        membership: Arc<Membership>,
         me: NodeId,
         acceptor: &mut Acceptor,
         seen: u64,
@@ -50,7 +53,7 @@ impl Candidate {
         let promise = acceptor.on_prepare(Prepare { ballot, slots: Slot(0)..Slot(0) });
         promise.expect("the ballot is above the promise").map(|Promise { committed, .. }| Self {
             ballot,
-            members,
+            membership,
             start: committed,
             highest: BTreeMap::new(),
             reported: BTreeMap::new(),
@@ -90,7 +93,7 @@ impl Candidate {
     /// Returns whether a quorum has promised the ballot and reported all its votes.
     #[must_use]
     pub fn has_won(&self) -> bool {
-        self.members.is_quorum(|acceptor| self.reported.get(&acceptor) == Some(&Slot::END))
+        self.membership.is_quorum(|acceptor| self.reported.get(&acceptor) == Some(&Slot::END))
     }
 
     /// Ends phase 1.
@@ -104,7 +107,7 @@ impl Candidate {
         let adopted = self.highest.split_off(&self.start);
         Leader {
             ballot: self.ballot,
-            members: self.members,
+            membership: self.membership,
             start: self.start,
             adopted_end: adopted.last_key_value().map_or(self.start, |(slot, _)| slot.next()),
             adopted,
@@ -131,7 +134,7 @@ impl Candidate {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Leader {
     ballot: Ballot,
-    members: Members,
+    membership: Arc<Membership>,
     /// Lower slots are committed on some node, and get no further proposal.
     start: Slot,
     /// The end of the slots in which a lower ballot may have chosen a value.
@@ -148,24 +151,36 @@ impl Leader {
     ///
     /// # Panics
     ///
-    /// Unless the leader [can propose](Self::can_propose) in `slot`.
+    /// Unless the leader [can propose](Self::can_propose) in `slot`. Also for a membership that would
+    /// not be alone.
     pub fn propose(&mut self, slot: Slot, value: Value) -> Proposal {
         assert!(self.can_propose(slot), "ballot {} cannot propose in slot {slot}", self.ballot);
         let value = self.adopted.remove(&slot).map_or(value, |vote| vote.value);
+        assert!(!value.is_membership() || self.is_alone(slot), "slots are open beside {value:?}");
         let proposal = Proposal { ballot: self.ballot, slot, value };
         self.open.insert(slot, (proposal.clone(), BTreeSet::new()));
         proposal
     }
 
     /// Returns whether `slot` has no proposal at this ballot yet, and is not known to be committed.
+    ///
+    /// A membership decides who votes in all later slots, so it is never open beside another value.
     #[must_use]
     pub fn can_propose(&self, slot: Slot) -> bool {
         (self.start..Slot::END).contains(&slot)
             && !self.open.contains_key(&slot)
             && !self.has_chosen(slot)
+            && !self.is_changing()
+            && (!self.has_adopted_membership(slot) || self.is_alone(slot))
     }
 
-    /// Counts a vote, and returns a notice if the vote completes a quorum.
+    /// Returns whether all slots below `slot` are decided, and no other is open.
+    fn is_alone(&self, slot: Slot) -> bool {
+        self.open.is_empty() && self.watermark().slots.end == slot
+    }
+
+    /// Counts a vote, and returns a notice if the vote completes a quorum. If that chooses a newer
+    /// membership, its voters count from now on.
     ///
     /// # Errors
     ///
@@ -180,10 +195,15 @@ impl Leader {
         }
         let Some((_, voters)) = self.open.get_mut(&slot) else { return Ok(None) };
         voters.insert(reply.from());
-        if !self.members.is_quorum(|acceptor| voters.contains(&acceptor)) {
+        if !self.membership.is_quorum(|acceptor| voters.contains(&acceptor)) {
             return Ok(None);
         }
-        self.open.remove(&slot);
+        if let Some((Proposal { value: Value::Membership(chosen), .. }, _)) =
+            self.open.remove(&slot)
+            && chosen.number > self.membership.number
+        {
+            self.membership = chosen;
+        }
         self.chosen.insert(slot..slot.next());
         Ok(Some(Chosen { ballot: self.ballot, slots: slot..slot.next() }))
     }
@@ -225,6 +245,24 @@ impl Leader {
     pub fn awaited_vote(&self, slot: Slot, acceptor: NodeId) -> Option<&Proposal> {
         let (proposal, voters) = self.open.get(&slot)?;
         (!voters.contains(&acceptor)).then_some(proposal)
+    }
+
+    /// Returns whether a membership is proposed and not chosen yet.
+    #[must_use]
+    pub fn is_changing(&self) -> bool {
+        self.open.values().next().is_some_and(|(proposal, _)| proposal.value.is_membership())
+    }
+
+    /// Returns whether phase 1 has found a membership in `slot` that is not proposed yet.
+    #[must_use]
+    pub fn has_adopted_membership(&self, slot: Slot) -> bool {
+        self.adopted.get(&slot).is_some_and(|vote| vote.value.is_membership())
+    }
+
+    /// Returns the membership whose voters count.
+    #[must_use]
+    pub fn membership(&self) -> &Arc<Membership> {
+        &self.membership
     }
 
     /// Returns the slots with an adopted value that is not proposed yet, in order.

@@ -13,6 +13,8 @@ const PAGE_ENTRY_OVERHEAD: usize = 32;
 pub(super) struct CatchUp {
     /// Some member has committed all slots below this one.
     target: Slot,
+    /// The highest `committed` of a fetch reply. This node has the memberships of all lower slots.
+    pub(super) skippable: Slot,
     /// The unanswered fetch and its recipient.
     in_flight: Option<(CallId, NodeId)>,
     /// See [`Fetch::failures`].
@@ -100,7 +102,8 @@ impl Paxos {
             .unwrap_or(0);
         let to = peers[(preferred + self.catch_up.rotations) % peers.len()];
         // Wait until the previous page is durable, or pages would pile up in memory.
-        let call = fx.send(to, Fetch { from, failures: self.catch_up.failures }.into());
+        let fetch = Fetch { from, failures: self.catch_up.failures };
+        let call = fx.send(to, self.contacts.stamp(&self.membership, to, fetch).into());
         self.catch_up.in_flight = Some((call, to));
         self.catch_up.not_before = now.plus(self.config.heartbeat_interval);
         // Every peer was tried twice: start over with the preferred one.
@@ -131,7 +134,9 @@ impl Paxos {
         if !self.catch_up.finish(origin.call()) {
             return ignore(Ignored::Unsolicited, fx);
         }
-        let FetchReply { chosen, floor, snapshot, .. } = reply;
+        let FetchReply { chosen, committed, floor, snapshot } = reply;
+        self.catch_up.skippable = self.catch_up.skippable.max(committed);
+        let has_skipped = self.learner.committed() < floor && self.skip_applied(committed, fx);
         let is_new = |slot: Slot| slot >= self.next_needed() && self.learner.value(slot).is_none();
         let has_new_values = chosen.iter().any(|(slot, _)| is_new(*slot));
         chosen.into_iter().for_each(|(slot, value)| self.learn_value(slot, value, fx));
@@ -142,7 +147,7 @@ impl Paxos {
             (Mode::Append, Some(upto)) if is_truncated && upto > self.delivery.next => {
                 fx.output_immediately(Output::NeedSnapshot { from: origin.from(), upto })
             }
-            _ if has_new_values && !is_truncated => self.catch_up.skip_delay(),
+            _ if (has_new_values || has_skipped) && !is_truncated => self.catch_up.skip_delay(),
             // This peer cannot help: try another one after the usual delay.
             _ => self.fetch_from_next_peer(),
         }

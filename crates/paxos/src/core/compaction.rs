@@ -53,6 +53,7 @@ impl Paxos {
         self.replication.abandon_below(floor, fx);
         self.forget_instances(floor, fx);
         self.compaction.save(agreement::checkpoint(&self.acceptor, &self.learner), fx);
+        self.save_membership_again(fx);
         self.leases.save_length_again(fx);
         self.known_votes.save(fx);
         let first_needed = self.compaction.first_records.values().min();
@@ -65,7 +66,7 @@ impl Paxos {
         // After a restart, the log may not yet be truncated for the current snapshot.
         if upto <= self.delivery.next && self.compaction.snapshot <= Some(upto) {
             self.compaction.snapshot = Some(upto);
-            self.truncate_log(self.first_trailing_slot(upto), fx);
+            self.truncate_log(self.first_trailing_slot(upto.min(self.learner.committed())), fx);
         }
     }
 
@@ -83,14 +84,28 @@ impl Paxos {
         floor.max(lowest)
     }
 
-    /// Commits all slots below `upto` after the application installed a snapshot of them. The
-    /// promise and later votes are kept.
+    /// Commits the slots below `end` that the application's state covers but the log lacks. Returns
+    /// whether there were any.
+    ///
+    /// A state holds no memberships, so the caller must know that the node has those of these slots.
+    /// A snapshot alone therefore commits nothing.
+    pub(super) fn skip_applied(&mut self, end: Slot, fx: &mut Fx) -> bool {
+        let end = end.min(self.delivery.next);
+        let is_ahead = end > self.learner.committed();
+        if is_ahead {
+            self.truncate_log(end, fx);
+        }
+        is_ahead
+    }
+
+    /// Continues after the application installed a snapshot of all slots below `upto`. The promise and
+    /// later votes are kept.
     pub fn on_install(&mut self, upto: Slot, fx: &mut Fx) {
         self.delivery.is_paused = false;
         if upto > self.delivery.next {
             self.compaction.snapshot = Some(upto);
             self.delivery.next = upto;
-            self.truncate_log(upto, fx);
+            self.truncate_log(upto.min(self.catch_up.skippable.max(self.learner.committed())), fx);
             self.catch_up.skip_delay();
         }
         self.deliver(fx);

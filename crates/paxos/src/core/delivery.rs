@@ -102,10 +102,10 @@ impl Paxos {
         self.delivery.is_paused = true;
     }
 
-    /// Returns the first slot whose value the application lacks.
+    /// Returns the first slot whose value the application or the log lacks.
     pub(super) fn next_needed(&self) -> Slot {
         match self.config.mode {
-            Mode::Append => self.delivery.next,
+            Mode::Append => self.delivery.next.min(self.learner.committed()),
             Mode::Explicit => self.learner.committed(),
         }
     }
@@ -114,11 +114,5 @@ impl Paxos {
     #[must_use]
     pub fn delivered(&self) -> Slot {
         self.delivery.next
-    }
-
-    /// Resumes delivery at the end of the committed log if the application's state is ahead of it.
-    /// The first wake-up would otherwise truncate the whole log, which lagging peers may still need.
-    pub(crate) fn rewind_to_log(&mut self) {
-        self.delivery.next = self.delivery.next.min(self.learner.committed());
     }
 }

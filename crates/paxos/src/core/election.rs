@@ -7,14 +7,15 @@
 //! On a timeout, a follower first runs a pre-vote (Raft thesis, section 9.6). It campaigns only if
 //! a quorum replies and no reply names a healthy leader. A node that returns from a partition
 //! therefore does not depose the leader. A follower also waits while another node is campaigning.
-//! If its own log is far behind, it gives the other nodes time to campaign first.
+//! If its own log is far behind, it gives the other nodes time to campaign first. A learner
+//! finds its leader in the same way, but never campaigns.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use protocol::{CallId, NodeId, PeerReply, Responder, Rng, Time};
 
 use super::{Fx, Output, Paxos, Probe, ProbeReply, Role, RoleChangeReason, timeouts::with_backoff};
-use crate::{Ballot, Config, Slot};
+use crate::{Ballot, Config, Membership, Slot};
 
 /// The range of the election timeout when there is evidence that the leader is gone, such as a
 /// broken connection.
@@ -72,6 +73,8 @@ pub(super) struct Election {
     pending_probe: Option<(CallId, Time)>,
     pre_vote: Option<PreVote>,
     pub(super) is_disk_healthy: bool,
+    /// See [`LocalRequest::Resign`](super::LocalRequest::Resign).
+    pub(super) has_resigned: bool,
     /// The number of campaigns since startup.
     pub(super) campaigns: u64,
     /// The number of ballots used or followed since there last was a healthy leader.
@@ -119,6 +122,7 @@ impl Election {
             pending_probe: None,
             pre_vote: None,
             is_disk_healthy: true,
+            has_resigned: false,
             campaigns: 0,
             ballots_without_leader: 0,
             postponements: 0,
@@ -147,6 +151,22 @@ impl Election {
         self.timeout_at = Time(u64::MAX); // A leader has no election timeout.
         (self.last_catch_up_progress, self.quorum_lost_at) = ((needed, now), None);
         self.on_leader_established();
+    }
+
+    /// Ends a pre-vote, which asked other voters, and gives up a leader that is no longer one of them.
+    pub(super) fn on_membership(&mut self, now: Time, membership: &Membership) {
+        self.pre_vote = None;
+        if self.following.take_if(|ballot| !membership.is_voter(ballot.node)).is_some() {
+            self.last_leader_contact = None;
+            self.shorten_timeout(now);
+        }
+    }
+
+    /// Probes the leader again at once, if `call` was the probe and had an outdated stamp.
+    pub(super) fn repeat_probe(&mut self, now: Time, call: CallId) {
+        if self.pending_probe.take_if(|(probe, _)| *probe == call).is_some() {
+            self.probe_at = now;
+        }
     }
 
     fn on_new_ballot(&mut self) {
@@ -218,15 +238,22 @@ impl Paxos {
         self.leader().filter(|_| self.is_leader() || has_contact)
     }
 
-    /// Gives an existing leader a short time to make contact after startup. The only member of a
+    /// Gives an existing leader a short time to make contact after startup. The only voter of a
     /// group campaigns immediately.
     pub(super) fn start_election_timer(&mut self, now: Time, fx: &mut Fx) {
         self.election.observe_ballot(self.acceptor.promised());
-        if self.has_peers() {
-            self.election.timeout_at = now.plus(self.election.jitter_millis(20, 150));
-        } else {
+        if self.is_only_voter() {
             self.campaign(now, fx);
+        } else {
+            self.election.timeout_at = now.plus(self.election.jitter_millis(20, 150));
         }
+    }
+
+    /// Returns whether this node may become a candidate.
+    pub(super) fn can_campaign(&self, now: Time) -> bool {
+        self.is_voter()
+            && !self.election.has_resigned
+            && self.known_votes.can_vote_for(now, self.config.me)
     }
 
     /// Returns the leader's ballot if this node has recent evidence that the leader is healthy.
@@ -286,6 +313,7 @@ impl Paxos {
         self.leases.release();
         self.replication.stop(successor, fx);
         self.reads.stop(successor, fx);
+        self.fail_change(successor, fx);
         self.fail_forwards(successor, fx);
         fx.output_immediately(Output::RoleChanged {
             ballot: Ballot::NONE,
@@ -355,13 +383,13 @@ impl Paxos {
         if let Some(leader) = self.leader()
             && now >= self.election.probe_at
         {
-            let call = fx.send_immediately(leader, self.known_votes.probe());
+            let call = self.send(leader, self.known_votes.probe(), fx);
             self.election.pending_probe = Some((call, now));
             self.election.probe_at = now.plus(self.config.heartbeat_interval);
         }
     }
 
-    /// Asks all peers whether they have a healthy leader.
+    /// Asks the other voters whether they have a healthy leader.
     fn send_pre_vote(&mut self, now: Time, fx: &mut Fx) {
         self.election.is_leader_suspected = true;
         if !self.election.is_disk_healthy {
@@ -369,12 +397,12 @@ impl Paxos {
             self.election.timeout_at = now.plus(self.config.election_timeout);
             return;
         }
-        let probe = |peer| fx.send_immediately(peer, self.known_votes.probe());
-        let calls: Vec<_> = self.peers().map(probe).collect();
+        let probe = |peer| self.send(peer, self.known_votes.probe(), fx);
+        let calls: Vec<_> = self.other_voters().map(probe).collect();
         let pre_vote = self.election.pre_vote.get_or_insert_default();
         pre_vote.pending_calls.extend(calls);
         pre_vote.deadline = now.plus(self.config.probe_timeout);
-        if !self.has_peers() {
+        if self.is_only_voter() {
             self.finish_pre_vote(now, fx);
         }
     }
@@ -391,7 +419,7 @@ impl Paxos {
             }
         } else if pre_vote.has_candidate
             || !self.has_quorum_replied(&pre_vote)
-            || !self.known_votes.can_vote_for(now, self.config.me)
+            || !self.can_campaign(now)
         {
             self.election.timeout_at = now.plus(self.election.jitter_millis(50, 150));
         } else if now < grants_end {
@@ -408,7 +436,7 @@ impl Paxos {
     }
 
     fn has_quorum_replied(&self, pre_vote: &PreVote) -> bool {
-        self.members.is_quorum(|node| node == self.config.me || pre_vote.replies.contains(&node))
+        self.membership.is_quorum(|node| node == self.config.me || pre_vote.replies.contains(&node))
     }
 
     fn should_postpone_campaign(&self, required: Slot) -> bool {
@@ -429,6 +457,7 @@ impl Paxos {
             healthy_leader,
             committed: self.learner.committed(),
             floor: self.learner.floor(),
+            membership: self.durable_membership(self.config.me),
             votes: self.known_votes.report(),
             is_campaigning: matches!(self.role, Role::Candidate(_))
                 && self.election.is_disk_healthy,

@@ -12,7 +12,7 @@ impl Paxos {
         for (node, peer) in &mut self.replication.peers {
             let mut heartbeat = heartbeat.clone();
             peer.limit_watermark(now, &self.config, &mut heartbeat.watermark);
-            fx.send_immediately(*node, heartbeat);
+            fx.send_immediately(*node, self.contacts.stamp(&self.membership, *node, heartbeat));
         }
         self.replication.heartbeat_at = now.plus(self.config.heartbeat_interval);
         self.replication.announce_at = None;
@@ -48,6 +48,7 @@ impl Paxos {
             lease_until: self.grant_lease(now, heartbeat),
             can_take_over: self.can_take_over(now, ballot),
             committed: self.learner.committed(),
+            membership: self.durable_membership(self.config.me),
             is_disk_healthy: self.election.is_disk_healthy && !self.is_backlog_full(),
             done: self.instances.done(),
         };
@@ -81,11 +82,9 @@ impl Paxos {
         let Some(peer) = self.replication.peers.get_mut(&from).filter(|_| is_current) else {
             return ignore(Ignored::StaleBallot, fx);
         };
-        peer.last_reply_at = now;
-        peer.committed = peer.committed.max(reply.committed);
-        peer.is_disk_stalled = !reply.is_disk_healthy;
-        peer.is_paused &= peer.is_disk_stalled;
+        peer.on_heartbeat_reply(now, reply, self.learner.committed());
         self.send_missing_accepts(from, fx);
+        self.tick_change(fx);
         self.advance_transfer(now, from, reply, fx);
     }
 
@@ -107,7 +106,7 @@ impl Paxos {
         let is_active = |peer: &Progress| {
             now < peer.last_reply_at.plus(self.config.election_timeout) && condition(peer)
         };
-        self.members.is_quorum(|node| {
+        self.membership.is_quorum(|node| {
             node == self.config.me || self.replication.peers.get(&node).is_some_and(is_active)
         })
     }

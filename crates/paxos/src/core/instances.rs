@@ -107,7 +107,7 @@ impl Paxos {
             _ if slot < self.learner.floor() => Fate::Forgotten,
             Some(Value::Data(value)) => Fate::Decided(value.clone()),
             // Only a log has no-ops.
-            Some(Value::Noop) => Fate::Decided(Bytes::new()),
+            Some(Value::Noop | Value::Membership(_)) => Fate::Decided(Bytes::new()),
             None => Fate::Pending,
         }
     }
@@ -137,13 +137,14 @@ impl Paxos {
             return;
         }
         for (node, slot) in done {
-            if self.members.contains(*node) {
+            if self.membership.is_voter(*node) {
                 let known = self.instances.done.entry(*node).or_default();
                 *known = (*known).max(*slot);
             }
         }
         let first_needed = |node| self.instances.done.get(&node).copied().unwrap_or_default();
-        let floor = self.members.iter().map(first_needed).min().unwrap_or_default();
+        let floor =
+            self.membership.voters.keys().copied().map(first_needed).min().unwrap_or_default();
         if floor > self.learner.floor() {
             self.truncate_log(floor, fx);
         }
@@ -170,8 +171,10 @@ impl Paxos {
                     }
                 }
                 (Role::Follower, Some(leader)) if leader != self.config.me => {
-                    pending.forward_call =
-                        Some(fx.send_immediately(leader, Forward { slot, value }));
+                    pending.forward_call = Some(fx.send_immediately(
+                        leader,
+                        self.contacts.stamp(&self.membership, leader, Forward { slot, value }),
+                    ));
                 }
                 // Keep the full timeout: acceptors need time to sync their promises.
                 (Role::Candidate(_), _) => {}

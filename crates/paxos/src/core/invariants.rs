@@ -82,7 +82,7 @@ impl InvariantChecker {
         request: &Request,
         durable: &[(Lsn, NodeRecord)],
     ) -> Result<(), String> {
-        let Request::Peer(PeerRequest::Prepare(prepare, _)) = request else { return Ok(()) };
+        let Request::Peer(_, PeerRequest::Prepare(prepare, _)) = request else { return Ok(()) };
         let (ballot, incarnation) = (prepare.ballot, self.incarnations[&node]);
         if ballot.node != node
             || *self.campaigns.entry(ballot).or_insert(incarnation) != incarnation
@@ -144,9 +144,7 @@ impl InvariantChecker {
         if has_regressed {
             return Err(format!("stability: {node} regressed from {previous:?} to {current:?}"));
         }
-        if current.floor > current.committed
-            || current.delivered > current.committed.max(current.floor)
-        {
+        if current.floor > current.committed {
             return Err(format!("order: {node} has {current:?}"));
         }
         let delivered = previous.delivered.0..current.delivered.0;

@@ -14,7 +14,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::{NodeId, Time};
+use protocol::{CallId, NodeId, Time};
 
 use super::{Fx, Heartbeat, HeartbeatReply, NodeRecord, Paxos, Reply};
 use crate::Ballot;
@@ -33,8 +33,9 @@ pub(super) struct Leases {
     forgotten_until: Time,
     /// The length in the latest [`NodeRecord::Lease`].
     saved_length: Duration,
-    /// Whether a durable record covers the length of this node's grants.
-    is_length_durable: bool,
+    /// The call whose reply shows that a durable record covers the length of this node's grants.
+    /// `None` once one does.
+    durable_notice: Option<CallId>,
     /// The end of each peer's grant to this leader's ballot, by the leader's clock.
     held_until: BTreeMap<NodeId, Time>,
 }
@@ -45,7 +46,7 @@ impl Paxos {
         let sent_at = heartbeat.sent_at.filter(|_| self.config.leader_lease)?;
         // A leader that can only send heartbeats must not keep the group from replacing it.
         let is_healthy = self.healthy_leader(now) == Some(heartbeat.ballot);
-        if !is_healthy || !self.leases.is_length_durable {
+        if !is_healthy || self.leases.durable_notice.is_some() {
             return None;
         }
         let length = self.lease_length();
@@ -68,7 +69,7 @@ impl Paxos {
             true => self.role.ballot().is_some_and(|ballot| self.can_confirm(ballot)),
             false => self.leases.held_until.get(&node) > Some(&now),
         };
-        self.config.leader_lease && self.members.is_quorum(has_granted)
+        self.config.leader_lease && self.membership.is_quorum(has_granted)
     }
 
     /// Step 4: starts the wait for the grants from before the restart, and saves a longer length.
@@ -76,9 +77,7 @@ impl Paxos {
         self.leases.forgotten_until = now.plus(self.leases.saved_length);
         if self.lease_length() > self.leases.saved_length {
             self.leases.save_length(self.lease_length(), fx);
-            fx.reply_to_self(Reply::Durable);
-        } else {
-            self.leases.on_length_durable();
+            self.leases.durable_notice = Some(fx.reply_to_self(Reply::Durable));
         }
     }
 
@@ -91,8 +90,7 @@ impl Paxos {
 
     /// Returns the length of this node's grants, which is zero if it makes none.
     fn lease_length(&self) -> Duration {
-        let is_enabled = self.config.leader_lease && self.has_peers();
-        if is_enabled { self.config.election_timeout } else { Duration::ZERO }
+        if self.config.leader_lease { self.config.election_timeout } else { Duration::ZERO }
     }
 }
 
@@ -134,8 +132,8 @@ impl Leases {
         }
     }
 
-    pub(super) fn on_length_durable(&mut self) {
-        self.is_length_durable = true;
+    pub(super) fn on_durable(&mut self, call: CallId) {
+        self.durable_notice.take_if(|notice| *notice == call);
     }
 
     /// Saves the length again, because the log is about to be truncated.

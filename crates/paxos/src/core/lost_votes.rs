@@ -3,7 +3,7 @@
 //! The leader notes the latest vote of each member, and probes spread these notes through the group.
 //! A vote is durable before it is sent, so a node that is told of a vote that it lacks has lost it.
 //!
-//! A node therefore asks before it votes. After its start it probes all peers. It neither votes nor
+//! A node therefore asks before it votes. After its start it probes all voters. It neither votes nor
 //! campaigns until all have answered or [`ANSWER_TIMEOUT`] has passed, and it never votes for a peer
 //! that has not answered. The notes are logged, so that they outlast a restart of all nodes.
 //!
@@ -17,7 +17,7 @@ use super::{
     Fx, KnownVote, NodeRecord, Output, Paxos, Probe, Reply, Request, RequestError,
     RoleChangeReason, refuse,
 };
-use crate::{Ballot, Slot};
+use crate::{Ballot, Membership, Slot};
 
 /// How long a node waits for the answers of all peers after its start.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,9 +45,20 @@ pub(super) struct KnownVotes {
 }
 
 impl KnownVotes {
-    pub(super) fn new(peers: impl Iterator<Item = NodeId>) -> Self {
-        let unanswered = peers.map(|peer| (peer, Time::ZERO)).collect();
-        Self { unanswered, wait_until: Time(u64::MAX), ..Self::default() }
+    pub(super) fn new() -> Self {
+        Self { wait_until: Time(u64::MAX), ..Self::default() }
+    }
+
+    /// Makes node `me` wait for the answers of the other voters, before it starts.
+    pub(super) fn ask_voters(&mut self, membership: &Membership, me: NodeId) {
+        let others = membership.voters.keys().filter(|voter| **voter != me);
+        self.unanswered = others.map(|voter| (*voter, Time::ZERO)).collect();
+    }
+
+    /// Forgets the nodes that were removed.
+    pub(super) fn on_membership(&mut self, membership: &Membership) {
+        self.latest.retain(|node, _| membership.member(*node).is_some());
+        self.unanswered.retain(|node, _| membership.is_voter(*node));
     }
 
     pub(super) fn replay(&mut self, record: &NodeRecord) {
@@ -126,7 +137,7 @@ impl Paxos {
         let due = known.unanswered.iter().filter(|(peer, at)| is_needed(**peer) && now >= **at);
         for peer in due.map(|(peer, _)| *peer).collect::<Vec<_>>() {
             known.unanswered.insert(peer, now.plus(self.config.heartbeat_interval));
-            fx.send_immediately(peer, known.probe());
+            fx.send_immediately(peer, self.contacts.stamp(&self.membership, peer, known.probe()));
         }
     }
 
@@ -142,7 +153,7 @@ impl Paxos {
                 self.known_votes.stop_notice = Some(fx.reply_to_self(Reply::Durable));
                 return false;
             }
-            if self.members.contains(voter) {
+            if self.membership.member(voter).is_some() {
                 self.known_votes.insert(vote);
             }
         }

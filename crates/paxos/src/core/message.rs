@@ -4,26 +4,66 @@
 //! [`Prepare`], [`Promise`], [`Accepted`] and [`Nack`] must never implement it: they report a promise
 //! or vote that a crash could otherwise undo.
 
-use std::{fmt, ops::Range};
+use std::{fmt, ops::Range, sync::Arc};
 
 use protocol::{Immediate, NodeId, Time};
 use serde::{Deserialize, Serialize};
 
 use super::{Ack, LocalRequest};
 use crate::{
-    Ballot, Slot, Value,
+    Ballot, GroupIdentity, Membership, Slot, Value,
     agreement::{Accepted, Nack, Prepare, Promise},
+    founding::{Answer, Roster},
 };
 
-/// A request to a node. It is encoded as a [`PeerRequest`], so a local one cannot cross the network.
+/// A request to a node. A local one has no encoding, so it cannot cross the network.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged, from = "PeerRequest")]
 pub enum Request {
     /// From a member of the group.
-    Peer(PeerRequest),
+    Peer(Stamp, PeerRequest),
+    /// From a node that wants to found the group.
+    Founding(Box<Roster>),
     /// From the local application.
     #[serde(skip)]
     Local(LocalRequest),
+}
+
+/// The newest membership that the sender of a request knows to be chosen. A node with another one
+/// does not serve the request, and replies with [`Reply::Membership`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stamp {
+    /// A membership that the receiver is known to have.
+    Known {
+        /// See [`Membership::group`].
+        group: GroupIdentity,
+        /// See [`Membership::number`].
+        number: u64,
+    },
+    /// A membership that the receiver may lack.
+    Full(Arc<Membership>),
+}
+
+impl Stamp {
+    /// Returns the group and the number of the membership.
+    #[must_use]
+    pub fn id(&self) -> (GroupIdentity, u64) {
+        match self {
+            Self::Known { group, number } => (*group, *number),
+            Self::Full(membership) => (membership.group, membership.number),
+        }
+    }
+}
+
+/// A request of type `M` with its stamp. It may skip the log if `M` may, since the membership is chosen.
+pub(super) struct Stamped<M>(pub(super) Stamp, pub(super) M);
+impl<M: Immediate> Immediate for Stamped<M> {
+    const SAFE_BECAUSE: &'static str = M::SAFE_BECAUSE;
+}
+
+/// The content of [`Reply::Membership`].
+pub(super) struct OtherMembership(pub(super) Option<Arc<Membership>>);
+impl Immediate for OtherMembership {
+    const SAFE_BECAUSE: &'static str = "a chosen membership is durable on a quorum";
 }
 
 /// A request from one member to another.
@@ -63,6 +103,10 @@ pub enum Reply {
     FetchReply(FetchReply),
     /// The reply to `Forward`.
     ForwardReply(ForwardReply),
+    /// The reply to a request whose [`Stamp`] is not the sender's membership. `None` if it has none.
+    Membership(Option<Arc<Membership>>),
+    /// The reply to [`Request::Founding`].
+    Founding(Answer),
     /// The reply to a local request.
     Ack,
     /// A node's notice to itself that the records it saved before are durable.
@@ -138,6 +182,8 @@ pub struct HeartbeatReply {
     pub can_take_over: bool,
     /// The end of the sender's committed prefix.
     pub committed: Slot,
+    /// The number of the sender's newest durable membership.
+    pub membership: u64,
     /// Whether the sender's disk completes its syncs in time, and it can take further votes.
     pub is_disk_healthy: bool,
     /// The first slot that each member still needs, as far as the sender knows.
@@ -171,6 +217,8 @@ pub struct ProbeReply {
     pub committed: Slot,
     /// The first slot that the sender has not truncated.
     pub floor: Slot,
+    /// The number of the sender's newest durable membership.
+    pub membership: u64,
     /// Whether the sender is a candidate with a healthy disk.
     pub is_campaigning: bool,
     /// The latest votes that the sender knows of. The receiver checks that it still has its own.
@@ -261,11 +309,16 @@ impl Immediate for TimeoutNow {
         "a node never leads with the same ballot again, even after a crash";
 }
 
-/// Prints the request without its wrapper, to keep traces short.
+/// Prints the request without its wrapper, and its stamp only after the first change, to keep traces
+/// short.
 impl fmt::Debug for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Peer(request) => request.fmt(f),
+            Self::Peer(stamp, request) => match stamp.id() {
+                (_, 0) => request.fmt(f),
+                (_, number) => write!(f, "{request:?} in membership {number}"),
+            },
+            Self::Founding(roster) => roster.fmt(f),
             Self::Local(request) => request.fmt(f),
         }
     }
@@ -277,17 +330,35 @@ impl From<LocalRequest> for Request {
     }
 }
 
-impl From<PeerRequest> for Request {
-    fn from(request: PeerRequest) -> Self {
-        Self::Peer(request)
+impl<M: Into<PeerRequest>> From<Stamped<M>> for Request {
+    fn from(Stamped(stamp, request): Stamped<M>) -> Self {
+        Self::Peer(stamp, request.into())
+    }
+}
+
+impl From<Roster> for Request {
+    fn from(roster: Roster) -> Self {
+        Self::Founding(Box::new(roster))
+    }
+}
+
+impl From<Answer> for Reply {
+    fn from(answer: Answer) -> Self {
+        Self::Founding(answer)
+    }
+}
+
+impl From<OtherMembership> for Reply {
+    fn from(OtherMembership(membership): OtherMembership) -> Self {
+        Self::Membership(membership)
     }
 }
 
 macro_rules! impl_from {
     (requests: $($request:ident),*; replies: $($reply:ident),*) => {
-        $(impl From<$request> for Request {
+        $(impl From<$request> for PeerRequest {
             fn from(request: $request) -> Self {
-                Self::Peer(PeerRequest::$request(request))
+                Self::$request(request)
             }
         })*
         $(impl From<$reply> for Reply {

@@ -43,7 +43,7 @@ impl Prepares {
 }
 
 impl Paxos {
-    /// Phase 1a: becomes a candidate, and asks all members for their promises.
+    /// Phase 1a: becomes a candidate, and asks all voters for their promises.
     pub(super) fn campaign(&mut self, now: Time, fx: &mut Fx) {
         let (me, seen) = (self.config.me, self.election.highest_round);
         if seen >= MAX_ROUND {
@@ -51,14 +51,15 @@ impl Paxos {
             self.election.timeout_at = now.plus(self.config.election_timeout);
             return;
         }
-        let candidate = Candidate::new(self.members.clone(), me, &mut self.acceptor, seen)
+        let candidate = Candidate::new(self.membership.clone(), me, &mut self.acceptor, seen)
             .save(|record| self.compaction.save(record, fx));
         let (ballot, reason) = (candidate.ballot(), RoleChangeReason::CampaignStarted);
         self.role = Role::Candidate(candidate);
         self.election.on_campaign(now, ballot, &self.config);
         self.catch_up.most_advanced = None;
         fx.output_immediately(Output::RoleChanged { ballot, is_leader: false, reason });
-        self.prepares = Prepares { failed: self.members.iter().collect(), ..Prepares::default() };
+        let failed = self.membership.voters.keys().copied().collect();
+        self.prepares = Prepares { failed, ..Prepares::default() };
         self.retry_prepares(now, fx);
     }
 
@@ -74,7 +75,8 @@ impl Paxos {
         let Role::Candidate(candidate) = &self.role else { return };
         let prepare = candidate.prepare(to);
         let first = prepare.slots.start;
-        let call = fx.send(to, PeerRequest::Prepare(prepare, self.election.released).into());
+        let request = PeerRequest::Prepare(prepare, self.election.released);
+        let call = fx.send(to, self.contacts.stamp(&self.membership, to, request).into());
         self.prepares.pending.push((call, to, first));
     }
 

@@ -41,6 +41,10 @@ impl Paxos {
         if self.must_catch_up_first(&watermark) {
             return fx.reply(responder, self.acceptor.nack().into());
         }
+        if proposal.value.is_membership() {
+            // The vote needs all earlier slots, the last of which this message announces.
+            self.on_watermark(ballot, &watermark, fx);
+        }
         let reply = self.vote(proposal, fx);
         let has_voted = matches!(reply, Reply::Accepted(_));
         fx.reply(responder, reply);
@@ -73,6 +77,10 @@ impl Paxos {
             Ok(None) => {}
             Ok(Some(chosen)) => {
                 self.replication.on_chosen(slot, now.plus(self.config.commit_linger));
+                if leader.membership().number > self.membership.number {
+                    let membership = leader.membership().clone();
+                    self.on_membership_chosen(now, membership, fx);
+                }
                 self.learn_from_votes(&chosen, fx);
             }
         }

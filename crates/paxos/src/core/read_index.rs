@@ -90,12 +90,12 @@ impl Paxos {
     }
 
     /// Ends the round if a quorum has confirmed it. The leader confirms by the same rule as a peer.
-    fn finish_round(&mut self, fx: &mut Fx) {
+    pub(super) fn finish_round(&mut self, fx: &mut Fx) {
         let has_confirmed = |node| match node == self.config.me {
             true => self.role.ballot().is_some_and(|ballot| self.can_confirm(ballot)),
             false => self.reads.confirmations.get(&node) >= Some(&self.reads.read_seq),
         };
-        if self.members.is_quorum(has_confirmed) {
+        if self.membership.is_quorum(has_confirmed) {
             self.reads.confirmed.extend(self.reads.confirming.drain(..));
         }
         self.deliver_reads(fx);

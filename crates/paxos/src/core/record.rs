@@ -1,11 +1,12 @@
 //! The records in a node's log.
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
+use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::KnownVote;
-use crate::agreement::Record;
+use crate::{Membership, agreement::Record, founding::Roster};
 
 /// The maximum size of an encoded record, in bytes.
 pub const MAX_RECORD: u64 = 4 << 20;
@@ -24,6 +25,18 @@ pub enum NodeRecord {
     /// This log is an older copy and must not be used to vote; see
     /// [`Output::VotesLost`](super::Output::VotesLost).
     VotesLost,
+    /// The node's id and disk. Written at each step of founding, and after each checkpoint.
+    Roster(Box<Roster>),
+    /// The newest chosen membership. Written when the node learns of it, and after each checkpoint.
+    Membership(Arc<Membership>),
+    /// The configured addresses, each with the number of the membership in which it first appeared.
+    Addresses(BTreeMap<NodeId, (String, u64)>),
+}
+
+impl From<Roster> for NodeRecord {
+    fn from(roster: Roster) -> Self {
+        Self::Roster(Box::new(roster))
+    }
 }
 
 impl From<Record> for NodeRecord {
@@ -40,6 +53,9 @@ impl fmt::Debug for NodeRecord {
             Self::Lease(length) => write!(f, "Lease({length:?})"),
             Self::KnownVotes(votes) => write!(f, "KnownVotes({votes:?})"),
             Self::VotesLost => write!(f, "VotesLost"),
+            Self::Roster(roster) => roster.fmt(f),
+            Self::Membership(membership) => write!(f, "{membership}"),
+            Self::Addresses(addresses) => write!(f, "Addresses({addresses:?})"),
         }
     }
 }

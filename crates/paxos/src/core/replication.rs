@@ -10,8 +10,8 @@ use bytes::Bytes;
 use protocol::{CallId, NodeId, Responder, Time};
 
 use super::{
-    Accept, Fx, MAX_RANGES, Paxos, RequestError, Role, Watermark, refuse, timeouts::transfer_time,
-    transfer::Transfer,
+    Accept, Fx, HeartbeatReply, MAX_RANGES, Paxos, RequestError, Role, Watermark, refuse,
+    timeouts::transfer_time, transfer::Transfer,
 };
 use crate::{Config, Mode, Slot, Value, agreement::Proposal, config::MAX_VALUE};
 
@@ -23,6 +23,8 @@ const UNSYNCED_VOTE_OVERHEAD: usize = 1024;
 /// The size from which heartbeats do not announce a value that is still in transit. A smaller value
 /// is cheap to fetch, and its `Accept` is more likely lost than slow.
 const LARGE_VALUE_BYTES: usize = 16 << 10;
+/// A peer is *close* behind the leader if it lacks at most this many committed slots.
+pub(super) const CLOSE_LAG_SLOTS: u64 = 64;
 
 /// A leader's queued and in-flight proposals. Empty in the other roles.
 #[derive(Debug, Default)]
@@ -69,7 +71,10 @@ pub(super) struct Progress {
     sent_below: Slot,
     /// The time of the peer's latest reply.
     pub(super) last_reply_at: Time,
-    pub(super) committed: Slot,
+    /// The committed slots that the peer lacked in its latest heartbeat reply.
+    pub(super) lag: Option<u64>,
+    /// The number of heartbeat replies in a row in which it was close behind.
+    pub(super) close_replies: u8,
     pub(super) is_disk_stalled: bool,
     /// Set when an `Accept` call fails. The peer gets only heartbeats until it reports a healthy
     /// disk, because further values would pile up in its memory while its disk is stalled.
@@ -95,13 +100,17 @@ impl Paxos {
         }
     }
 
-    /// Proposes while there is capacity: first in the slots to recover, then the queued commands.
+    /// Proposes while there is capacity: first in the slots to recover, then a requested membership,
+    /// then the queued commands.
     pub(super) fn tick_proposals(&mut self, now: Time, fx: &mut Fx) {
         while self.has_ready_proposal() {
             let (slot, value) = match self.next_recovery_slot() {
                 // The leader replaces the no-op if phase 1 has found a value.
                 Some(slot) => (slot, Value::Noop),
-                None => self.replication.next_batch(&self.config),
+                None => match self.take_unproposed_change() {
+                    Some(membership) => (self.replication.next_slot, Value::Membership(membership)),
+                    None => self.replication.next_batch(&self.config),
+                },
             };
             self.propose(now, slot, value, fx);
         }
@@ -109,9 +118,18 @@ impl Paxos {
 
     /// Returns whether a proposal can be made now.
     pub(super) fn has_ready_proposal(&self) -> bool {
-        let is_recovering = self.next_recovery_slot().is_some();
-        (is_recovering || self.replication.is_batch_ready())
-            && self.replication.has_capacity(&self.config, is_recovering)
+        let Role::Leader(leader) = &self.role else { return false };
+        let recovery_slot = self.next_recovery_slot();
+        let slot = recovery_slot.unwrap_or(self.replication.next_slot);
+        let is_ready = if self.has_unproposed_change() || leader.has_adopted_membership(slot) {
+            // A membership waits for all earlier slots, which the voters may have to fetch from here.
+            self.learner.committed() == slot
+        } else {
+            recovery_slot.is_some() || self.replication.is_batch_ready()
+        };
+        is_ready
+            && leader.can_propose(slot)
+            && self.replication.has_capacity(&self.config, recovery_slot.is_some())
     }
 
     /// Returns the next slot in which a new leader must propose before it takes new values.
@@ -143,6 +161,7 @@ impl Paxos {
         for (node, peer) in &mut replication.peers {
             if peer.has_room(&self.config, is_recovered) {
                 let accept = accept(proposal, &watermark, in_flight_kib);
+                let accept = self.contacts.stamp(&self.membership, *node, accept);
                 peer.in_flight.insert(fx.send_immediately(*node, accept), value);
             } else {
                 peer.sent_below = peer.sent_below.min(slot);
@@ -163,7 +182,8 @@ impl Paxos {
             let missing = leader.awaited_vote(slot, node).filter(|_| !is_in_flight).cloned();
             let call = missing.map(|proposal| {
                 let in_flight_kib = (self.replication.in_flight_bytes() + value.bytes) / 1024;
-                fx.send_immediately(node, accept(&proposal, &self.next_watermark(), in_flight_kib))
+                let accept = accept(&proposal, &self.next_watermark(), in_flight_kib);
+                self.send(node, accept, fx)
             });
             let peer = self.replication.peers.get_mut(&node).expect("the peer was found above");
             peer.in_flight.extend(call.map(|call| (call, value)));
@@ -182,7 +202,8 @@ impl Paxos {
         if peer.in_flight.remove(&call).is_some() {
             peer.sent_below = Slot(0);
             if !std::mem::replace(&mut peer.is_paused, true) {
-                fx.send_immediately(to, self.next_heartbeat(None));
+                let heartbeat = self.next_heartbeat(None);
+                self.send(to, heartbeat, fx);
             }
         }
     }
@@ -210,11 +231,19 @@ impl Paxos {
         Vec::new()
     }
 
-    /// Sets up a new leader, which assumes that all peers are healthy.
+    /// Sets up a new leader.
     pub(super) fn start_replication(&mut self, now: Time, next_slot: Slot) {
-        let progress = |node| (node, Progress { last_reply_at: now, ..Progress::default() });
-        self.replication.peers = self.peers().map(progress).collect();
-        (self.replication.next_slot, self.replication.heartbeat_at) = (next_slot, now);
+        self.replication.next_slot = next_slot;
+        self.update_peers(now);
+    }
+
+    /// Starts to replicate to the members that are new to this leader, and assumes that they are
+    /// healthy. Stops for those that were removed.
+    pub(super) fn update_peers(&mut self, now: Time) {
+        let mut known = std::mem::take(&mut self.replication.peers);
+        let new = || Progress { last_reply_at: now, ..Progress::default() };
+        let peers = self.peers().map(|node| (node, known.remove(&node).unwrap_or_else(new)));
+        (self.replication.peers, self.replication.heartbeat_at) = (peers.collect(), now);
     }
 }
 
@@ -366,6 +395,21 @@ impl Replication {
 }
 
 impl Progress {
+    /// Notes what the peer reports to a leader that has `committed` these slots.
+    pub(super) fn on_heartbeat_reply(
+        &mut self,
+        now: Time,
+        reply: &HeartbeatReply,
+        committed: Slot,
+    ) {
+        let lag = committed.0.saturating_sub(reply.committed.0);
+        let is_close = lag <= CLOSE_LAG_SLOTS && reply.is_disk_healthy;
+        self.close_replies = if is_close { self.close_replies.saturating_add(1) } else { 0 };
+        (self.last_reply_at, self.lag) = (now, Some(lag));
+        self.is_disk_stalled = !reply.is_disk_healthy;
+        self.is_paused &= self.is_disk_stalled;
+    }
+
     /// Returns whether the peer's window has room for another `Accept`.
     fn has_room(&self, config: &Config, is_recovered: bool) -> bool {
         let batches = config.max_in_flight_per_peer;

@@ -1,10 +1,12 @@
 //! The requests of the local application, and what the core answers and outputs.
 
+use std::{collections::BTreeMap, sync::Arc};
+
 use bytes::Bytes;
 use protocol::{Immediate, NodeId, Responder};
 use serde::{Deserialize, Serialize};
 
-use crate::{Ballot, Slot, Value};
+use crate::{Ballot, ChangeError, Membership, MembershipChange, Slot, Value, founding::Refusal};
 
 /// A request of the application to its own node. It has no encoding, so no peer can send one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,17 +26,31 @@ pub enum LocalRequest {
     /// Reports that the application has durably installed a peer's snapshot of all slots below this
     /// one.
     Install(Slot),
-    /// Asks the leader to transfer its leadership to this member. [`Ack`] means that the
+    /// Asks the leader to transfer its leadership to this voter. [`Ack`] means that the
     /// attempt has started, and [`Output::RoleChanged`] reports the new leader.
     Transfer(NodeId),
+    /// Prepares a shutdown: the node never campaigns again, and a leader transfers its leadership to
+    /// the first voter that can take over.
+    Resign,
+    /// Asks the leader to change the membership. The application gets the responder in
+    /// [`Output::Changed`] and replies itself.
+    ChangeMembership {
+        /// The number of the present membership, so that a repeated request cannot act twice.
+        expected: u64,
+        /// The change.
+        change: MembershipChange,
+    },
+    /// Makes this member the only voter, after its group has lost a majority for good. Commands may be
+    /// lost; see [`Membership::forced`]. Fails with `Malformed` unless the node has a usable state.
+    ForceMembership,
     /// Starts agreement on a value in a slot, without waiting for the decision (`Explicit` mode).
     Start(Slot, Bytes),
     /// Declares that the application no longer needs this slot or earlier ones (`Explicit` mode).
     Done(Slot),
 }
 
-/// The reply to a [`LocalRequest`] that has succeeded. `Propose` and `ReadIndex` succeed with an
-/// [`Output`] instead, and every request fails with [`Output::Failed`].
+/// The reply to a [`LocalRequest`] that has succeeded. `Propose`, `ReadIndex` and `ChangeMembership`
+/// succeed with an [`Output`] instead, and every request fails with [`Output::Failed`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ack;
 impl Immediate for Ack {
@@ -47,7 +63,7 @@ pub enum RequestError {
     /// Not applied: this node is not the leader. Contains the leader, if it knows one.
     ///
     /// If `None` persists, the node reaches no majority, or the first start of its group still waits
-    /// for the members in [`status().waiting_for`](crate::NodeStatus::waiting_for).
+    /// for the members in [`Status::waiting_for`](super::Status::waiting_for).
     #[error("not applied: {}", describe_leader(*.0))]
     NotLeader(Option<NodeId>),
     /// Not applied: the request queue is full.
@@ -69,6 +85,9 @@ pub enum RequestError {
     /// whose disk is full stops with [`Error::Storage`](crate::Error::Storage).
     #[error("not applied: {0} is out of space")]
     NoSpace(NodeId),
+    /// Not applied: the leader has refused a change of the membership.
+    #[error("not applied: {0}")]
+    Refused(ChangeError),
 }
 impl Immediate for RequestError {
     const SAFE_BECAUSE: &'static str = "an error makes no claim about durable state";
@@ -92,41 +111,6 @@ pub enum Fate {
     Forgotten,
 }
 
-/// A summary of a node's state, for monitoring.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
-    /// The id of this node.
-    pub me: NodeId,
-    /// `leader`, `candidate` or `follower`.
-    pub role: String,
-    /// The ballot of this leader or candidate, or the ballot that this follower follows.
-    pub ballot: Ballot,
-    /// The last known leader, unless calls between it and this node fail in either direction.
-    pub leader: Option<NodeId>,
-    /// The highest ballot promised.
-    pub promised: Ballot,
-    /// The end (exclusive) of the committed prefix.
-    pub committed: Slot,
-    /// The first slot not yet delivered to the application.
-    pub delivered: Slot,
-    /// The first slot that has not been truncated.
-    pub floor: Slot,
-    /// The number of slots proposed and not yet chosen.
-    pub undecided: u64,
-    /// The number of commands waiting for a slot.
-    pub queued: u64,
-    /// The nodes that vote in this group, in ascending order.
-    pub voters: Vec<NodeId>,
-    /// On a leader, the end of each peer's committed prefix.
-    pub peers: Vec<(NodeId, Slot)>,
-    /// The number of campaigns since startup.
-    pub campaigns: u64,
-    /// The numbers of batches and commands proposed since startup.
-    pub batches: (u64, u64),
-    /// The number of reads since startup that a leader lease has confirmed.
-    pub lease_reads: u64,
-}
-
 /// A notification from a node to the application.
 #[derive(Debug)]
 pub enum Output {
@@ -146,6 +130,13 @@ pub enum Output {
         responder: Responder,
         /// The query, unchanged.
         query: Bytes,
+    },
+    /// A `ChangeMembership` request is complete: a majority of the new voters has it durably.
+    Changed {
+        /// The responder of the request.
+        responder: Responder,
+        /// The new membership.
+        membership: Arc<Membership>,
     },
     /// A [`LocalRequest`] has failed.
     Failed {
@@ -170,6 +161,25 @@ pub enum Output {
         is_leader: bool,
         /// The cause of the change.
         reason: RoleChangeReason,
+    },
+    /// This node has started with a membership, or has adopted a newer one.
+    Membership {
+        /// The membership.
+        membership: Arc<Membership>,
+        /// Where to reach each member; see [`Config::addresses`](crate::Config::addresses).
+        addresses: BTreeMap<NodeId, String>,
+    },
+    /// This node was removed, and its group no longer needs it. It outputs this again after a restart,
+    /// if it reaches the voters.
+    Removed,
+    /// This node has no membership, and will never get one.
+    Refused(Refusal),
+    /// This node cannot found its group while a peer is configured differently.
+    FounderDiffers {
+        /// The peer.
+        peer: NodeId,
+        /// The difference, as a clause that begins with "it".
+        reason: String,
     },
     /// A peer knows of a vote that this node's log lacks, so the log is an older copy. The node takes
     /// no further part in its group, and outputs this again after each restart.
@@ -197,6 +207,8 @@ pub enum RoleChangeReason {
     CampaignStarted,
     /// A leader or candidate saw a higher ballot.
     HigherBallot,
+    /// A leader or candidate learned of a membership that it had not chosen, or that removes it.
+    NewerMembership,
     /// A follower learned of a new leader or candidate.
     LeaderDiscovered,
     /// The campaign timed out, or there were too many gaps to fill.
@@ -220,7 +232,7 @@ pub enum Ignored {
     Duplicate,
     /// The reply matches no pending call, or the `Forward` is not valid for this group.
     Unsolicited,
-    /// The sender is not a member of the group.
+    /// The sender or this node is not a member of the group.
     NotAMember,
     /// A number or size is out of range, or the ballot does not belong to the sender.
     Invalid,

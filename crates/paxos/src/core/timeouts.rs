@@ -43,7 +43,7 @@ impl Request {
     /// Returns how long a driver should wait for a peer's reply before it reports a failed call.
     #[must_use]
     pub fn timeout(&self) -> Duration {
-        let Self::Peer(request) = self else { return CONTROL_TIMEOUT };
+        let Self::Peer(_, request) = self else { return CONTROL_TIMEOUT };
         match request {
             PeerRequest::Prepare(..) => PREPARE_TIMEOUT,
             PeerRequest::Accept(accept) => DATA_TIMEOUT + transfer_time(accept.in_flight_kib),

@@ -7,18 +7,20 @@
 
 use protocol::{NodeId, Responder, Time};
 
-use super::{Fx, HeartbeatReply, Paxos, Probe, RequestError, RoleChangeReason, TimeoutNow};
+use super::{
+    Fx, HeartbeatReply, Paxos, Probe, RequestError, RoleChangeReason, TimeoutNow,
+    replication::CLOSE_LAG_SLOTS,
+};
 use crate::Ballot;
 
-/// The leader stops proposing once its successor lacks at most this many committed slots.
-const MAX_SUCCESSOR_LAG_SLOTS: u64 = 64;
 /// The time allowed for each of the two steps, in election timeouts.
 const STEP_TIMEOUTS: u32 = 2;
 
 /// A transfer that the leader has started.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
-    to: NodeId,
+    /// The successor, or `None` for the first voter that can take over.
+    to: Option<NodeId>,
     /// The time at which the leader abandons the transfer.
     deadline: Time,
     /// Whether the leader has stopped proposing.
@@ -28,25 +30,42 @@ pub(super) struct Transfer {
 impl Paxos {
     /// Starts a transfer in place of any other one. A transfer to the leader itself only cancels.
     pub(super) fn on_transfer(&mut self, now: Time, to: NodeId) -> Result<(), RequestError> {
-        if !self.members.contains(to) {
+        if !self.membership.is_voter(to) {
             return Err(RequestError::Malformed);
         }
         if !self.is_leader() {
             return Err(RequestError::NotLeader(self.leader()));
         }
-        self.replication.transfer = (to != self.config.me).then(|| self.new_transfer(now, to));
-        self.replication.heartbeat_at = now;
+        self.start_transfer(now, Some(to));
+        self.replication.transfer.take_if(|_| to == self.config.me);
         Ok(())
     }
 
-    fn new_transfer(&self, now: Time, to: NodeId) -> Transfer {
+    /// Gives up leading for good; see [`Resign`](super::LocalRequest::Resign).
+    pub fn on_resign(&mut self, now: Time) {
+        self.election.has_resigned = true;
+        if self.is_leader() && self.replication.transfer.is_none() {
+            self.start_transfer(now, None);
+        }
+    }
+
+    pub(super) fn start_transfer(&mut self, now: Time, to: Option<NodeId>) {
+        self.replication.transfer = Some(self.new_transfer(now, to));
+        self.replication.heartbeat_at = now;
+    }
+
+    fn new_transfer(&self, now: Time, to: Option<NodeId>) -> Transfer {
         let deadline = now.plus(self.config.election_timeout * STEP_TIMEOUTS);
         Transfer { to, deadline, is_draining: false }
     }
 
-    /// Abandons an overdue transfer. This needs no deadline, because heartbeats wake the leader.
+    /// Abandons an overdue transfer, and tries again if the leader has resigned. This needs
+    /// no deadline, because heartbeats wake the leader.
     pub(super) fn tick_transfer(&mut self, now: Time) {
         self.replication.transfer.take_if(|transfer| now >= transfer.deadline);
+        if self.election.has_resigned {
+            self.on_resign(now);
+        }
     }
 
     /// Takes the next step of a transfer to the sender of `reply`.
@@ -59,17 +78,18 @@ impl Paxos {
     ) {
         let Some(transfer) = self.replication.transfer else { return };
         let lag = self.learner.committed().0.saturating_sub(reply.committed.0);
-        if transfer.to != from || !reply.can_take_over || lag > MAX_SUCCESSOR_LAG_SLOTS {
+        if transfer.to.is_some_and(|to| to != from) || !reply.can_take_over || lag > CLOSE_LAG_SLOTS
+        {
             return;
         }
         if lag == 0 && self.replication.undecided.is_empty() {
             self.step_down(RoleChangeReason::Transferred, Some(from), fx);
-            fx.send_immediately(from, TimeoutNow { ballot: reply.ballot });
+            self.send(from, TimeoutNow { ballot: reply.ballot }, fx);
             // If the successor does not campaign, this node does. The successor's `Prepare` takes a
             // round trip and a sync to arrive, and a campaign before then would compete with it.
             self.election.timeout_at = now.plus(self.config.election_timeout);
         } else if !transfer.is_draining {
-            let transfer = Transfer { is_draining: true, ..self.new_transfer(now, from) };
+            let transfer = Transfer { is_draining: true, ..self.new_transfer(now, Some(from)) };
             self.replication.transfer = Some(transfer);
         }
     }
@@ -77,7 +97,7 @@ impl Paxos {
     /// Returns whether this follower could take over from the leader of `ballot` now.
     pub(super) fn can_take_over(&self, now: Time, ballot: Ballot) -> bool {
         self.healthy_leader(now) == Some(ballot)
-            && self.known_votes.can_vote_for(now, self.config.me)
+            && self.can_campaign(now)
             && self.election.is_disk_healthy
             && !self.delivery.is_paused
             && self.next_needed() >= self.learner.floor()

@@ -8,21 +8,29 @@ use std::ops::Range;
 use protocol::NodeId;
 
 use super::{
-    FetchReply, ForwardReply, KnownVote, MAX_RANGES, MAX_RECORD, PeerRequest, Reply, Watermark,
+    FetchReply, ForwardReply, KnownVote, MAX_RANGES, MAX_RECORD, PeerRequest, Reply, Stamp,
+    Watermark,
 };
 use crate::{
-    Ballot, Slot, Value,
+    Ballot, MAX_ADDRESS_BYTES, Membership, Slot, Value,
     agreement::{Accepted, Nack, Promise, Proposal},
+    founding::Answer,
 };
 
 /// The highest valid round. At one campaign per microsecond, it is reached after nine years.
 pub(super) const MAX_ROUND: u64 = 1 << 48;
 
+/// The highest valid number of a membership.
+const MAX_MEMBERSHIP_NUMBER: u64 = 1 << 62;
+
 /// The maximum number of bytes that a record adds to its value.
 const MAX_RECORD_OVERHEAD: u64 = 4096;
 
 /// Returns whether `request` is in range, and its ballot belongs to `sender`.
-pub(super) fn is_valid_request(sender: NodeId, request: &PeerRequest) -> bool {
+pub(super) fn is_valid_request(sender: NodeId, stamp: &Stamp, request: &PeerRequest) -> bool {
+    if matches!(stamp, Stamp::Full(membership) if !is_valid_membership(membership)) {
+        return false;
+    }
     let is_senders = |ballot: Ballot| ballot.node == sender && is_valid_ballot(ballot);
     match request {
         PeerRequest::Prepare(prepare, _) => {
@@ -40,7 +48,9 @@ pub(super) fn is_valid_request(sender: NodeId, request: &PeerRequest) -> bool {
         }
         PeerRequest::Probe(probe) => is_valid_known(&probe.votes),
         PeerRequest::Fetch(_) => true,
-        PeerRequest::Forward(forward) => is_valid_entry(forward.slot, &forward.value),
+        PeerRequest::Forward(forward) => {
+            is_valid_entry(forward.slot, &forward.value) && !forward.value.is_membership()
+        }
         PeerRequest::TimeoutNow(request) => is_senders(request.ballot),
     }
 }
@@ -75,8 +85,21 @@ pub(super) fn is_valid_reply(reply: &Reply) -> bool {
         }
         Reply::ForwardReply(ForwardReply::Chosen(slot, value)) => is_valid_entry(*slot, value),
         Reply::ForwardReply(ForwardReply::Forgotten(upto)) => *upto <= Slot::END,
-        Reply::ForwardReply(ForwardReply::NotLeader(_)) | Reply::Ack | Reply::Durable => true,
+        Reply::Membership(Some(membership)) | Reply::Founding(Answer::Founded(membership)) => {
+            is_valid_membership(membership)
+        }
+        Reply::Founding(Answer::Roster(roster)) => roster.member.address.len() <= MAX_ADDRESS_BYTES,
+        Reply::ForwardReply(ForwardReply::NotLeader(_))
+        | Reply::Membership(None)
+        | Reply::Ack
+        | Reply::Durable => true,
     }
+}
+
+pub(super) fn is_valid_membership(membership: &Membership) -> bool {
+    membership.number <= MAX_MEMBERSHIP_NUMBER
+        && membership.check_limits().is_ok()
+        && membership.learners.keys().all(|learner| !membership.is_voter(*learner))
 }
 
 fn is_valid_ballot(ballot: Ballot) -> bool {
@@ -88,7 +111,9 @@ fn is_valid_range(slots: &Range<Slot>) -> bool {
 }
 
 fn is_valid_entry(slot: Slot, value: &Value) -> bool {
-    slot < Slot::END && value.size() as u64 <= MAX_RECORD - MAX_RECORD_OVERHEAD
+    slot < Slot::END
+        && value.size() as u64 <= MAX_RECORD - MAX_RECORD_OVERHEAD
+        && !matches!(value, Value::Membership(membership) if !is_valid_membership(membership))
 }
 
 fn is_valid_watermark(Watermark { start, end, ranges }: &Watermark) -> bool {

@@ -14,7 +14,7 @@ use protocol::{CallId, NodeId, Time};
 use super::RawNode;
 use crate::{
     Fate,
-    core::{Accept, PeerRequest, Reply, Request},
+    core::{Accept, PeerRequest, Reply, Request, Stamp},
     message::{Body, UniqueId},
 };
 
@@ -39,7 +39,7 @@ struct Outgoing {
     deadline: Time,
     fails_at: Time,
     /// The request, if it may have to be resent.
-    accept: Option<Accept>,
+    accept: Option<(Stamp, Accept)>,
 }
 
 impl Calls {
@@ -60,18 +60,18 @@ impl<C> RawNode<C> {
 
     fn send_call(&mut self, now: Time, to: NodeId, call: CallId, fails_at: Time, request: Request) {
         let mut outgoing = Outgoing { to, deadline: fails_at, fails_at, accept: None };
-        if let Request::Peer(PeerRequest::Accept(accept)) = &request {
+        if let Request::Peer(stamp, PeerRequest::Accept(accept)) = &request {
             outgoing.deadline = fails_at.min(now.plus(accept.resend_interval(self.config())));
-            outgoing.accept = Some(accept.clone());
+            outgoing.accept = Some((stamp.clone(), accept.clone()));
         }
         self.calls.insert(call, outgoing);
-        let id = UniqueId { incarnation: self.log.incarnation, seq: call.0 };
+        let id = UniqueId { incarnation: self.log.incarnation(), seq: call.0 };
         self.send(to, Body::Request(id, request));
     }
 
     pub(super) fn on_peer_reply(&mut self, now: Time, from: NodeId, id: UniqueId, reply: Reply) {
         let call = CallId(id.seq);
-        if id.incarnation == self.log.incarnation
+        if id.incarnation == self.log.incarnation()
             && let Some(&Outgoing { to, deadline, .. }) = self.calls.outgoing.get(&call)
             && to == from
         {
@@ -88,11 +88,11 @@ impl<C> RawNode<C> {
         {
             if fails_at <= turn_start {
                 self.paxos.on_call_failed(now, to, call);
-            } else if let Some(accept) = accept
+            } else if let Some((stamp, accept)) = accept
                 && self.core().role().ballot() == Some(accept.ballot)
                 && self.core().fate(accept.slot) == Fate::Pending
             {
-                self.send_call(now, to, call, fails_at, accept.into());
+                self.send_call(now, to, call, fails_at, Request::Peer(stamp, accept.into()));
             } else {
                 self.calls
                     .insert(call, Outgoing { to, deadline: fails_at, fails_at, accept: None });
@@ -107,6 +107,12 @@ impl<C> RawNode<C> {
         id: UniqueId,
         request: Request,
     ) {
+        // The reply must also reach a removed node, or one of which this node has not heard yet.
+        if let Request::Peer(Stamp::Full(membership), _) = &request
+            && let Some(sender) = membership.member(from)
+        {
+            self.addresses.entry(from).or_insert_with(|| sender.address.clone());
+        }
         if self.calls.incoming.len() >= MAX_INCOMING_CALLS {
             self.calls.incoming.pop_first();
         }

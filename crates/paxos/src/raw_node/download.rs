@@ -73,11 +73,7 @@ impl<C> RawNode<C> {
     /// Handles the core's report that `from` has compacted slots that this node lacks. The core
     /// repeats the report for as long as they are missing.
     pub(super) fn on_snapshot_needed(&mut self, now: Time, from: NodeId) {
-        let applied = slot_of(self.delivery.applied);
-        if applied > self.core().delivered() {
-            // The state is ahead of the log, and may already cover the missing slots.
-            self.submit(LocalRequest::Install(applied));
-        } else if matches!(self.download, Download::Idle { until } if until <= now) {
+        if matches!(self.download, Download::Idle { until } if until <= now) {
             self.download = Download::Running(Transfer {
                 id: self.next_id(),
                 from,

@@ -1,11 +1,11 @@
 //! The records of a node, their recovery, and the jobs that write them.
 //!
-//! Besides the core's records, the log holds the node's identity. The identity is written at each
-//! start, at each step of founding, and before older records are deleted.
+//! Besides the core's records, the log holds *marks*, which say where it begins. A mark is written at
+//! each start, and before older records are deleted.
 
 use std::{collections::VecDeque, io, mem};
 
-use protocol::{DiskId, Lsn, Roster, record};
+use protocol::{Lsn, record};
 use serde::{Deserialize, Serialize};
 
 use super::RawNode;
@@ -15,7 +15,7 @@ use crate::{Error, Storage, StoredRecord, core, error::invalid_data};
 #[derive(Serialize, Deserialize)]
 enum Content {
     Core(core::NodeRecord),
-    Identity { roster: Box<Roster>, first_needed: u64 },
+    Mark { storage: u64, first_needed: u64 },
 }
 
 /// One write to the storage of a [`RawNode`].
@@ -31,8 +31,8 @@ pub struct DiskJob {
 #[derive(Debug)]
 #[must_use = "pass it to `RawNode::disk_done`"]
 pub struct DiskDone {
-    /// The storage and the incarnation of the node that made the job.
-    owner: (DiskId, u64),
+    /// The incarnation of the node that made the job.
+    owner: u64,
     last: Lsn,
 }
 
@@ -50,11 +50,10 @@ impl DiskJob {
 
 /// A node's view of its storage.
 pub(super) struct Log {
-    /// The latest roster, which may not be durable yet.
-    pub(super) roster: Roster,
-    /// The number of the first record since `open`. The node sends nothing until that record is
-    /// durable, so the messages of different starts have different incarnations.
-    pub(super) incarnation: u64,
+    /// A random number that was drawn for the empty storage.
+    storage: u64,
+    /// The number of the first record since `open`.
+    opened_at: u64,
     pub(super) durable: Lsn,
     first_needed: u64,
     /// The size of each record from `first_needed` on, in bytes.
@@ -69,30 +68,25 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// Checks that `records` are complete and belong to the node that `new` describes. Returns the
-    /// log and the core's records. Only an empty log takes `new` as its roster.
+    /// Checks that `records` are complete. Returns the log and the core's records. Only an empty log
+    /// uses `random`.
     pub(super) fn recover(
-        new: Roster,
+        random: u64,
         records: Vec<StoredRecord>,
     ) -> Result<(Self, Vec<(Lsn, core::NodeRecord)>), Error> {
-        let (mut identity, mut core_records, mut loaded) = (None, Vec::new(), Vec::new());
+        let (mut mark, mut core_records, mut loaded) = (None, Vec::new(), Vec::new());
         for StoredRecord { number, data } in records {
             let damaged = |error| invalid_data(format!("record {number} is unreadable: {error}"));
             match record::decode(&data).map_err(damaged)? {
                 Content::Core(record) => core_records.push((Lsn(number), record)),
-                Content::Identity { roster, first_needed } => {
-                    identity = Some((*roster, first_needed));
-                }
+                Content::Mark { storage, first_needed } => mark = Some((storage, first_needed)),
             }
             loaded.push((number, data.len() as u64));
         }
-        let (roster, first_needed) = match identity {
-            None if loaded.is_empty() => (new, 1),
-            Some((roster, _)) if roster.node != new.node || roster.mismatch(&new).is_some() => {
-                return Err(Error::WrongStorage);
-            }
-            Some((roster, first)) if loaded.iter().any(|(number, _)| *number == first) => {
-                (roster, first)
+        let (storage, first_needed) = match mark {
+            None if loaded.is_empty() => (random / 2, 1),
+            Some((storage, first)) if loaded.iter().any(|(number, _)| *number == first) => {
+                (storage, first)
             }
             _ => return Err(invalid_data("the first records of the log are missing").into()),
         };
@@ -107,8 +101,8 @@ impl Log {
         }
         let bytes = sizes.iter().sum();
         let log = Self {
-            roster,
-            incarnation: next,
+            storage,
+            opened_at: next,
             durable: Lsn(next - 1),
             first_needed,
             sizes,
@@ -118,6 +112,17 @@ impl Log {
             is_writing: false,
         };
         Ok((log, core_records))
+    }
+
+    /// Returns a number that tells this start of the node from all others, once it [is
+    /// open](Self::is_open).
+    pub(super) fn incarnation(&self) -> u64 {
+        self.storage.wrapping_add(self.opened_at)
+    }
+
+    /// Returns whether the first record since `open` is durable. The node sends nothing before that.
+    pub(super) fn is_open(&self) -> bool {
+        self.durable.0 >= self.opened_at
     }
 
     fn append(&mut self, content: &Content) {
@@ -137,13 +142,13 @@ impl Log {
         Some(DiskJob {
             records: mem::take(&mut self.unwritten),
             first_needed: self.first_needed,
-            done: DiskDone { owner: (self.roster.disk, self.incarnation), last },
+            done: DiskDone { owner: self.incarnation(), last },
         })
     }
 
     pub(super) fn finish_job(&mut self, done: DiskDone) {
         assert!(
-            self.is_writing && done.owner == (self.roster.disk, self.incarnation),
+            self.is_writing && done.owner == self.incarnation(),
             "`disk_done` got the result of another node's job"
         );
         self.is_writing = false;
@@ -158,21 +163,20 @@ impl<C> RawNode<C> {
         }
     }
 
-    pub(super) fn save_identity(&mut self) {
+    pub(super) fn save_mark(&mut self) {
         self.paxos.reserve_lsn();
-        let (roster, first_needed) = (Box::new(self.log.roster.clone()), self.log.first_needed);
-        self.log.append(&Content::Identity { roster, first_needed });
+        let Log { storage, first_needed, .. } = self.log;
+        self.log.append(&Content::Mark { storage, first_needed });
     }
 
-    /// Lets the next job delete the records below `first_needed`. That job first writes the
-    /// identity again.
+    /// Lets the next job delete the records below `first_needed`. That job first writes a mark.
     pub(super) fn truncate_log(&mut self, first_needed: Lsn) {
         let log = &mut self.log;
         if first_needed.0 > log.first_needed {
             let count = (first_needed.0 - log.first_needed) as usize;
             log.bytes -= log.sizes.drain(..count).sum::<u64>();
             log.first_needed = first_needed.0;
-            self.save_identity();
+            self.save_mark();
         }
     }
 }

@@ -1,8 +1,7 @@
-//! The program's unfinished proposals and reads, with their clients and timeouts.
+//! The program's unfinished requests, with their clients and timeouts.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
 use protocol::Time;
 
 use super::RawNode;
@@ -12,9 +11,8 @@ use crate::{Event, RequestError, config::MAX_COMMAND_BYTES, core::LocalRequest};
 pub(super) struct Requests<C> {
     /// The requests by id, which is also the order of their deadlines.
     pending: BTreeMap<u64, Pending<C>>,
-    /// The ids of the requests that the core has not seen, oldest first, with their commands. A
-    /// read has no command.
-    queue: VecDeque<(u64, Option<Bytes>)>,
+    /// The requests that the core has not seen, oldest first, with their ids.
+    queue: VecDeque<(u64, LocalRequest)>,
     queue_bytes: usize,
 }
 
@@ -57,16 +55,21 @@ impl<C> Requests<C> {
     }
 
     fn dequeue(&mut self) -> Option<(u64, LocalRequest)> {
-        let (id, command) = self.queue.pop_front()?;
-        self.queue_bytes -= command.as_ref().map_or(0, Bytes::len);
-        Some((id, command.map_or(LocalRequest::ReadIndex(Bytes::new()), LocalRequest::Propose)))
+        let (id, request) = self.queue.pop_front()?;
+        self.queue_bytes -= size(&request);
+        Some((id, request))
     }
 }
 
+fn size(request: &LocalRequest) -> usize {
+    if let LocalRequest::Propose(command) = request { command.len() } else { 0 }
+}
+
 impl<C> RawNode<C> {
-    /// Queues a proposal or, without a command, a read.
-    pub(super) fn add_request(&mut self, command: Option<Bytes>, client: C) {
-        let bytes = command.as_ref().map_or(0, Bytes::len);
+    /// Queues a request that only the leader serves.
+    pub(super) fn add_request(&mut self, request: LocalRequest, client: C) {
+        self.start_turn();
+        let bytes = size(&request);
         let is_full = self.requests.pending.len() >= self.config().max_queue_commands
             || self.requests.queue_bytes + bytes > self.config().max_queue_bytes;
         if bytes > MAX_COMMAND_BYTES {
@@ -74,9 +77,9 @@ impl<C> RawNode<C> {
         } else if is_full {
             self.events.push_back(Event::Failed { client, error: RequestError::Busy });
         } else {
-            let (id, is_read) = (self.next_id().seq, command.is_none());
+            let (id, is_read) = (self.next_id().seq, matches!(request, LocalRequest::ReadIndex(_)));
             self.requests.pending.insert(id, Pending { client, is_read, deadline: None });
-            self.requests.queue.push_back((id, command));
+            self.requests.queue.push_back((id, request));
             self.requests.queue_bytes += bytes;
         }
     }

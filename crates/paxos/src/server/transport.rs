@@ -18,7 +18,7 @@ use crate::{Message, NodeId};
 
 /// The service name in the handshake.
 const SERVICE: &str = "paxos";
-/// The cluster id in the handshake. All groups use the same: the node itself checks the storage
+/// The cluster id in the handshake. All groups use the same: the node itself checks the group
 /// identity in each message.
 const CLUSTER: ClusterId = ClusterId(0);
 /// The time allowed for delivering an urgent message.
@@ -31,12 +31,22 @@ const CONNECT_WAIT: Duration = Duration::from_millis(1500);
 /// The queue of outgoing messages.
 pub(super) struct Outbox {
     queue: UnboundedSender<(Message, OwnedSemaphorePermit)>,
+    peers: PerClassTransport<Message, ()>,
+    /// The addresses that `peers` has.
+    addresses: BTreeMap<NodeId, String>,
     /// One budget for each peer and urgency, so that a stuck connection affects no other.
     budgets: BTreeMap<(NodeId, bool), Budget>,
 }
 
 impl Outbox {
-    pub(super) fn send(&mut self, message: Message) {
+    pub(super) fn send(&mut self, address: Option<&str>, message: Message) {
+        let Some(address) = address else { return };
+        if self.addresses.get(&message.to()).is_none_or(|known| known != address) {
+            self.addresses.insert(message.to(), address.to_owned());
+            for pool in self.peers.pools() {
+                pool.set_addr(message.to(), address.to_owned().into());
+            }
+        }
         let connection = (message.to(), message.is_urgent());
         let budget = self.budgets.entry(connection).or_insert_with(Budget::new);
         if let Some(permit) = budget.reserve(size(&message)) {
@@ -45,15 +55,15 @@ impl Outbox {
     }
 }
 
-/// Listens on the address of `me`, and passes each incoming message to `deliver`.
+/// Listens as node `me`, and passes each incoming message to `deliver`.
 pub(super) async fn start(
     me: NodeId,
-    addrs: BTreeMap<NodeId, Addr>,
+    listen: &Addr,
     deliver: Box<dyn Fn(Message, OwnedSemaphorePermit) + Send + Sync>,
 ) -> Result<(RunningNode, Outbox), StartError> {
     let network: Arc<dyn Network> = Arc::new(TcpNetwork);
-    let listener = network.listen(&addrs[&me]).await;
-    let listener = listener.map_err(|error| StartError::Listen(addrs[&me].to_string(), error))?;
+    let listener = network.listen(listen).await;
+    let listener = listener.map_err(|error| StartError::Listen(listen.to_string(), error))?;
     let (identity, limits) = (Identity::fixed(CLUSTER, me), ConnectionLimits::PEER);
     let budget = Budget::new();
     let service = RpcService::from_fn(limits, move |peer, message: Message| {
@@ -67,15 +77,21 @@ pub(super) async fn start(
     let mut running =
         Server::new(identity.clone()).mount_per_class(SERVICE, service).start(listener);
 
-    let (service, seed) = (SERVICE.to_owned(), me.0.into());
+    let (service, addrs, seed) = (SERVICE.to_owned(), BTreeMap::new(), me.0.into());
     let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
     let peers = PerClassTransport::<Message, ()>::new(&network, config, connection_class);
     let (queue, mut outgoing) = unbounded_channel::<(Message, OwnedSemaphorePermit)>();
     let outgoing = stream::poll_fn(move |cx| outgoing.poll_recv(cx));
+    let outbox = Outbox {
+        queue,
+        peers: peers.clone(),
+        addresses: BTreeMap::new(),
+        budgets: BTreeMap::new(),
+    };
     running.tasks.spawn(outgoing.for_each_concurrent(None, move |(message, permit)| {
         send(peers.clone(), message).map(|_| drop(permit))
     }));
-    Ok((running, Outbox { queue, budgets: BTreeMap::new() }))
+    Ok((running, outbox))
 }
 
 /// Sends one message. After a peer's restart, the first call fails and only reopens the connection.

@@ -325,6 +325,7 @@ impl Process {
     fn on_event(&mut self, event: Event<u64>, disk: &mut Disk, world: &mut World) {
         let (id, applied) = (self.id, self.applied);
         match event {
+            Event::MembershipChanged { .. } => {}
             Event::Send(message) => world.send(&message),
             Event::Committed { index, command, client } => {
                 assert!(!self.is_installing, "snapshot order: {id} commits during an installation");

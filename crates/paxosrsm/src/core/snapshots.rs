@@ -113,7 +113,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     fn snapshot_threshold(&self) -> u64 {
         // A node without peers keeps its log back to the previous snapshot, so it takes snapshots
         // twice as often.
-        let size = self.snapshots.size / if self.voters > 1 { 1 } else { 2 };
+        let size = self.snapshots.size / if self.has_peers() { 1 } else { 2 };
         let threshold = size.min(LARGE_LOG_BYTES).max(size / 4).max(self.config.snapshot_bytes);
         // All replicas apply the same bytes, and would write their snapshots at the same time. Each
         // therefore raises its threshold by up to 3/8, depending on its node id.
@@ -208,7 +208,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.snapshots.needs_compaction = false;
         // If its latest snapshot is damaged, a node without peers must recover from the previous
         // snapshot and the log since then.
-        let upto = if self.voters > 1 { self.snapshots.durable } else { self.snapshots.previous };
+        let upto = if self.has_peers() { self.snapshots.durable } else { self.snapshots.previous };
         self.with_consensus(now, fx, |core, fx| core.compact(upto, fx));
     }
 

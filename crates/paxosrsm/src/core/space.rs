@@ -128,10 +128,12 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Returns the headroom by which the leader admits commands, and the replica that has it.
     fn group_headroom(&self, own_headroom: u64) -> (u64, NodeId) {
+        let voters = self.consensus.membership().map(|membership| &membership.voters);
         let peers = self.space.peers.iter().map(|(node, (bytes, _))| (*bytes, *node));
+        let peers = peers.filter(|(_, node)| voters.is_some_and(|it| it.contains_key(node)));
         let mut ascending: Vec<_> = peers.chain([(own_headroom, self.config.me)]).collect();
         ascending.sort_unstable();
-        let majority = self.voters / 2 + 1;
+        let majority = voters.map_or(0, BTreeMap::len) / 2 + 1;
         let ample_bytes = self.state_bytes().min(AMPLE_HEADROOM_BYTES);
         let of_majority = ascending.iter().nth_back(majority - 1);
         *of_majority.filter(|(bytes, _)| *bytes > ample_bytes).unwrap_or(&ascending[0])

@@ -1,0 +1,48 @@
+//! Which address of a member counts: that of the membership, or that of [`Config::addresses`].
+//!
+//! The newer one does. A node notes each configured address when it first sees it, and uses it until
+//! a later `Move` of that member. So a whole group can restart at new addresses, where it could not
+//! choose a `Move`, and a configuration that is out of date does no harm.
+
+use std::collections::BTreeMap;
+
+use protocol::NodeId;
+
+use super::{Fx, NodeRecord};
+use crate::{Config, Membership};
+
+/// The configured address of each member, with the number of the membership in which it was noted.
+#[derive(Debug, Default)]
+pub(super) struct Addresses(pub(super) BTreeMap<NodeId, (String, u64)>);
+
+impl Addresses {
+    /// Notes the new addresses of `config`, and returns the one that counts for each member.
+    pub(super) fn update(
+        &mut self,
+        config: &Config,
+        membership: &Membership,
+        fx: &mut Fx,
+    ) -> BTreeMap<NodeId, String> {
+        let mut has_changed = false;
+        for (node, address) in &config.addresses {
+            if self.0.get(node).is_none_or(|(noted, _)| noted != address) {
+                self.0.insert(*node, (address.clone(), membership.number));
+                has_changed = true;
+            }
+        }
+        if has_changed {
+            self.save(fx);
+        }
+        let newer = membership.members().map(|(node, member)| match self.0.get(&node) {
+            Some((noted, number)) if *number >= member.moved_in => (node, noted.clone()),
+            _ => (node, member.address.clone()),
+        });
+        newer.collect()
+    }
+
+    pub(super) fn save(&self, fx: &mut Fx) {
+        if !self.0.is_empty() {
+            fx.save(NodeRecord::Addresses(self.0.clone()));
+        }
+    }
+}

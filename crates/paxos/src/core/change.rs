@@ -1,0 +1,159 @@
+//! A leader's change of the membership.
+//!
+//! The leader stops proposing commands until all its slots are committed, proposes the membership
+//! in the next slot, and goes on once it is chosen. [`agreement`](crate::agreement) says why. The
+//! refusals at the end of this file only keep the group available.
+
+use std::sync::Arc;
+
+use protocol::{NodeId, Responder, Time};
+
+use super::{Fx, Output, Paxos, RequestError, Role, RoleChangeReason, refuse};
+use crate::{ChangeError, Membership, MembershipChange, Mode};
+
+/// A voter that lacks more committed slots than this does not count as healthy.
+const MAX_VOTER_LAG_SLOTS: u64 = 1024;
+/// A learner has caught up once it has been close behind in this many heartbeat replies in a row.
+const CAUGHT_UP_REPLIES: u8 = 2;
+
+/// A requested change that is not complete yet.
+#[derive(Debug)]
+pub(super) struct Change {
+    responder: Responder,
+    membership: Arc<Membership>,
+    is_proposed: bool,
+}
+
+impl Paxos {
+    /// Starts a change; see [`ChangeMembership`](super::LocalRequest::ChangeMembership).
+    pub fn on_change(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        expected: u64,
+        change: &MembershipChange,
+        fx: &mut Fx,
+    ) {
+        if !self.is_leader() {
+            return refuse(responder, RequestError::NotLeader(self.leader()), fx);
+        }
+        match self.check_change(now, expected, change) {
+            Err(error) => refuse(responder, RequestError::Refused(error), fx),
+            Ok(membership) if !membership.is_voter(self.config.me) => {
+                // The next leader removes this one, which spares the group an election timeout.
+                self.start_transfer(now, None);
+                refuse(responder, RequestError::NotLeader(None), fx);
+            }
+            Ok(membership) => {
+                let membership = Arc::new(membership);
+                self.change = Some(Change { responder, membership, is_proposed: false });
+            }
+        }
+    }
+
+    /// Returns whether a requested membership waits for the next slot.
+    pub(super) fn has_unproposed_change(&self) -> bool {
+        self.change.as_ref().is_some_and(|change| !change.is_proposed)
+    }
+
+    /// Returns the requested membership, if the caller must propose it now.
+    pub(super) fn take_unproposed_change(&mut self) -> Option<Arc<Membership>> {
+        let change = self.change.as_mut().filter(|change| !change.is_proposed)?;
+        change.is_proposed = true;
+        Some(Arc::clone(&change.membership))
+    }
+
+    /// Goes on with the membership that this leader's ballot has just chosen.
+    pub(super) fn on_membership_chosen(&mut self, now: Time, new: Arc<Membership>, fx: &mut Fx) {
+        self.adopt(now, new, fx);
+        if !self.is_voter() {
+            // An earlier leader had proposed this node's removal.
+            return self.step_down(RoleChangeReason::NewerMembership, None, fx);
+        }
+        self.update_peers(now);
+        self.finish_round(fx);
+    }
+
+    /// Answers the request once its change is complete, or has lost its slot to another leader.
+    pub(super) fn tick_change(&mut self, fx: &mut Fx) {
+        let Some(Change { membership, is_proposed: true, .. }) = &self.change else { return };
+        if membership.number > self.membership.number {
+            if matches!(&self.role, Role::Leader(leader) if !leader.is_changing()) {
+                self.fail_change(None, fx);
+            }
+        } else if self.is_change_complete()
+            && let Some(Change { responder, membership, .. }) = self.change.take()
+        {
+            fx.output_immediately(Output::Changed { responder, membership });
+        }
+    }
+
+    /// Fails the request, with `successor` as the leader hint.
+    pub(super) fn fail_change(&mut self, successor: Option<NodeId>, fx: &mut Fx) {
+        if let Some(Change { responder, is_proposed, .. }) = self.change.take() {
+            let error = match is_proposed {
+                true => RequestError::OutcomeUnknown,
+                false => RequestError::NotLeader(successor),
+            };
+            refuse(responder, error, fx);
+        }
+    }
+
+    /// Returns the next membership, unless this leader must refuse the change.
+    fn check_change(
+        &self,
+        now: Time,
+        expected: u64,
+        change: &MembershipChange,
+    ) -> Result<Membership, ChangeError> {
+        let current = self.membership.number;
+        let is_busy = self.change.is_some() || self.replication.transfer.is_some();
+        if self.config.mode != Mode::Append {
+            return Err(ChangeError::Unsupported);
+        } else if is_busy || !self.has_recovered() || !self.is_change_complete() {
+            return Err(ChangeError::Pending);
+        } else if expected != current {
+            return Err(ChangeError::Outdated { current });
+        }
+        let next = self.membership.apply(change)?;
+        if let MembershipChange::Promote(learner) = *change {
+            self.check_caught_up(now, learner)?;
+        }
+        let is_healthy = |node| self.is_healthy_member(now, node);
+        if next.voters.len() != self.membership.voters.len() && !next.is_quorum(is_healthy) {
+            let unhealthy = next.voters.keys().copied().find(|voter| !is_healthy(*voter));
+            return Err(ChangeError::NoMajority {
+                unhealthy: unhealthy.expect("all are a quorum"),
+            });
+        }
+        Ok(next)
+    }
+
+    /// Returns whether this leader has all that earlier leaders may have chosen, and has heard from
+    /// the voters since its election.
+    fn has_recovered(&self) -> bool {
+        let has_replied =
+            |node| self.replication.peers.get(&node).is_none_or(|it| it.lag.is_some());
+        matches!(&self.role, Role::Leader(leader) if self.learner.committed() >= leader.adopted_end())
+            && self.membership.is_quorum(has_replied)
+    }
+
+    /// A voter that lags would stall the group if a majority needed it.
+    fn check_caught_up(&self, now: Time, learner: NodeId) -> Result<(), ChangeError> {
+        let progress = &self.replication.peers[&learner];
+        let has_caught_up = progress.close_replies >= CAUGHT_UP_REPLIES
+            && self.is_healthy_member(now, learner)
+            && self.durable_membership(learner) >= self.membership.number;
+        let slots = progress.lag.unwrap_or(self.learner.committed().0);
+        if has_caught_up { Ok(()) } else { Err(ChangeError::Lagging { learner, slots }) }
+    }
+
+    fn is_healthy_member(&self, now: Time, node: NodeId) -> bool {
+        let Some(peer) = self.replication.peers.get(&node) else {
+            return self.election.is_disk_healthy;
+        };
+        now < peer.last_reply_at.plus(self.config.election_timeout)
+            && !peer.is_disk_stalled
+            && peer.lag.is_some_and(|slots| slots <= MAX_VOTER_LAG_SLOTS)
+    }
+}

@@ -1,0 +1,163 @@
+//! A node before it is a member of its group, and afterwards.
+//!
+//! A node takes part only while its newest membership lists it with its own disk. It gets its first
+//! membership by [founding](crate::founding), or from a leader that has added it as a learner.
+
+use std::sync::Arc;
+
+use protocol::{DiskId, Input, Responder, Rng, Time};
+
+use super::{
+    Fx, Ignored, Output, Paxos, Probe, Reply, Request, RequestError, RoleChangeReason, Stamp,
+    ignore, message::OtherMembership, validation,
+};
+use crate::{
+    Config, ConfigError, Member, Membership, Mode,
+    founding::{Answer, Founding, Outcome, Refusal, Roster},
+};
+
+/// The end of the origin of a group in [`Mode::Explicit`], which keeps the two modes apart.
+const EXPLICIT_ORIGIN: &str = "(instances)";
+
+impl Paxos {
+    /// Handles an input of a node that has no membership yet.
+    pub(super) fn step_without_membership(&mut self, now: Time, input: Input<Self>, fx: &mut Fx) {
+        match input {
+            Input::Wake => self.founding.tick(now, fx),
+            Input::Request { responder, request: Request::Founding(roster) } => {
+                self.founding.on_request(responder, &roster, fx)
+            }
+            Input::Request { responder, request: Request::Peer(stamp, request) } => {
+                if let Stamp::Full(membership) = &stamp {
+                    self.try_to_join(now, membership, fx);
+                }
+                match self.has_membership() {
+                    true => self.on_peer_request(now, responder, stamp, request, fx),
+                    false => fx.reply_immediately(responder, OtherMembership(None)),
+                }
+            }
+            Input::Request { responder, request: Request::Local(request) } => {
+                self.on_local_request(now, responder, request, fx)
+            }
+            Input::Reply(reply) if validation::is_valid_reply(reply.reply()) => {
+                let (origin, Reply::Founding(answer)) = reply.split() else { return };
+                match self.founding.on_answer(now, origin.from(), answer, fx) {
+                    Some(Outcome::Founded(membership)) => {
+                        self.known_votes.ask_voters(&membership, self.config.me);
+                        self.start_with(now, membership, fx);
+                    }
+                    Some(Outcome::Refused(why)) => fx.output_immediately(Output::Refused(why)),
+                    Some(Outcome::Differs(peer, reason)) => {
+                        fx.output_immediately(Output::FounderDiffers { peer, reason })
+                    }
+                    None => {}
+                }
+            }
+            Input::Reply(_) => ignore(Ignored::Invalid, fx),
+            Input::DiskHealthy(is_healthy) => self.election.is_disk_healthy = is_healthy,
+            Input::CallFailed { .. } => {}
+        }
+    }
+
+    /// Takes a membership that has added this node. It must list the node as a learner: a voter
+    /// without a membership has lost records.
+    fn try_to_join(&mut self, now: Time, membership: &Arc<Membership>, fx: &mut Fx) {
+        let Roster { node, member, founders, .. } = self.founding.roster();
+        let is_joining = founders.is_empty() && self.founding.is_durable();
+        if !is_joining || !validation::is_valid_membership(membership) {
+            return;
+        }
+        if membership.learners.get(node).is_some_and(|listed| listed.disk == member.disk) {
+            self.start_with(now, Arc::clone(membership), fx);
+        } else if membership.member(*node).is_some() {
+            fx.output_immediately(Output::Refused(Refusal::IdUsed));
+        }
+    }
+
+    fn start_with(&mut self, now: Time, membership: Arc<Membership>, fx: &mut Fx) {
+        self.adopt(now, membership, fx);
+        self.start(now, fx);
+    }
+
+    /// Answers a node that wants to found this group: a slow founder, or one that has lost its log.
+    pub(super) fn on_late_founder(&mut self, responder: Responder, roster: &Roster, fx: &mut Fx) {
+        if responder.peer() == Some(roster.node)
+            && self.membership.member(roster.node).is_some_and(|it| it.disk != roster.member.disk)
+        {
+            self.contacts.get_mut(roster.node).is_refused = true;
+        }
+        fx.reply(responder, Answer::Founded(Arc::clone(&self.membership)).into());
+    }
+
+    /// Tells the voters of this node's removal, until the change is complete.
+    pub(super) fn tick_removed(&mut self, now: Time, fx: &mut Fx) {
+        if now < self.election.timeout_at {
+            return;
+        } else if self.is_change_complete() {
+            self.election.timeout_at = Time(u64::MAX);
+            return fx.output_immediately(Output::Removed);
+        }
+        self.election.timeout_at = now.plus(self.config.heartbeat_interval);
+        for voter in self.other_voters() {
+            self.send(voter, Probe::default(), fx);
+        }
+    }
+
+    /// Makes this node the only voter; see [`ForceMembership`](super::LocalRequest::ForceMembership).
+    pub(super) fn on_force(&mut self, now: Time, fx: &mut Fx) -> Result<(), RequestError> {
+        let has_state = self.delivery.next >= self.learner.floor() && !self.delivery.is_paused;
+        if !self.is_member() || !has_state || self.config.mode != Mode::Append {
+            return Err(RequestError::Malformed);
+        }
+        self.step_down(RoleChangeReason::NewerMembership, None, fx);
+        self.adopt(now, Arc::new(self.membership.forced(self.config.me)), fx);
+        self.election.shorten_timeout(now);
+        // No peer is left to supply the slots that only the application's state covers.
+        self.skip_applied(self.delivery.next, fx);
+        Ok(())
+    }
+
+    pub(super) fn has_membership(&self) -> bool {
+        !self.membership.voters.is_empty()
+    }
+
+    /// Returns whether this node is a voter or a learner.
+    pub(super) fn is_member(&self) -> bool {
+        let disk = self.founding.roster().member.disk;
+        self.membership.member(self.config.me).is_some_and(|member| member.disk == disk)
+    }
+
+    pub(super) fn is_voter(&self) -> bool {
+        self.membership.is_voter(self.config.me) && self.is_member()
+    }
+}
+
+/// Returns the founding of a node with the `saved` roster. A new node draws its disk id from `seed`.
+pub(super) fn recover_founding(
+    config: &Config,
+    seed: u64,
+    saved: Option<Roster>,
+) -> Result<Founding, ConfigError> {
+    let disk = DiskId(Rng::new(seed).fork(config.me.0.into()).next_u64());
+    let is_foreign = |saved: &Roster| {
+        saved.node != config.me
+            || saved.origin.ends_with(EXPLICIT_ORIGIN) != (config.mode == Mode::Explicit)
+    };
+    match saved.as_ref().is_some_and(is_foreign) {
+        true => Err(ConfigError::WrongLog),
+        false => Ok(Founding::new(saved, new_roster(config, disk))),
+    }
+}
+
+/// Returns the roster of a node whose log is empty.
+pub(crate) fn new_roster(config: &Config, disk: DiskId) -> Roster {
+    let address = config.addresses.get(&config.me).cloned().unwrap_or_default();
+    let mode = if config.mode == Mode::Explicit { EXPLICIT_ORIGIN } else { "" };
+    Roster {
+        node: config.me,
+        member: Member::new(disk, address),
+        founders: config.members.iter().copied().collect(),
+        origin: config.origin.clone() + mode,
+        ..Roster::default()
+    }
+}

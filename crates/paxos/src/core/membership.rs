@@ -1,0 +1,164 @@
+//! How the nodes of a group come to have the same membership.
+//!
+//! Every request has the sender's membership as its [`Stamp`]. The receiver first adopts that
+//! membership if it is newer. It then serves the request only if the two are the same, and otherwise
+//! replies with its own. So a node cannot win a promise, a vote or a chosen value from a peer without
+//! learning of every change that the peer knows.
+//!
+//! `change` has the leader's side, and `joining` the time before and after a node is a member.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use protocol::{CallId, Immediate, NodeId, PeerReply, Time};
+
+use super::{
+    Fx, NodeRecord, Output, Paxos, PeerRequest, Reply, RoleChangeReason, Stamp, message::Stamped,
+};
+use crate::Membership;
+
+/// What a node has heard from the members, itself included.
+#[derive(Debug, Default)]
+pub(super) struct Contacts {
+    members: BTreeMap<NodeId, Contact>,
+    /// The call whose reply shows that this node's newest membership is durable.
+    pub(super) durable_notice: Option<CallId>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Contact {
+    /// The number of the newest membership that the member has reported to be durable.
+    pub(super) membership: Option<u64>,
+    /// The time of its latest reply.
+    pub(super) last_reply_at: Option<Time>,
+    /// Whether a node with this id has asked to found the group since then, so it has lost its log.
+    pub(super) is_refused: bool,
+}
+
+impl Paxos {
+    /// Adopts the membership of a peer's request if it is newer. Returns whether this node now has
+    /// the same one.
+    pub(super) fn check_stamp(&mut self, now: Time, stamp: Stamp, fx: &mut Fx) -> bool {
+        let theirs = stamp.id();
+        if let Stamp::Full(membership) = stamp {
+            self.adopt_from_peer(now, membership, fx);
+        }
+        theirs == (self.membership.group, self.membership.number)
+    }
+
+    /// Handles the reply of a peer that has not served a request, because of its stamp.
+    pub(super) fn on_other_membership(
+        &mut self,
+        now: Time,
+        origin: &PeerReply<()>,
+        theirs: Option<Arc<Membership>>,
+        fx: &mut Fx,
+    ) {
+        let own = &self.membership;
+        match theirs.filter(|theirs| theirs.group == own.group && theirs.number >= own.number) {
+            Some(theirs) => {
+                self.election.repeat_probe(now, origin.call());
+                self.adopt_from_peer(now, theirs, fx);
+            }
+            None => self.contacts.get_mut(origin.from()).membership = None,
+        }
+        self.on_call_failed(now, origin.from(), origin.call(), fx);
+    }
+
+    /// Adopts a membership that this node's own ballot has not chosen, if it is newer.
+    ///
+    /// A leader or candidate steps down. Its promises came from the earlier voters, and the new ones
+    /// may have chosen values that none of those knows.
+    fn adopt_from_peer(&mut self, now: Time, membership: Arc<Membership>, fx: &mut Fx) {
+        if membership.group != self.membership.group || membership.number <= self.membership.number
+        {
+            return;
+        }
+        if self.role.ballot().is_some() {
+            self.step_down(RoleChangeReason::NewerMembership, None, fx);
+            self.election.shorten_timeout(now);
+        }
+        self.adopt(now, membership, fx);
+    }
+
+    /// Makes a chosen membership this node's own. Nothing else changes it.
+    pub(super) fn adopt(&mut self, now: Time, membership: Arc<Membership>, fx: &mut Fx) {
+        // This record precedes every vote that rests on it, and every record with a later `committed`.
+        fx.save(NodeRecord::Membership(Arc::clone(&membership)));
+        self.contacts.durable_notice = Some(fx.reply_to_self(Reply::Durable));
+        self.contacts.members.retain(|node, _| membership.member(*node).is_some());
+        self.known_votes.on_membership(&membership);
+        self.election.on_membership(now, &membership);
+        self.catch_up.skip_delay();
+        self.membership = membership;
+        if !self.is_member() {
+            (self.election.following, self.election.timeout_at) = (None, now);
+        }
+        self.announce_membership(fx);
+    }
+
+    /// Tells the application of the membership, and where to reach its members.
+    pub(super) fn announce_membership(&mut self, fx: &mut Fx) {
+        let addresses = self.addresses.update(&self.config, &self.membership, fx);
+        let membership = Arc::clone(&self.membership);
+        fx.output_immediately(Output::Membership { membership, addresses });
+    }
+
+    /// Saves what makes this node a member again, because the log is about to be truncated.
+    pub(super) fn save_membership_again(&self, fx: &mut Fx) {
+        fx.save(self.founding.roster().clone().into());
+        if self.has_membership() {
+            fx.save(NodeRecord::Membership(Arc::clone(&self.membership)));
+            self.addresses.save(fx);
+        }
+    }
+
+    /// Returns whether a majority of the voters has this node's membership durably. Until then, a
+    /// restarted voter may need a removed node to learn of the removal.
+    pub(super) fn is_change_complete(&self) -> bool {
+        self.membership.is_quorum(|voter| self.durable_membership(voter) >= self.membership.number)
+    }
+
+    /// Returns the number of the newest membership that `node` is known to have durably.
+    pub(super) fn durable_membership(&self, node: NodeId) -> u64 {
+        self.contacts.get(node).membership.unwrap_or(0)
+    }
+
+    /// Calls a peer without waiting for the log.
+    pub(super) fn send<M>(&self, to: NodeId, request: M, fx: &mut Fx) -> CallId
+    where
+        M: Immediate + Into<PeerRequest>,
+    {
+        fx.send_immediately(to, self.contacts.stamp(&self.membership, to, request))
+    }
+}
+
+impl Contacts {
+    /// Stamps a request. The whole membership goes along until `to` is known to have it.
+    pub(super) fn stamp<M>(&self, own: &Arc<Membership>, to: NodeId, request: M) -> Stamped<M> {
+        let stamp = match self.get(to).membership >= Some(own.number) {
+            true => Stamp::Known { group: own.group, number: own.number },
+            false => Stamp::Full(Arc::clone(own)),
+        };
+        Stamped(stamp, request)
+    }
+
+    /// Notes a member's reply to a request that it has served.
+    pub(super) fn on_reply(&mut self, now: Time, from: NodeId, reply: &Reply) {
+        let durable = match reply {
+            Reply::HeartbeatReply(reply) => Some(reply.membership),
+            Reply::ProbeReply(reply) => Some(reply.membership),
+            _ => None,
+        };
+        let contact = self.get_mut(from);
+        let membership = contact.membership.max(durable);
+        *contact = Contact { membership, last_reply_at: Some(now), is_refused: false };
+    }
+
+    pub(super) fn get(&self, node: NodeId) -> Contact {
+        self.members.get(&node).copied().unwrap_or_default()
+    }
+
+    pub(super) fn get_mut(&mut self, node: NodeId) -> &mut Contact {
+        self.members.entry(node).or_default()
+    }
+}

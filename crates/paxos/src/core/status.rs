@@ -1,0 +1,112 @@
+//! A node's report on itself and its peers.
+
+use std::{sync::Arc, time::Duration};
+
+use protocol::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::{Paxos, Role};
+use crate::{Ballot, Member, Membership, Slot};
+
+/// A summary of a node's state, for monitoring.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    /// The id of this node.
+    pub me: NodeId,
+    /// `leader`, `candidate` or `follower`.
+    pub role: String,
+    /// The ballot of this leader or candidate, or the ballot that this follower follows.
+    pub ballot: Ballot,
+    /// The last known leader, unless calls between it and this node fail in either direction.
+    pub leader: Option<NodeId>,
+    /// The highest ballot promised.
+    pub promised: Ballot,
+    /// The end (exclusive) of the committed prefix.
+    pub committed: Slot,
+    /// The first slot not yet delivered to the application.
+    pub delivered: Slot,
+    /// The first slot that has not been truncated.
+    pub floor: Slot,
+    /// The number of slots proposed and not yet chosen.
+    pub undecided: u64,
+    /// The number of commands waiting for a slot.
+    pub queued: u64,
+    /// The newest membership that this node knows, once it has founded or joined its group.
+    pub membership: Option<Arc<Membership>>,
+    /// This node's disk and address, once they are durable. A group needs them to add the node.
+    pub member: Option<Member>,
+    /// The other members. Only a leader is in contact with all of them.
+    pub peers: Vec<PeerHealth>,
+    /// The founders for which the first start of the group still waits.
+    pub waiting_for: Vec<NodeId>,
+    /// The number of campaigns since startup.
+    pub campaigns: u64,
+    /// The numbers of batches and commands proposed since startup.
+    pub batches: (u64, u64),
+    /// The number of reads since startup that a leader lease has confirmed.
+    pub lease_reads: u64,
+}
+
+/// What a node knows about another member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerHealth {
+    /// The member.
+    pub node: NodeId,
+    /// The time since its latest reply. `None` if there was none since this node started.
+    pub last_contact: Option<Duration>,
+    /// The committed slots that it lacks. Known only to a leader, and only if the member has replied
+    /// within the election timeout.
+    pub lag: Option<u64>,
+    /// Whether it has reported to this leader that its disk is too slow.
+    pub is_disk_stalled: bool,
+    /// Whether it has since come back with another disk, with which it may not vote.
+    pub is_refused: bool,
+}
+
+impl Paxos {
+    /// Returns a summary of the node's state for monitoring.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        let role = match self.role {
+            Role::Follower => "follower",
+            Role::Candidate(_) => "candidate",
+            Role::Leader(_) => "leader",
+        };
+        let (me, has_membership) = (self.config.me, self.has_membership());
+        let has_disk = has_membership || self.founding.is_durable();
+        let founders = self.founding.waiting_for().filter(|node| !has_membership && *node != me);
+        Status {
+            me,
+            role: role.to_owned(),
+            ballot: self.role.ballot().or(self.election.following).unwrap_or_default(),
+            leader: self.reachable_leader(),
+            promised: self.acceptor.promised(),
+            committed: self.learner.committed(),
+            delivered: self.delivery.next,
+            floor: self.learner.floor(),
+            undecided: self.replication.undecided.len() as u64,
+            queued: self.replication.queue.len() as u64,
+            membership: self.membership().cloned(),
+            member: has_disk.then(|| self.founding.roster().member.clone()),
+            peers: self.peers().map(|node| self.peer_health(node)).collect(),
+            waiting_for: founders.collect(),
+            campaigns: self.election.campaigns,
+            batches: self.replication.batches,
+            lease_reads: self.reads.lease_reads,
+        }
+    }
+
+    fn peer_health(&self, node: NodeId) -> PeerHealth {
+        let (contact, progress) = (self.contacts.get(node), self.replication.peers.get(&node));
+        let last_contact = contact.last_reply_at.map(|at| self.now.since(at));
+        let is_in_contact =
+            !contact.is_refused && last_contact.is_some_and(|it| it < self.config.election_timeout);
+        PeerHealth {
+            node,
+            last_contact,
+            lag: progress.and_then(|peer| peer.lag).filter(|_| is_in_contact),
+            is_disk_stalled: progress.is_some_and(|peer| peer.is_disk_stalled),
+            is_refused: contact.is_refused,
+        }
+    }
+}

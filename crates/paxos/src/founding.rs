@@ -1,0 +1,278 @@
+//! Founding: the first members of a group note each other's disks before any of them votes.
+//!
+//! A node with an empty log cannot tell whether it is new, or has voted before and lost its disk.
+//! So each founder draws a disk id, asks all founders for their durable [`Roster`]s, and takes two
+//! steps:
+//!
+//! 1. Once it has seen all founders, it saves the list of their disks. The list never changes.
+//! 2. Once all have saved the same list, or one of them has taken this step with that list, the
+//!    list is membership 0.
+//!
+//! Every founder has the list before any votes, so one surviving disk keeps any number of empty ones
+//! from founding the group again. A node that *joins* an existing group only draws its disk id.
+//!
+//! Nothing here is specific to Paxos: any [`Core`] can embed a [`Founding`].
+
+#![deny(clippy::disallowed_methods)]
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
+
+use protocol::{Core, Effects, NodeId, Responder, Time};
+use serde::{Deserialize, Serialize};
+
+use crate::{Member, Membership};
+
+/// The time between two rounds in which a founder asks for the rosters.
+const ASK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What a node knows before it has a membership. It is both a record and the request of founding.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Roster {
+    /// The node's id.
+    pub node: NodeId,
+    /// The node's disk and address.
+    pub member: Member,
+    /// All founders, including this node. Empty if the node joins an existing group.
+    pub founders: BTreeSet<NodeId>,
+    /// A description of the initial state, such as the kind of store or the restored snapshot.
+    /// Nodes with different origins cannot found a group.
+    pub origin: String,
+    /// The list of step 1. Empty until all founders are known.
+    pub list: BTreeMap<NodeId, Member>,
+}
+
+/// The reply to a founder's request. It must wait for the sender's log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Answer {
+    /// The sender has no membership yet.
+    Roster(Box<Roster>),
+    /// The sender's newest membership.
+    Founded(Arc<Membership>),
+}
+
+/// What a founder has found out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The group is founded. The node must save this membership before it votes.
+    Founded(Arc<Membership>),
+    /// The node can never vote in this group.
+    Refused(Refusal),
+    /// This founder is configured differently, for this reason. Founding waits until it is not.
+    Differs(NodeId, String),
+}
+
+/// The reason why a node without a membership can never get one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// This peer's group has known the node with another disk, or with records that are now gone.
+    Replaced(NodeId),
+    /// Like `Replaced`, but this peer has not finished founding, so the group may never have served.
+    ReplacedWhileFounding(NodeId),
+    /// This peer belongs to a group that has never had the node as a member.
+    Foreign(NodeId),
+    /// The node joins a group that knows its id with another disk, or with records that are now gone.
+    IdUsed,
+}
+
+/// A core that can carry the messages and records of founding.
+pub trait Host: Core<Request: From<Roster>, Reply: From<Answer>, Record: From<Roster>> {}
+impl<C: Core<Request: From<Roster>, Reply: From<Answer>, Record: From<Roster>>> Host for C {}
+
+/// One node's part in founding. Its host calls it until there is a membership, and from then on
+/// answers with [`Answer::Founded`]. It must keep the latest [`Roster`] record in its log.
+#[derive(Debug)]
+pub struct Founding {
+    roster: Roster,
+    is_saved: bool,
+    /// The roster in the latest answer of each founder. This node asks itself like any other, so its
+    /// own entry is durable too.
+    answers: BTreeMap<NodeId, Roster>,
+    /// The time of the next round. `None` while the roster is not durable, or no round is needed.
+    ask_at: Option<Time>,
+    is_refused: bool,
+}
+
+impl Founding {
+    /// Handles the answer of `from`, and takes the step that it allows.
+    pub fn on_answer(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        answer: Answer,
+        fx: &mut Effects<impl Host>,
+    ) -> Option<Outcome> {
+        let outcome = match answer {
+            _ if self.is_refused => None,
+            Answer::Roster(other) if other.node == from => self.on_roster(now, *other, fx),
+            Answer::Roster(_) => None,
+            Answer::Founded(membership) => Some(self.on_founded(from, membership)),
+        };
+        self.is_refused |= matches!(outcome, Some(Outcome::Refused(_)));
+        outcome
+    }
+
+    fn on_roster(
+        &mut self,
+        now: Time,
+        other: Roster,
+        fx: &mut Effects<impl Host>,
+    ) -> Option<Outcome> {
+        let (own, from) = (&self.roster, other.node);
+        let is_news = self.answers.insert(from, other.clone()).as_ref() != Some(&other);
+        if other == *own && !own.founders.is_empty() {
+            self.ask_at = Some(now.plus(ASK_INTERVAL));
+        }
+        if let Some(reason) = own.difference(&other).filter(|_| from != own.node) {
+            return is_news.then_some(Outcome::Differs(from, reason));
+        }
+        if other.list.get(&own.node).is_some_and(|listed| listed.disk != own.member.disk) {
+            return Some(Outcome::Refused(Refusal::ReplacedWhileFounding(from)));
+        }
+        if own.founders.is_empty() || self.waiting_for().next().is_some() {
+            return None;
+        }
+        if own.list.is_empty() {
+            let listed = |node: &NodeId| (*node, self.answers[node].member.clone());
+            self.roster.list = own.founders.iter().map(listed).collect();
+            self.is_saved = false;
+            self.ask(fx);
+            return None;
+        }
+        Some(Outcome::Founded(Arc::new(Membership::founded(own.list.clone()))))
+    }
+
+    /// A group is founded only after all founders have saved their lists. A node without that list
+    /// has a new disk, or a copy from before step 1.
+    fn on_founded(&self, from: NodeId, membership: Arc<Membership>) -> Outcome {
+        let Roster { node, list, .. } = &self.roster;
+        if !list.is_empty() && membership.group == Membership::founded(list.clone()).group {
+            Outcome::Founded(membership)
+        } else if membership.member(*node).is_some() || membership.is_retired(*node) {
+            Outcome::Refused(Refusal::Replaced(from))
+        } else {
+            Outcome::Refused(Refusal::Foreign(from))
+        }
+    }
+
+    /// Returns the founders whose answers do not allow the next step yet.
+    pub fn waiting_for(&self) -> impl Iterator<Item = NodeId> {
+        let own = &self.roster;
+        let has_answered = |(node, listed): (&NodeId, &Member)| {
+            self.answers.get(node).is_some_and(|answer| answer.member.disk == listed.disk)
+        };
+        let allows_step = move |other: &Roster| match own.list.is_empty() {
+            _ if own.difference(other).is_some() => false,
+            true => other.list.iter().all(has_answered),
+            false => own.has_list_of(other),
+        };
+        own.founders
+            .iter()
+            .copied()
+            .filter(move |node| !self.answers.get(node).is_some_and(allows_step))
+    }
+
+    /// Answers a founder. The request itself changes nothing, so a stray caller cannot disturb a new
+    /// group. But if it shows that a founder has news, this node asks for them at once.
+    pub fn on_request(&self, responder: Responder, other: &Roster, fx: &mut Effects<impl Host>) {
+        let (own, from) = (&self.roster, other.node);
+        fx.reply(responder, Answer::Roster(Box::new(own.clone())).into());
+        let has_news = from != own.node && self.answers.get(&from) != Some(other);
+        if has_news && own.founders.contains(&from) && self.deadline().is_some() {
+            fx.send(from, own.clone().into());
+        }
+    }
+
+    /// Returns the time at which to call [`tick`](Self::tick).
+    #[must_use]
+    pub fn deadline(&self) -> Option<Time> {
+        self.ask_at.filter(|_| !self.is_refused)
+    }
+
+    /// Starts a round if one is due.
+    pub fn tick(&mut self, now: Time, fx: &mut Effects<impl Host>) {
+        if self.deadline().is_some_and(|deadline| deadline <= now) {
+            self.ask(fx);
+        }
+    }
+
+    /// Asks all founders and this node itself, once the roster is durable.
+    fn ask(&mut self, fx: &mut Effects<impl Host>) {
+        if !std::mem::replace(&mut self.is_saved, true) {
+            fx.save(self.roster.clone().into());
+        }
+        self.ask_at = None;
+        for node in BTreeSet::from([self.roster.node]).union(&self.roster.founders) {
+            fx.send(*node, self.roster.clone().into());
+        }
+    }
+
+    /// Starts with the `saved` roster. `configured` is that of a new node, with a random disk id and
+    /// no list. It replaces the settings of a founder that has not taken step 1.
+    #[must_use]
+    pub fn new(saved: Option<Roster>, configured: Roster) -> Self {
+        let mut roster = configured;
+        if let Some(saved) = &saved {
+            let member = Member::new(saved.member.disk, roster.member.address.clone());
+            let is_fixed = saved.founders.is_empty() || !saved.list.is_empty();
+            roster = Roster { member, ..if is_fixed { saved.clone() } else { roster } };
+        }
+        let is_saved = saved.as_ref() == Some(&roster);
+        Self {
+            roster,
+            is_saved,
+            answers: BTreeMap::new(),
+            ask_at: Some(Time::ZERO),
+            is_refused: false,
+        }
+    }
+
+    /// Returns this node's roster, which may not be durable yet.
+    #[must_use]
+    pub fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    /// Returns whether this node's disk id is durable, so that a group may add it.
+    #[must_use]
+    pub fn is_durable(&self) -> bool {
+        self.answers.contains_key(&self.roster.node)
+    }
+}
+
+impl Roster {
+    /// Describes what keeps `other` from founding a group with this node.
+    fn difference(&self, other: &Self) -> Option<String> {
+        if other.founders.is_empty() {
+            Some("it waits to join an existing group".to_owned())
+        } else if other.founders != self.founders {
+            Some("it has another list of members".to_owned())
+        } else if other.origin != self.origin {
+            Some(format!("it starts as `{}`, and this node as `{}`", other.origin, self.origin))
+        } else {
+            None
+        }
+    }
+
+    /// Compares only the disks, because a founder may have got another address in between.
+    fn has_list_of(&self, other: &Self) -> bool {
+        let disk = |(node, member): (&NodeId, &Member)| (*node, member.disk);
+        self.list.iter().map(disk).eq(other.list.iter().map(disk))
+    }
+}
+
+/// Prints the node and its step, to keep traces short.
+impl fmt::Debug for Roster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let step = match (self.founders.is_empty(), self.list.is_empty()) {
+            (true, _) => "joins",
+            (false, true) => "is new",
+            (false, false) => "has the list",
+        };
+        write!(f, "Roster({} {step})", self.node)
+    }
+}
