@@ -54,7 +54,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let (mut nodes, mut tasks) = (BTreeMap::new(), Vec::new());
     for id in ids {
         let (config, storage) = (Config::new(id, ids), MemoryStorage::default());
-        let (handle, events) = server::start(config, addrs.clone(), storage, 0).await?;
+        let (handle, events) =
+            server::start(config.with_addresses(addrs.clone()), None, storage, 0).await?;
         nodes.insert(id, handle);
         tasks.push(tokio::spawn(apply(events)));
     }

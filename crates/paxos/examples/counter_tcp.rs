@@ -87,7 +87,7 @@ fn serve(addrs: &[SocketAddr], id: NodeId, dir: &Path) -> Result<(), Error> {
                 Event::ReadReady { client } => _ = client.send(Ok(total)),
                 Event::Failed { client, error } => _ = client.send(Err(error)),
                 Event::LeaderChanged { leader } if leader == Some(id) => eprintln!("{id} leads"),
-                Event::LeaderChanged { .. } => {}
+                Event::LeaderChanged { .. } | Event::MembershipChanged { .. } => {}
                 Event::CompactionDue => {
                     snapshots.write(applied, |file| file.write_all(&total.to_le_bytes()))?;
                     node.compact(applied);

@@ -62,8 +62,8 @@ use std::{
 use protocol::{DiskId, Lsn, Rng};
 
 use crate::{
-    Config, Member, Membership,
-    core::{NodeRecord, joining::new_roster},
+    Config, GroupIdentity, Member, Membership, NodeId,
+    core::{NodeRecord, PeerRequest, Request, Stamp, joining::new_roster},
     founding::Roster,
 };
 
@@ -124,18 +124,25 @@ pub fn simulate<M: Default + Clone + PartialEq + 'static>(
 /// Returns the records with which a node of `config` has founded its group, for tests of the
 /// [`core`](crate::core) that begin after founding. Put them before the node's own records.
 ///
-/// The disk id of each founder is its node id. A node that joins gets no records.
+/// The disk id of each founder is its node id, and the group identity is 0. A node that joins gets no
+/// records.
 pub fn founded(config: &Config) -> impl Iterator<Item = (Lsn, NodeRecord)> + use<> {
-    let founder = |node: &crate::NodeId| {
+    let founder = |node: &NodeId| {
         let address = config.addresses.get(node).cloned().unwrap_or_default();
         (*node, Member::new(DiskId(node.0.into()), address))
     };
     let list: BTreeMap<_, _> = config.members.iter().map(founder).collect();
     let records = list.get(&config.me).map(|own| {
         let roster = Roster { list: list.clone(), ..new_roster(config, own.disk) };
-        [roster.into(), NodeRecord::Membership(Membership::founded(list.clone()).into())]
+        let membership = Membership { voters: list.clone(), ..Membership::default() };
+        [roster.into(), NodeRecord::Membership(membership.into())]
     });
     records.into_iter().flatten().map(|record| (Lsn(0), record))
+}
+
+/// Returns `request` as a [`founded`] node sends it before the first change of the membership.
+pub fn stamped(request: impl Into<PeerRequest>) -> Request {
+    Request::Peer(Stamp::Known { group: GroupIdentity(0), number: 0 }, request.into())
 }
 
 /// A state machine without its type, so that the simulator is compiled only once.

@@ -1,16 +1,17 @@
 //! Golden bytes of log records and peer messages, which must stay compatible across versions.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use paxos::{
-    Ballot, Slot, Value,
+    Ballot, DiskId, Member, Membership, MembershipChange, Slot, Value,
     agreement::{Accepted, Nack, Prepare, Promise, Proposal, Record},
     core::{
         Accept, Fetch, FetchReply, Forward, ForwardReply, Heartbeat, HeartbeatReply, KnownVote,
-        LocalRequest, NodeRecord, PeerRequest, Probe, ProbeReply, Reply, Request, TimeoutNow,
-        Watermark,
+        LocalRequest, NodeRecord, PeerRequest, Probe, ProbeReply, Reply, Request, Stamp,
+        TimeoutNow, Watermark,
     },
+    founding::{Answer, Roster},
 };
 use protocol::{NodeId, Time, codec};
 use sim::Golden;
@@ -23,22 +24,38 @@ fn data() -> Value {
     Value::batch(&[Bytes::from_static(b"a"), Bytes::from_static(b"bcd")])
 }
 
+fn roster() -> Roster {
+    let (node, member) = (NodeId(2), Member::new(DiskId(300), "b:7"));
+    let list = [(NodeId(1), Member::new(DiskId(9), "a:7")), (node, member.clone())].into();
+    Roster { node, member, founders: [NodeId(1), node].into(), origin: "kv".into(), list }
+}
+
+fn membership() -> Arc<Membership> {
+    let add = MembershipChange::AddLearner(NodeId(3), Member::new(DiskId(5), "c:7"));
+    let next = Membership::founded(roster().list).apply(&add).unwrap();
+    Arc::new(next.apply(&MembershipChange::Remove(NodeId(1))).unwrap())
+}
+
 #[test]
 fn records_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/records.txt");
-    golden.section("a version byte, then the record; a value is a no-op or a batch");
+    golden.section("a version byte, then the record; a value is a no-op, a batch or a membership");
     let (ballot, slot, committed) = (ballot(), Slot(70_000), Slot(5));
     let values = [
         Record::Promised { ballot },
         Record::Accepted { ballot, slot, value: data(), committed },
         Record::Accepted { ballot, slot: Slot(0), value: Value::Noop, committed: Slot(0) },
         Record::Learned { slot, value: data() },
+        Record::Learned { slot, value: Value::Membership(membership()) },
         Record::Checkpoint { promised: ballot, floor: Slot(4), committed },
         Record::Checkpoint { promised: Ballot::NONE, floor: Slot(4), committed },
     ];
     let others = [
         NodeRecord::Lease(Duration::from_millis(500)),
         NodeRecord::VotesLost,
+        roster().into(),
+        NodeRecord::Membership(membership()),
+        NodeRecord::Addresses([(NodeId(2), ("d:7".into(), 1))].into()),
         NodeRecord::KnownVotes(vec![KnownVote { voter: NodeId(2), ballot, slot }]),
     ];
     let values = Vec::from_iter(values.map(NodeRecord::from).into_iter().chain(others));
@@ -48,6 +65,9 @@ fn records_match_golden_bytes() {
         "learned" => NodeRecord::Agreement(Record::Learned { .. }),
         "votes lost" => NodeRecord::VotesLost,
         "checkpoint" => NodeRecord::Agreement(Record::Checkpoint { .. }),
+        "roster" => NodeRecord::Roster(_),
+        "membership" => NodeRecord::Membership(_),
+        "addresses" => NodeRecord::Addresses(_),
         "lease" => NodeRecord::Lease(_),
         "known votes" => NodeRecord::KnownVotes(_),
     );
@@ -103,10 +123,21 @@ fn peer_messages_match_golden_bytes() {
     add_replies(&mut golden);
     let local = Request::from(LocalRequest::PauseDelivery);
     assert!(codec::encode(&local, 100).is_err(), "local requests must not be encodable");
-    let [bare, wrapped] =
-        [codec::encode(&requests[0], 100), codec::encode(&Request::from(requests[0].clone()), 100)];
-    assert_eq!(bare.unwrap(), wrapped.unwrap());
+    add_envelopes(&mut golden);
     golden.finish();
+}
+
+fn add_envelopes(golden: &mut Golden) {
+    golden.section("requests as they are sent");
+    let stamps = [Stamp::Known { group: membership().group, number: 2 }, Stamp::Full(membership())];
+    let [known, full] = stamps.map(|stamp| Request::Peer(stamp, Probe::default().into()));
+    let (name_of, names) = sim::variants!(Request:
+        "known stamp" => Request::Peer(Stamp::Known { .. }, _),
+        "full stamp" => Request::Peer(Stamp::Full(_), _),
+        "founding" => Request::Founding(_),
+        "local" => Request::Local(_),
+    );
+    golden.add_messages(&[known, full, roster().into()], (name_of, &names[..names.len() - 1]));
 }
 
 fn add_replies(golden: &mut Golden) {
@@ -131,6 +162,7 @@ fn add_replies(golden: &mut Golden) {
             lease_until: Some(Time(8)),
             can_take_over: true,
             committed,
+            membership: 2,
             is_disk_healthy: true,
             done,
         }),
@@ -139,6 +171,7 @@ fn add_replies(golden: &mut Golden) {
             healthy_leader,
             committed,
             floor,
+            membership: 2,
             is_campaigning,
             votes,
         }),
@@ -151,6 +184,9 @@ fn add_replies(golden: &mut Golden) {
         Reply::ForwardReply(ForwardReply::Chosen(slot, value)),
         Reply::ForwardReply(ForwardReply::Forgotten(slot)),
         Reply::ForwardReply(ForwardReply::NotLeader(Some(NodeId(3)))),
+        Reply::Membership(Some(membership())),
+        Reply::Founding(Answer::Roster(Box::new(roster()))),
+        Reply::Founding(Answer::Founded(membership())),
         Reply::Ack,
         Reply::Durable,
     ];
@@ -164,6 +200,9 @@ fn add_replies(golden: &mut Golden) {
         "chosen" => Reply::ForwardReply(ForwardReply::Chosen(..)),
         "forgotten" => Reply::ForwardReply(ForwardReply::Forgotten(_)),
         "not leader" => Reply::ForwardReply(ForwardReply::NotLeader(_)),
+        "membership" => Reply::Membership(_),
+        "roster" => Reply::Founding(Answer::Roster(_)),
+        "founded" => Reply::Founding(Answer::Founded(_)),
         "local" => Reply::Ack,
         "durable" => Reply::Durable,
     );

@@ -79,8 +79,13 @@ impl World {
         let members: Vec<NodeId> = (1..=NODES as u16).map(NodeId).collect();
         let durable_core = |me: &NodeId| {
             let config = Config { mode, trailing_slots: 0, ..Config::new(*me, members.clone()) };
-            let core =
-                Paxos::recover(config, u64::from(me.0), Slot(0), []).expect("valid configuration");
+            let core = Paxos::recover(
+                config.clone(),
+                u64::from(me.0),
+                Slot(0),
+                paxos::testing::founded(&config),
+            )
+            .expect("valid configuration");
             DurableCore::new(*me, core, Lsn(0))
         };
         let mut world = Self {

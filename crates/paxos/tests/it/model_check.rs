@@ -20,8 +20,8 @@ use std::{
 use paxos::{
     Ballot, NodeId, Slot, Value,
     agreement::{
-        Accepted, Acceptor, Candidate, Chosen, Leader, Learner, Members, Prepare, Promise,
-        Proposal, Record, checkpoint, recover,
+        Accepted, Acceptor, Candidate, Chosen, Leader, Learner, Member, Membership, Prepare,
+        Promise, Proposal, Record, checkpoint, recover,
     },
 };
 use protocol::PeerReply;
@@ -268,9 +268,9 @@ impl Node {
         // In a later campaign, only the node's own promise keeps it from repeating a ballot.
         let seen = if self.history.campaigns == 0 { round - 1 } else { 0 };
         self.history.campaigns += 1;
-        let candidate =
-            Candidate::new(Members::new(NODES.map(id)), id(self.me), &mut self.acceptor, seen)
-                .save(|record| self.unsynced.push(record));
+        let group = Membership::founded(NODES.map(|node| (id(node), Member::default())).into());
+        let candidate = Candidate::new(group.into(), id(self.me), &mut self.acceptor, seen)
+            .save(|record| self.unsynced.push(record));
         for to in NODES {
             let Prepare { ballot, slots } = candidate.prepare(id(to));
             let cut = slots.start.max(Slot(world.bounds.has_parts.into()));

@@ -30,12 +30,13 @@ use bytes::Bytes;
 use protocol::{CallId, DurableCore, Lsn, NodeId};
 
 use paxos::{
-    Ballot, Config, Mode, RequestError, Slot, Value,
+    Ballot, Config, ConfigError, Mode, RequestError, Slot, Value,
     agreement::{Accepted, Nack, Prepare, Promise, Proposal, Record},
     core::{
         Accept, FetchReply, Heartbeat, HeartbeatReply, LocalRequest, NodeRecord, Output, Paxos,
         PeerRequest, ProbeReply, Reply, Request, Watermark,
     },
+    testing::{founded, stamped},
 };
 use sim::Driver;
 
@@ -55,25 +56,25 @@ fn proposal(slot: u64, ballot: Ballot, text: &str) -> Proposal {
     Proposal { slot: Slot(slot), ballot, value: value(text) }
 }
 
+/// Recovers a node that has saved `records` since the founding of its group.
+fn recover(config: Config, applied: Slot, records: Vec<NodeRecord>) -> Result<Paxos, ConfigError> {
+    let (seed, records) = (7, founded(&config).chain((1..).map(Lsn).zip(records)));
+    Paxos::recover(config, seed, applied, records)
+}
+
 fn accept(ballot: Ballot, slot: u64, text: &str) -> Request {
     let watermark = Watermark::default();
-    Request::from(Accept {
-        ballot,
-        slot: Slot(slot),
-        value: value(text),
-        watermark,
-        in_flight_kib: 0,
-    })
+    stamped(Accept { ballot, slot: Slot(slot), value: value(text), watermark, in_flight_kib: 0 })
 }
 
 fn prepare(ballot: Ballot) -> Request {
-    PeerRequest::Prepare(Prepare { ballot, slots: Slot(0)..Slot::END }, None).into()
+    stamped(PeerRequest::Prepare(Prepare { ballot, slots: Slot(0)..Slot::END }, None))
 }
 
 /// Returns a heartbeat which announces that the slots below `end` are chosen.
 fn heartbeat(ballot: Ballot, end: u64) -> Request {
     let watermark = Watermark { end: Slot(end), ..Watermark::default() };
-    Heartbeat { ballot, watermark, ..Heartbeat::default() }.into()
+    stamped(Heartbeat { ballot, watermark, ..Heartbeat::default() })
 }
 
 fn heartbeat_reply(ballot: Ballot, read_seq: u64) -> HeartbeatReply {
@@ -96,23 +97,23 @@ fn page(slots: std::ops::Range<u64>) -> FetchReply {
 }
 
 fn is_prepare(request: &Request) -> bool {
-    matches!(request, Request::Peer(PeerRequest::Prepare(..)))
+    matches!(request, Request::Peer(_, PeerRequest::Prepare(..)))
 }
 
 fn is_accept(request: &Request) -> bool {
-    matches!(request, Request::Peer(PeerRequest::Accept(_)))
+    matches!(request, Request::Peer(_, PeerRequest::Accept(_)))
 }
 
 fn is_heartbeat(request: &Request) -> bool {
-    matches!(request, Request::Peer(PeerRequest::Heartbeat(_)))
+    matches!(request, Request::Peer(_, PeerRequest::Heartbeat(_)))
 }
 
 fn is_probe(request: &Request) -> bool {
-    matches!(request, Request::Peer(PeerRequest::Probe(_)))
+    matches!(request, Request::Peer(_, PeerRequest::Probe(_)))
 }
 
 fn is_fetch(request: &Request) -> bool {
-    matches!(request, Request::Peer(PeerRequest::Fetch(_)))
+    matches!(request, Request::Peer(_, PeerRequest::Fetch(_)))
 }
 
 /// Drives node 1 of a group, and records its messages and log records.
@@ -149,8 +150,7 @@ impl Harness {
     /// Returns a node that has just started, and that no peer has answered yet.
     fn start(config: Config, applied: Slot, records: Vec<NodeRecord>) -> Self {
         let saved = Lsn(records.len() as u64);
-        let seed = 7;
-        let core = Paxos::recover(config, seed, applied, (1..).map(Lsn).zip(records));
+        let core = recover(config, applied, records);
         let driver = Driver::new(DurableCore::new(N1, core.expect("a valid configuration"), saved));
         let mut node = Self { driver, last_request_id: 0, auto_sync: true };
         node.wake(Duration::ZERO);
@@ -290,7 +290,7 @@ impl Harness {
         let to_n2 = self.driver.sent.iter().filter(|(to, _, _)| *to == N2);
         to_n2
             .filter_map(|(_, _, request)| match request {
-                Request::Peer(PeerRequest::Accept(accept)) => {
+                Request::Peer(_, PeerRequest::Accept(accept)) => {
                     Some((accept.slot, accept.value.clone()))
                 }
                 _ => None,

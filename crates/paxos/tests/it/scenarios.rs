@@ -387,7 +387,8 @@ fn decision_spreads_when_peer_switches_partitions() {
 fn timing_start_returns_immediately() {
     let members = (1..=5).map(NodeId);
     let config = Config::explicit(NodeId(1), members);
-    let core = Paxos::recover(config, 1, Slot(0), []).expect("valid configuration");
+    let core = Paxos::recover(config.clone(), 1, Slot(0), paxos::testing::founded(&config))
+        .expect("valid configuration");
     let mut durable_core = DurableCore::new(NodeId(1), core, Lsn(0));
     durable_core.wake(Time(0));
     while durable_core.next_action().is_some() {} // The first probes.

@@ -6,11 +6,12 @@ use std::{collections::BTreeMap, error::Error, fmt::Write as _, time::Duration};
 
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
+use paxos::testing::{founded, stamped};
 use paxos::{
     Ballot, Config, Mode, Slot, Value,
     agreement::{Accepted, Prepare, Promise},
     core::{
-        Accept, Forward, Heartbeat, Ignored, LocalRequest, Paxos, PeerRequest, Reply, Request,
+        Accept, Forward, Heartbeat, Ignored, LocalRequest, Paxos, PeerRequest, Reply,
         Watermark,
     },
 };
@@ -120,6 +121,7 @@ impl PaxosScript {
         self.incarnations += 1;
         let seed = self.incarnations;
         self.runner.start_node(node, |records| {
+            let records = founded(&config).chain(records);
             Paxos::recover(config, seed, Slot(0), records).expect("valid configuration")
         });
     }
@@ -303,8 +305,8 @@ impl PaxosScript {
             self.runner.inject_reply(from, to, CallId(u64::MAX), reply);
             return Ok(());
         }
-        let request: Request = match fields[2] {
-            "prepare" => PeerRequest::Prepare(Prepare { ballot, slots }, None).into(),
+        let request = stamped(match fields[2] {
+            "prepare" => PeerRequest::Prepare(Prepare { ballot, slots }, None),
             "accept" => Accept { ballot, slot, value, watermark, in_flight_kib: 0 }.into(),
             "forward" => Forward { slot, value }.into(),
             "watermark" => {
@@ -312,7 +314,7 @@ impl PaxosScript {
                 Heartbeat { ballot, watermark, ..Heartbeat::default() }.into()
             }
             other => return Err(format!("unknown request {other}").into()),
-        };
+        });
         self.runner.inject_request(from, to, request);
         Ok(())
     }

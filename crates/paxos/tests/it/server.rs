@@ -51,7 +51,12 @@ async fn start(
         request_timeout: TEST_TIMEOUT,
         ..Config::new(id, ids)
     };
-    let starting = server::start(config, ids.into_iter().zip(addrs.to_vec()), open(id), 0);
+    let starting = server::start(
+        config.with_addresses(ids.into_iter().zip(addrs.to_vec())),
+        None,
+        open(id),
+        0,
+    );
     let (handle, events) = tokio::spawn(starting).await.unwrap()?;
     Ok(Server { id, handle, events })
 }

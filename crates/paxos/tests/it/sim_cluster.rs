@@ -130,6 +130,7 @@ impl SystemUnderTest for SimCluster {
             config.election_timeout *= 1 + u32::from(rng.chance(300));
         }
         self.logs.insert(node, Vec::new());
+        let records = paxos::testing::founded(&config).chain(records);
         Paxos::recover(config, seed, Slot(0), records).expect("valid configuration")
     }
 

@@ -1,6 +1,9 @@
 //! The encoding of every record and message, and the decoding of arbitrary bytes.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use paxos::{ChangeError, DiskId, Member, Membership, MembershipChange, PeerHealth};
 use protocol::{NodeId, Rng, SeqNum};
 use sim::Golden;
 
@@ -85,6 +88,10 @@ fn stored_formats_match_golden_bytes() {
     golden.finish();
 }
 
+fn membership() -> Arc<Membership> {
+    Arc::new(Membership::founded([(NodeId(1), Member::new(DiskId(9), "a:7"))].into()))
+}
+
 fn status() -> NodeStatus {
     let consensus = Status {
         role: Role::Leader,
@@ -93,7 +100,10 @@ fn status() -> NodeStatus {
         leader: Some(NodeId(1)),
         committed: Slot(9),
         floor: Slot(2),
-        voters: vec![NodeId(1), NodeId(2)],
+        membership: Some(membership()),
+        member: Some(Member::new(DiskId(9), "a:7")),
+        peers: vec![PeerHealth { node: NodeId(2), lag: Some(3), ..PeerHealth::default() }],
+        waiting_for: vec![NodeId(2)],
     };
     let replica = ReplicaStatus {
         me: NodeId(1),
@@ -134,6 +144,7 @@ fn replica_messages_match_golden_bytes() {
         Request::Digest,
         Request::SnapshotDamaged(upto),
         Request::PeerHeadroom(paxosrsm::message::PeerHeadroom(5)),
+        Request::ChangeMembership { expected: 2, change: MembershipChange::Promote(NodeId(4)) },
     ];
     let (name_of, names) = sim::variants!(Request<u8>:
         "consensus" => Request::Consensus(_),
@@ -144,7 +155,8 @@ fn replica_messages_match_golden_bytes() {
         "peer headroom" => Request::PeerHeadroom(_),
         "digest" => Request::Digest,
         "damaged" => Request::SnapshotDamaged(_),
-        "local" => Request::JobDone(_) | Request::Headroom(_),
+        "change membership" => Request::ChangeMembership { .. },
+        "local" => Request::Resign | Request::JobDone(_) | Request::Headroom(_),
     );
     // The last variant is local and has no encoding.
     golden.add_messages(&requests, (name_of, &names[..names.len() - 1]));
@@ -162,6 +174,8 @@ fn replica_messages_match_golden_bytes() {
         Reply::Snapshot(SnapshotReply(Some(upto))),
         Reply::Status(Box::new(status())),
         Reply::Digest(Digest { applied: Slot(9), state_hash: 300 }),
+        Reply::Error(RequestError::Refused(ChangeError::Outdated { current: 3 })),
+        Reply::Membership(membership()),
     ];
     let variants = sim::variants!(Reply<u8>:
         "consensus reply" => Reply::Consensus(_),
@@ -175,6 +189,8 @@ fn replica_messages_match_golden_bytes() {
         "chunk reply" => Reply::Chunk(_),
         "snapshot reply" => Reply::Snapshot(_),
         "status reply" => Reply::Status(_),
+        "refused" => Reply::Error(RequestError::Refused(_)),
+        "membership" => Reply::Membership(_),
         "digest reply" => Reply::Digest(_),
     );
     golden.add_messages(&replies, variants);

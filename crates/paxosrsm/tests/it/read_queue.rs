@@ -20,7 +20,8 @@ const MIB: usize = 1 << 20;
 fn large_query_results_are_spread_over_steps() {
     const QUERIES: u64 = 16;
     let (config, seed) = (paxos::Config::new(ME, vec![ME]), 1);
-    let paxos = Paxos::recover(config, seed, Slot(0), []).expect("valid options");
+    let paxos = Paxos::recover(config.clone(), seed, Slot(0), paxos::testing::founded(&config))
+        .expect("valid options");
     // Every query returns the last word.
     let mut words = WordList::<NO_FLAW>::default();
     words.apply(Bytes::from(vec![b'.'; MIB]));

@@ -86,7 +86,7 @@ async fn client_service_refuses_consensus_requests() {
         seed: 1,
     };
     let client: Peers<_, ServiceReply> = Peers::new(network, config);
-    let fetch = Request::Consensus(Fetch { from: Slot(0), failures: 0 }.into());
+    let fetch = Request::Consensus(paxos::testing::stamped(Fetch { from: Slot(0), failures: 0 }));
     let reply = client.call(ME, (Gid::NONE, fetch)).await.expect("a reply");
     assert_eq!(reply, Reply::Error(RequestError::Malformed));
 }
@@ -102,7 +102,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
         move |_, (_, request): GroupRequest<paxos::Config>| {
             let is_probe = matches!(
                 request,
-                Request::Consensus(paxos::core::Request::Peer(PeerRequest::Probe(_)))
+                Request::Consensus(paxos::core::Request::Peer(_, PeerRequest::Probe(_)))
             );
             let _ = request_tx.send(request);
             let healthy = ProbeReply { healthy_leader: Some(ballot), ..ProbeReply::default() };
@@ -117,7 +117,10 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
     let send_heartbeat = async |end| {
         let watermark = Watermark { end, ..Watermark::default() };
         let heartbeat = Heartbeat { ballot, watermark, ..Heartbeat::default() };
-        let reply = node.handle.request(Some(LEADER), Request::Consensus(heartbeat.into())).await;
+        let reply = node
+            .handle
+            .request(Some(LEADER), Request::Consensus(paxos::testing::stamped(heartbeat)))
+            .await;
         matches!(
             reply.expect("a reply"),
             Reply::Consensus(paxos::core::Reply::HeartbeatReply(reply))
@@ -139,7 +142,7 @@ async fn waiting_forwarded_requests_do_not_delay_consensus() {
         send_heartbeat(Slot(1)).await;
         while !matches!(
             request_rx.recv().await,
-            Some(Request::Consensus(paxos::core::Request::Peer(PeerRequest::Fetch(_))))
+            Some(Request::Consensus(paxos::core::Request::Peer(_, PeerRequest::Fetch(_))))
         ) {}
     };
     timeout(Duration::from_millis(500), fetched).await.expect("the missing slot is fetched");

@@ -32,7 +32,8 @@ impl Follower {
     fn new() -> Self {
         let mut config = paxos::Config::new(ME, vec![ME, LEADER, OTHER]);
         config.trailing_slots = 0;
-        let paxos = Paxos::recover(config, 1, Slot(0), []).unwrap();
+        let paxos =
+            Paxos::recover(config.clone(), 1, Slot(0), paxos::testing::founded(&config)).unwrap();
         let state = Restored::initial(CommandRecorder::default());
         let replica = Replica::new(Config::new(ME), paxos, state);
         let mut follower = Self(Driver::new(DurableCore::new(ME, replica, Lsn(0))));
@@ -73,11 +74,11 @@ impl Follower {
         let watermark = Watermark { end, ..Watermark::default() };
         let ballot = Ballot { round: 1, node: LEADER };
         let heartbeat = Heartbeat { ballot, watermark, ..Heartbeat::default() };
-        self.0.call(Some(LEADER), Request::Consensus(heartbeat.into()));
+        self.0.call(Some(LEADER), Request::Consensus(paxos::testing::stamped(heartbeat)));
         self.wait(100);
         let mut requests = self.0.sent.iter().map(|(_, _, request)| request);
         let fetch = requests.position(|r| {
-            matches!(r, Request::Consensus(paxos::core::Request::Peer(PeerRequest::Fetch(_))))
+            matches!(r, Request::Consensus(paxos::core::Request::Peer(_, PeerRequest::Fetch(_))))
         });
         let (peer, call, _) = self.0.sent.remove(fetch.expect("the replica fetches"));
         let value = Value::batch(&[Bytes::from("a")]);

@@ -104,7 +104,9 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
             }
             None => Restored::initial(empty),
         };
-        let core = self.protocol.engine(me, &self.members).recover(seed, restored.applied, records);
+        let engine = self.protocol.engine(me, &self.members);
+        let records = self.protocol.earlier_records(&engine).into_iter().chain(records).collect();
+        let core = engine.recover(seed, restored.applied, records);
         let core = core.unwrap_or_else(|error| panic!("progress: {me} cannot restart: {error}"));
         let config = paxosrsm::Config { me, snapshot_bytes: self.params.snapshot_bytes };
         Replica::new(config, core, restored)
@@ -138,7 +140,8 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
                 probes.hit("snapshot installed from a peer");
                 return self.checker.on_installed(node, upto);
             }
-            Output::VotesLost => panic!("durability: {node} reports lost votes"),
+            Output::Stopped(reason) => panic!("durability: {node} has stopped: {reason:?}"),
+            Output::Membership { .. } => {}
             Output::Notice(Level::ERROR, text) => panic!("agreement: {node} reports that {text}"),
             Output::Notification(_) | Output::Notice(..) => return,
         };

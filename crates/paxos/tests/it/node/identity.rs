@@ -14,10 +14,10 @@ fn first_start_needs_all_members_and_later_ones_a_majority() {
     group.isolate(2);
     group.run(2000);
     assert_eq!(group.node(0).leader(), None);
-    assert_eq!(group.node(0).status().waiting_for, [id(2)]);
+    assert_eq!(group.node(0).status().consensus.waiting_for, [id(2)]);
     group.heal();
     group.run(500);
-    assert_eq!(group.node(0).status().waiting_for, []);
+    assert_eq!(group.node(0).status().consensus.waiting_for, []);
 
     group.isolate(2);
     (0..2).for_each(|member| group.restart(member, 0));

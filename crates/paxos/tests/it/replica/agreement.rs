@@ -1,6 +1,6 @@
 //! What the types of `agreement` do with calls that the core never makes, or that prove a fault.
 
-use paxos::agreement::{Acceptor, Candidate, Contradiction, Learner, Members};
+use paxos::agreement::{Acceptor, Candidate, Contradiction, Learner, Member, Membership};
 use protocol::PeerReply;
 
 use super::*;
@@ -17,7 +17,8 @@ fn promise_reports_only_the_votes_in_the_requested_slots() {
 
 #[test]
 fn leader_proposes_once_in_each_slot_and_never_in_a_committed_one() {
-    let candidate = Candidate::new(Members::new([N1]), N1, &mut Acceptor::default(), 0);
+    let group = Membership::founded([(N1, Member::default())].into());
+    let candidate = Candidate::new(group.into(), N1, &mut Acceptor::default(), 0);
     let mut candidate = candidate.save(drop);
     let ballot = candidate.ballot();
     candidate.on_promise(PeerReply::new(N1, promise(ballot, 1))).unwrap();

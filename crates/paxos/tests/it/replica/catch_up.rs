@@ -51,7 +51,7 @@ fn fetch_returns_only_chosen_values_and_none_below_the_floor() {
     for (from, slots) in [(5, 5..6), (4, 6..6)] {
         let reply = FetchReply { floor: Slot(5), snapshot: Some(Slot(5)), ..page(slots) };
         assert_eq!(
-            node.call(Some(N3), Fetch { from: Slot(from), failures: 0 }),
+            node.call(Some(N3), stamped(Fetch { from: Slot(from), failures: 0 })),
             Some(reply.into())
         );
     }
@@ -69,8 +69,7 @@ fn proposal_overtaken_by_its_watermark_needs_no_fetch() {
 
 #[test]
 fn state_older_than_the_log_is_refused_without_peers() {
-    let records = (1..).map(Lsn).zip(truncated_log());
-    let result = Paxos::recover(Config::new(N1, vec![N1]), 0, Slot(2), records);
+    let result = recover(Config::new(N1, vec![N1]), Slot(2), truncated_log());
     assert_eq!(result.err(), Some(ConfigError::LogTruncated { floor: Slot(5), applied: Slot(2) }));
 }
 
@@ -80,7 +79,7 @@ fn state_older_than_the_log_is_completed_from_a_peers_log() {
     let leader = ballot(1, N2);
     assert_eq!(node.call(Some(N2), accept(leader, 6, "v")), Some(vote(leader, 6).into()));
     let offer = FetchReply { floor: Slot(5), snapshot: Some(Slot(2)), ..page(6..6) };
-    let reply = node.call(Some(N3), Fetch { from: Slot(0), failures: 0 });
+    let reply = node.call(Some(N3), stamped(Fetch { from: Slot(0), failures: 0 }));
     assert_eq!(reply, Some(offer.into()), "the node offers the older snapshot that it still has");
     for slots in [2..4, 4..5] {
         node.run_millis(10);

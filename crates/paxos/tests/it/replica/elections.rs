@@ -168,7 +168,7 @@ fn leader_with_stalled_proposal_reports_itself_unhealthy() {
         let healthy_leader = is_healthy.then_some(ballot);
         let votes = vec![paxos::core::KnownVote { voter: N1, ballot, slot: Slot(0) }];
         let reply = ProbeReply { ballot, healthy_leader, votes, ..ProbeReply::default() };
-        assert_eq!(node.call(Some(N2), paxos::core::Probe::default()), Some(reply.into()));
+        assert_eq!(node.call(Some(N2), stamped(paxos::core::Probe::default())), Some(reply.into()));
     }
 }
 

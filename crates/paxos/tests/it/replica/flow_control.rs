@@ -83,7 +83,7 @@ fn node_that_cannot_deliver_stops_voting() {
         let watermark = Watermark { end: Slot(committed), ..Watermark::default() };
         let accept =
             Accept { ballot, slot: Slot(slot), value: value.clone(), watermark, in_flight_kib: 0 };
-        matches!(node.call(Some(N2), accept), Some(Reply::Accepted(_)))
+        matches!(node.call(Some(N2), stamped(accept)), Some(Reply::Accepted(_)))
     };
     let mut node = Harness::new(Mode::Append);
     assert_eq!((1..600).filter(|slot| votes(&mut node, *slot, *slot)).count(), 512);
@@ -108,7 +108,7 @@ fn heartbeat_does_not_announce_a_large_value_in_transit() {
         }
         let announced = |node: &Harness, peer| {
             node.driver.sent.iter().rev().find_map(|(to, _, request)| match request {
-                Request::Peer(PeerRequest::Heartbeat(heartbeat)) if *to == peer => {
+                Request::Peer(_, PeerRequest::Heartbeat(heartbeat)) if *to == peer => {
                     Some(heartbeat.watermark.end.0)
                 }
                 _ => None,

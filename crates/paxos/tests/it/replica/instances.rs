@@ -21,7 +21,7 @@ fn waiting_forwards_are_bounded() {
     node.reply(N2, is_prepare, promise(ballot, 10));
     for slot in (0..10).cycle().take(50) {
         for peer in [N2, N3] {
-            node.call(Some(peer), Forward { slot: Slot(slot), value: value("new") });
+            node.call(Some(peer), stamped(Forward { slot: Slot(slot), value: value("new") }));
         }
     }
     assert_eq!(100 - node.driver.replies.len(), 8, "two peers wait for four slots");
@@ -64,7 +64,7 @@ fn recovered_values_above_a_gap_are_announced_as_ranges() {
     assert!(node.proposals().iter().all(|(_, proposed)| *proposed == value("old")));
     slots.into_iter().for_each(|slot| node.reply(N2, is_accept, vote(ballot, slot)));
     assert_eq!(node.decided(), slots);
-    let Request::Peer(PeerRequest::Heartbeat(heartbeat)) = last_heartbeat(&mut node) else {
+    let Request::Peer(_, PeerRequest::Heartbeat(heartbeat)) = last_heartbeat(&mut node) else {
         unreachable!()
     };
     assert_eq!(heartbeat.watermark.ranges, [Slot(1)..Slot(5), Slot(7)..Slot(8)]);

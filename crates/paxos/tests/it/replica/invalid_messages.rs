@@ -17,38 +17,37 @@ fn requests(number: u64) -> Vec<Request> {
     let (watermark, done) = (extreme_watermark(number), vec![(N1, slot), (N2, slot), (N3, slot)]);
     let huge = Value::Data(Bytes::from(vec![0; 5 << 20]));
     vec![
-        PeerRequest::Prepare(Prepare { ballot, slots: slot..Slot::END }, None).into(),
-        PeerRequest::Prepare(Prepare { ballot, slots: slot..Slot(0) }, None).into(),
+        stamped(PeerRequest::Prepare(Prepare { ballot, slots: slot..Slot::END }, None)),
+        stamped(PeerRequest::Prepare(Prepare { ballot, slots: slot..Slot(0) }, None)),
         prepare(super::ballot(7, N1)),
-        Heartbeat {
+        stamped(Heartbeat {
             ballot,
             watermark: Watermark { ranges: vec![slot..Slot(0); 2], ..watermark.clone() },
             ..Heartbeat::default()
-        }
-        .into(),
-        Request::from(Accept {
+        }),
+        stamped(Accept {
             ballot,
             slot,
             value: value("x"),
             watermark: watermark.clone(),
             in_flight_kib: 0,
         }),
-        Request::from(Accept {
+        stamped(Accept {
             ballot,
             slot,
             value: huge,
             watermark: watermark.clone(),
             in_flight_kib: 0,
         }),
-        Request::from(Heartbeat {
+        stamped(Heartbeat {
             ballot,
             watermark,
             read_seq: number,
             sent_at: Some(protocol::Time(number)),
             done,
         }),
-        Request::from(paxos::core::Fetch { from: slot, failures: 0 }),
-        Request::from(Forward { slot, value: value("x") }),
+        stamped(paxos::core::Fetch { from: slot, failures: 0 }),
+        stamped(Forward { slot, value: value("x") }),
     ]
 }
 
@@ -70,6 +69,7 @@ fn replies(number: u64) -> Vec<Reply> {
             healthy_leader: Some(ballot),
             committed,
             floor: committed,
+            membership: number,
             is_campaigning: true,
             votes: vec![paxos::core::KnownVote { voter: N3, ballot, slot }],
         }

@@ -20,7 +20,7 @@ fn p2c_recovered_value_wins_over_started_value() {
     let promise = Promise { votes: accepted, ..promise(ballot, 0) };
     node.reply(N2, is_prepare, promise);
     let forward = Forward { slot: Slot(5), value: value("new") };
-    assert_eq!(node.call(Some(N3), forward), None, "the reply waits for the decision");
+    assert_eq!(node.call(Some(N3), stamped(forward)), None, "the reply waits for the decision");
     let forward_id = node.last_request_id;
     node.wake(Duration::ZERO);
     assert_eq!(node.proposals(), [(Slot(5), value("old"))], "Forward must not replace the value");
@@ -80,7 +80,7 @@ fn recovery_of_many_instances_leaves_room_for_new_ones() {
     let mut node = Harness::new(Mode::Explicit);
     node.become_leader((1..5000).map(|slot| proposal(slot, ballot(0, N3), "old")).collect());
     let undecided = node.core().status().undecided;
-    node.call(Some(N2), Forward { slot: Slot(0), value: value("new") });
+    node.call(Some(N2), stamped(Forward { slot: Slot(0), value: value("new") }));
     assert_eq!(node.core().status().undecided, undecided + 1);
 }
 

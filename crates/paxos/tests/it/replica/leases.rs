@@ -20,7 +20,7 @@ pub(super) fn lease_config() -> Config {
 /// Delivers a heartbeat that asks for a lease.
 fn ask(node: &mut Harness, ballot: Ballot) -> HeartbeatReply {
     let heartbeat = Heartbeat { ballot, sent_at: Some(SENT_AT), ..Heartbeat::default() };
-    match node.call(Some(ballot.node), heartbeat) {
+    match node.call(Some(ballot.node), stamped(heartbeat)) {
         Some(Reply::HeartbeatReply(reply)) => reply,
         other => panic!("expected HeartbeatReply, got {other:?}"),
     }
@@ -44,7 +44,7 @@ fn follower() -> Harness {
 
 fn promises(node: &mut Harness, ballot: Ballot, released: Option<Ballot>) -> bool {
     let prepare = PeerRequest::Prepare(Prepare { ballot, slots: Slot(0)..Slot::END }, released);
-    matches!(node.call(Some(ballot.node), prepare), Some(Reply::Promise(_)))
+    matches!(node.call(Some(ballot.node), stamped(prepare)), Some(Reply::Promise(_)))
 }
 
 /// Returns whether the node answers a read without hearing from a peer.
@@ -131,7 +131,7 @@ fn node_stops_waiting_at_restarts_once_leases_are_off() {
 
 #[test]
 fn first_grant_waits_for_the_disk() {
-    let core = Paxos::recover(lease_config(), 7, Slot(0), []).expect("a valid configuration");
+    let core = recover(lease_config(), Slot(0), Vec::new()).expect("a valid configuration");
     let driver = Driver::new(DurableCore::new(N1, core, Lsn(0)));
     let mut node = Harness { driver, last_request_id: 0, auto_sync: false };
     node.wake(Duration::ZERO);

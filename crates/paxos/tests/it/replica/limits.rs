@@ -1,7 +1,7 @@
 //! Behavior just below, at and above each limit.
 
 use super::*;
-use paxos::{ConfigError, MAX_MEMBERS, MAX_VALUE};
+use paxos::{ConfigError, MAX_VALUE, MAX_VOTERS};
 
 #[test]
 fn value_above_size_limit_is_rejected() {
@@ -62,7 +62,7 @@ fn trailing_log_is_bounded_by_slots_and_bytes() {
             let value = value("ten bytes.");
             let accept =
                 Accept { ballot: leader, slot: Slot(slot), value, watermark, in_flight_kib: 0 };
-            node.call(Some(N2), accept);
+            node.call(Some(N2), stamped(accept));
         }
         assert_eq!(node.call_local(LocalRequest::Compact(Slot(6))), Some(Ok(())));
         assert_eq!(node.core().learner().floor(), Slot(floor), "{slots} slots, {bytes} bytes");
@@ -92,12 +92,12 @@ fn invalid_config_is_rejected() {
     assert_eq!(validate(|c| c.members.push(N2)), Err(ConfigError::DuplicateMember));
     let members = |count: usize| (1..=count as u16).map(NodeId).collect::<Vec<_>>();
     let mut config = config(Mode::Append);
-    for count in [MAX_MEMBERS - 1, MAX_MEMBERS] {
+    for count in [MAX_VOTERS - 1, MAX_VOTERS] {
         config.members = members(count);
         assert_eq!(config.validate(), Ok(()));
     }
-    config.members = members(MAX_MEMBERS + 1);
-    assert_eq!(config.validate(), Err(ConfigError::TooManyMembers(MAX_MEMBERS + 1)));
+    config.members = members(MAX_VOTERS + 1);
+    assert_eq!(config.validate(), Err(ConfigError::TooManyMembers(MAX_VOTERS + 1)));
     let zeros: [fn(&mut Config); 6] = [
         |c| c.max_in_flight_batches = 0,
         |c| c.max_undecided_slots = 0,
@@ -123,7 +123,7 @@ fn lagging_node_fetches_immediately_with_zero_linger() {
     let mut node = Harness::recover(config, Vec::new());
     let watermark = Watermark { start: Slot(0), end: Slot(1), ranges: Vec::new() };
     let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, ..Heartbeat::default() };
-    node.call(Some(N2), heartbeat);
+    node.call(Some(N2), stamped(heartbeat));
     node.wake(Duration::ZERO);
     assert!(node.driver.sent.iter().any(|(_, _, request)| is_fetch(request)));
 }

@@ -13,7 +13,7 @@ fn fetch_without_new_values_backs_off() {
     // The heartbeat announces that slots 0 to 4 are chosen, so the node starts to fetch them.
     let watermark = Watermark { start: Slot(0), end: Slot(5), ranges: Vec::new() };
     let heartbeat = Heartbeat { ballot: ballot(1, N2), watermark, ..Heartbeat::default() };
-    node.call(Some(N2), heartbeat);
+    node.call(Some(N2), stamped(heartbeat));
     node.wake(Duration::ZERO);
     node.wake(Duration::from_millis(10));
     // Every reply repeats slot 3 and never contains slot 0.
@@ -58,7 +58,7 @@ fn forward_is_answered_when_slot_is_forgotten() {
     let mut node = Harness::new(Mode::Explicit);
     node.become_leader(Vec::new());
     let forward = Forward { slot: Slot(4), value: value("v") };
-    assert_eq!(node.call(Some(N2), forward), None);
+    assert_eq!(node.call(Some(N2), stamped(forward)), None);
     let forward_id = node.last_request_id;
     assert_eq!(node.core().status().undecided, 1);
     let leader_ballot = node.core().role().ballot().expect("the node is the leader");

@@ -4,7 +4,7 @@ use super::*;
 use paxos::core::{KnownVote, Probe};
 
 fn probe(voter: NodeId, ballot: Ballot, slot: u64) -> Request {
-    Probe { votes: vec![KnownVote { voter, ballot, slot: Slot(slot) }] }.into()
+    stamped(Probe { votes: vec![KnownVote { voter, ballot, slot: Slot(slot) }] })
 }
 
 fn has_stopped(node: &Harness) -> bool {
@@ -112,7 +112,7 @@ fn known_votes_survive_restart_and_truncation() {
     let after_truncation = node.driver.records.split_off(node.driver.first_needed.0 as usize - 1);
     for records in [before_truncation, after_truncation] {
         let mut node = Harness::recover(config(Mode::Append), records);
-        let reply = node.call(Some(N3), Probe::default());
+        let reply = node.call(Some(N3), stamped(Probe::default()));
         let Some(Reply::ProbeReply(reply)) = reply else { panic!("the probe is not answered") };
         assert_eq!(reply.votes, [KnownVote { voter: N3, ballot: leader, slot: Slot(7) }]);
     }

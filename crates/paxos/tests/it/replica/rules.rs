@@ -102,7 +102,7 @@ fn watermark_does_not_cover_votes_at_lower_ballots() {
         let (read_seq, done) = (0, Vec::new());
         let heartbeat =
             Heartbeat { ballot: ballot(2, N2), watermark, read_seq, sent_at: None, done };
-        node.call(Some(N2), heartbeat);
+        node.call(Some(N2), stamped(heartbeat));
         assert_eq!(node.core().learner().value(Slot(0)).is_some(), is_chosen);
     }
 }
@@ -220,6 +220,6 @@ fn leader_proposes_and_announces_only_above_committed_slots() {
     let watermark = Watermark { start: Slot(8), end: Slot(9), ranges: Vec::new() };
     assert_eq!(
         node.driver.sent[0].2,
-        Heartbeat { ballot, watermark, ..Heartbeat::default() }.into()
+        stamped(Heartbeat { ballot, watermark, ..Heartbeat::default() })
     );
 }

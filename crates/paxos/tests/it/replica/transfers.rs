@@ -8,7 +8,7 @@ use super::{
 };
 
 fn is_timeout_now(request: &Request) -> bool {
-    matches!(request, Request::Peer(PeerRequest::TimeoutNow(_)))
+    matches!(request, Request::Peer(_, PeerRequest::TimeoutNow(_)))
 }
 
 /// Delivers a heartbeat reply in which node 3 reports that it could take over.
@@ -88,7 +88,7 @@ fn overdue_transfer_is_abandoned() {
 fn successor_campaigns_once() {
     let mut node = Harness::recover(lease_config(), Vec::new());
     assert!(follow(&mut node, LEADER).can_take_over);
-    let timeout_now = || Request::from(TimeoutNow { ballot: LEADER });
+    let timeout_now = || stamped(Request)::from(TimeoutNow { ballot: LEADER });
     node.call(Some(N3), timeout_now());
     assert_eq!(node.core().status().campaigns, 0, "node 3 does not own the ballot");
     node.call(Some(N2), timeout_now());
@@ -102,7 +102,7 @@ fn successor_campaigns_once() {
 fn restarted_node_does_not_take_over_during_its_wait() {
     let mut node = Harness::recover(lease_config(), vec![NodeRecord::Lease(millis(500))]);
     assert!(!follow(&mut node, LEADER).can_take_over);
-    node.call(Some(N2), TimeoutNow { ballot: LEADER });
+    node.call(Some(N2), stamped(TimeoutNow { ballot: LEADER }));
     assert_eq!(node.core().status().campaigns, 0);
 }
 
@@ -111,10 +111,10 @@ fn node_does_not_take_over_while_it_loads_a_snapshot() {
     let mut node = Harness::recover(lease_config(), Vec::new());
     node.call(None, LocalRequest::PauseDelivery);
     assert!(!follow(&mut node, LEADER).can_take_over);
-    node.call(Some(N2), TimeoutNow { ballot: LEADER });
+    node.call(Some(N2), stamped(TimeoutNow { ballot: LEADER }));
     assert_eq!(node.core().status().campaigns, 0);
     node.call(None, LocalRequest::Install(Slot(1)));
-    node.call(Some(N2), TimeoutNow { ballot: LEADER });
+    node.call(Some(N2), stamped(TimeoutNow { ballot: LEADER }));
     assert_eq!(node.core().status().campaigns, 1);
 }
 

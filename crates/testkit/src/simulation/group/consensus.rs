@@ -19,6 +19,11 @@ pub type CoreOf<E> = <E as ConsensusEngine>::Consensus;
 pub trait Protocol<E: ConsensusEngine> {
     fn engine(&self, me: NodeId, members: &[NodeId]) -> E;
 
+    /// Returns records that count as saved before the run, so that it can begin after founding.
+    fn earlier_records(&self, engine: &E) -> Vec<Record<CoreOf<E>>> {
+        Vec::new()
+    }
+
     fn on_start(&mut self, node: NodeId) {}
 
     /// Notes that a client's read is about to arrive at `node`.
@@ -109,6 +114,10 @@ impl Protocol<paxos::Config> for CheckedPaxos {
         config
     }
 
+    fn earlier_records(&self, config: &paxos::Config) -> Vec<Record<Paxos>> {
+        paxos::testing::founded(config).collect()
+    }
+
     fn on_start(&mut self, node: NodeId) {
         self.checker.on_start(node);
     }
@@ -169,7 +178,8 @@ impl Protocol<paxos::Config> for CheckedPaxos {
     fn is_idempotent(&self, request: &Request) -> bool {
         !matches!(
             request,
-            Request::Local(_) | Request::Peer(PeerRequest::Forward(_) | PeerRequest::TimeoutNow(_))
+            Request::Local(_)
+                | Request::Peer(_, PeerRequest::Forward(_) | PeerRequest::TimeoutNow(_))
         )
     }
 
