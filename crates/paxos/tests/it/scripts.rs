@@ -11,8 +11,7 @@ use paxos::{
     Ballot, Config, Mode, Slot, Value,
     agreement::{Accepted, Prepare, Promise},
     core::{
-        Accept, Forward, Heartbeat, Ignored, LocalRequest, Paxos, PeerRequest, Reply,
-        Watermark,
+        Accept, Forward, Heartbeat, Ignored, LocalRequest, Paxos, PeerRequest, Reply, Watermark,
     },
 };
 use protocol::{CallId, NodeId};

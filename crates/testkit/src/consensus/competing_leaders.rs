@@ -102,12 +102,22 @@ pub(super) fn run<E: ConsensusEngine>(mut subject: Subject<E>, seed: u64) {
     let (cluster, statuses) = (subject.start(plan), vec![Status::default(); nodes.len()]);
     let (connected, requests) = Default::default();
     let mut adversary = Adversary { cluster, rng, rates, nodes, statuses, connected, requests };
+    adversary.wait_for_founding();
     (0..ROUNDS).for_each(|_| adversary.round());
     adversary.pause_all_but(adversary.nodes.clone());
     adversary.cluster.quiesce_and_verify();
 }
 
 impl<E: ConsensusEngine> Adversary<E> {
+    /// Leaves the members alone until they have founded their group, which needs all of them.
+    fn wait_for_founding(&mut self) {
+        let end = self.cluster.world.now().plus(ROUND_TIMEOUT);
+        let is_founding = |cluster: &KvCluster<E>| {
+            cluster.world.view().cores().any(|(_, core)| core.consensus().membership().is_none())
+        };
+        while is_founding(&self.cluster) && self.cluster.step(end).is_some() {}
+    }
+
     fn round(&mut self) {
         let size = if self.rng.chance(950) { self.nodes.len() / 2 + 1 } else { self.nodes.len() };
         let avoided =

@@ -88,7 +88,7 @@ fn overdue_transfer_is_abandoned() {
 fn successor_campaigns_once() {
     let mut node = Harness::recover(lease_config(), Vec::new());
     assert!(follow(&mut node, LEADER).can_take_over);
-    let timeout_now = || stamped(Request)::from(TimeoutNow { ballot: LEADER });
+    let timeout_now = || stamped(TimeoutNow { ballot: LEADER });
     node.call(Some(N3), timeout_now());
     assert_eq!(node.core().status().campaigns, 0, "node 3 does not own the ballot");
     node.call(Some(N2), timeout_now());
