@@ -161,10 +161,14 @@ impl<S: Storage, C> Node<S, C> {
     /// Makes this member the only voter, after its group has lost a majority for good.
     ///
     /// **Committed commands may be lost**, so pick the survivor that has committed most, stop all other
-    /// members, and call this once. They get [`Error::Removed`] if they ever reach the new group. The
-    /// call has no effect on a node that is no member, or is installing a snapshot.
-    pub fn force_membership(&mut self) {
-        self.raw.force_membership();
+    /// members, and call this once. They get [`Error::Removed`] if they ever reach the new group.
+    ///
+    /// Returns `false` and does nothing if the node is no member, is installing a snapshot, or was
+    /// opened with a state whose last command its log lacks. Then pick another survivor or an older
+    /// state. Otherwise the change is durable once the node reports itself as the leader.
+    #[must_use]
+    pub fn force_membership(&mut self) -> bool {
+        self.raw.force_membership()
     }
 
     /// Returns the address to which to send the messages for `node`, if one is known. Addresses come

@@ -181,8 +181,17 @@ impl<C> RawNode<C> {
     }
 
     /// See [`Node::force_membership`](crate::Node::force_membership).
-    pub fn force_membership(&mut self) {
-        self.submit(LocalRequest::ForceMembership);
+    #[must_use]
+    pub fn force_membership(&mut self) -> bool {
+        let (core, applied) = (self.core(), self.delivery.applied);
+        // Another batch in the slot of `applied` would reuse the indexes of applied commands.
+        let slot = slot_of(applied);
+        let has_slot = core.acceptor().vote(slot).is_some() || core.learner().value(slot).is_some();
+        let is_possible = core.can_force() && (applied == 0 || has_slot);
+        if is_possible {
+            self.submit(LocalRequest::ForceMembership);
+        }
+        is_possible
     }
 
     /// See [`Node::address`](crate::Node::address).

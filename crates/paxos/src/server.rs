@@ -191,11 +191,6 @@ impl<C> Handle<C> {
         self.request(Request::Change(expected, change), client)
     }
 
-    /// Calls [`Node::force_membership`].
-    pub fn force_membership(&self) {
-        _ = self.inbox.send(Input::ForceMembership);
-    }
-
     /// Calls [`Node::compact`].
     pub fn compact(&self, index: u64) {
         _ = self.inbox.send(Input::Compact(index));
@@ -350,7 +345,6 @@ enum Input<C> {
     TransferLeadership(NodeId),
     /// The channel of events is no longer full.
     Wake,
-    ForceMembership,
     /// Stop once another node leads.
     Resign,
     Stop,
@@ -389,7 +383,6 @@ impl<S: Storage, C> Driver<S, C> {
                     Input::Request(Request::Change(expected, change), client) => {
                         self.node.change_membership(expected, change, client)
                     }
-                    Input::ForceMembership => self.node.force_membership(),
                     Input::Resign => {
                         let core = self.node.raw.core();
                         if !core.is_leader() && stop_by.is_none() || core.is_only_voter() {

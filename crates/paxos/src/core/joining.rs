@@ -105,8 +105,7 @@ impl Paxos {
 
     /// Makes this node the only voter; see [`ForceMembership`](super::LocalRequest::ForceMembership).
     pub(super) fn on_force(&mut self, now: Time, fx: &mut Fx) -> Result<(), RequestError> {
-        let has_state = self.delivery.next >= self.learner.floor() && !self.delivery.is_paused;
-        if !self.is_member() || !has_state || self.config.mode != Mode::Append {
+        if !self.can_force() {
             return Err(RequestError::Malformed);
         }
         self.step_down(RoleChangeReason::NewerMembership, None, fx);
@@ -115,6 +114,11 @@ impl Paxos {
         // No peer is left to supply the slots that only the application's state covers.
         self.skip_applied(self.delivery.next, fx);
         Ok(())
+    }
+
+    pub(crate) fn can_force(&self) -> bool {
+        let has_state = self.delivery.next >= self.learner.floor() && !self.delivery.is_paused;
+        self.is_member() && has_state && self.config.mode == Mode::Append
     }
 
     pub(super) fn has_membership(&self) -> bool {

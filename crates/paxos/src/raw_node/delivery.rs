@@ -93,8 +93,8 @@ impl<C> RawNode<C> {
     }
 
     pub(super) fn submit_compaction(&mut self) {
-        let delivered = self.core().delivered();
-        if let Some(slot) = self.delivery.compact_below.take_if(|slot| *slot <= delivered) {
+        let committed = self.core().delivered().min(self.core().learner().committed());
+        if let Some(slot) = self.delivery.compact_below.take_if(|slot| *slot <= committed) {
             self.submit(LocalRequest::Compact(slot));
         }
     }

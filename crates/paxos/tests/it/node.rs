@@ -1,6 +1,7 @@
 //! Tests of `Node` and `RawNode`, through their public interface.
 
 mod identity;
+mod membership;
 mod messages;
 mod requests;
 mod snapshots;
@@ -40,8 +41,9 @@ fn id(member: usize) -> NodeId {
     NodeId(member as u16 + 1)
 }
 
+/// The first three members found the group, and later ones join it.
 fn config(member: usize) -> Config {
-    Config::new(id(member), (0..3).map(id))
+    if member < 3 { Config::new(id(member), (0..3).map(id)) } else { Config::join(id(member)) }
 }
 
 impl Member {

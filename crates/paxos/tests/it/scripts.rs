@@ -27,6 +27,9 @@ fn is_hidden(text: &str) -> bool {
 /// Shortens `Debug` output for the scripts.
 fn abbreviate(text: &str) -> String {
     let mut text = hide_responders(text.replace("Watermark ", "").replace("Proposal ", ""));
+    if let Some((start, _)) = text.split_once(", addresses: {") {
+        text = format!("{start} }}");
+    }
     for (long, short) in [
         ("Prepare(Prepare {", "Prepare {"),
         ("Promise(Promise {", "Promise {"),
@@ -48,6 +51,8 @@ fn abbreviate(text: &str) -> String {
         (&format!("..{}", Slot::END), ".."),
         (", sent_at: None", ""),
         (", lease_until: None", ""),
+        (", membership: 0", ""),
+        ("Membership { membership: membership", "Membership { membership"),
         (", can_take_over: false", ""),
         (", can_take_over: true", ""),
         (", responders: []", ""),

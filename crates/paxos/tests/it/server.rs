@@ -11,7 +11,8 @@ use std::{
 };
 
 use paxos::{
-    Config, Error, Event, MemoryStorage, NodeId, RequestError, Storage, StoredRecord, WalStorage,
+    ChangeError, Config, Error, Event, MembershipChange, MemoryStorage, NodeId, RequestError,
+    Storage, StoredRecord, WalStorage,
     server::{self, Events, Handle, MAX_PENDING_REQUESTS, Refused, StartError},
 };
 use tempfile::TempDir;
@@ -87,7 +88,9 @@ impl Server {
         let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             match timeout_at(deadline, self.events.recv()).await.expect("an event in time") {
-                Ok(Some(Event::LeaderChanged { .. })) => {}
+                Ok(Some(
+                    Event::LeaderChanged { .. } | Event::MembershipChanged { client: None, .. },
+                )) => {}
                 other => return other,
             }
         }
@@ -148,6 +151,33 @@ fn requests_are_answered_and_emptied_storage_is_refused() {
         wait_until(&|| handle.leader() == Some(second.id)).await;
         drop(leader);
         wait_until(&|| handle.read(6) == Err(Refused::Stopped(6))).await;
+    });
+}
+
+#[test]
+fn stopping_leader_hands_over_and_a_removed_member_stops() {
+    run(async {
+        let [mut leader, second, third] = start_group(&free_addrs(), &memory).await;
+        leader.stop().await;
+        let successor = leader.handle.leader().expect("the node has waited for its successor");
+        let [mut new, mut other] =
+            if second.id == successor { [second, third] } else { [third, second] };
+        assert_eq!(new.id, successor);
+
+        for (expected, node) in [(0, leader.id), (1, other.id)] {
+            let membership = loop {
+                new.handle.change_membership(expected, MembershipChange::Remove(node), 1).unwrap();
+                match new.next().await {
+                    Event::MembershipChanged { membership, .. } => break membership,
+                    Event::Failed {
+                        error: RequestError::Refused(ChangeError::Pending), ..
+                    } => {}
+                    other => panic!("{other:?}"),
+                }
+            };
+            assert!(membership.is_retired(node));
+        }
+        assert!(matches!(other.recv().await, Err(Error::Removed)));
     });
 }
 

@@ -66,7 +66,9 @@ fn messages_of_another_group_with_the_same_ids_are_ignored() {
     group.deliver(other.delivered);
     for member in &mut group.members {
         let replies = member.turn(group.now);
-        assert!(replies.iter().all(|reply| format!("{reply:?}").contains("Roster")));
+        let is_refusal =
+            |reply: String| reply.contains("Founded(") || reply.contains("Membership(");
+        assert!(replies.iter().all(|reply| is_refusal(format!("{reply:?}"))));
         assert!(member.error.is_none() && member.committed().is_empty());
     }
 }
@@ -107,13 +109,11 @@ fn compacted_storage_opens_only_with_its_configuration_state_and_records() {
     assert!(open_error(config(leader), &with_leftover, applied).is_none());
 
     assert!(matches!(open_error(config(leader), &records, old), Some(Error::StateTooOld)));
-    for wrong in [
-        config(follower),
-        Config::new(id(leader), (0..5).map(id)),
-        Config { mode: Mode::Explicit, ..config(leader) },
-    ] {
+    for wrong in [config(follower), Config { mode: Mode::Explicit, ..config(leader) }] {
         assert!(matches!(open_error(wrong, &records, applied), Some(Error::WrongStorage)));
     }
+    let other_founders = Config::new(id(leader), (0..5).map(id));
+    assert!(open_error(other_founders, &records, applied).is_none(), "the log has the members");
     let damages: [fn(&mut Vec<StoredRecord>, usize); 3] = [
         |records, i| drop(records.remove(i)),
         |records, i| records.swap(i, i + 1),

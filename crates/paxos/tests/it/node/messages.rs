@@ -121,14 +121,14 @@ fn same_seeds_give_the_same_messages() {
 fn envelopes_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/node.txt");
     let (mut group, _) = Group::elect(|_| {});
-    golden.section("messages: version, sender, recipient, storage id, body");
-    for kind in ["Roster", "Request", "Reply"] {
+    golden.section("messages: version, sender, recipient, group, body");
+    for kind in ["Roster", "Probe", "ProbeReply"] {
         let message = group.delivered.iter().find(|m| format!("{m:?}").contains(kind));
         golden.add(&kind.to_lowercase(), &message.unwrap().to_bytes());
     }
-    golden.section("records: the steps of founding, then a record of the core");
+    golden.section("records: a mark, then the steps of founding");
     let records = group.members[0].storage.load().unwrap();
-    for (name, record) in ["new", "noted", "founded", "promised"].into_iter().zip(records) {
+    for (name, record) in ["mark", "new", "noted", "founded"].into_iter().zip(records) {
         golden.add(name, &record.data);
     }
     golden.finish();

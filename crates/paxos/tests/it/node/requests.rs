@@ -39,7 +39,8 @@ fn requests_wait_for_the_first_leader_and_followers_name_it() {
     let leader = group.leader_of(0);
     let hint = Some(id(leader));
     for (i, member) in group.members.iter().enumerate() {
-        assert!(matches!(member.events[0], Event::LeaderChanged { leader } if leader == hint));
+        assert!(matches!(member.events[0], Event::MembershipChanged { client: None, .. }));
+        assert!(matches!(member.events[1], Event::LeaderChanged { leader } if leader == hint));
         assert_eq!(member.committed(), [(1, "a".into(), (i == leader).then_some(1))]);
         let refusals = [(1, NotLeader(hint)), (2, NotLeader(hint))];
         assert_eq!(member.failed(), refusals[..if i == leader { 0 } else { 2 }]);

@@ -93,7 +93,10 @@ fn state_older_than_the_log_is_replaced_by_a_peers_snapshot() {
     let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(2), truncated_log());
     assert_eq!(node.pre_vote(&ProbeReply::default()), None, "the node postpones its campaign");
     node.reply(N2, is_fetch, FetchReply { floor: Slot(4), snapshot: Some(Slot(5)), ..page(6..6) });
-    assert!(matches!(node.driver.outputs[..], [Output::NeedSnapshot { from: N2, upto: Slot(5) }]));
+    assert!(matches!(
+        node.driver.outputs[..],
+        [Output::Membership { .. }, Output::NeedSnapshot { from: N2, upto: Slot(5) }]
+    ));
     node.call(None, LocalRequest::Install(Slot(5)));
     assert_eq!(node.decided(), [5]);
 }
@@ -109,4 +112,24 @@ fn node_does_not_lead_while_it_loads_a_snapshot() {
     (0..5).for_each(|_| assert_eq!(node.pre_vote(&ProbeReply::default()), None));
     node.call(None, LocalRequest::Install(Slot(5)));
     node.campaign();
+}
+
+/// The slots of the state may hold memberships that the node has forgotten.
+#[test]
+fn state_ahead_of_the_log_commits_only_what_a_fetch_reply_reports() {
+    let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(9), Vec::new());
+    assert_eq!(expect_promise(node.call(Some(N2), prepare(ballot(1, N2)))).committed, Slot(0));
+    node.call(Some(N2), heartbeat(ballot(1, N2), 7));
+    node.run_millis(10);
+    node.reply(N2, is_fetch, FetchReply { floor: Slot(5), snapshot: Some(Slot(5)), ..page(7..7) });
+    assert_eq!(node.core().learner().committed(), Slot(7));
+}
+
+#[test]
+fn only_survivor_proposes_after_its_state() {
+    let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(9), Vec::new());
+    assert_eq!(node.call_local(LocalRequest::ForceMembership), Some(Ok(())));
+    node.run_millis(200);
+    node.append(1);
+    assert_eq!(node.decided(), [9]);
 }

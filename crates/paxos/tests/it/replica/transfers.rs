@@ -11,6 +11,11 @@ fn is_timeout_now(request: &Request) -> bool {
     matches!(request, Request::Peer(_, PeerRequest::TimeoutNow(_)))
 }
 
+fn with_committed(committed: Slot) -> Harness {
+    let checkpoint = Record::Checkpoint { promised: Ballot::NONE, floor: committed, committed };
+    Harness::recover_with_snapshot(config(Mode::Append), committed, vec![checkpoint.into()])
+}
+
 /// Delivers a heartbeat reply in which node 3 reports that it could take over.
 fn offer(node: &mut Harness, ballot: Ballot, committed: u64) {
     let (can_take_over, committed) = (true, Slot(committed));
@@ -57,8 +62,7 @@ fn transfer_needs_a_leader_and_a_member_and_can_be_cancelled() {
 
 #[test]
 fn lagging_or_unready_successor_does_not_interrupt_the_leader() {
-    let mut node = Harness::new(Mode::Append);
-    node.call(None, LocalRequest::Install(Slot(100)));
+    let mut node = with_committed(Slot(100));
     let ballot = node.become_leader(Vec::new());
     node.call(None, LocalRequest::Transfer(N3));
     offer(&mut node, ballot, 0);
@@ -70,8 +74,7 @@ fn lagging_or_unready_successor_does_not_interrupt_the_leader() {
 
 #[test]
 fn overdue_transfer_is_abandoned() {
-    let mut node = Harness::new(Mode::Append);
-    node.call(None, LocalRequest::Install(Slot(1)));
+    let mut node = with_committed(Slot(1));
     let ballot = node.become_leader(Vec::new());
     node.call(None, LocalRequest::Transfer(N3));
     offer(&mut node, ballot, 0);
