@@ -134,7 +134,7 @@ impl<S: Storage, C> Node<S, C> {
         self.raw.transfer_leadership(to);
     }
 
-    /// Prepares a shutdown: this node never becomes the leader again, and if it is the leader, it hands
+    /// Prepares a shutdown. This node never becomes the leader again. If it is the leader, it hands
     /// over to the first voter that can take over.
     ///
     /// Keep the loop running until [`leader`](Self::leader) names another node, but at most for two

@@ -11,7 +11,8 @@ use protocol::{CallId, NodeId, Responder, Time};
 
 use super::{
     Accept, Fx, HeartbeatReply, MAX_RANGES, Paxos, RequestError, Role, Watermark, refuse,
-    timeouts::transfer_time, transfer::Transfer,
+    timeouts::transfer_time,
+    transfer::{CLOSE_LAG_SLOTS, Transfer},
 };
 use crate::{Config, Mode, Slot, Value, agreement::Proposal, config::MAX_VALUE};
 
@@ -23,8 +24,6 @@ const UNSYNCED_VOTE_OVERHEAD: usize = 1024;
 /// The size from which heartbeats do not announce a value that is still in transit. A smaller value
 /// is cheap to fetch, and its `Accept` is more likely lost than slow.
 const LARGE_VALUE_BYTES: usize = 16 << 10;
-/// A peer is *close* behind the leader if it lacks at most this many committed slots.
-pub(super) const CLOSE_LAG_SLOTS: u64 = 64;
 
 /// A leader's queued and in-flight proposals. Empty in the other roles.
 #[derive(Debug, Default)]

@@ -7,12 +7,12 @@
 
 use protocol::{NodeId, Responder, Time};
 
-use super::{
-    Fx, HeartbeatReply, Paxos, Probe, RequestError, RoleChangeReason, TimeoutNow,
-    replication::CLOSE_LAG_SLOTS,
-};
+use super::{Fx, HeartbeatReply, Paxos, Probe, RequestError, RoleChangeReason, TimeoutNow};
 use crate::Ballot;
 
+/// A peer is *close* behind the leader if it lacks at most this many committed slots. The leader stops
+/// proposing once its successor is.
+pub(super) const CLOSE_LAG_SLOTS: u64 = 64;
 /// The time allowed for each of the two steps, in election timeouts.
 const STEP_TIMEOUTS: u32 = 2;
 
