@@ -258,6 +258,7 @@ mod node;
 mod raw_node;
 #[cfg(feature = "net")]
 pub mod server;
+pub mod snapshot;
 mod snapshot_file;
 mod storage;
 #[cfg(feature = "testing")]

@@ -7,8 +7,10 @@ use protocol::{DiskId, NodeId, Roster, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    Slot,
     core::{PeerRequest, Reply, Request},
     error::invalid_data,
+    snapshot::{Chunk, ChunkRequest},
 };
 
 /// The version of the encoding of [`Message`], including the core's requests and replies.
@@ -39,40 +41,50 @@ pub(crate) enum Body {
     Request(UniqueId, Request),
     /// The reply to the call with this id.
     Reply(UniqueId, Reply),
-    /// Asks for the part of a snapshot that starts at `offset`.
-    FetchChunk { download: UniqueId, offset: u64 },
-    /// The reply to `FetchChunk`.
-    FetchChunkReply { download: UniqueId, reply: ChunkReply },
+    /// A step of the transfer of a snapshot.
+    Snapshot(Transfer),
 }
 
 /// A part of a snapshot. Chunks come in order and without gaps.
 ///
 /// A transfer may be abandoned at any point, so leave the state unchanged until the last chunk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotChunk {
     /// The index of the last command in the snapshot.
     pub index: u64,
     /// The position of `data` in the snapshot, in bytes. At 0, discard all earlier chunks.
     pub offset: u64,
-    /// At most 256 KiB. Only the last chunk can be empty.
+    /// At most 256 KiB. It is empty only if the whole snapshot is.
     pub data: Bytes,
     /// Whether this chunk completes the snapshot.
     pub is_last: bool,
 }
 
-/// A node's answer to a peer that downloads its snapshot.
+/// The messages that transfer a snapshot, in the order of their use.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum ChunkReply {
-    /// The requested part. `upload` identifies the call of `send_snapshot` that supplied it.
-    Chunk { upload: UniqueId, chunk: SnapshotChunk },
-    /// The program has not supplied the data yet.
-    Pending,
-    /// The download cannot continue.
-    Failed,
+pub(crate) enum Transfer {
+    /// Asks for a snapshot that covers more than the slots below `beyond`.
+    Wanted {
+        beyond: Slot,
+    },
+    /// The program has supplied this snapshot. `None` refers the peer to another node.
+    Offer(Option<Tag>),
+    Request(UniqueId, ChunkRequest<Tag>),
+    Chunk(Chunk<Tag>),
+    /// The download of this snapshot cannot continue.
+    Gone(Tag),
+}
+
+/// Names one call of `send_snapshot`, because two snapshots with one index may differ in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tag {
+    pub(crate) index: u64,
+    pub(crate) sender: NodeId,
+    pub(crate) upload: UniqueId,
 }
 
 /// The id of a call or transfer. A node never reuses one, even after a restart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct UniqueId {
     /// A number that grows with each start of the node.
     pub(crate) incarnation: u64,
@@ -129,8 +141,7 @@ impl Message {
                 ),
             )
             | Body::Reply(_, Reply::Accepted(_) | Reply::FetchReply(_) | Reply::ForwardReply(_))
-            | Body::FetchChunk { .. }
-            | Body::FetchChunkReply { .. } => false,
+            | Body::Snapshot(_) => false,
             Body::Reply(_, Reply::Promise(promise)) => promise.votes.is_empty(),
             Body::Roster(_) | Body::Request(..) | Body::Reply(..) => true,
         }

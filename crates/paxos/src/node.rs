@@ -180,7 +180,8 @@ impl<S: Storage, C> Node<S, C> {
     /// commands. Until this call the state need not be durable, because the log repeats it.
     ///
     /// The log keeps the batch of `index` and up to [`Config::trailing_slots`] earlier ones (1,024 by
-    /// default), so a short log does not shrink. Set that option to 0 to test snapshots.
+    /// default), so a short log does not shrink. Set that option to 0 to test snapshots. While a
+    /// peer downloads a snapshot, compaction [waits](crate::snapshot::Retention).
     ///
     /// A program that compacts must handle [`Event::SnapshotRequested`] and
     /// [`Event::SnapshotChunk`], and must not open the node with a lower `applied` again.

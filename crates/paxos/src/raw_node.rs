@@ -136,7 +136,7 @@ impl<C> RawNode<C> {
             calls: Calls::default(),
             requests: Requests::new(),
             delivery: Delivery::new(applied),
-            download: Download::Idle { until: Time::ZERO },
+            download: Download::default(),
             uploads: BTreeMap::new(),
             inbox: VecDeque::new(),
             submitted: VecDeque::new(),
@@ -196,7 +196,7 @@ impl<C> RawNode<C> {
             self.is_idle = false;
             return Err(error.duplicate());
         }
-        let event = self.next_event(now, turn_start);
+        let event = self.next_event(turn_start);
         let action = event.map(Work::Event).or_else(|| self.log.next_job().map(Work::Disk));
         self.is_idle = action.is_none();
         if self.is_idle {
@@ -218,6 +218,7 @@ impl<C> RawNode<C> {
             self.calls.deadline(),
             self.requests.deadline().filter(|_| !self.are_events_paused),
             self.download.deadline(),
+            self.delivery.retention.deadline(),
             self.uploads.values().map(Upload::deadline).min(),
         ];
         timers.into_iter().flatten().min().unwrap_or(Time(u64::MAX))
@@ -247,10 +248,7 @@ impl<C> RawNode<C> {
     /// that must not delay the node should return `WouldBlock`.
     pub fn send_snapshot(&mut self, to: NodeId, index: u64, data: impl Read + Send + 'static) {
         self.is_idle = false;
-        let id = self.next_id();
-        if let Some(upload) = self.uploads.get_mut(&to) {
-            upload.start(id, index, Box::new(data));
-        }
+        self.start_upload(to, index, Box::new(data));
     }
 
     /// See [`Node::snapshot_installed`](crate::Node::snapshot_installed).
@@ -260,10 +258,9 @@ impl<C> RawNode<C> {
     /// If `index` is not that of the snapshot whose last chunk has just come.
     pub fn snapshot_installed(&mut self, index: u64) {
         assert!(
-            self.download.installing() == Some(index),
+            self.download.installing.take() == Some(index),
             "`snapshot_installed({index})` needs the last chunk of a snapshot with that index"
         );
-        self.download = Download::Idle { until: Time::ZERO };
         self.delivery.applied = index;
         self.submit(LocalRequest::Install(slot_of(index)));
     }
@@ -340,10 +337,7 @@ impl<C> RawNode<C> {
             _ if self.founding.is_some() || !self.log.roster.admits(from, message.disk) => {}
             Body::Request(call, request) => self.on_peer_request(now, from, call, request),
             Body::Reply(call, reply) => self.on_peer_reply(now, from, call, reply),
-            Body::FetchChunk { download, offset } => {
-                self.on_fetch_chunk(now, from, download, offset);
-            }
-            Body::FetchChunkReply { download, reply } => self.on_chunk_reply(now, download, reply),
+            Body::Snapshot(message) => self.on_transfer(now, from, message),
         }
     }
 
@@ -355,7 +349,7 @@ impl<C> RawNode<C> {
         self.tick_calls(now, turn_start);
         loop {
             self.submit_requests(now);
-            self.submit_compaction();
+            self.submit_compaction(turn_start);
             self.collect_effects(now);
             let (saved, durable) = (self.paxos.saved_lsn(), self.paxos.durable_lsn());
             if let Some(request) = self.submitted.pop_front() {
@@ -381,13 +375,13 @@ impl<C> RawNode<C> {
                 protocol::Action::Send { to, call, request } => self.call(now, to, call, request),
                 protocol::Action::Reply { reply: Reply::Ack, .. } => {}
                 protocol::Action::Reply { request_id, reply } => self.reply(request_id, reply),
-                protocol::Action::Output(output) => self.on_output(now, output),
+                protocol::Action::Output(output) => self.on_output(output),
                 protocol::Action::TruncateLog(first_needed) => self.truncate_log(first_needed),
             }
         }
     }
 
-    fn on_output(&mut self, now: Time, output: Output) {
+    fn on_output(&mut self, output: Output) {
         match output {
             Output::Decided { .. } if self.config().mode == Mode::Explicit => {}
             Output::Decided { .. } | Output::ReadReady { .. } => self.delivery.push(output),
@@ -395,7 +389,7 @@ impl<C> RawNode<C> {
                 let client = responder.request_id().and_then(|id| self.requests.finish(id));
                 self.events.extend(client.map(|client| Event::Failed { client, error }));
             }
-            Output::NeedSnapshot { from, .. } => self.on_snapshot_needed(now, from),
+            Output::NeedSnapshot { from, .. } => self.on_snapshot_needed(from),
             Output::VotesLost => self.fail(Error::StorageLost),
             Output::Contradiction { slot } => {
                 tracing::error!(%slot, "a peer has another value: the nodes may have diverged");
@@ -404,7 +398,7 @@ impl<C> RawNode<C> {
         }
     }
 
-    fn next_event(&mut self, now: Time, turn_start: Time) -> Option<Event<C>> {
+    fn next_event(&mut self, turn_start: Time) -> Option<Event<C>> {
         if let Some(message) = self.outbox.pop_front() {
             return Some(Event::Send(message));
         }
@@ -418,7 +412,7 @@ impl<C> RawNode<C> {
         self.events
             .pop_front()
             .or_else(|| self.next_delivery())
-            .or_else(|| self.next_chunk(now))
+            .or_else(|| self.next_chunk())
             .or_else(|| self.requests.next_expired(turn_start))
     }
 }

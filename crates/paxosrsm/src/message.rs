@@ -11,8 +11,7 @@ use crate::{
     snapshot::{ChunkRequest, Digest, Job, JobResult},
 };
 
-/// The maximum size of a snapshot chunk.
-pub const MAX_CHUNK_BYTES: usize = 512 << 10;
+pub use paxos::snapshot::MAX_CHUNK_BYTES;
 
 /// A request to a replica. `Q` is the request type of its consensus core.
 ///
@@ -122,21 +121,9 @@ impl Immediate for ClientReply {
     const SAFE_BECAUSE: &'static str = "committed entries are already durable on a quorum";
 }
 
-/// A byte range of a snapshot file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotFileChunk {
-    /// The index of the snapshot.
-    pub upto: Slot,
-    /// The byte offset of the chunk.
-    pub offset: u64,
-    /// The size of the whole snapshot in bytes, or 0 if the replica does not have it.
-    pub total: u64,
-    /// The contents of the chunk.
-    pub bytes: Bytes,
-}
-impl Immediate for SnapshotFileChunk {
-    const SAFE_BECAUSE: &'static str = "only durable snapshots are served";
-}
+/// A byte range of the snapshot file whose index is the tag. Its `total` is 0 if the replica does
+/// not have that snapshot.
+pub type SnapshotFileChunk = paxos::snapshot::Chunk<Slot>;
 
 /// The index of the latest durable snapshot, if it covers the requested entries.
 ///

@@ -92,17 +92,8 @@ impl<M: StateMachine> Restored<M> {
     }
 }
 
-/// A request for a chunk of a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChunkRequest {
-    /// The index of the snapshot.
-    pub upto: Slot,
-    /// The byte offset of the chunk.
-    pub offset: u64,
-}
-impl Immediate for ChunkRequest {
-    const SAFE_BECAUSE: &'static str = "a read request depends on no log record";
-}
+/// A request for a chunk of the snapshot whose index is the tag.
+pub type ChunkRequest = paxos::snapshot::ChunkRequest<Slot>;
 
 /// A hash of a replica's state, for comparing replicas at the same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -93,12 +93,12 @@ impl SnapshotWorker {
                 .inspect(|size| finish("wrote", upto, keep, *size))
                 .inspect_err(log("write", upto))
                 .map_or(JobResult::Failed(upto), |size| JobResult::Saved(upto, size)),
-            Job::LoadChunk(load_id, ChunkRequest { upto, offset }) => {
+            Job::LoadChunk(load_id, ChunkRequest { tag: upto, offset }) => {
                 let chunk = store.read_chunk(&id(upto), offset, MAX_CHUNK_BYTES);
                 let chunk = chunk.map(|(total, bytes)| (total, Bytes::from(bytes)));
                 JobResult::ChunkLoaded(load_id, chunk.inspect_err(log("read", upto)).ok())
             }
-            Job::WriteChunk(ChunkRequest { upto, offset }, bytes) => {
+            Job::WriteChunk(ChunkRequest { tag: upto, offset }, bytes) => {
                 if offset == 0 {
                     tracing::info!(group, upto = upto.0, "downloading a snapshot");
                 }

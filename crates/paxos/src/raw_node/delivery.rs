@@ -7,13 +7,14 @@
 use std::{collections::VecDeque, iter};
 
 use bytes::Bytes;
-use protocol::Responder;
+use protocol::{Responder, Time};
 
 use super::RawNode;
 use crate::{
     Event, RequestError, Slot,
     config::MAX_BATCH_COMMANDS,
     core::{LocalRequest, Output},
+    snapshot::Retention,
 };
 
 /// The low bits of an index, which hold the command's place in its batch.
@@ -35,6 +36,9 @@ pub(super) struct Delivery {
     outputs: VecDeque<Output>,
     /// A compaction that waits until the log has caught up with the state.
     compact_below: Option<Slot>,
+    /// The compaction that `retention` may still defer.
+    compactable: Slot,
+    pub(super) retention: Retention,
     /// The value of `applied` at the last `CompactionDue`.
     last_due: u64,
 }
@@ -58,7 +62,7 @@ impl Delivery {
 impl<C> RawNode<C> {
     /// Returns the next event that uses the program's state, unless that state is being replaced.
     pub(super) fn next_delivery(&mut self) -> Option<Event<C>> {
-        if self.download.installing().is_some() {
+        if self.download.installing.is_some() {
             return None;
         }
         loop {
@@ -92,10 +96,14 @@ impl<C> RawNode<C> {
         }
     }
 
-    pub(super) fn submit_compaction(&mut self) {
+    pub(super) fn submit_compaction(&mut self, now: Time) {
         let delivered = self.core().delivered();
         if let Some(slot) = self.delivery.compact_below.take_if(|slot| *slot <= delivered) {
-            self.submit(LocalRequest::Compact(slot));
+            self.delivery.compactable = self.delivery.compactable.max(slot);
+            self.delivery.retention.on_snapshot(self.log.bytes);
+        }
+        if self.delivery.retention.take_compaction(now) {
+            self.submit(LocalRequest::Compact(self.delivery.compactable));
         }
     }
 

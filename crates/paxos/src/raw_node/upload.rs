@@ -1,9 +1,8 @@
-//! The sending side of a snapshot transfer.
-//!
-//! The sender reads a chunk when the peer asks for it, and keeps only that chunk, in case the peer
-//! asks again.
+//! Serves a program's snapshot, which can be read only once, to a peer's
+//! [`Receiver`](crate::snapshot::Receiver). The latest chunks are kept, in case it asks again.
 
 use std::{
+    collections::VecDeque,
     io::{self, ErrorKind, Read},
     mem,
     time::Duration,
@@ -11,155 +10,158 @@ use std::{
 
 use protocol::{NodeId, Time};
 
-use super::{RawNode, download::CHUNK_TIMEOUT};
+use super::{RawNode, slot_of};
 use crate::{
-    Event, SnapshotChunk,
-    message::{Body, ChunkReply, UniqueId},
+    Event, Slot,
+    message::{Body, Tag, Transfer, UniqueId},
+    snapshot::{Chunk, ChunkRequest, MAX_WINDOW, UNKNOWN_SIZE},
 };
 
-/// The maximum size of a chunk. At 4 Mbit/s it arrives before the peer asks for it again.
-const MAX_CHUNK_BYTES: usize = 256 << 10;
+/// The size of a chunk. At 4 Mbit/s it arrives before the peer asks for it again.
+const CHUNK_BYTES: usize = 256 << 10;
+/// The log is held as for a snapshot of at least this size, since only its end shows the real one.
+const MIN_ASSUMED_BYTES: u64 = 2_000_000;
 /// The time between attempts to read from a source that returns `WouldBlock`.
 const READ_INTERVAL: Duration = Duration::from_millis(5);
-/// The time without a request from the peer after which its upload is dropped.
+/// The time that the program may take to supply a snapshot.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
+/// The time without a message from the peer after which its upload is dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for which a peer is referred to other nodes after its upload has failed.
+const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
-/// This node's part in one peer's latest download.
+/// This node's part in one peer's download.
 pub(super) struct Upload {
-    download: UniqueId,
-    /// The offset that the peer has asked for.
-    offset: u64,
-    /// The answer for `offset`.
-    reply: ChunkReply,
-    /// The snapshot, from `send_snapshot` until its end or an error.
+    /// The time at which the program was asked for the snapshot. `None` after a failure.
+    asked_at: Option<Time>,
     source: Option<Source>,
-    /// The time of the next attempt to read, while the peer waits for `source`.
-    read_at: Option<Time>,
-    /// The time at which the program was asked for the snapshot.
-    asked_at: Time,
     expires_at: Time,
 }
 
 struct Source {
-    id: UniqueId,
-    index: u64,
+    tag: Tag,
     data: Box<dyn Read + Send>,
+    latest: VecDeque<Chunk<Tag>>,
+    /// The offset of the next chunk, and those of its bytes that were read.
+    offset: u64,
+    partial: Vec<u8>,
+    /// The highest id and the highest offset among the peer's requests.
+    requested: (UniqueId, u64),
+    /// The time of the next attempt to read, while the peer waits for a chunk.
+    read_at: Option<Time>,
 }
 
 impl Upload {
-    /// Takes the program's snapshot if the peer still waits for one.
-    pub(super) fn start(&mut self, id: UniqueId, index: u64, data: Box<dyn Read + Send>) {
-        if self.is_waiting_for_program() {
-            self.source = Some(Source { id, index, data });
-            self.read_at = Some(Time::ZERO);
-        }
+    fn failed(now: Time) -> Self {
+        Self { asked_at: None, source: None, expires_at: now.plus(FAILURE_PAUSE) }
     }
 
     pub(super) fn deadline(&self) -> Time {
-        self.read_at.unwrap_or(self.expires_at)
-    }
-
-    fn is_waiting_for_program(&self) -> bool {
-        self.source.is_none() && matches!(self.reply, ChunkReply::Pending)
-    }
-
-    /// Returns whether this upload can serve `download`. A new download takes over a recent request
-    /// to the program, so that the program does not prepare a second snapshot.
-    fn can_serve(&self, now: Time, download: UniqueId) -> bool {
-        download == self.download
-            || (self.is_waiting_for_program() && now.since(self.asked_at) < CHUNK_TIMEOUT)
-    }
-
-    /// Returns the answer to a request for `offset`, or `None` if that request is outdated or the
-    /// chunk is about to be read.
-    fn on_fetch(&mut self, offset: u64) -> Option<ChunkReply> {
-        match &self.reply {
-            _ if offset < self.offset => None,
-            reply if offset == self.offset => Some(reply.clone()),
-            ChunkReply::Chunk { chunk, .. }
-                if !chunk.is_last && offset == chunk.offset + chunk.data.len() as u64 =>
-            {
-                self.offset = offset;
-                self.reply = ChunkReply::Pending;
-                self.read_at = Some(Time::ZERO);
-                None
-            }
-            _ => Some(ChunkReply::Failed),
-        }
-    }
-
-    /// Reads the chunk for which the peer waits. Returns `None` if the source has no data yet.
-    fn read(&mut self, now: Time) -> Option<ChunkReply> {
-        let source = self.source.as_mut()?;
-        self.reply = match source.read_chunk(self.offset) {
-            Ok(chunk) => ChunkReply::Chunk { upload: source.id, chunk },
-            Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                self.read_at = Some(now.plus(READ_INTERVAL));
-                return None;
-            }
-            Err(_) => ChunkReply::Failed,
-        };
-        self.read_at = None;
-        if !matches!(&self.reply, ChunkReply::Chunk { chunk, .. } if !chunk.is_last) {
-            self.source = None;
-        }
-        Some(self.reply.clone())
+        self.source.as_ref().and_then(|source| source.read_at).unwrap_or(self.expires_at)
     }
 }
 
 impl Source {
-    fn read_chunk(&mut self, offset: u64) -> io::Result<SnapshotChunk> {
-        let mut data = Vec::new();
-        let is_last = match self.data.by_ref().take(MAX_CHUNK_BYTES as u64).read_to_end(&mut data) {
-            Ok(length) => length < MAX_CHUNK_BYTES,
-            Err(error) if error.kind() == ErrorKind::WouldBlock && !data.is_empty() => false,
-            Err(error) => return Err(error),
-        };
-        Ok(SnapshotChunk { index: self.index, offset, data: data.into(), is_last })
+    /// Reads the next chunk, and one more byte to tell whether the chunk is the last.
+    fn read_chunk(&mut self) -> io::Result<Chunk<Tag>> {
+        let missing = CHUNK_BYTES + 1 - self.partial.len();
+        self.data.by_ref().take(missing as u64).read_to_end(&mut self.partial)?;
+        let rest = self.partial.split_off(self.partial.len().min(CHUNK_BYTES));
+        let (offset, bytes) = (self.offset, mem::replace(&mut self.partial, rest));
+        self.offset += bytes.len() as u64;
+        let total = if self.partial.is_empty() { self.offset } else { UNKNOWN_SIZE };
+        let chunk = Chunk { tag: self.tag, offset, total, bytes: bytes.into() };
+        self.latest.drain(..self.latest.len().saturating_sub(MAX_WINDOW - 1));
+        self.latest.push_back(chunk.clone());
+        self.read_at.take_if(|_| total != UNKNOWN_SIZE || self.offset > self.requested.1);
+        Ok(chunk)
     }
 }
 
 impl<C> RawNode<C> {
-    pub(super) fn on_fetch_chunk(
+    /// Asks the program for a snapshot, or offers the one that it has supplied.
+    pub(super) fn on_snapshot_wanted(&mut self, now: Time, by: NodeId, beyond: Slot) {
+        let expires_at = now.plus(IDLE_TIMEOUT);
+        let upload = self.uploads.entry(by).or_insert_with(|| {
+            self.events.push_back(Event::SnapshotRequested { by });
+            Upload { asked_at: Some(now), source: None, expires_at }
+        });
+        let tag = upload.source.as_ref().map(|source| source.tag);
+        match (upload.asked_at, tag) {
+            (None, _) => return self.send(by, Body::Snapshot(Transfer::Offer(None))),
+            (_, Some(tag)) if slot_of(tag.index) > beyond => upload.expires_at = expires_at,
+            (Some(at), None) if now.since(at) < PROGRAM_TIMEOUT => upload.expires_at = expires_at,
+            _ => {
+                *upload = Upload::failed(now);
+                return;
+            }
+        }
+        self.delivery.retention.hold(now, MIN_ASSUMED_BYTES);
+        if tag.is_some() {
+            self.send(by, Body::Snapshot(Transfer::Offer(tag)));
+        }
+    }
+
+    /// Takes the program's snapshot if the peer still waits for one.
+    pub(super) fn start_upload(&mut self, to: NodeId, index: u64, data: Box<dyn Read + Send>) {
+        let tag = Tag { index, sender: self.config().me, upload: self.next_id() };
+        if let Some(Upload { asked_at: Some(_), source: source @ None, .. }) =
+            self.uploads.get_mut(&to)
+        {
+            let (latest, partial, requested) = Default::default();
+            *source =
+                Some(Source { tag, data, latest, offset: 0, partial, requested, read_at: None });
+            self.send(to, Body::Snapshot(Transfer::Offer(Some(tag))));
+        }
+    }
+
+    pub(super) fn on_chunk_request(
         &mut self,
         now: Time,
         from: NodeId,
-        download: UniqueId,
-        offset: u64,
+        id: UniqueId,
+        ChunkRequest { tag, offset }: ChunkRequest<Tag>,
     ) {
-        let expires_at = now.plus(IDLE_TIMEOUT);
-        let reply = match self.uploads.get_mut(&from) {
-            Some(upload) if download < upload.download => None,
-            Some(upload) if upload.can_serve(now, download) => {
-                upload.download = download;
-                upload.expires_at = expires_at;
-                upload.on_fetch(offset)
+        let (source, expires_at) = match self.uploads.get_mut(&from) {
+            Some(Upload { source: Some(own), expires_at, .. }) if own.tag == tag => {
+                (own, expires_at)
             }
-            _ if offset > 0 => Some(ChunkReply::Failed),
-            _ => {
-                let (reply, source, read_at) = (ChunkReply::Pending, None, None);
-                let upload =
-                    Upload { download, offset, reply, source, read_at, asked_at: now, expires_at };
-                self.uploads.insert(from, upload);
-                self.events.push_back(Event::SnapshotRequested { by: from });
-                Some(ChunkReply::Pending)
-            }
+            _ => return self.send(from, Body::Snapshot(Transfer::Gone(tag))),
         };
-        if let Some(reply) = reply {
-            self.send(from, Body::FetchChunkReply { download, reply });
+        *expires_at = now.plus(IDLE_TIMEOUT);
+        self.delivery.retention.hold(now, source.offset.max(MIN_ASSUMED_BYTES));
+        source.requested.0 = source.requested.0.max(id);
+        if let Some(chunk) = source.latest.iter().find(|chunk| chunk.offset == offset).cloned() {
+            self.send(from, Body::Snapshot(Transfer::Chunk(chunk)));
+        } else if offset < source.offset && id == source.requested.0 {
+            // The request is not merely late: the peer has started over.
+            self.fail_upload(now, from, tag);
+        } else if (source.offset..source.offset + (MAX_WINDOW * CHUNK_BYTES) as u64)
+            .contains(&offset)
+            && source.latest.back().is_none_or(|chunk| chunk.total == UNKNOWN_SIZE)
+        {
+            source.requested.1 = source.requested.1.max(offset);
+            source.read_at = Some(Time::ZERO);
         }
     }
 
     pub(super) fn tick_uploads(&mut self, now: Time, turn_start: Time) {
-        let mut uploads = mem::take(&mut self.uploads);
-        uploads.retain(|_, upload| upload.expires_at > turn_start);
-        for (to, upload) in &mut uploads {
-            if upload.deadline() <= turn_start
-                && let Some(reply) = upload.read(now)
-            {
-                self.send(*to, Body::FetchChunkReply { download: upload.download, reply });
+        self.uploads.retain(|_, upload| upload.expires_at > turn_start);
+        while let Some((&to, Upload { source: Some(source), .. })) =
+            self.uploads.iter_mut().find(|(_, upload)| upload.deadline() <= turn_start)
+        {
+            match (source.read_chunk(), source.tag) {
+                (Ok(chunk), _) => self.send(to, Body::Snapshot(Transfer::Chunk(chunk))),
+                (Err(error), _) if error.kind() == ErrorKind::WouldBlock => {
+                    source.read_at = Some(now.plus(READ_INTERVAL));
+                }
+                (Err(_), tag) => self.fail_upload(now, to, tag),
             }
         }
-        self.uploads = uploads;
+    }
+
+    fn fail_upload(&mut self, now: Time, to: NodeId, tag: Tag) {
+        self.uploads.insert(to, Upload::failed(now));
+        self.send(to, Body::Snapshot(Transfer::Gone(tag)));
     }
 }

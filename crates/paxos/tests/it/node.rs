@@ -1,5 +1,6 @@
 //! Tests of `Node` and `RawNode`, through their public interface.
 
+mod catch_up;
 mod identity;
 mod messages;
 mod requests;

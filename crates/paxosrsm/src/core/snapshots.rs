@@ -5,6 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
+use paxos::snapshot::Retention;
 use protocol::{Effects, Responder, Time};
 
 use super::{Application, ReplicaCore};
@@ -21,9 +22,6 @@ const MAX_DIGEST_REQUESTS: usize = 64;
 /// Between snapshots, the log may grow as large as the state. Because the log stays in memory, it
 /// is also limited to this size or a quarter of the state, whichever is larger.
 const LARGE_LOG_BYTES: u64 = 512 << 20;
-/// After a peer has requested a chunk, the log is kept for one second per megabyte of snapshot, but
-/// at most this long. The peer needs that time to decode the snapshot and fetch the later entries.
-const MAX_LOG_RETENTION: Duration = Duration::from_secs(120);
 /// The pause after the second failure in a row to write or download a snapshot. It doubles with
 /// each further failure.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -35,8 +33,9 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 pub(super) struct SnapshotState {
     /// The index of the latest durable snapshot.
     durable: Slot,
-    /// The index of the second latest snapshot, which peers may still be downloading.
+    /// The index of the one older snapshot that is kept, and its value after the next snapshot.
     previous: Slot,
+    next_previous: Slot,
     /// Whether the latest snapshot turned out to be corrupt or unreadable.
     is_damaged: bool,
     /// The size of the latest durable snapshot, minus the bytes that commands have freed since; see
@@ -51,10 +50,11 @@ pub(super) struct SnapshotState {
     /// The chunk requests that wait for a disk read, by load id.
     loads: BTreeMap<u64, (Responder, ChunkRequest)>,
     last_load_id: u64,
-    /// The time until which a downloading peer needs the log.
-    retain_log_until: Time,
-    /// Whether the log is not yet truncated for the latest snapshot.
-    needs_compaction: bool,
+    /// The index of the snapshot that a peer has asked for last.
+    served: Slot,
+    retention: Retention,
+    /// Bytes applied since the start.
+    log_bytes: u64,
     /// The requests that wait for the hash being computed.
     digest_requests: Vec<Responder>,
     /// After a failure, no snapshot is written or downloaded until this time.
@@ -72,13 +72,17 @@ impl SnapshotState {
         self.durable
     }
 
-    /// Returns the index of the newest snapshot that is not known to be damaged.
-    pub(super) fn intact(&self) -> Slot {
-        if self.is_damaged { self.previous } else { self.durable }
+    /// Returns the older snapshot to keep beside a new one: the one that a peer downloads, or else
+    /// the newest that is not known to be damaged.
+    pub(super) fn choose_previous(&mut self) -> Slot {
+        let is_needed = self.served == self.previous && self.retention.deadline().is_some();
+        self.next_previous =
+            if is_needed || self.is_damaged { self.previous } else { self.durable };
+        self.next_previous
     }
 
     pub(super) fn on_durable(&mut self, upto: Slot, size: u64) {
-        self.previous = self.intact();
+        self.previous = self.next_previous;
         (self.durable, self.size, self.is_damaged) = (upto, size, false);
         (self.paused_until, self.next_pause) = (None, Duration::ZERO);
     }
@@ -90,8 +94,7 @@ impl SnapshotState {
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
-        let compaction = self.needs_compaction.then_some(self.retain_log_until);
-        compaction.into_iter().chain(self.paused_until).min()
+        self.retention.deadline().into_iter().chain(self.paused_until).min()
     }
 }
 
@@ -102,6 +105,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.space.on_applied(bytes, freed);
         self.snapshots.size = self.snapshots.size.saturating_sub(freed);
         self.snapshots.freed_bytes += freed;
+        self.snapshots.log_bytes += bytes;
         self.snapshots.changed_bytes += bytes + freed;
         if self.snapshots.changed_bytes >= self.snapshot_threshold() {
             // A pause must not let the log grow by more than the usual interval.
@@ -152,7 +156,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.snapshots.writing = Some(upto);
         self.space.on_snapshot_started(upto, self.snapshots.durable);
         let payload = snapshot::payload(self.applied_hash, self.application.snapshot());
-        let keep = self.snapshots.intact();
+        let keep = self.snapshots.choose_previous();
         fx.output_immediately(Output::Job(Job::Save { upto, keep, payload }));
     }
 
@@ -193,19 +197,19 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             // Check again now: a group that has dropped all its data may get no further command.
             self.maybe_snapshot(0, fx);
         }
-        if std::mem::replace(&mut self.snapshots.needs_compaction, true) {
-            // A slow peer holds the log back for at most one interval between snapshots.
-            self.snapshots.retain_log_until = Time::ZERO;
+        self.snapshots.retention.on_snapshot(self.snapshots.log_bytes);
+        // A peer cannot hold the log for a snapshot that is gone, or on a full disk.
+        if self.snapshots.served < self.snapshots.previous || self.space.is_full() {
+            self.snapshots.retention.release();
         }
         self.compact_if_due(now, fx);
     }
 
     /// Truncates the log after a new snapshot, unless a downloading peer still needs it.
     pub(super) fn compact_if_due(&mut self, now: Time, fx: &mut Effects<Self>) {
-        if !self.snapshots.needs_compaction || now < self.snapshots.retain_log_until {
+        if !self.snapshots.retention.take_compaction(now) {
             return;
         }
-        self.snapshots.needs_compaction = false;
         // If its latest snapshot is damaged, a node without peers must recover from the previous
         // snapshot and the log since then.
         let upto = if self.voters > 1 { self.snapshots.durable } else { self.snapshots.previous };
@@ -214,7 +218,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Stops offering a corrupt or unreadable snapshot, and replaces it from the state in memory.
     pub(super) fn on_snapshot_damaged(&mut self, upto: Slot, fx: &mut Effects<Self>) {
-        self.snapshots.retain_log_until = Time::ZERO;
+        self.snapshots.retention.release();
         if upto == self.snapshots.durable && upto > Slot(0) {
             self.snapshots.is_damaged = true;
             self.start_snapshot(fx);
@@ -229,7 +233,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         fx: &mut Effects<Self>,
     ) {
         let SnapshotState { durable, previous, is_damaged, .. } = self.snapshots;
-        let upto = request.upto;
+        let upto = request.tag;
         let is_available = if upto == durable { !is_damaged } else { upto == previous };
         if !is_available {
             // If the replacement of a damaged snapshot has failed, try again.
@@ -256,16 +260,16 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         fx: &mut Effects<Self>,
     ) {
         let Some((responder, request)) = self.snapshots.loads.remove(&load_id) else { return };
-        let ChunkRequest { upto, offset } = request;
+        let ChunkRequest { tag, offset } = request;
         let Some((total, bytes)) = chunk.filter(|(total, _)| *total > 0) else {
-            self.on_snapshot_damaged(upto, fx);
+            self.on_snapshot_damaged(tag, fx);
             return fx.reply_immediately(responder, unavailable(request));
         };
         if responder.peer().is_some() {
-            let retention = Duration::from_micros(total).min(MAX_LOG_RETENTION);
-            self.snapshots.retain_log_until = now.plus(retention);
+            self.snapshots.served = tag;
+            self.snapshots.retention.hold(now, total);
         }
-        fx.reply_immediately(responder, SnapshotFileChunk { upto, offset, total, bytes });
+        fx.reply_immediately(responder, SnapshotFileChunk { tag, offset, total, bytes });
     }
 
     /// Asks the snapshot worker to hash the state. Concurrent requests share one result.
@@ -284,5 +288,5 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 }
 
 fn unavailable(request: ChunkRequest) -> SnapshotFileChunk {
-    SnapshotFileChunk { upto: request.upto, offset: request.offset, total: 0, bytes: Bytes::new() }
+    SnapshotFileChunk { tag: request.tag, offset: request.offset, total: 0, bytes: Bytes::new() }
 }

@@ -232,7 +232,7 @@ fn concurrent_chunk_loads_are_bounded() {
     call(&mut node, Request::JobDone(JobResult::Saved(Slot(1), 1)));
     node.outputs.clear();
     let is_unavailable = |node: &mut Node, upto| {
-        let reply = call(node, Request::Chunk(ChunkRequest { upto, offset: 0 }));
+        let reply = call(node, Request::Chunk(ChunkRequest { tag: upto, offset: 0 }));
         matches!(reply, Some(Reply::Chunk(chunk)) if chunk.total == 0)
     };
     assert!(is_unavailable(&mut node, Slot(7)));
@@ -240,7 +240,7 @@ fn concurrent_chunk_loads_are_bounded() {
     for request in 0..16 {
         assert!(!is_unavailable(&mut node, Slot(1)), "request {request} waits for the disk");
     }
-    let request = Request::Chunk(ChunkRequest { upto: Slot(1), offset: 0 });
+    let request = Request::Chunk(ChunkRequest { tag: Slot(1), offset: 0 });
     assert_eq!(call(&mut node, request.clone()), Some(Reply::Error(RequestError::Busy)));
     let Some(Output::Job(Job::LoadChunk(load_id, _))) = node.outputs.pop() else {
         panic!("expected a chunk load")

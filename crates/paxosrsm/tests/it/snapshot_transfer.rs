@@ -23,6 +23,8 @@ const OTHER: NodeId = NodeId(3);
 const UPTO: Slot = Slot(10);
 /// The size of that snapshot in bytes. Each chunk has one byte.
 const TOTAL: u64 = 100;
+/// The size of each entry's only command.
+const COMMAND_BYTES: usize = 20_000;
 
 type ChunkCall = (NodeId, CallId, u64);
 
@@ -80,7 +82,7 @@ impl Follower {
             matches!(r, Request::Consensus(paxos::core::Request::Peer(PeerRequest::Fetch(_))))
         });
         let (peer, call, _) = self.0.sent.remove(fetch.expect("the replica fetches"));
-        let value = Value::batch(&[Bytes::from("a")]);
+        let value = Value::batch(&[Bytes::from(vec![0; COMMAND_BYTES])]);
         let chosen = (floor.0..end.0).map(|slot| (Slot(slot), value.clone())).collect();
         let reply = FetchReply { chosen, committed: end, floor, snapshot: Some(floor) };
         (peer, call, Reply::Consensus(reply.into()))
@@ -104,7 +106,7 @@ impl Follower {
     fn send_chunks(&mut self) -> usize {
         let calls = self.take_chunk_calls();
         for &(peer, call, offset) in calls.iter().rev() {
-            let chunk = SnapshotFileChunk { upto: UPTO, offset, total: TOTAL, bytes: "x".into() };
+            let chunk = SnapshotFileChunk { tag: UPTO, offset, total: TOTAL, bytes: "x".into() };
             self.reply(peer, call, chunk.into());
         }
         calls.len()
@@ -149,11 +151,11 @@ impl Follower {
         self.0.core().consensus().status().floor.0
     }
 
-    /// Serves a chunk of a snapshot of 10 MB to a peer.
+    /// Serves a chunk of a snapshot of 300 kB, or 15 entries, to a peer.
     fn serve_chunk(&mut self, index: u64) {
-        self.0.call(Some(OTHER), ChunkRequest { upto: Slot(index), offset: 0 }.into());
+        self.0.call(Some(OTHER), ChunkRequest { tag: Slot(index), offset: 0 }.into());
         let Some(Job::LoadChunk(id, _)) = self.take_last_job() else { panic!("no chunk is read") };
-        self.report(JobResult::ChunkLoaded(id, Some((10_000_000, Bytes::from("x")))));
+        self.report(JobResult::ChunkLoaded(id, Some((300_000, Bytes::from("x")))));
     }
 }
 
@@ -227,7 +229,7 @@ fn source_replaces_damaged_snapshot() {
     node.snapshot_at(UPTO.0);
     node.0.call(Some(OTHER), Request::SnapshotDamaged(UPTO));
     assert!(matches!(node.take_last_job(), Some(Job::Save { upto: UPTO, keep: Slot(5), .. })));
-    let reply = node.0.call(Some(OTHER), ChunkRequest { upto: UPTO, offset: 0 }.into());
+    let reply = node.0.call(Some(OTHER), ChunkRequest { tag: UPTO, offset: 0 }.into());
     assert!(matches!(reply, Some(Reply::Chunk(SnapshotFileChunk { total: 0, .. }))));
     node.report(JobResult::Saved(UPTO, TOTAL));
     node.serve_chunk(UPTO.0);
@@ -240,11 +242,30 @@ fn log_is_kept_for_downloading_peer() {
     node.serve_chunk(10);
     assert_eq!(node.snapshot_at(20), 10);
     node.serve_chunk(10);
-    assert_eq!(node.snapshot_at(30), 30, "truncation is deferred only until the next snapshot");
-    node.serve_chunk(30);
-    assert_eq!(node.snapshot_at(40), 30);
-    node.wait(10_000);
-    assert_eq!(node.floor(), 40, "the peer has stopped asking");
+    assert_eq!(node.snapshot_at(30), 10, "the log has grown by less than the snapshot");
+    node.serve_chunk(10);
+    assert_eq!(node.snapshot_at(40), 40, "a new download is now cheaper than the log");
+    node.serve_chunk(40);
+    assert_eq!(node.snapshot_at(45), 40);
+    node.wait(300);
+    assert_eq!(node.floor(), 45, "the peer has stopped asking");
+}
+
+#[test]
+fn source_of_a_snapshot_is_asked_for_its_log_before_another_download_starts() {
+    let mut node = Follower::new();
+    node.start_decoding();
+    node.finish_decoding();
+    // The source is the leader. It does not answer, and the other peer has truncated its log.
+    let mut miss_the_source = || {
+        let (peer, call, _) = node.await_fetch(Slot(20), Slot(20));
+        assert_eq!(peer, LEADER);
+        node.0.durable_core.on_call_failed(node.0.now, peer, call);
+        node.answer_fetch(Slot(20), Slot(20));
+        node.take_chunk_calls()
+    };
+    assert_eq!(miss_the_source(), []);
+    assert!(matches!(miss_the_source()[..], [(OTHER, _, 0)]), "the source stays silent");
 }
 
 /// An overestimate at one follower could make the whole group refuse writes.

@@ -388,8 +388,8 @@ async fn download_chunks(
     let mut offset = 0;
     let mut deadline = Instant::now() + timeout;
     loop {
-        match connections.snapshot_chunk(node, ChunkRequest { upto, offset }).await {
-            Ok(chunk) if chunk.bytes.is_empty() || chunk.offset != offset || chunk.upto != upto => {
+        match connections.snapshot_chunk(node, ChunkRequest { tag: upto, offset }).await {
+            Ok(chunk) if chunk.bytes.is_empty() || chunk.offset != offset || chunk.tag != upto => {
                 return Ok(None);
             }
             Ok(chunk) => {

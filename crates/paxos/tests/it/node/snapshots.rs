@@ -1,6 +1,7 @@
 //! Compaction and the transfer of snapshots.
 
 use std::{
+    collections::VecDeque,
     io::{self, ErrorKind, Read},
     sync::mpsc::{Receiver, Sender, TryRecvError, channel},
 };
@@ -9,16 +10,27 @@ use paxos::{Event, Slot, SnapshotChunk, Storage};
 
 use super::{Group, id};
 
-/// A snapshot whose parts the test supplies. It ends when the sender is dropped.
-struct Parts(Receiver<io::Result<&'static str>>);
+/// The size of a chunk, in bytes.
+const CHUNK: usize = 256 << 10;
+
+/// Returns a chunk's worth of each of `letters`.
+fn chunks_of(letters: &str) -> Vec<u8> {
+    letters.bytes().flat_map(|letter| vec![letter; CHUNK]).collect()
+}
+
+/// A snapshot for whose chunks the test supplies letters. It ends when the sender is dropped.
+struct Parts(Receiver<io::Result<&'static str>>, VecDeque<u8>);
 
 impl Read for Parts {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self.0.try_recv() {
-            Ok(part) => part?.as_bytes().read(buffer),
-            Err(TryRecvError::Empty) => Err(ErrorKind::WouldBlock.into()),
-            Err(TryRecvError::Disconnected) => Ok(0),
+        if self.1.is_empty() {
+            match self.0.try_recv() {
+                Ok(letters) => self.1 = chunks_of(letters?).into(),
+                Err(TryRecvError::Empty) => return Err(ErrorKind::WouldBlock.into()),
+                Err(TryRecvError::Disconnected) => {}
+            }
         }
+        self.1.read(buffer)
     }
 }
 
@@ -76,7 +88,7 @@ impl Transfer {
                 bytes.clear();
             }
             assert_eq!((chunk.index, chunk.offset), (self.index, bytes.len() as u64));
-            assert!(chunk.data.len() <= 256 << 10);
+            assert!(chunk.data.len() <= CHUNK);
             bytes.extend_from_slice(&chunk.data);
         }
         self.chunks().last()?.is_last.then_some(bytes)
@@ -90,7 +102,7 @@ impl Transfer {
     fn send_first_part(&mut self, part: &'static str) -> Sender<io::Result<&'static str>> {
         let (sender, receiver) = channel();
         sender.send(Ok(part)).unwrap();
-        self.send(self.leader, Parts(receiver));
+        self.send(self.leader, Parts(receiver, VecDeque::new()));
         sender
     }
 }
@@ -135,7 +147,7 @@ fn state_ahead_of_the_log_shortens_it_only_after_compact() {
 
 #[test]
 fn snapshot_of_any_size_arrives_and_the_log_continues_after_it() {
-    for size in [0, 256 << 10, 3_000_000] {
+    for size in [0, CHUNK, CHUNK + 1, 2 * CHUNK, 3_000_000] {
         let mut t = Transfer::new();
         let mut data = b"0123456".repeat(size / 7 + 1);
         data.truncate(size);
@@ -153,11 +165,12 @@ fn snapshot_of_any_size_arrives_and_the_log_continues_after_it() {
 fn transfer_survives_a_slow_program_losses_repeats_and_a_newer_snapshot() {
     let mut t = Transfer::new();
     t.group.run(120_000);
-    t.group.delivered.retain(|message| format!("{message:?}").contains("FetchChunk"));
-    let parts = t.send_first_part("one ");
+    t.group.delivered.clear();
+    let parts = t.send_first_part("0123456789");
     t.send(t.leader, &b"newer"[..]);
+    t.group.delivered.retain(|message| !message.is_urgent());
     t.group.isolate(t.lagging);
-    parts.send(Ok("two")).unwrap();
+    parts.send(Ok("ab")).unwrap();
     t.group.run(3000);
     t.group.heal();
     t.group.run(1000);
@@ -165,8 +178,8 @@ fn transfer_survives_a_slow_program_losses_repeats_and_a_newer_snapshot() {
     t.group.run(15_000);
     drop(parts);
     t.group.run(10);
-    assert_eq!(t.received().unwrap(), b"one two");
-    assert_eq!((t.chunks().len(), t.requests()), (3, [1, 0]));
+    assert!(t.received() == Some(chunks_of("0123456789ab")));
+    assert_eq!((t.chunks().len(), t.requests()[0]), (12, 1));
 }
 
 #[test]
@@ -201,11 +214,12 @@ fn program_that_sends_no_snapshot_is_asked_again_after_ten_minutes() {
 #[test]
 fn source_is_read_only_as_fast_as_the_receiver_takes_chunks() {
     let mut t = Transfer::new();
-    t.group.isolate(t.lagging);
+    t.group.hold = Box::new(|message| message.to_bytes().len() > CHUNK);
     let parts = t.send_first_part("one");
     parts.send(Err(ErrorKind::Other.into())).unwrap();
     t.group.run(1000);
     assert!(parts.send(Ok("two")).is_ok(), "reading the error would have dropped the source");
+    t.group.isolate(t.lagging);
     t.group.run(60_000);
     assert!(parts.send(Ok("three")).is_err(), "an abandoned source is dropped");
 }
@@ -222,6 +236,7 @@ fn failed_or_silent_sender_is_replaced() {
         t.group.run(if is_silent { 20_000 } else { 2000 });
         assert_eq!(t.requests(), [1, 1]);
         t.send(t.other, &b"whole"[..]);
+        t.group.run(if is_silent { 3000 } else { 0 }); // The old sender gets one more try.
         assert_eq!(t.received().unwrap(), b"whole");
     }
 }
@@ -229,16 +244,24 @@ fn failed_or_silent_sender_is_replaced() {
 #[test]
 fn restarted_sender_does_not_continue_with_other_bytes() {
     let mut t = Transfer::new();
-    let first_request = t.group.delivered.iter().find(|m| format!("{m:?}").contains("FetchChunk"));
-    let first_request = first_request.cloned();
     let _old = t.send_first_part("old");
+    t.group.isolate(t.other);
     t.group.restart(t.leader, t.index);
-    t.group.run(0);
-    t.group.deliver(first_request);
-    t.group.run(0);
-    t.send_first_part("new").send(Ok(" end")).unwrap();
+    t.group.run(10_000);
+    drop(t.send_first_part("NEWER"));
     t.group.run(1500);
-    assert_eq!(t.received(), None);
+    assert!(t.received() == Some(chunks_of("NEWER")));
+}
+
+#[test]
+fn restarted_receiver_gets_a_whole_snapshot() {
+    let mut t = Transfer::new();
+    let _old = t.send_first_part("0123456789");
+    t.group.restart(t.lagging, 0);
+    t.group.run(2000);
+    assert_eq!(t.requests(), [1, 1]);
+    t.send(t.other, &b"whole"[..]);
+    assert_eq!(t.received().unwrap(), b"whole");
 }
 
 #[test]

@@ -121,7 +121,7 @@ impl ReplicaChecker {
     ) {
         let last = self.last_chunk_requests.insert(pair, chunk);
         let is_repeat =
-            last.is_some_and(|last| last.upto == chunk.upto && last.offset >= chunk.offset);
+            last.is_some_and(|last| last.tag == chunk.tag && last.offset >= chunk.offset);
         if is_repeat && chunk.offset > 0 {
             probes.hit("transfer resumed");
         }
@@ -152,7 +152,8 @@ impl ReplicaChecker {
         if unsaved / 2 > params.snapshot_bytes.max(snapshots.max_bytes) {
             return Err(format!("bounded log: {node} applied {unsaved} bytes without a snapshot"));
         }
-        // A downloading peer may hold the log back until the next snapshot.
+        // A downloading peer may hold the log back until the next snapshot. It would get longer only
+        // if the log grew by less than the state between two snapshots.
         self.check_truncated(node, 1, params)
     }
 

@@ -40,7 +40,7 @@ impl MemoryWorker {
                 JobResult::Restored(upto, RestoredState(Arc::new(decode)))
             }
             Job::LoadChunk(load_id, request) => {
-                let chunk = self.files.get(&request.upto).map(|file| {
+                let chunk = self.files.get(&request.tag).map(|file| {
                     let start = file.len().min(request.offset as usize);
                     (file.len() as u64, file.slice(start..file.len().min(start + chunk_bytes)))
                 });

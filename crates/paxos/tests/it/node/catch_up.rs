@@ -1,0 +1,131 @@
+//! A node that needs a snapshot while its group goes on writing and compacting.
+
+use std::{
+    collections::VecDeque,
+    io::{self, Read},
+    mem,
+};
+
+use paxos::{Config, Event, Message};
+
+use super::{Group, id};
+
+/// The time that a message takes, and so half of a round trip.
+const STEP_MILLIS: u64 = 5;
+const STEPS_PER_SECOND: usize = 200;
+/// One command in each step makes 8 MB/s.
+const COMMAND_BYTES: usize = 40_000;
+/// A program installs 100 MB/s of a snapshot, and misses its messages meanwhile.
+const INSTALLED_BYTES_PER_STEP: u64 = 500_000;
+
+/// Three programs under load, of which one lags.
+struct Load {
+    group: Group,
+    leader: usize,
+    lagging: usize,
+    state_bytes: u64,
+    /// The index of each program's saved state.
+    saved: [u64; 3],
+    /// The messages on their way to the lagging node, except urgent ones.
+    link: VecDeque<(usize, Message)>,
+    /// The steps until the lagging node takes messages again.
+    absent_for: usize,
+    installed: usize,
+}
+
+impl Load {
+    /// Runs one step, in which the link to the lagging node carries `link_bytes`.
+    fn step(&mut self, mut link_bytes: usize) {
+        self.group.node(self.leader).propose(vec![0; COMMAND_BYTES], 0);
+        self.group.run(STEP_MILLIS);
+        (0..3).for_each(|member| self.handle_events(member));
+        self.absent_for = self.absent_for.saturating_sub(1);
+        for message in mem::take(&mut self.group.held) {
+            match message.to() == id(self.lagging) {
+                true if self.absent_for > 0 => {}
+                true if !message.is_urgent() => {
+                    self.link.push_back((message.to_bytes().len(), message));
+                }
+                _ => self.group.deliver([message]),
+            }
+        }
+        while let Some((_, message)) = self.link.pop_front_if(|(left, _)| {
+            let carried = link_bytes.min(*left);
+            (*left, link_bytes) = (*left - carried, link_bytes - carried);
+            *left == 0
+        }) {
+            self.group.deliver([message]);
+        }
+        self.group.delivered.clear();
+    }
+
+    fn handle_events(&mut self, member: usize) {
+        for event in mem::take(&mut self.group.members[member].events) {
+            let (node, saved) = (self.group.node(member), &mut self.saved[member]);
+            match event {
+                Event::CompactionDue => {
+                    *saved = node.status().applied;
+                    node.compact(*saved);
+                }
+                Event::SnapshotRequested { by } => {
+                    node.send_snapshot(by, *saved, io::repeat(7).take(self.state_bytes));
+                }
+                Event::SnapshotChunk(chunk) if chunk.is_last => {
+                    *saved = chunk.index;
+                    node.snapshot_installed(chunk.index);
+                    self.installed += 1;
+                    self.absent_for = (self.state_bytes / INSTALLED_BYTES_PER_STEP) as usize;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns the slots by which the lagging node is behind the leader.
+    fn lag(&mut self) -> u64 {
+        let [leader, lagging] = [self.leader, self.lagging].map(|i| self.group.node(i).status());
+        (leader.applied >> 16).saturating_sub(lagging.applied >> 16)
+    }
+}
+
+/// Returns how many snapshots of `state_mib` a node installs, and whether it catches up within
+/// `seconds`. The log must be compacted after each quarter of that size.
+fn catch_up(
+    configure: fn(&mut Config),
+    state_mib: u64,
+    link_mb: usize,
+    seconds: usize,
+) -> (usize, bool) {
+    let (mut group, [leader, _, lagging]) = Group::elect(configure);
+    group.hold = Box::new(|_| true);
+    let state_bytes = state_mib << 20;
+    // The node returns shortly before the second compaction.
+    let absent_for = state_bytes as usize * 15 / 32 / COMMAND_BYTES;
+    let (saved, link) = ([0; 3], VecDeque::new());
+    let mut load =
+        Load { group, leader, lagging, state_bytes, saved, link, absent_for, installed: 0 };
+    let link_bytes = link_mb * 1_000_000 / STEPS_PER_SECOND;
+    (0..absent_for).for_each(|_| load.step(link_bytes));
+    let steps = (0..seconds * STEPS_PER_SECOND).find(|_| {
+        load.step(link_bytes);
+        load.lag() < 10
+    });
+    let millis = steps.map(|steps| steps as u64 * STEP_MILLIS);
+    println!("{state_mib} MiB at {link_mb} MB/s: caught up after {millis:?} ms");
+    (load.installed, steps.is_some())
+}
+
+#[test]
+fn lagging_node_catches_up_under_load_with_one_snapshot() {
+    let scaled_down = |config: &mut Config| {
+        (config.compact_after, config.trailing_bytes) = (16 << 20, 4 << 20);
+    };
+    // On the slower link, the sender's program compacts twice before the node has caught up.
+    assert_eq!([1000, 30].map(|link_mb| catch_up(scaled_down, 64, link_mb, 30)), [(1, true); 2]);
+}
+
+#[test]
+#[ignore = "it moves gigabytes"]
+fn lagging_node_catches_up_with_256_mib_and_the_default_options() {
+    assert_eq!([1000, 30].map(|link_mb| catch_up(|_| {}, 256, link_mb, 180)), [(1, true); 2]);
+}
