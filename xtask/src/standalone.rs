@@ -9,10 +9,10 @@ use crate::{
     process::{cargo, run_inherited, stdout},
 };
 
-/// The examples that need no other dependency and no default feature.
+/// The examples that need no other dependency and only the default features.
 const EXAMPLES: [&str; 3] = ["counter", "counter_tcp", "instances"];
 
-/// The packages that must not be built without the default features.
+/// The packages that must not be built with the default features.
 const EXCLUDED: [&str; 2] = ["tokio", "tarpc"];
 
 /// The empty `[workspace]` separates the package from this repository. The profile is the same as
@@ -25,7 +25,6 @@ edition = "2024"
 opt-level = 1
 debug = false
 [dependencies.paxos]
-default-features = false
 "#;
 
 /// Compiles the examples as a package whose only dependency is `paxos`.

@@ -14,10 +14,8 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
     io::{self, BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
-    os::unix::fs::DirBuilderExt,
     path::Path,
     process::ExitCode,
     sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel},
@@ -52,13 +50,7 @@ fn serve(addrs: &[SocketAddr], id: NodeId, dir: &Path) -> Result<(), Error> {
     let mut config = Config::new(id, addrs.keys().copied());
     // Far below the defaults, so that a few dozen additions show a snapshot.
     (config.compact_after, config.trailing_slots) = (512, 4);
-    if !dir.exists() {
-        let created = fs::DirBuilder::new().mode(0o700).create(dir);
-        created.map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
-    }
-    // A power loss can remove a new directory, and the votes in it, until its parent is synced.
-    File::open(dir.join(".."))?.sync_all()?;
-    let storage = FileStorage::open(dir.join("log"))?;
+    let storage = FileStorage::open(dir.join("log"), id)?;
     let mut snapshots = SnapshotFile::open(dir.join("snapshot"))?;
     let (mut applied, mut total) = restore(&snapshots)?;
     let mut node = Node::open(config, storage, applied)?;

@@ -1,7 +1,7 @@
 //! The conformance suite for implementations of [`Storage`].
 //!
 //! It is the suite of [`wal::conformance`], which cuts the power under a live instance. The feature
-//! `wal` brings that crate, without tokio.
+//! `files` brings that crate, without tokio.
 
 use std::{
     io,

@@ -72,14 +72,14 @@
 //! | writing the log on another thread, or supplying the clock | [`RawNode`] | |
 //! | separate agreements that you number, as in the 6.824 lab | [`Instances`] | `instances` |
 //! | testing your state machine under faults | [`testing::simulate`] (feature `testing`) | |
-//! | testing your [`Storage`] under power cuts | [`conformance`] (features `testing` and `wal`) | |
+//! | testing your [`Storage`] under power cuts | [`conformance`] (feature `testing`) | |
 //!
 //! Run an example with `cargo run -p paxos --example counter`. This crate is the only dependency
-//! that you need, by path or by git. The feature `net` is on by default; without it, neither tokio
-//! nor tarpc is built. For the simulator without tokio:
+//! that you need, by path or by git. Only the feature `net` builds tokio and tarpc. The feature
+//! `files`, for [`FileStorage`] and [`SnapshotFile`], is on by default. For the simulator:
 //!
 //! ```toml
-//! paxos = { path = "../synod/crates/paxos", default-features = false, features = ["testing"] }
+//! paxos = { path = "../synod/crates/paxos", features = ["testing"] }
 //! ```
 //!
 //! # Commands and reads
@@ -144,8 +144,8 @@
 //! }
 //!
 //! # let config = Config::new(NodeId(1), (1..=3).map(NodeId));
-//! let storage = FileStorage::open("counter.log")?;
-//! let mut snapshots = SnapshotFile::open("counter.snapshot")?;
+//! let storage = FileStorage::open("counter/log", config.me)?;
+//! let mut snapshots = SnapshotFile::open("counter/snapshot")?;
 //! let (mut applied, mut total) = restore(&snapshots)?;
 //! let mut node = Node::open(config, storage, applied)?;
 //! # node.read(());
@@ -178,7 +178,7 @@
 //!
 //! **How do I found a new group from a saved state?** Indexes start again in a new group, so the
 //! old index means nothing there. Give every member an empty storage and the same state, saved in a
-//! new file with index 0. Never open a new group with the old file or its index.
+//! new directory with index 0. Never open a new group with the old one or its index.
 //!
 //! ```
 //! # use paxos::SnapshotFile;
@@ -245,13 +245,13 @@
 
 pub mod agreement;
 mod config;
-#[cfg(all(feature = "testing", feature = "wal"))]
+#[cfg(all(feature = "testing", feature = "files"))]
 pub mod conformance;
 pub mod core;
 mod error;
 mod event;
+#[cfg(feature = "files")]
 mod file_storage;
-mod files;
 mod instances;
 mod message;
 mod node;
@@ -259,13 +259,12 @@ mod raw_node;
 #[cfg(feature = "net")]
 pub mod server;
 pub mod snapshot;
+#[cfg(feature = "files")]
 mod snapshot_file;
 mod storage;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod value;
-#[cfg(feature = "wal")]
-mod wal_storage;
 
 pub use agreement::{Ballot, Slot};
 pub use bytes::Bytes;
@@ -275,17 +274,17 @@ pub use config::{
 pub use core::{Fate, RequestError, Status};
 pub use error::Error;
 pub use event::{Event, NodeStatus};
+#[cfg(feature = "files")]
 pub use file_storage::FileStorage;
 pub use instances::Instances;
 pub use message::{Message, SnapshotChunk};
 pub use node::Node;
 pub use protocol::{NodeId, Rng, Time};
 pub use raw_node::{DiskDone, DiskJob, RawNode, Work};
+#[cfg(feature = "files")]
 pub use snapshot_file::SnapshotFile;
 pub use storage::{MemoryStorage, Storage, StoredRecord};
 pub use value::Value;
-/// The crate below [`WalStorage`], for its options.
-#[cfg(feature = "wal")]
+/// The crate below [`FileStorage`], for its options.
+#[cfg(feature = "files")]
 pub use wal;
-#[cfg(feature = "wal")]
-pub use wal_storage::WalStorage;

@@ -1,26 +1,23 @@
-//! The latest snapshot of a program's state, in one file.
-//!
-//! ```text
-//! magic (8) | index (8) | length of the data (8) | checksum of the data (8) | checksum (4) | data
-//! ```
+//! The latest snapshot of a program's state, in the format of [`wal::snapshots`].
 
 use std::{
-    fs::File,
-    io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, SeekFrom, Write},
-    path::{Path, PathBuf},
+    fmt,
+    io::{self, ErrorKind, Read, Write},
+    path::Path,
+    sync::Arc,
 };
 
-use crate::{SnapshotChunk, files};
+use wal::{Disk, RealDisk, SnapshotId, SnapshotStore, StreamId, snapshots::PayloadWriter};
 
-const MAGIC: files::Magic = *b"PAXOSsn\x01";
-/// The size of the file's header, in bytes.
-const HEADER_LEN: u64 = files::header_len(3);
+use crate::SnapshotChunk;
 
-/// Keeps the latest snapshot of a program's state, with its index and a checksum.
+const STREAM: StreamId = StreamId(0);
+
+/// Keeps the latest snapshot of a program's state, with its index and a checksum, in a directory of
+/// its own.
 ///
 /// A crash leaves either the previous snapshot or the whole new one. An older snapshot never
-/// replaces a newer one. The file has no lock of its own. Open the node's storage first, whose lock
-/// keeps a second process out. Only its owner can read the file.
+/// replaces a newer one. The directory is locked, and only its owner can read it.
 ///
 /// ```
 /// use std::io::Read;
@@ -35,28 +32,29 @@ const HEADER_LEN: u64 = files::header_len(3);
 /// assert_eq!((index, state.as_str()), (7, "state"));
 /// # Ok::<(), std::io::Error>(())
 /// ```
-#[derive(Debug)]
 pub struct SnapshotFile {
-    path: PathBuf,
-    /// The snapshot that a peer is sending.
-    incoming: Option<Writer>,
+    disk: Arc<RealDisk>,
+    store: SnapshotStore,
+    /// The snapshot that a peer is sending, and the bytes received of it.
+    incoming: Option<(SnapshotId, u64, PayloadWriter)>,
 }
 
 impl SnapshotFile {
-    /// Verifies the snapshot at `path`, if there is one. The directory must exist. Unfinished
-    /// snapshots are written to `<path>.new` or `<path>.incoming`.
+    /// Opens or creates the directory `dir`, and verifies its snapshot, if there is one.
     ///
     /// # Errors
     ///
-    /// If the disk fails or the snapshot is corrupt.
-    pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
-        let path = &std::path::absolute(path)?;
-        // The previous run may have crashed between a rename and its sync.
-        files::at(path, || files::sync_directory_of(path))?;
-        let snapshots = Self { path: path.to_owned(), incoming: None };
-        if let Some((_, mut data)) = snapshots.read()? {
-            io::copy(&mut data, &mut io::sink())?;
-        }
+    /// If the directory is in use, the disk fails or the snapshot is corrupt.
+    pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
+        let disk = Arc::new(RealDisk::create(dir.as_ref()).map_err(io::Error::other)?);
+        let snapshots = Self { store: SnapshotStore::new(disk.clone()), disk, incoming: None };
+        let verify = || {
+            snapshots.store.discard_unfinished()?;
+            // The previous run may have crashed between a rename and its sync.
+            snapshots.disk.sync_dir()?;
+            snapshots.latest()?.map_or(Ok(()), |id| snapshots.store.read(&id, |_, _| ()))
+        };
+        verify().map_err(|error| snapshots.failed("open", &error))?;
         Ok(snapshots)
     }
 
@@ -72,12 +70,12 @@ impl SnapshotFile {
         index: u64,
         serialize: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
-        files::at(&self.path, || {
-            let temporary = self.path.with_added_extension("new");
-            let mut writer = BufWriter::new(Writer::create(temporary, index)?);
+        let id = SnapshotId { stream: STREAM, index };
+        let written = self.store.create(&id).and_then(|mut writer| {
             serialize(&mut writer)?;
-            writer.into_inner()?.finish(&self.path)
-        })
+            self.finish(id, writer)
+        });
+        written.inspect_err(|_| drop(self.store.discard(&id))).map_err(|e| self.failed("save", &e))
     }
 
     /// Returns the snapshot's index and a buffered reader of its data, or `None` if there is no
@@ -87,8 +85,8 @@ impl SnapshotFile {
     ///
     /// If the disk fails. If the data is corrupt, the reader fails before it returns the last byte.
     pub fn read(&self) -> io::Result<Option<(u64, impl Read + Send + use<>)>> {
-        let reader = files::at(&self.path, || Reader::open(&self.path))?;
-        Ok(reader.map(|reader| (reader.index, BufReader::new(reader))))
+        let open = |id: SnapshotId| Ok((id.index, self.store.open(&id)?));
+        self.latest().and_then(|id| id.map(open).transpose()).map_err(|e| self.failed("read", &e))
     }
 
     /// Saves a chunk of a peer's snapshot, and returns whether the snapshot is now complete and
@@ -99,117 +97,58 @@ impl SnapshotFile {
     ///
     /// If the disk fails, the program has left out a chunk, or the file has a higher index.
     pub fn receive(&mut self, chunk: SnapshotChunk) -> io::Result<bool> {
-        files::at(&self.path, || {
-            let mut writer = match self.incoming.take().filter(|_| chunk.offset > 0) {
-                None if chunk.offset == 0 => {
-                    Writer::create(self.path.with_added_extension("incoming"), chunk.index)?
-                }
-                Some(writer) if (writer.index, writer.len) == (chunk.index, chunk.offset) => writer,
-                _ => {
-                    let reason = "a chunk is missing: pass every chunk to `receive`, in order";
-                    return Err(io::Error::new(ErrorKind::InvalidInput, reason));
-                }
-            };
-            writer.write_all(&chunk.data)?;
-            if chunk.is_last {
-                writer.finish(&self.path)?;
-            } else {
-                self.incoming = Some(writer);
+        self.append(&chunk).map(|()| chunk.is_last).map_err(|error| self.failed("receive", &error))
+    }
+
+    fn append(&mut self, chunk: &SnapshotChunk) -> io::Result<()> {
+        let id = SnapshotId { stream: STREAM, index: chunk.index };
+        let mut writer = match self.incoming.take() {
+            _ if chunk.offset == 0 => {
+                self.store.discard_unfinished()?;
+                self.store.create(&id)?
             }
-            Ok(chunk.is_last)
-        })
-    }
-}
-
-/// An unfinished snapshot. Dropping it removes its file.
-#[derive(Debug)]
-struct Writer {
-    temporary: PathBuf,
-    file: File,
-    index: u64,
-    len: u64,
-    checksum: u32,
-}
-
-impl Writer {
-    fn create(temporary: PathBuf, index: u64) -> io::Result<Self> {
-        let mut file = files::open_or_create(&temporary)?;
-        file.set_len(0)?;
-        file.seek(SeekFrom::Start(HEADER_LEN))?;
-        Ok(Self { temporary, file, index, len: 0, checksum: 0 })
+            Some((incoming, len, writer)) if (incoming, len) == (id, chunk.offset) => writer,
+            _ => {
+                let reason = "a chunk is missing: pass every chunk to `receive`, in order";
+                return Err(io::Error::new(ErrorKind::InvalidInput, reason));
+            }
+        };
+        writer.write_all(&chunk.data)?;
+        if chunk.is_last {
+            return self.finish(id, writer);
+        }
+        self.incoming = Some((id, chunk.offset + chunk.data.len() as u64, writer));
+        Ok(())
     }
 
-    fn finish(self, path: &Path) -> io::Result<()> {
+    fn finish(&self, id: SnapshotId, writer: PayloadWriter) -> io::Result<()> {
         // The log may already be compacted up to the current snapshot.
-        if let Some(Reader { index, .. }) = Reader::open(path)?
-            && index > self.index
-        {
+        if let Some(SnapshotId { index, .. }) = self.latest()?.filter(|latest| *latest > id) {
             let reason = format!(
-                "index {} was not saved, because the file holds the later index {index}: a new \
-                 group needs a new file",
-                self.index
+                "index {} is older than the saved index {index}: a new group needs a new directory",
+                id.index
             );
             return Err(io::Error::new(ErrorKind::InvalidInput, reason));
         }
-        files::write_header(&self.file, MAGIC, &[self.index, self.len, self.checksum.into()])?;
-        files::replace(&self.file, &self.temporary, path)
+        writer.end()?;
+        self.store.finish(&id)?;
+        // `retain` would shrink the older files, which a peer may still be downloading.
+        let older = self.store.list(STREAM)?.into_iter().filter(|other| *other < id);
+        older.map(|other| other.file_name()).try_for_each(|name| self.disk.remove(&name))
+    }
+
+    fn latest(&self) -> io::Result<Option<SnapshotId>> {
+        Ok(self.store.list(STREAM)?.first().copied())
+    }
+
+    fn failed(&self, action: &str, error: &io::Error) -> io::Error {
+        let dir = self.disk.location();
+        io::Error::new(error.kind(), format!("cannot {action} the snapshot in {dir}: {error}"))
     }
 }
 
-impl Write for Writer {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = self.file.write(bytes)?;
-        self.len += count as u64;
-        self.checksum = crc32c::crc32c_append(self.checksum, &bytes[..count]);
-        Ok(count)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
-    }
-}
-
-impl Drop for Writer {
-    fn drop(&mut self) {
-        // The file is already gone if the snapshot was finished.
-        let _ = std::fs::remove_file(&self.temporary);
-    }
-}
-
-/// Verifies a snapshot's data while reading it, so that a corrupt snapshot does not spread to peers.
-struct Reader {
-    path: PathBuf,
-    data: io::Take<File>,
-    index: u64,
-    checksum: u32,
-    expected_checksum: u64,
-}
-
-impl Reader {
-    fn open(path: &Path) -> io::Result<Option<Self>> {
-        if !path.try_exists()? {
-            return Ok(None);
-        }
-        let file = File::open(path)?;
-        let [index, len, expected_checksum] = files::read_header(&file, MAGIC)?;
-        let (path, data) = (path.to_owned(), file.take(len));
-        Ok(Some(Self { path, data, index, checksum: 0, expected_checksum }))
-    }
-}
-
-impl Read for Reader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        files::at(&self.path, || {
-            let count = self.data.read(buffer)?;
-            self.checksum = crc32c::crc32c_append(self.checksum, &buffer[..count]);
-            let is_corrupt = match self.data.limit() {
-                0 => u64::from(self.checksum) != self.expected_checksum,
-                _ => count == 0 && !buffer.is_empty(),
-            };
-            if is_corrupt {
-                return Err(files::corrupt("the snapshot"));
-            }
-            Ok(count)
-        })
+impl fmt::Debug for SnapshotFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("SnapshotFile").field(&self.disk.location()).finish()
     }
 }

@@ -55,6 +55,12 @@ pub struct SnapshotHeader {
 impl SnapshotHeader {
     /// Writes a snapshot with this header.
     pub fn write(self, output: &mut dyn Write, payload: WritePayload<'_>) -> io::Result<()> {
+        let mut writer = self.start(output)?;
+        payload(&mut writer)?;
+        writer.end()
+    }
+
+    fn start<W: Write>(self, output: W) -> io::Result<PayloadWriter<W>> {
         let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, Checksummed::new(output));
         let (is_export, origin) = match self.origin {
             Origin::Stream(stream, cluster) => {
@@ -65,10 +71,7 @@ impl SnapshotHeader {
         let (version, index) = (VERSION.to_le_bytes(), self.index.to_le_bytes());
         let fields = [&MAGIC[..], &version, &index, &[is_export], &origin.to_le_bytes()];
         buffered.write_all(&fields.concat())?;
-        payload(&mut buffered)?;
-        let written = buffered.into_inner()?;
-        let trailer = written.trailer();
-        written.stream.write_all(&trailer)
+        Ok(PayloadWriter(buffered))
     }
 
     /// Reads a snapshot of `len` bytes, and returns the result of `decode` if it is intact.
@@ -93,8 +96,7 @@ impl SnapshotHeader {
         len: u64,
         on_payload: &mut dyn FnMut(Self, &mut SnapshotReader<'_>),
     ) -> io::Result<Self> {
-        let payload_len = len.checked_sub((HEADER_LEN + TRAILER_LEN) as u64);
-        let payload_len = payload_len.ok_or_else(|| corrupt("its end is missing"))?;
+        let payload_len = payload_len(len)?;
         let body = Checksummed::new(Read::take(&mut *input, len - TRAILER_LEN as u64));
         let mut body = BufReader::with_capacity(len.min(BUFFER_BYTES as u64) as usize, body);
         let mut bytes = [0; HEADER_LEN];
@@ -112,13 +114,59 @@ impl SnapshotHeader {
         let header = Self { index, origin };
         on_payload(header, &mut Read::take(&mut body as &mut dyn Read, payload_len));
         io::copy(&mut body, &mut io::sink())?;
-        let (expected, mut trailer) = (body.get_ref().trailer(), [0; TRAILER_LEN]);
-        input.read_exact(&mut trailer)?;
-        match trailer[..8] == expected[..8] {
-            false => Err(corrupt("its end is missing")),
-            true if trailer != expected => Err(corrupt("its checksums do not match")),
-            true => Ok(header),
+        verify_trailer(body.get_ref().trailer(), input).map(|()| header)
+    }
+}
+
+fn payload_len(file_len: u64) -> io::Result<u64> {
+    let len = file_len.checked_sub((HEADER_LEN + TRAILER_LEN) as u64);
+    len.ok_or_else(|| corrupt("its end is missing"))
+}
+
+fn verify_trailer(expected: [u8; TRAILER_LEN], input: &mut dyn Read) -> io::Result<()> {
+    let mut trailer = [0; TRAILER_LEN];
+    input.read_exact(&mut trailer)?;
+    match trailer[..8] == expected[..8] {
+        false => Err(corrupt("its end is missing")),
+        true if trailer != expected => Err(corrupt("its checksums do not match")),
+        true => Ok(()),
+    }
+}
+
+/// Takes the payload of a snapshot whose header is written.
+pub struct PayloadWriter<W: Write = Box<dyn Write + Send + Sync>>(BufWriter<Checksummed<W>>);
+
+impl<W: Write> PayloadWriter<W> {
+    /// Writes the end of the snapshot.
+    pub fn end(self) -> io::Result<()> {
+        let mut written = self.0.into_inner()?;
+        let trailer = written.trailer();
+        written.stream.write_all(&trailer)
+    }
+}
+
+impl<W: Write> Write for PayloadWriter<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+/// Reads the rest of a payload, and verifies the file before it returns the last byte.
+struct PayloadReader(io::Take<Checksummed<FileCursor>>);
+
+impl Read for PayloadReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buffer)?;
+        if self.0.limit() == 0 {
+            let body = self.0.get_ref();
+            let mut end = FileCursor { file: Arc::clone(&body.stream.file), offset: body.len };
+            verify_trailer(body.trailer(), &mut end)?;
         }
+        Ok(count)
     }
 }
 
@@ -264,17 +312,22 @@ impl SnapshotStore {
     /// Atomically saves a snapshot and returns its size in bytes. After an error, no unfinished
     /// file remains.
     pub fn save(&self, snapshot: &SnapshotId, payload: WritePayload<'_>) -> io::Result<u64> {
+        let written = self.create(snapshot).and_then(|mut writer| {
+            payload(&mut writer)?;
+            writer.end()
+        });
+        written.inspect_err(|_| drop(self.discard(snapshot))).and_then(|()| self.finish(snapshot))
+    }
+
+    /// Starts an unfinished file. After [`PayloadWriter::end`], call [`finish`](Self::finish).
+    pub fn create(&self, snapshot: &SnapshotId) -> io::Result<PayloadWriter> {
         self.discard(snapshot)?;
         let file = self.disk.open(&snapshot.unfinished_name(), true)?;
         let header = SnapshotHeader {
             index: snapshot.index,
             origin: Origin::Stream(snapshot.stream, self.cluster()),
         };
-        let written = header.write(&mut FileCursor { file, offset: 0 }, payload);
-        if written.is_err() {
-            drop(self.discard(snapshot));
-        }
-        written.and_then(|()| self.finish(snapshot))
+        header.start(Box::new(FileCursor { file, offset: 0 }))
     }
 
     /// Writes a downloaded chunk to an unfinished file. Chunks may arrive in any order.
@@ -381,6 +434,19 @@ impl SnapshotStore {
             }
             _ => Err(corrupt("its stream or index differs from the one in its name")),
         }
+    }
+
+    /// Opens the payload of a snapshot as a stream. It checks neither the origin nor the version.
+    ///
+    /// # Errors
+    ///
+    /// If the file is corrupt, the stream fails with `InvalidData` before it returns the last byte.
+    pub fn open(&self, snapshot: &SnapshotId) -> io::Result<impl Read + Send + use<>> {
+        let file = self.disk.open(&snapshot.file_name(), false)?;
+        let len = payload_len(file.size()?)?;
+        let mut body = Checksummed::new(FileCursor { file, offset: 0 });
+        body.read_exact(&mut [0; HEADER_LEN])?;
+        Ok(BufReader::with_capacity(BUFFER_BYTES, PayloadReader(body.take(len))))
     }
 
     /// Returns a snapshot file's total length and up to `len` bytes from `offset`.

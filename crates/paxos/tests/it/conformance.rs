@@ -1,31 +1,23 @@
 //! Tests of the suite of `Storage`: our storages pass, and deliberately buggy ones fail.
 
-use std::{fs, io, sync::Arc};
+use std::{io, sync::Arc};
 
 use paxos::{
-    FileStorage, MemoryStorage, NodeId, Storage, StoredRecord, WalStorage,
-    conformance::{Directory, SimDisk, check_storage},
+    FileStorage, MemoryStorage, NodeId, Storage, StoredRecord,
+    conformance::{SimDisk, check_storage},
 };
 use protocol::record;
 use wal::{Disk, NodeStorage, read_file, write_atomically};
 
 #[test]
 fn file_storage_conforms() {
-    check_storage(|dir: &Directory| {
-        fs::write(dir.path().join("log.new"), [7; 100_000])?; // An unfinished rewrite.
-        FileStorage::open(dir.path().join("log"))
-    });
-}
-
-#[test]
-fn wal_storage_conforms() {
     let (node, config) = (NodeId(1), wal::Config::small());
     check_storage(|disk: &SimDisk| {
         if disk.list()?.is_empty() {
             wal::init(disk, wal::random_disk_id(), node, &config).map_err(io::Error::other)?;
         }
         let storage = NodeStorage::open_on(Arc::new(disk.clone()), node, config);
-        storage.map(WalStorage::from).map_err(io::Error::other)
+        storage.map(FileStorage::from).map_err(io::Error::other)
     });
 }
 

@@ -22,7 +22,7 @@ struct Group {
 
 impl Group {
     fn open(&mut self, id: u16) {
-        let storage = FileStorage::open(self.dir.path().join(id.to_string())).unwrap();
+        let storage = FileStorage::open(self.dir.path().join(id.to_string()), NodeId(id)).unwrap();
         self.running.insert(id, Instances::open(config(id), storage).unwrap());
     }
 

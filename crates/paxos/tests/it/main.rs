@@ -25,7 +25,6 @@ mod slow_hardware;
 mod testing;
 
 // Real files, sockets and processes
-#[cfg(feature = "wal")]
 mod conformance;
 mod examples;
 mod instances;

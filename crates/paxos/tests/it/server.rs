@@ -11,7 +11,7 @@ use std::{
 };
 
 use paxos::{
-    Config, Error, Event, MemoryStorage, NodeId, RequestError, Storage, StoredRecord, WalStorage,
+    Config, Error, Event, FileStorage, MemoryStorage, NodeId, RequestError, Storage, StoredRecord,
     server::{self, Events, Handle, MAX_PENDING_REQUESTS, Refused, StartError},
 };
 use tempfile::TempDir;
@@ -188,7 +188,7 @@ fn snapshot_arrives_no_faster_than_it_is_read() {
             if !dir.exists() {
                 wal::NodeStorage::init(&dir, id, &config).unwrap();
             }
-            Box::new(WalStorage::from(wal::NodeStorage::open(&dir, id, config).unwrap()))
+            Box::new(FileStorage::from(wal::NodeStorage::open(&dir, id, config).unwrap()))
         };
         let [mut leader, mut second, mut third] = start_group(&addrs, &storage).await;
         third.stop().await;
@@ -211,7 +211,9 @@ fn snapshot_arrives_no_faster_than_it_is_read() {
             leader.handle.propose("later", client).unwrap();
             leader.committed(b"later", Some(client)).await;
         }
-        assert!(sent.load(SeqCst) <= 2 << 20, "{sent:?} bytes were sent, and none was read");
+        // One chunk waits in the channel and a window in the node. The sender reads one byte ahead.
+        let limit = (1 + paxos::snapshot::MAX_WINDOW) * (256 << 10) + 1;
+        assert!(sent.load(SeqCst) <= limit, "{sent:?} bytes were sent, and none was read");
 
         loop {
             let chunk = match third.next().await {
