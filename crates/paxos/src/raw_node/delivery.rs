@@ -97,8 +97,8 @@ impl<C> RawNode<C> {
     }
 
     pub(super) fn submit_compaction(&mut self, now: Time) {
-        let delivered = self.core().delivered();
-        if let Some(slot) = self.delivery.compact_below.take_if(|slot| *slot <= delivered) {
+        let committed = self.core().delivered().min(self.core().learner().committed());
+        if let Some(slot) = self.delivery.compact_below.take_if(|slot| *slot <= committed) {
             self.delivery.compactable = self.delivery.compactable.max(slot);
             self.delivery.retention.on_snapshot(self.log.bytes);
         }

@@ -39,11 +39,8 @@ impl<C> RawNode<C> {
     /// Handles the core's report that `from` has compacted slots that this node lacks. The core
     /// repeats the report for as long as they are missing.
     pub(super) fn on_snapshot_needed(&mut self, from: NodeId) {
-        let (applied, delivered) = (slot_of(self.delivery.applied), self.core().delivered());
-        if applied > delivered {
-            // The state is ahead of the log, and may already cover the missing slots.
-            self.submit(LocalRequest::Install(applied));
-        } else if self.download.receiver.should_pass_over(from, delivered) {
+        let delivered = self.core().delivered();
+        if self.download.receiver.should_pass_over(from, delivered) {
             self.paxos.core_mut().fetch_from_next_peer();
         } else if self.download.receiver.needs_offer() && self.download.installing.is_none() {
             self.send(from, Body::Snapshot(Transfer::Wanted { beyond: delivered }));

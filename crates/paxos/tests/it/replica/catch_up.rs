@@ -51,7 +51,7 @@ fn fetch_returns_only_chosen_values_and_none_below_the_floor() {
     for (from, slots) in [(5, 5..6), (4, 6..6)] {
         let reply = FetchReply { floor: Slot(5), snapshot: Some(Slot(5)), ..page(slots) };
         assert_eq!(
-            node.call(Some(N3), Fetch { from: Slot(from), failures: 0 }),
+            node.call(Some(N3), stamped(Fetch { from: Slot(from), failures: 0 })),
             Some(reply.into())
         );
     }
@@ -69,8 +69,7 @@ fn proposal_overtaken_by_its_watermark_needs_no_fetch() {
 
 #[test]
 fn state_older_than_the_log_is_refused_without_peers() {
-    let records = (1..).map(Lsn).zip(truncated_log());
-    let result = Paxos::recover(Config::new(N1, vec![N1]), 0, Slot(2), records);
+    let result = recover(Config::new(N1, vec![N1]), Slot(2), truncated_log());
     assert_eq!(result.err(), Some(ConfigError::LogTruncated { floor: Slot(5), applied: Slot(2) }));
 }
 
@@ -80,7 +79,7 @@ fn state_older_than_the_log_is_completed_from_a_peers_log() {
     let leader = ballot(1, N2);
     assert_eq!(node.call(Some(N2), accept(leader, 6, "v")), Some(vote(leader, 6).into()));
     let offer = FetchReply { floor: Slot(5), snapshot: Some(Slot(2)), ..page(6..6) };
-    let reply = node.call(Some(N3), Fetch { from: Slot(0), failures: 0 });
+    let reply = node.call(Some(N3), stamped(Fetch { from: Slot(0), failures: 0 }));
     assert_eq!(reply, Some(offer.into()), "the node offers the older snapshot that it still has");
     for slots in [2..4, 4..5] {
         node.run_millis(10);
@@ -94,7 +93,10 @@ fn state_older_than_the_log_is_replaced_by_a_peers_snapshot() {
     let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(2), truncated_log());
     assert_eq!(node.pre_vote(&ProbeReply::default()), None, "the node postpones its campaign");
     node.reply(N2, is_fetch, FetchReply { floor: Slot(4), snapshot: Some(Slot(5)), ..page(6..6) });
-    assert!(matches!(node.driver.outputs[..], [Output::NeedSnapshot { from: N2, upto: Slot(5) }]));
+    assert!(matches!(
+        node.driver.outputs[..],
+        [Output::Membership { .. }, Output::NeedSnapshot { from: N2, upto: Slot(5) }]
+    ));
     node.call(None, LocalRequest::Install(Slot(5)));
     assert_eq!(node.decided(), [5]);
 }
@@ -110,4 +112,24 @@ fn node_does_not_lead_while_it_loads_a_snapshot() {
     (0..5).for_each(|_| assert_eq!(node.pre_vote(&ProbeReply::default()), None));
     node.call(None, LocalRequest::Install(Slot(5)));
     node.campaign();
+}
+
+/// The slots of the state may hold memberships that the node has forgotten.
+#[test]
+fn state_ahead_of_the_log_commits_only_what_a_fetch_reply_reports() {
+    let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(9), Vec::new());
+    assert_eq!(expect_promise(node.call(Some(N2), prepare(ballot(1, N2)))).committed, Slot(0));
+    node.call(Some(N2), heartbeat(ballot(1, N2), 7));
+    node.run_millis(10);
+    node.reply(N2, is_fetch, FetchReply { floor: Slot(5), snapshot: Some(Slot(5)), ..page(7..7) });
+    assert_eq!(node.core().learner().committed(), Slot(7));
+}
+
+#[test]
+fn only_survivor_proposes_after_its_state() {
+    let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(9), Vec::new());
+    assert_eq!(node.call_local(LocalRequest::ForceMembership), Some(Ok(())));
+    node.run_millis(200);
+    node.append(1);
+    assert_eq!(node.decided(), [9]);
 }

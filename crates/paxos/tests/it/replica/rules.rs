@@ -102,7 +102,7 @@ fn watermark_does_not_cover_votes_at_lower_ballots() {
         let (read_seq, done) = (0, Vec::new());
         let heartbeat =
             Heartbeat { ballot: ballot(2, N2), watermark, read_seq, sent_at: None, done };
-        node.call(Some(N2), heartbeat);
+        node.call(Some(N2), stamped(heartbeat));
         assert_eq!(node.core().learner().value(Slot(0)).is_some(), is_chosen);
     }
 }
@@ -163,9 +163,17 @@ fn promise_and_later_votes_survive_truncation() {
         let later = Vec::from_iter(has_later_vote.then(|| proposal(7, ballot(1, N2), "v")));
         node.call(Some(N2), accept(ballot(1, N2), if has_later_vote { 7 } else { 0 }, "v"));
         node.call(Some(N3), prepare(ballot(4, N3)));
+        node.call(Some(N3), heartbeat(ballot(4, N3), 5));
+        node.run_millis(10);
+        node.reply(
+            N3,
+            is_fetch,
+            FetchReply { floor: Slot(5), snapshot: Some(Slot(5)), ..page(5..5) },
+        );
         node.call(None, LocalRequest::Install(Slot(5)));
         let kept = node.driver.records.split_off(node.driver.first_needed.0 as usize - 1);
-        assert_eq!(kept.len(), if has_later_vote { 3 } else { 1 });
+        let of_agreement = kept.iter().filter(|record| matches!(record, NodeRecord::Agreement(_)));
+        assert_eq!(of_agreement.count(), if has_later_vote { 3 } else { 1 });
         let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(5), kept);
         expect_nack(node.call(Some(N2), prepare(ballot(3, N2))));
         let promise = expect_promise(node.call(Some(N3), prepare(ballot(5, N3))));
@@ -220,6 +228,6 @@ fn leader_proposes_and_announces_only_above_committed_slots() {
     let watermark = Watermark { start: Slot(8), end: Slot(9), ranges: Vec::new() };
     assert_eq!(
         node.driver.sent[0].2,
-        Heartbeat { ballot, watermark, ..Heartbeat::default() }.into()
+        stamped(Heartbeat { ballot, watermark, ..Heartbeat::default() })
     );
 }
