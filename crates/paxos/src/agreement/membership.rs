@@ -231,15 +231,18 @@ pub enum ChangeError {
     /// The node to remove is the only voter.
     #[error("a group needs a voter; promote another node first")]
     LastVoter,
-    /// The healthy nodes would not be a majority of the new voters.
+    /// The healthy nodes are not a majority of the present voters, or of the new ones.
     #[error(
         "the group would lose its majority, because {unhealthy} is silent, slow or far behind; \
          repair or remove that node first"
     )]
     NoMajority {
-        /// One of the new voters that are not healthy.
+        /// One of the voters that are not healthy.
         unhealthy: NodeId,
     },
+    /// This one of two voters cannot be moved to an untried address, since neither could undo that.
+    #[error("the majority needs {0}; add a voter first, or restart all nodes with the new address")]
+    Needed(NodeId),
     /// The learner to promote has not caught up, or does not answer.
     #[error("{learner} has not caught up (it lacks {slots} slots); retry once it has")]
     Lagging {

@@ -63,17 +63,18 @@
 //! | rule | where |
 //! |---|---|
 //! | **One voter.** Consecutive memberships differ by at most one voter, so their quorums intersect. | [`Membership::apply`] |
-//! | **Alone.** A leader proposes a membership only after all its earlier slots are chosen, and nothing else until it is chosen. | [`Leader::can_propose`], [`Leader::propose`] |
+//! | **Alone.** A leader proposes a membership only after all its earlier slots are chosen, and nothing else until it is chosen. A new one also follows all values that phase 1 found. | [`Leader::can_propose`], [`Leader::propose`] |
 //! | **No gap below.** An acceptor votes for a membership only if it has committed all earlier slots. | [`Acceptor::on_proposal`] |
 //! | **The leader continues** with the membership that it has chosen, at the same ballot. | [`Leader::on_accepted`] |
-//! | **Same membership.** Nodes exchange messages only while their newest chosen memberships are the same. A proposer that learns of a newer one gives up its ballot. | the caller: [`Stamp`](crate::core::Stamp) |
+//! | **Same membership.** A node serves a request only if the sender's newest chosen membership is its own. A proposer that learns of a newer one gives up its ballot. | the caller: [`Stamp`](crate::core::Stamp) |
 //! | **One disk.** An id belongs to one disk, and never returns once removed. | [`Membership::apply`], [`founding`](crate::founding) |
 //!
-//! Step 1 above still holds for ballots whose memberships are at most one apart. A candidate that is
-//! two behind cannot win: the newer change was chosen by a quorum of the membership in between, and
-//! one of those nodes is in the candidate's quorum and tells it so. A candidate that is two ahead has
-//! in its quorum a node that voted for its membership. That node has no gap below, so its promise
-//! reports all older slots as committed. Without that rule, {1,2} of {1,2,3} could choose a value,
+//! Step 1 above still holds if the membership that chose `v` and the one that elected `n` are at most
+//! one apart. If `n` was elected two or more behind, a quorum of the membership after its own has voted
+//! for the next change, and one of those nodes promised `n`. Before that vote, the promise would have
+//! stopped all lower ballots. After it, the node would not have served the `Prepare`. If `n` was
+//! elected ahead, its quorum has a node that voted for its membership. That node has no gap below, so
+//! its promise reports the slot as committed. Without that rule, {1,2} of {1,2,3} could choose a value,
 //! and after two additions {3,4,5} would be a quorum without a trace of it.
 //!
 //! # What the caller must guarantee

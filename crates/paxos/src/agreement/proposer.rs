@@ -152,9 +152,11 @@ impl Leader {
     /// # Panics
     ///
     /// Unless the leader [can propose](Self::can_propose) in `slot`. Also for a membership that would
-    /// not be alone.
+    /// not be alone, or that would precede an adopted value without being adopted itself.
     pub fn propose(&mut self, slot: Slot, value: Value) -> Proposal {
         assert!(self.can_propose(slot), "ballot {} cannot propose in slot {slot}", self.ballot);
+        let is_too_early = slot < self.adopted_end && !self.adopted.contains_key(&slot);
+        assert!(!value.is_membership() || !is_too_early, "{value:?} precedes an adopted value");
         let value = self.adopted.remove(&slot).map_or(value, |vote| vote.value);
         assert!(!value.is_membership() || self.is_alone(slot), "slots are open beside {value:?}");
         let proposal = Proposal { ballot: self.ballot, slot, value };

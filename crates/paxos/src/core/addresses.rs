@@ -2,7 +2,7 @@
 //!
 //! The newer one does. A node notes each configured address when it first sees it, and uses it until
 //! a later `Move` of that member. So a whole group can restart at new addresses, where it could not
-//! choose a `Move`, and a configuration that is out of date does no harm.
+//! choose a `Move`, and a configuration that stays as it was does not undo one.
 
 use std::collections::BTreeMap;
 
@@ -33,11 +33,17 @@ impl Addresses {
         if has_changed {
             self.save(fx);
         }
-        let newer = membership.members().map(|(node, member)| match self.0.get(&node) {
-            Some((noted, number)) if *number >= member.moved_in => (node, noted.clone()),
-            _ => (node, member.address.clone()),
-        });
-        newer.collect()
+        membership
+            .members()
+            .map(|(node, _)| (node, self.get(node, membership).to_owned()))
+            .collect()
+    }
+
+    /// Returns the address that counts for `node`, which must be a member.
+    pub(super) fn get<'a>(&'a self, node: NodeId, membership: &'a Membership) -> &'a str {
+        let member = membership.member(node).expect("the node is a member");
+        let noted = self.0.get(&node).filter(|(_, number)| *number >= member.moved_in);
+        noted.map_or(&member.address, |(address, _)| address)
     }
 
     pub(super) fn save(&self, fx: &mut Fx) {

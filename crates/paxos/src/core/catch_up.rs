@@ -81,7 +81,7 @@ impl Paxos {
             return;
         }
         let peers: Vec<_> = self.peers().collect();
-        let Some(from) = self.first_missing().filter(|_| !peers.is_empty()) else {
+        let Some(from) = self.first_missing() else {
             self.catch_up.is_gap_noticed = false;
             self.catch_up.rotations = 0;
             self.catch_up.failures = 0;
@@ -118,6 +118,8 @@ impl Paxos {
         // Below the floor, the peer needs a snapshot first. Values would only slow that download.
         let from = if fetch.from < floor { Slot::END } else { fetch.from };
         let end = next_page(self.learner.values_from(from), &self.config).unwrap_or(Slot::END);
+        // In a log, values above a gap are of no use yet, and would outlive a forced membership.
+        let end = if self.config.mode == Mode::Append { end.min(committed) } else { end };
         let page = self.learner.values_from(from).take_while(|(slot, _)| *slot < end);
         let chosen = page.map(|(slot, value)| (slot, value.clone())).collect();
         let snapshot = self.compaction.snapshot;
@@ -161,7 +163,10 @@ impl Paxos {
 
     /// Returns when `tick_catch_up` must run next.
     pub(super) fn fetch_deadline(&self) -> Option<Time> {
-        if self.catch_up.in_flight.is_some() || self.delivery.is_paused {
+        if self.catch_up.in_flight.is_some()
+            || self.delivery.is_paused
+            || self.peers().next().is_none()
+        {
             return None;
         }
         match (self.first_missing(), self.catch_up.is_gap_noticed) {

@@ -1,7 +1,7 @@
 //! A leader's change of the membership.
 //!
 //! The leader stops proposing commands until all its slots are committed, proposes the membership
-//! in the next slot, and goes on once it is chosen. [`agreement`](crate::agreement) says why. The
+//! in the next slot, and goes on once it is chosen. [`agreement`](crate::agreement) says why. Most
 //! refusals at the end of this file only keep the group available.
 
 use std::sync::Arc;
@@ -116,17 +116,37 @@ impl Paxos {
             return Err(ChangeError::Outdated { current });
         }
         let next = self.membership.apply(change)?;
-        if let MembershipChange::Promote(learner) = *change {
-            self.check_caught_up(now, learner)?;
+        let mut moved = None;
+        match change {
+            MembershipChange::Promote(learner) => self.check_caught_up(now, *learner)?,
+            // If the address is wrong, the other voters must be able to correct it.
+            MembershipChange::Move(node, address) if !self.is_only_voter() => {
+                moved =
+                    Some(*node).filter(|_| address != self.addresses.get(*node, &self.membership));
+            }
+            _ => {}
         }
-        let is_healthy = |node| self.is_healthy_member(now, node);
-        if next.voters.len() != self.membership.voters.len() && !next.is_quorum(is_healthy) {
-            let unhealthy = next.voters.keys().copied().find(|voter| !is_healthy(*voter));
-            return Err(ChangeError::NoMajority {
-                unhealthy: unhealthy.expect("all are a quorum"),
-            });
-        }
+        // The present voters choose the change, and commands wait meanwhile. The new ones go on.
+        self.check_majority(now, &self.membership, None)?;
+        self.check_majority(now, &next, moved)?;
         Ok(next)
+    }
+
+    /// Checks that the healthy voters of `membership` are a quorum, even `without` this one.
+    fn check_majority(
+        &self,
+        now: Time,
+        membership: &Membership,
+        without: Option<NodeId>,
+    ) -> Result<(), ChangeError> {
+        let is_healthy = |node| self.is_healthy_member(now, node);
+        if membership.is_quorum(|node| Some(node) != without && is_healthy(node)) {
+            return Ok(());
+        }
+        Err(match (membership.voters.keys().find(|voter| !is_healthy(**voter)), without) {
+            (Some(&unhealthy), _) => ChangeError::NoMajority { unhealthy },
+            (None, needed) => ChangeError::Needed(needed.expect("all voters are a quorum")),
+        })
     }
 
     /// Returns whether this leader has all that earlier leaders may have chosen, and has heard from
@@ -134,7 +154,7 @@ impl Paxos {
     fn has_recovered(&self) -> bool {
         let has_replied =
             |node| self.replication.peers.get(&node).is_none_or(|it| it.lag.is_some());
-        matches!(&self.role, Role::Leader(leader) if self.learner.committed() >= leader.adopted_end())
+        matches!(&self.role, Role::Leader(leader) if self.next_needed() >= leader.adopted_end())
             && self.membership.is_quorum(has_replied)
     }
 

@@ -109,10 +109,11 @@ impl Paxos {
             return Err(RequestError::Malformed);
         }
         self.step_down(RoleChangeReason::NewerMembership, None, fx);
+        // No peer is left to supply the slots that only the application's state covers. This comes
+        // first, so that not even a crash lets the node lead without them.
+        self.skip_applied(self.delivery.next, fx);
         self.adopt(now, Arc::new(self.membership.forced(self.config.me)), fx);
         self.election.shorten_timeout(now);
-        // No peer is left to supply the slots that only the application's state covers.
-        self.skip_applied(self.delivery.next, fx);
         Ok(())
     }
 

@@ -170,7 +170,7 @@ pub enum Output {
         addresses: BTreeMap<NodeId, String>,
     },
     /// This node was removed, and its group no longer needs it. It outputs this again after a restart,
-    /// if it reaches the voters.
+    /// if the voters can still reach it.
     Removed,
     /// This node has no membership, and will never get one.
     Refused(Refusal),

@@ -79,6 +79,36 @@ fn new_node_takes_the_place_of_a_dead_one_and_the_leader_can_then_fail() {
     assert!(group.is_removed(dead), "and again after a restart");
 }
 
+/// The lagging voter would refuse the membership, and no command may be proposed beside it.
+#[test]
+fn change_that_needs_the_vote_of_a_lagging_node_is_refused() {
+    let (mut group, [leader, dead, lagging]) = Group::elect(|_| {});
+    group.isolate(lagging);
+    group.commit(leader, &["a"; 1100]);
+    let is_fetch = |message: &Message| format!("{message:?}").contains("Fetch");
+    group.hold = Box::new(move |message| is_fetch(message) || message.to() == id(dead));
+    group.run(3000);
+    let (_, add) = group.join();
+    let refusal = group.change(leader, add);
+    assert!(matches!(refusal, Err(RequestError::Refused(ChangeError::NoMajority { .. }))));
+    group.commit(leader, &["b"]);
+}
+
+/// Without that voter, the group could not choose the change that corrects a wrong address.
+#[test]
+fn voter_that_the_majority_needs_moves_only_to_the_address_in_use() {
+    let (mut group, [leader, dead, needed]) = Group::elect(with_addresses);
+    group.isolate(dead);
+    group.run(1000);
+    let refusal = group.change(leader, MembershipChange::Move(id(needed), "typo".into()));
+    assert_eq!(
+        refusal,
+        Err(RequestError::Refused(ChangeError::NoMajority { unhealthy: id(dead) }))
+    );
+    let in_use = format!("old:{needed}");
+    assert_eq!(group.change(leader, MembershipChange::Move(id(needed), in_use)), Ok(1));
+}
+
 #[test]
 fn leader_hands_over_before_it_is_removed() {
     let (mut group, [leader, follower, _]) = Group::elect(|_| {});

@@ -133,3 +133,38 @@ fn only_survivor_proposes_after_its_state() {
     node.append(1);
     assert_eq!(node.decided(), [9]);
 }
+
+#[test]
+fn survivor_that_crashes_while_it_forces_its_membership_proposes_after_its_state() {
+    let recover = |records| Harness::recover_with_snapshot(config(Mode::Append), Slot(9), records);
+    let mut first = recover(Vec::new());
+    first.call_local(LocalRequest::ForceMembership);
+    for kept in 0..=first.driver.records.len() {
+        let mut node = recover(first.driver.records[..kept].to_vec());
+        node.run_millis(200);
+        if node.core().is_leader() {
+            node.append(1);
+            assert_eq!(node.decided(), [9], "with {kept} records");
+        }
+    }
+}
+
+/// A survivor would otherwise fill the gap with new commands, and then apply the old value over them.
+#[test]
+fn page_of_a_log_ends_at_the_first_gap() {
+    let mut node = Harness::new(Mode::Append);
+    node.call(Some(N2), accept(ballot(1, N2), 1, "v"));
+    node.call(Some(N2), heartbeat(ballot(1, N2), 2));
+    let reply = node.call(Some(N3), stamped(Fetch { from: Slot(0), failures: 0 }));
+    assert_eq!(reply, Some(page(0..0).into()));
+}
+
+#[test]
+fn node_without_a_state_and_without_peers_stays_idle() {
+    let mut node = Harness::recover_with_snapshot(config(Mode::Append), Slot(2), truncated_log());
+    let alone = node.core().membership().unwrap().forced(N1);
+    let probe = PeerRequest::Probe(Default::default());
+    node.call(Some(N2), Request::Peer(paxos::core::Stamp::Full(alone.into()), probe));
+    node.run_millis(2000);
+    assert_eq!(node.decided(), []);
+}
