@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeMap, io, time::Duration};
 
-use protocol::{ClusterId, DiskId, NodeId, Roster};
+use protocol::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -22,7 +22,7 @@ use crate::{
 pub const MAGIC: [u8; 8] = *b"SYNODnet";
 
 /// The version of the wire protocol.
-pub const VERSION: u16 = 6;
+pub const VERSION: u16 = 7;
 
 /// The service name with which a caller asks only for a node's [`NodeInfo`]. The node replies to
 /// any caller, even one from another cluster, and then closes the connection.
@@ -38,8 +38,6 @@ pub struct Hello {
     pub cluster: Option<ClusterId>,
     /// The connecting node, or `None` for a client.
     pub node: Option<NodeId>,
-    /// The disk of the connecting node.
-    pub disk: Option<DiskId>,
     /// The name of the requested service.
     pub service: String,
 }
@@ -47,9 +45,11 @@ pub struct Hello {
 /// A server's description of itself, sent when it accepts a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
-    /// The server's durable roster, with its node id, disk and cluster.
-    pub roster: Roster,
-    /// The addresses at which the server reaches the other members.
+    /// The server's node id.
+    pub node: NodeId,
+    /// The server's cluster, or `None` while the server is new.
+    pub cluster: Option<ClusterId>,
+    /// The addresses at which the server reaches the present members of its groups, except itself.
     pub addrs: BTreeMap<NodeId, Addr>,
 }
 
@@ -71,10 +71,10 @@ pub enum ConnectionRefusal {
     /// The server has no service with the requested name.
     #[error("the server does not provide this service")]
     UnknownService,
-    /// The service accepts only member nodes, and the caller is not one.
-    #[error("the calling node or its data directory is not a member of the server's group")]
+    /// The service accepts only nodes, or only certain ones, and the caller is not one.
+    #[error("the caller is not a member of the server's group")]
     NotAMember,
-    /// The server's group is not founded yet. See [`Founding`](crate::Founding).
+    /// The server has no cluster id yet.
     #[error("the server is new and waits for {missing}")]
     NotFounded {
         /// A node that the server waits for, and why.

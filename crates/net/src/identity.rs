@@ -1,37 +1,53 @@
-//! The identity that a node or client presents in the handshake: its cluster, node id and disk.
+//! The identity that a node or client presents in the handshake: its cluster and its node id.
+//!
+//! A node serves no client before it has a cluster id. A *founder* gets the id from its own group,
+//! so it talks to its peers before that. Any other new node talks to nobody.
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
 };
 
-use protocol::{ClusterId, NodeId, Roster};
-use tokio::{sync::Notify, time::timeout};
+use protocol::{ClusterId, NodeId};
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Connection,
+    Addr, Connection,
     handshake::{self, ConnectionRefusal, HandshakeError, Hello, NodeInfo},
-    limits::FOUNDING_WAIT,
+    limits::{CLUSTER_ID_WAIT, MAX_HELLO_FRAME, MAX_INFO_ADDRS, WAITING_REPORT_DELAY},
+    mutex::lock,
 };
 
 /// The identity that all connections of a node or client share. Cheap to clone.
 ///
-/// A node gets its identity from [`Founding`](crate::Founding). A client belongs to the cluster of
-/// the first server that accepts it, and connects to no other cluster afterwards.
+/// A node is given its cluster id. A client belongs to the cluster of the first server that accepts
+/// it, and connects to no other cluster afterwards.
 #[derive(Clone)]
 pub struct Identity(Arc<Shared>);
+
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Kind {
+    /// Runs no server.
+    #[default]
+    Caller,
+    Founder,
+    Server,
+}
 
 #[derive(Default)]
 struct Shared {
     node: Option<NodeId>,
-    /// `None` for a caller that runs no server.
-    info: Option<Mutex<NodeInfo>>,
+    kind: Kind,
     cluster: OnceLock<ClusterId>,
-    /// Cancelled once the group is founded.
-    founding: CancellationToken,
-    /// A description of the node that founding is waiting for.
-    missing: Mutex<String>,
+    /// Cancelled once a server has its cluster id.
+    is_new: CancellationToken,
+    addrs: Mutex<BTreeMap<NodeId, Addr>>,
+    /// What a new node waits for, and whether that is logged.
+    missing: Mutex<Option<(String, bool)>>,
     /// Notified when a node of another cluster is refused.
     foreign_node: Notify,
 }
@@ -49,24 +65,29 @@ impl Identity {
         Self(Arc::new(Shared { node, ..Shared::default() }))
     }
 
-    /// Creates the identity of a node with a given cluster id, without founding or a stored roster.
+    /// Creates the identity of a node with a given cluster id.
     #[must_use]
     pub fn fixed(cluster: ClusterId, node: NodeId) -> Self {
-        let roster = Roster { node, parent: Some(cluster), is_founded: true, ..Roster::default() };
-        Self::new(NodeInfo { roster, addrs: BTreeMap::new() })
+        Self::server(Some(cluster), node)
     }
 
-    pub(crate) fn new(info: NodeInfo) -> Self {
-        let roster = info.roster.clone();
-        let (node, info) = (Some(roster.node), Some(Mutex::new(info)));
-        let identity = Self(Arc::new(Shared {
-            node,
-            info,
-            missing: Mutex::new("its peers".to_owned()),
-            ..Shared::default()
-        }));
-        identity.publish(roster);
+    /// Creates the identity of a node, which neither makes nor serves calls without a cluster id.
+    #[must_use]
+    pub fn server(cluster: Option<ClusterId>, node: NodeId) -> Self {
+        let identity = Self::new(node, Kind::Server);
+        cluster.inspect(|cluster| identity.set_cluster(*cluster));
         identity
+    }
+
+    /// Creates the identity of a new node that needs its peers to get a cluster id. It makes calls
+    /// at once, and serves [`RpcService::for_peers`](crate::RpcService::for_peers).
+    #[must_use]
+    pub fn founder(node: NodeId) -> Self {
+        Self::new(node, Kind::Founder)
+    }
+
+    fn new(node: NodeId, kind: Kind) -> Self {
+        Self(Arc::new(Shared { node: Some(node), kind, ..Shared::default() }))
     }
 
     /// Returns the node id, or `None` for a client.
@@ -75,10 +96,33 @@ impl Identity {
         self.0.node
     }
 
-    /// Returns the cluster id, once a node is founded or a client has connected.
+    /// Returns the cluster id, once a node has been given one or a client has connected.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.0.cluster.get().copied()
+    }
+
+    /// Gives a node its cluster id, which must be durable. The first one stays.
+    pub fn set_cluster(&self, cluster: ClusterId) {
+        self.0.cluster.get_or_init(|| cluster);
+        self.0.is_new.cancel();
+    }
+
+    /// Sets the members that [`NodeInfo::addrs`] lists.
+    pub fn set_members(&self, addrs: impl IntoIterator<Item = (NodeId, Addr)>) {
+        let others = addrs.into_iter().filter(|(node, _)| Some(*node) != self.0.node);
+        *lock(&self.0.addrs) = others.take(MAX_INFO_ADDRS).collect();
+    }
+
+    /// Tells refused callers that this new node is waiting for `missing`. Also logs each change,
+    /// once the wait that began at `start` has become long.
+    pub fn report_waiting(&self, start: Instant, missing: String) {
+        let mut last = lock(&self.0.missing);
+        let is_due = start.elapsed() >= WAITING_REPORT_DELAY;
+        if is_due && !matches!(&*last, Some((text, true)) if *text == missing) {
+            tracing::warn!("this node is new and waits for {missing}");
+        }
+        *last = Some((missing, is_due));
     }
 
     /// Waits until this node has refused a node of another cluster.
@@ -89,34 +133,18 @@ impl Identity {
     /// Returns the first message of a connection to `service`.
     #[must_use]
     pub fn hello(&self, service: &str) -> Hello {
-        let disk = self.0.info.is_some().then(|| self.info().roster.disk);
-        Hello { cluster: self.cluster(), node: self.0.node, disk, service: service.to_owned() }
+        Hello { cluster: self.cluster(), node: self.0.node, service: service.to_owned() }
     }
 
-    pub(crate) fn info(&self) -> MutexGuard<'_, NodeInfo> {
-        let info = self.0.info.as_ref().expect("a server has the identity of a node");
-        info.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn info(&self) -> NodeInfo {
+        let node = self.0.node.expect("a server has the identity of a node");
+        NodeInfo { node, cluster: self.cluster(), addrs: lock(&self.0.addrs).clone() }
     }
 
-    /// Returns the description of a node that founding waits for.
-    pub(crate) fn missing(&self) -> MutexGuard<'_, String> {
-        self.0.missing.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Makes `roster` the one that handshakes use and send. The roster must be durable.
-    pub(crate) fn publish(&self, roster: Roster) {
-        let cluster = roster.cluster();
-        self.info().roster = roster;
-        if let Some(cluster) = cluster {
-            self.0.cluster.get_or_init(|| cluster);
-            self.0.founding.cancel();
-        }
-    }
-
-    /// Waits until this node's group is founded. Returns immediately for a client.
-    pub(crate) async fn wait_until_founded(&self) {
-        if self.0.info.is_some() {
-            self.0.founding.cancelled().await;
+    /// Waits until this node or client may make calls.
+    pub(crate) async fn wait_until_ready(&self) {
+        if self.0.kind == Kind::Server {
+            self.0.is_new.cancelled().await;
         }
     }
 
@@ -127,25 +155,42 @@ impl Identity {
         node: NodeId,
         service: &str,
     ) -> Result<(), HandshakeError> {
-        let remote = handshake::client_handshake(stream, &self.hello(service)).await?.roster;
+        let remote = handshake::client_handshake(stream, &self.hello(service)).await?;
         // Another node may have taken over the address.
         if remote.node != node {
             return Err(HandshakeError::WrongNode { expected: node, found: remote.node });
         }
-        let expected = remote.cluster().ok_or(HandshakeError::Malformed)?;
-        // Another connection may have learned the cluster since the `Hello` was sent.
-        if *self.0.cluster.get_or_init(|| expected) == expected {
+        let Some(expected) = remote.cluster else {
+            // Only a founder accepts a connection without a cluster id, and only that of a peer.
+            return self.0.node.map(drop).ok_or(HandshakeError::Malformed);
+        };
+        if self.0.kind == Kind::Caller {
+            self.0.cluster.get_or_init(|| expected);
+        }
+        // This side may have learned its cluster since the `Hello` was sent.
+        if self.cluster().is_none_or(|own| own == expected) {
             return Ok(());
         }
         Err(HandshakeError::Refused(ConnectionRefusal::WrongCluster { expected }))
     }
 
-    /// Checks that this node's group is founded, and that the caller is not from another cluster.
-    pub(crate) async fn check_caller(&self, hello: &Hello) -> Result<(), ConnectionRefusal> {
-        let _ = timeout(FOUNDING_WAIT, self.wait_until_founded()).await;
-        let expected = self
-            .cluster()
-            .ok_or_else(|| ConnectionRefusal::NotFounded { missing: self.missing().clone() })?;
+    /// Checks that this node may serve, and that the caller is not from another cluster.
+    pub(crate) async fn check_caller(
+        &self,
+        hello: &Hello,
+        is_for_peers: bool,
+    ) -> Result<(), ConnectionRefusal> {
+        if is_for_peers && self.0.kind == Kind::Founder && self.cluster().is_none() {
+            return Ok(());
+        }
+        let _ = timeout(CLUSTER_ID_WAIT, self.0.is_new.cancelled()).await;
+        let Some(expected) = self.cluster() else {
+            let missing = lock(&self.0.missing).clone();
+            let missing = missing.map_or("its peers".to_owned(), |(text, _)| text);
+            // The refusal must fit into a handshake frame.
+            let missing = missing.chars().take(MAX_HELLO_FRAME / 8).collect();
+            return Err(ConnectionRefusal::NotFounded { missing });
+        };
         if hello.cluster.is_none_or(|cluster| cluster == expected) {
             return Ok(());
         }

@@ -61,14 +61,15 @@
 //! # Where to start reading
 //!
 //! Follow a request: `peers.rs` sends it, `server.rs` receives it, and `driver.rs` passes it to the
-//! core. [`handshake`] and [`codec`] define the wire format. `founding.rs` gives a new node the
-//! identity that it presents in the handshake.
+//! core. [`handshake`] and [`codec`] define the wire format. `identity.rs` decides whom the
+//! handshake admits, and `cluster.rs` gives a new node its cluster id.
 //!
 //! ```text
 //! driver ─▶ Peers ─▶ Network ─▶ Server ─▶ RpcService ─▶ Inbox ─▶ driver ─▶ DurableCore ─▶ Log
 //! ```
 
 mod admission;
+mod cluster;
 pub mod codec;
 #[cfg(feature = "testing")]
 pub mod conformance;
@@ -76,7 +77,6 @@ mod counters;
 mod driver;
 #[cfg(feature = "testing")]
 mod fault_injection;
-mod founding;
 pub mod handshake;
 mod identity;
 pub mod limits;
@@ -88,13 +88,13 @@ mod server;
 mod shutdown;
 
 pub use admission::set_open_file_limit;
+pub use cluster::{IdentityError, Parent, check_addresses, learn_cluster};
 pub use counters::Counters;
 pub use driver::{
     DriverConfig, Inbox, InboxClosed, InboxReceiver, NoPeers, PeerTransport, drive, inbox,
 };
 #[cfg(feature = "testing")]
 pub use fault_injection::{FaultInjector, FaultyNetwork};
-pub use founding::{Founding, IdentityError, Parent};
 pub use identity::Identity;
 pub use limits::ConnectionLimits;
 pub use network::{Addr, ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork};

@@ -9,7 +9,10 @@ pub const MAX_CLIENT_FRAME: usize = 4 * 1024 * 1024;
 pub const MAX_PEER_FRAME: usize = 8 * 1024 * 1024;
 
 /// The maximum size of a handshake payload, in bytes.
-pub const MAX_HELLO_FRAME: usize = 4 * 1024;
+pub const MAX_HELLO_FRAME: usize = 8 * 1024;
+
+/// The maximum number of addresses in a handshake. They fit if none exceeds 255 bytes.
+pub const MAX_INFO_ADDRS: usize = 30;
 
 /// The maximum length of a service name, in bytes.
 pub const MAX_SERVICE_NAME: usize = 64;
@@ -123,14 +126,14 @@ impl ConnectionLimits {
     pub const PEER: Self = Self { max_frame: MAX_PEER_FRAME, max_in_flight: MAX_PEER_IN_FLIGHT };
 }
 
-/// The time that a new node waits for its group to be founded before it refuses a connection.
-pub const FOUNDING_WAIT: Duration = Duration::from_millis(200);
+/// The time that a new node waits for its cluster id before it refuses a connection.
+pub const CLUSTER_ID_WAIT: Duration = Duration::from_millis(200);
 
-/// The initial interval at which a starting node asks for the rosters of its peers.
-pub const MIN_FOUNDING_INTERVAL: Duration = Duration::from_millis(10);
+/// The initial interval at which a starting node asks other nodes for their cluster id.
+pub const MIN_STARTUP_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The maximum interval at which a starting node asks for the rosters of its peers.
-pub const MAX_FOUNDING_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum interval at which a starting node asks other nodes for their cluster id.
+pub const MAX_STARTUP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The time after which a new node logs what it is waiting for.
-pub const FOUNDING_REPORT_DELAY: Duration = Duration::from_secs(1);
+pub const WAITING_REPORT_DELAY: Duration = Duration::from_secs(1);

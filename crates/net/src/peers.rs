@@ -217,6 +217,13 @@ impl ConnectionPool {
             .collect()
     }
 
+    /// Returns the address of `node`, and the cause if the last connection attempt has failed.
+    #[must_use]
+    pub fn peer(&self, node: NodeId) -> Option<(Addr, Option<Arc<ConnectError>>)> {
+        let table = lock(&self.shared.table);
+        table.peers.get(&node).map(|peer| (peer.addr.clone(), peer.last_error.clone()))
+    }
+
     /// Sets the address of `node`, and closes any connection to its old address.
     pub fn set_addr(&self, node: NodeId, addr: Addr) {
         let mut table = lock(&self.shared.table);
@@ -374,7 +381,7 @@ impl Shared {
         }
         match &mut peer.state {
             PeerState::Connecting { waiters, .. } if is_first_attempt => {
-                // A new node connects only once its group is founded, which may take any time.
+                // A new node may connect only once it has a cluster id, which may take any time.
                 // Remove the calls that have given up, so that they do not pile up.
                 if self.identity.cluster().is_none() {
                     waiters.retain(|waiter| !waiter.is_closed());
@@ -389,7 +396,7 @@ impl Shared {
 
     /// Makes one attempt to connect to `node`.
     async fn connect(self: Arc<Self>, node: NodeId, addr: Addr) {
-        self.identity.wait_until_founded().await;
+        self.identity.wait_until_ready().await;
         let (shared, target) = (Arc::clone(&self), addr.clone());
         let mut attempt = Box::pin(async move {
             let mut stream = shared.network.connect(&target).await?;
@@ -692,6 +699,14 @@ impl<Q, R: DeserializeOwned + Send + 'static> PerClassTransport<Q, R> {
         let control = peers(control_service_name(&service), seed);
         let slow = peers(service.clone(), seed ^ 2);
         Self { control, slow, bulk: peers(service.clone(), seed ^ 1), classify }
+    }
+}
+
+impl<Q, R> PerClassTransport<Q, R> {
+    /// Returns the connections of each class.
+    #[must_use]
+    pub fn pools(&self) -> [Arc<ConnectionPool>; 3] {
+        [&self.control, &self.slow, &self.bulk].map(|peers| Arc::clone(&peers.pool))
     }
 }
 

@@ -208,7 +208,7 @@ async fn server_handshake(
     };
     match result {
         Ok(accepted) => {
-            let info = server.identity.info().clone();
+            let info = server.identity.info();
             handshake::write_reply(stream, Ok(info)).await?;
             Ok(accepted)
         }
@@ -229,8 +229,10 @@ impl Server {
     }
 
     async fn find_service(&self, hello: &Hello) -> Result<RpcService, ConnectionRefusal> {
-        self.identity.check_caller(hello).await?;
-        let service = self.services.get(&hello.service).ok_or(ConnectionRefusal::UnknownService)?;
+        let service = self.services.get(&hello.service);
+        let is_for_peers = service.is_some_and(|service| service.is_for_peers);
+        self.identity.check_caller(hello, is_for_peers).await?;
+        let service = service.ok_or(ConnectionRefusal::UnknownService)?;
         service.check_admission(hello)?;
         Ok(service.clone())
     }
@@ -246,6 +248,7 @@ pub struct RpcService {
     decode: Decode,
     handler: Arc<HandlerFn>,
     admit: Arc<AdmitFn>,
+    is_for_peers: bool,
 }
 
 impl RpcService {
@@ -260,7 +263,8 @@ impl RpcService {
     {
         let handler =
             Arc::new(move |peer, request: Incoming| Handler::new(handle(peer, request.downcast())));
-        Self { limits, decode: Incoming::decode::<Q>, handler, admit: Arc::new(|_| Ok(())) }
+        let decode = Incoming::decode::<Q>;
+        Self { limits, decode, handler, admit: Arc::new(|_| Ok(())), is_for_peers: false }
     }
 
     /// Creates a service that forwards all requests to a core's inbox.
@@ -285,13 +289,12 @@ impl RpcService {
         self
     }
 
-    /// Restricts the service to the members of this node's group, each with the disk in the roster.
+    /// Restricts the service to nodes. A [founder](Identity::founder) serves it before it has a
+    /// cluster id, so the handler must recognize the requests of other groups.
     #[must_use]
-    pub fn members(self, identity: Identity) -> Self {
-        self.admit(move |hello| match hello.node.zip(hello.disk) {
-            Some((node, disk)) if identity.info().roster.admits(node, disk) => Ok(()),
-            _ => Err(ConnectionRefusal::NotAMember),
-        })
+    pub fn for_peers(self) -> Self {
+        let is_node = |hello: &Hello| hello.node.map(drop).ok_or(ConnectionRefusal::NotAMember);
+        Self { is_for_peers: true, ..self.admit(is_node) }
     }
 
     fn check_admission(&self, hello: &Hello) -> Result<(), ConnectionRefusal> {

@@ -72,6 +72,12 @@ impl Tasks {
         }));
     }
 
+    /// Like [`spawn_fallible`](Self::spawn_fallible), for a task whose end stops the node.
+    pub fn spawn_main(&mut self, task: BoxFuture<'static, io::Result<()>>) {
+        let token = self.token.clone();
+        self.spawn_fallible(Box::pin(task.inspect(move |_| token.cancel())));
+    }
+
     /// Runs a task that shutdown waits for but does not cancel. It must end once the other tasks
     /// have ended.
     pub fn spawn_uncancelled(&mut self, task: BoxFuture<'static, io::Result<()>>) {

@@ -1,30 +1,33 @@
 //! Starts a node: recovers its replicas, serves their peers, and runs their drivers.
 
 pub(crate) mod engine;
+mod members;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use net::{
-    Addr, CallError, ConnectionClass, ConnectionLimits, DriverConfig, Founding, Identity, Inbox,
-    PeerTransport, PeersConfig, PerClassTransport, RpcService, RunningNode, Server, drive, inbox,
-    limits,
+    Addr, CallError, ConnectionClass, ConnectionLimits, DriverConfig, Identity, IdentityError,
+    Inbox, Parent, PeerTransport, PeersConfig, PerClassTransport, RpcService, RunningNode, Server,
+    drive, handshake::INFO_SERVICE, inbox, limits,
 };
 use protocol::{Core, Gid, NodeId, record};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 pub use wal::OpenError;
-use wal::{NodeStorage, SnapshotStore, StreamId};
+use wal::{ClusterFile, NodeStorage, SnapshotStore, StreamId, storage::discard_if_removed};
 
 use crate::{
     Restored,
-    consensus::{Level, RequestError},
+    consensus::{Consensus, Level, RequestError, Stop},
     core::{Application, Config, ReplicaCore, TypedApplication},
     message::{ClientReply, Output, Reply, Request},
     snapshot_worker::SnapshotWorker,
     state_machine::StateMachine,
 };
 use engine::{ConsensusEngine, NetworkConfig};
+pub use members::MembershipWatch;
+use members::{AddressBook, Startup};
 
 /// The capacity of a replica's notification channel.
 const MAX_PENDING_NOTIFICATIONS: usize = 256;
@@ -111,6 +114,8 @@ pub struct RunningReplica<E: ConsensusEngine> {
     pub handle: ReplicaHandle<E>,
     /// The scheduler's notifications; see [`Output::Notification`].
     pub notifications: mpsc::Receiver<Bytes>,
+    /// The group's newest membership that this replica knows. Closed once the replica has stopped.
+    pub membership: MembershipWatch,
     /// The node's identity, for connections to other services.
     pub identity: Identity,
 }
@@ -119,9 +124,12 @@ pub struct RunningReplica<E: ConsensusEngine> {
 ///
 /// `initial` is the state before the first command. `mount_services` adds the services for clients.
 ///
+/// The node stops if its group removes it, and [`RunningNode::wait`] then returns `Ok`.
+///
 /// # Errors
 ///
-/// If the replica cannot be recovered, or the listen address is not available.
+/// If the replica cannot be recovered, the listen address is not available, or the node
+/// [was removed](OpenError::Removed).
 pub async fn open<E: ConsensusEngine, M: StateMachine + Send + 'static>(
     engine: E,
     config: Config,
@@ -137,6 +145,9 @@ pub async fn open<E: ConsensusEngine, M: StateMachine + Send + 'static>(
 
 /// Like [`open`], for replicas of several groups, which share the listener and the connections.
 ///
+/// A replica stops if its group removes it, and is left out at later starts. The node stops with its
+/// last replica.
+///
 /// # Errors
 ///
 /// If a replica cannot be recovered, or the listen address is not available. No replica is started
@@ -148,8 +159,14 @@ pub async fn open_all<E: ConsensusEngine, M: StateMachine + Send + 'static>(
     mount_services: impl FnOnce(Server, &ReplicaHandles<E>) -> Server + Send,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
     let mut setup = NodeSetup { groups: Vec::new(), config, network_config };
+    if groups.is_empty() {
+        return Err(OpenError::Config("no group to host".to_owned()));
+    }
     for (engine, storage, initial) in groups {
-        let storage = storage.check_log().await?;
+        if storage.cluster.is_removed(storage.group) {
+            continue;
+        }
+        let storage = storage.check_log()?;
         let restored = restore(&storage.snapshots, StreamId(storage.group.0), initial)?;
         let restored = restored.map(|machine| TypedApplication::boxed(machine) as BoxedApplication);
         setup.groups.push((engine, storage, restored));
@@ -175,68 +192,58 @@ pub(crate) async fn start<E: ConsensusEngine>(
     NodeSetup { groups, config, network_config }: NodeSetup<E>,
     mount_services: MountServices<'_, E>,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
-    let NetworkConfig { network, parent, me, addrs, seed } = network_config;
-    let addr = addrs.get(&me).cloned().unwrap_or_else(Addr::any);
-    let (_, first, _) = groups.first().ok_or(OpenError::Config("no group to host".to_owned()))?;
-    let founding = Founding::open(&network, me, &addrs, parent, first.roster.clone());
-    let founding = founding.await.map_err(OpenError::Roster)?;
+    let NetworkConfig { network, mut parent, me, mut addrs, listen, seed } = network_config;
+    let (engine, first, _) = groups.first().ok_or(OpenError::Removed)?;
+    let file = Arc::clone(&first.cluster);
+    if parent.is_none() && file.id().is_none() && engine.is_joining() {
+        let others = addrs.clone().into_iter().filter(|(node, _)| *node != me);
+        parent = Some(Parent { service: INFO_SERVICE, addrs: others.collect() });
+    }
+    let identity = match (file.id(), &parent) {
+        (None, None) => Identity::founder(me),
+        (cluster, _) => Identity::server(cluster, me),
+    };
+    let own = addrs.entry(me).or_insert_with(Addr::any);
+    let listen = listen.unwrap_or_else(|| own.clone());
+    let listener = network.listen(&listen).await.map_err(OpenError::listen(&listen))?;
+    if own.as_str().ends_with(":0") {
+        *own = listener.addr();
+    }
     let peers = PeersConfig {
-        identity: founding.identity(),
+        identity: identity.clone(),
         service: SERVICE.to_owned(),
-        addrs,
+        addrs: addrs.clone(),
         limits: ConnectionLimits::PEER,
         call_timeout: |(_, request): &GroupRequest<E>| call_timeout::<E>(request),
         seed,
     };
-    let connections: PeerConnections<E> =
-        PerClassTransport::new(&network, peers, connection_class::<E>);
+    let connections = PerClassTransport::new(&network, peers, connection_class::<E>);
+    let members = groups.iter().map(|(_, storage, _)| (storage.group, addrs.clone())).collect();
+    let book = Arc::new(AddressBook::new(identity.clone(), connections.pools(), members));
+    let (running, mut all_stopped) = mpsc::channel(1);
+    let host = Host::<E> { me, config, addrs, connections, book: Arc::clone(&book), running };
 
-    let (mut replicas, mut tasks) = (Vec::new(), Vec::new());
-    let mut monitored = Vec::new();
-    let (stop_tx, mut stop_rx) = mpsc::channel(1);
+    let (mut replicas, mut tasks, mut monitored) = (Vec::new(), Vec::new(), Vec::new());
+    let mut recovered = Vec::new();
     for (engine, storage, restored) in groups {
-        let NodeStorage { group, log, recovered, snapshots, snapshot_executor, seed, .. } = storage;
-        let stream = StreamId(group.0);
-        let (records, saved) = record::replay(recovered, |records| records.collect())?;
-        let consensus =
-            engine.recover(seed, restored.applied, records).map_err(OpenError::Recovery)?;
-        let decoder = restored.machine.decoder();
-        let core = ReplicaCore::with_application(config.clone(), consensus, restored);
-        let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
-        let worker = SnapshotWorker { stream, snapshots, executor: snapshot_executor, decoder };
-        let (jobs, worker) = worker.start(handle.clone());
-        let (notification_tx, notifications) = mpsc::channel(MAX_PENDING_NOTIFICATIONS);
-        let stop_tx = stop_tx.clone();
-        let on_output = move |output: Output| match output {
-            // Dropping is safe: the scheduler repeats its notifications.
-            Output::Notification(notification) => drop(notification_tx.try_send(notification)),
-            Output::Notice(level, text) => log_notice(group, level, &text),
-            Output::VotesLost => drop(stop_tx.try_send(net::IdentityError::OlderCopy)),
-            Output::Job(job) => jobs.submit(job),
-            Output::Applied { .. } | Output::SnapshotInstalled(_) => {}
-        };
-        let transport = ReplicaTransport::<E> { group, connections: connections.clone() };
-        let driver = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
-        monitored.extend(storage.wal.map(|wal| (handle.clone(), wal, storage.quota_bytes)));
-        tasks.push((Box::pin(driver), worker));
-        replicas.push(RunningReplica {
-            group,
-            handle,
-            notifications,
-            identity: founding.identity(),
-        });
+        let (wal, quota_bytes) = (storage.wal.clone(), storage.quota_bytes);
+        let RecoveredReplica { replica, is_member, driver, worker } =
+            host.recover(engine, storage, restored)?;
+        monitored.extend(wal.map(|wal| (replica.handle.clone(), wal, quota_bytes)));
+        recovered.extend(is_member.then(|| replica.membership.clone()));
+        tasks.push((driver, worker));
+        replicas.push(replica);
     }
 
-    let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
     let handles: ReplicaHandles<E> =
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
-    let peer_service = peer_service::<E>(handles.clone()).members(founding.identity());
-    let server = Server::new(founding.identity()).mount_per_class(SERVICE, peer_service);
+    let peer_service = peer_service::<E>(handles.clone()).for_peers();
+    let server = Server::new(identity).mount_per_class(SERVICE, peer_service);
     let mut node = mount_services(server, &handles).start(listener);
-    node.tasks.spawn_fallible(founding.run());
-    node.tasks.spawn_fallible(Box::pin(async move {
-        stop_rx.recv().await.map_or(Ok(()), |error| Err(std::io::Error::other(error)))
-    }));
+    let watched = replicas.iter().map(|r| (r.handle.clone(), r.membership.clone())).collect();
+    let startup = Startup { network, book, file, parent, replicas: watched, recovered };
+    node.tasks.spawn_fallible(Box::pin(startup.run()));
+    node.tasks.spawn_main(Box::pin(async move { Ok(all_stopped.recv().await.unwrap_or(())) }));
     for (driver, worker) in tasks {
         node.tasks.spawn_fallible(driver);
         // Shutdown waits for the worker, which uses the data directory until its write ends.
@@ -246,6 +253,102 @@ pub(crate) async fn start<E: ConsensusEngine>(
         node.tasks.spawn_fallible(Box::pin(crate::space_monitor::run(monitored)));
     }
     Ok((node, replicas))
+}
+
+/// What the replicas of a node share.
+struct Host<E: ConsensusEngine> {
+    me: NodeId,
+    config: Config,
+    addrs: BTreeMap<NodeId, Addr>,
+    connections: PeerConnections<E>,
+    book: Arc<AddressBook>,
+    /// Each driver holds a clone, so the channel closes with the last replica.
+    running: mpsc::Sender<()>,
+}
+
+/// A replica whose tasks have not started yet.
+struct RecoveredReplica<E: ConsensusEngine> {
+    replica: RunningReplica<E>,
+    /// Whether the log holds a membership.
+    is_member: bool,
+    driver: BoxFuture<'static, io::Result<()>>,
+    worker: BoxFuture<'static, io::Result<()>>,
+}
+
+impl<E: ConsensusEngine> Host<E> {
+    fn recover(
+        &self,
+        mut engine: E,
+        storage: NodeStorage,
+        restored: Restored<BoxedApplication>,
+    ) -> Result<RecoveredReplica<E>, OpenError> {
+        let NodeStorage { group, log, recovered, snapshots, cluster, seed, wal, .. } = storage;
+        let (records, saved) = record::replay(recovered, |records| records.collect())?;
+        let origin = match restored.applied.0 {
+            0 => "an empty state".to_owned(),
+            _ => format!("snapshot {:016x}", restored.applied_hash),
+        };
+        engine.prepare(self.addrs.iter().map(|(id, at)| (*id, at.to_string())).collect(), &origin);
+        let consensus =
+            engine.recover(seed, restored.applied, records).map_err(OpenError::Recovery)?;
+        let is_member = consensus.status().membership.is_some();
+        let (decoder, executor) = (restored.machine.decoder(), storage.snapshot_executor);
+        let core = ReplicaCore::with_application(self.config.clone(), consensus, restored);
+        let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
+        let (stream, store) = (StreamId(group.0), Arc::clone(&snapshots));
+        let worker = SnapshotWorker { stream, snapshots, executor, decoder };
+        let (jobs, worker) = worker.start(handle.clone());
+        let (notification_tx, notifications) = mpsc::channel(MAX_PENDING_NOTIFICATIONS);
+        let (membership_tx, membership) = watch::channel(None);
+        let (stop_tx, mut stop_rx) = mpsc::channel(1);
+        let book = Arc::clone(&self.book);
+        let on_output = move |output: Output| match output {
+            // Dropping is safe: the scheduler repeats its notifications.
+            Output::Notification(notification) => drop(notification_tx.try_send(notification)),
+            Output::Notice(level, text) => log_notice(group, level, &text),
+            Output::Membership { membership, addresses } => {
+                book.update(group, &membership, addresses);
+                membership_tx.send_replace(Some(membership));
+            }
+            Output::Stopped(stop) => drop(stop_tx.try_send(stop)),
+            Output::Job(job) => jobs.submit(job),
+            Output::Applied { .. } | Output::SnapshotInstalled(_) => {}
+        };
+        let transport = ReplicaTransport::<E> { group, connections: self.connections.clone() };
+        let me = self.me;
+        let driver = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
+        let (book, file, running) = (self.book.clone(), cluster.clone(), self.running.clone());
+        let driver = Box::pin(async move {
+            let _running = running;
+            tokio::select! {
+                biased;
+                Some(stop) = stop_rx.recv() => on_stop(stop, group, &book, &file),
+                result = driver => result,
+            }
+        });
+        let worker = Box::pin(async move {
+            worker.await?;
+            let Some(wal) = wal.filter(|_| cluster.is_removed(group)) else { return Ok(()) };
+            let discard = move || discard_if_removed(group, &cluster, &wal, &store);
+            tokio::task::spawn_blocking(discard).await?
+        });
+        let identity = self.book.identity.clone();
+        let replica = RunningReplica { group, handle, notifications, membership, identity };
+        Ok(RecoveredReplica { replica, is_member, driver, worker })
+    }
+}
+
+/// Ends a replica whose core has stopped. Only a removal lets the node's other replicas go on.
+fn on_stop(stop: Stop, group: Gid, book: &AddressBook, file: &ClusterFile) -> io::Result<()> {
+    match stop {
+        Stop::Removed => {
+            log_notice(group, Level::INFO, "was removed from its group");
+            book.remove(group);
+            file.note_removed(group)
+        }
+        Stop::VotesLost => Err(io::Error::other(IdentityError::OlderCopy)),
+        Stop::Refused(refusal) => Err(io::Error::other(book.explain(refusal))),
+    }
 }
 
 /// Restores the state machine from the newest intact snapshot. Returns `initial` if there is none.
@@ -281,6 +384,10 @@ fn log_notice(Gid(group): Gid, level: Level, text: &str) {
 fn peer_service<E: ConsensusEngine>(handles: ReplicaHandles<E>) -> RpcService {
     RpcService::from_fn(ConnectionLimits::PEER, move |peer, (group, request): GroupRequest<E>| {
         let handle = handles.get(&group).cloned();
-        async move { Ok(handle.ok_or_else(net::no_such_group)?.request_or_hang(peer, request).await) }
+        async move {
+            // A stopped replica must not let calls time out: that closes the shared connection.
+            let reply = handle.ok_or_else(net::no_such_group)?.request(peer, request).await;
+            reply.map_err(|_| net::no_such_group())
+        }
     })
 }

@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc};
 
-use net::{Inbox, InboxClosed};
+use net::Inbox;
 use wal::{
     Wal,
     space::{GRACE_INTERVALS, SPACE_INTERVAL, Space},
@@ -24,9 +24,10 @@ fn disk_headroom(space: Space, state_bytes: u64) -> u64 {
 }
 
 /// Reports the headroom to `replicas`, which share a disk, until they stop.
-pub(crate) async fn run<Q, R>(replicas: Vec<MonitoredReplica<Q, R>>) -> io::Result<()> {
+pub(crate) async fn run<Q, R>(mut replicas: Vec<MonitoredReplica<Q, R>>) -> io::Result<()> {
     let mut full_intervals = 0_u8;
-    while let Ok(limit) = report(&replicas).await {
+    while !replicas.is_empty() {
+        let limit = report(&mut replicas).await;
         if limit.is_none() && full_intervals >= GRACE_INTERVALS {
             tracing::info!("this node has space again");
         }
@@ -39,14 +40,15 @@ pub(crate) async fn run<Q, R>(replicas: Vec<MonitoredReplica<Q, R>>) -> io::Resu
     Ok(())
 }
 
-/// Sends each replica its headroom. Returns the name of a limit that has been reached.
-async fn report<Q, R>(
-    replicas: &[MonitoredReplica<Q, R>],
-) -> Result<Option<&'static str>, InboxClosed> {
+/// Sends each replica its headroom, and forgets those that have stopped. Returns the name of a limit
+/// that has been reached.
+async fn report<Q, R>(replicas: &mut Vec<MonitoredReplica<Q, R>>) -> Option<&'static str> {
     let mut sizes = Vec::new();
-    for (handle, ..) in replicas {
-        let reply = handle.request(None, Request::Status).await?;
-        sizes.push(if let Reply::Status(status) = reply { status.replica.state_bytes } else { 0 });
+    for replica in std::mem::take(replicas) {
+        if let Ok(Reply::Status(status)) = replica.0.request(None, Request::Status).await {
+            sizes.push(status.replica.state_bytes);
+            replicas.push(replica);
+        }
     }
     let (total_bytes, mut limit) = (sizes.iter().sum(), None);
     for ((handle, wal, quota_bytes), state_bytes) in replicas.iter().zip(sizes) {
@@ -55,7 +57,7 @@ async fn report<Q, R>(
         if headroom == 0 {
             limit = Some(if on_disk == 0 { "disk" } else { "quota" });
         }
-        handle.request(None, Request::Headroom(headroom)).await?;
+        drop(handle.request(None, Request::Headroom(headroom)).await);
     }
-    Ok(limit)
+    limit
 }

@@ -9,9 +9,8 @@ use std::{
 
 use futures_util::future::Either;
 use net::{
-    Addr, CallError, ConnectionLimits, ConnectionPool, Counters, DriverConfig, Founding, Identity,
+    Addr, CallError, ConnectionLimits, ConnectionPool, Counters, DriverConfig, Identity,
     Inbox, Network, Parent, PeerTransport, Peers, PeersConfig, RpcService, RunningNode, drive,
-    handshake::{ConnectionRefusal, Hello},
     inbox, limits,
 };
 use protocol::{NodeId, record};
@@ -65,7 +64,7 @@ pub type ServerNode = RunningNode<ReplicaHandle>;
 /// Fails if the log cannot be decoded, or the node id or address is unusable.
 pub async fn open(mut config: Config, options: NodeOptions) -> Result<ServerNode, OpenError> {
     let NodeOptions { network, addr, view_addr, storage } = options;
-    let NodeStorage { log, recovered, seed, wal, roster, .. } = storage.check_log().await?;
+    let NodeStorage { log, recovered, seed, wal, cluster, .. } = storage.check_log()?;
     let me = config.me;
     if me == config.view_service {
         let reason = format!("{me} is reserved for the view service; servers are numbered from 1");
@@ -86,15 +85,20 @@ pub async fn open(mut config: Config, options: NodeOptions) -> Result<ServerNode
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
     let addrs = BTreeMap::from([(viewservice::SERVICE_NODE, view_addr.clone())]);
     let parent = Parent { service: viewservice::server::SERVICE, addrs };
-    let founding = Founding::open(&network, me, &BTreeMap::new(), Some(parent), roster);
-    let founding = founding.await.map_err(OpenError::Roster)?;
-    let server = net::Server::new(founding.identity());
+    let identity = Identity::server(cluster.id(), me);
+    let server = net::Server::new(identity.clone());
     let clients =
         client_service(&handle, StatusSources { wal: wal.clone(), counters: server.counters() });
     let server = server.mount(SERVICE, clients).mount(PEER_SERVICE, peer_service(&handle));
     let mut node = server.start(listener);
-    let transport = ReplicaTransport::new(network, founding.identity(), view_addr, seed);
-    node.tasks.spawn_fallible(founding.run());
+    let transport = ReplicaTransport::new(Arc::clone(&network), identity.clone(), view_addr, seed);
+    node.tasks.spawn_fallible(Box::pin(async move {
+        if identity.cluster().is_some() {
+            return net::check_addresses(&*network, &identity, Some(parent)).await;
+        }
+        let id = net::learn_cluster(&*network, &identity, &parent).await;
+        cluster.save_id(id).map(|()| identity.set_cluster(id))
+    }));
     let (superseded_tx, mut superseded_rx) = mpsc::channel(1);
     let on_output = output_handler(transport.backup.clone(), superseded_tx);
     node.tasks.spawn_fallible(Box::pin(drive(DriverConfig {
@@ -154,9 +158,7 @@ impl StatusSources {
 
 fn peer_service(handle: &ReplicaHandle) -> RpcService {
     // Admit any server. The core checks that it is the primary.
-    let require_node_id =
-        |hello: &Hello| hello.node.map(|_| ()).ok_or(ConnectionRefusal::NotAMember);
-    RpcService::from_inbox(ConnectionLimits::PEER, handle.clone()).admit(require_node_id)
+    RpcService::from_inbox(ConnectionLimits::PEER, handle.clone()).for_peers()
 }
 
 /// Returns the handler for the core's outputs.

@@ -10,7 +10,7 @@ use anyhow::Context;
 use clap::{Arg, ArgMatches, Command, Id, error::ErrorKind, parser::ValueSource};
 use toml::{Table, Value};
 
-use crate::{data_dir, error::CliError, membership};
+use crate::{data_dir, error::CliError, settings};
 
 /// Parses a command line, or exits with a usage error.
 ///
@@ -46,7 +46,7 @@ pub(crate) fn parse(
         let given = flags.ids().filter_map(|id| flags.try_get_raw(id.as_str()).ok()?).flatten();
         noted.given = given.map(ToOwned::to_owned).collect();
         noted.file = dir.join(data_dir::SETTINGS_FILE);
-        let file = membership::noted_flags(dir, &service)?;
+        let file = settings::noted_flags(dir, &service)?;
         noted.used =
             insert_settings(&mut root, &mut parse_leniently, &mut args, &file, &noted.file)?;
     }
@@ -113,7 +113,7 @@ fn node_directory(mut matches: &ArgMatches) -> Option<(String, &PathBuf)> {
         names.push(name);
         matches = flags;
     }
-    let service = Some(names.join(" ")).filter(|name| membership::SERVICES.contains(&&name[..]))?;
+    let service = Some(names.join(" ")).filter(|name| settings::SERVICES.contains(&&name[..]))?;
     Some((service, matches.try_get_one("data").ok()??))
 }
 

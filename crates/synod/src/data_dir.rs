@@ -8,7 +8,7 @@ use std::{
 
 use protocol::NodeId;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
-use wal::{Disk, DiskIdentity, IDENTITY_FILE, OpenError, ROSTER_FILE, RealDisk};
+use wal::{Disk, DiskIdentity, IDENTITY_FILE, OpenError, CLUSTER_FILE, RealDisk};
 
 use crate::error::{CliError, Exit};
 
@@ -91,7 +91,7 @@ impl Drop for DataDir {
 }
 
 fn is_node_file(name: &str) -> bool {
-    let prefixes = [IDENTITY_FILE, ROSTER_FILE, SETTINGS_FILE, "snap-", "wal-"];
+    let prefixes = [IDENTITY_FILE, CLUSTER_FILE, SETTINGS_FILE, "snap-", "wal-"];
     prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 
@@ -126,7 +126,8 @@ pub(crate) fn check_usable(path: &Path) -> Result<(), CliError> {
     if !exists(path)? {
         let message = format!(
             "{} holds no node, because it does not exist: correct --data, or run `synod init` \
-                 once if this is a new node; if it had data, its disk is lost and it must not vote",
+                 once if this is a new node; if it had data, its disk is lost and it must not \
+                 vote: see `synod member replace`",
             path.display()
         );
         return Err(CliError::new(Exit::Environment, message));

@@ -86,8 +86,8 @@ async fn discover(seeds: &[Addr], time_limit: Duration) -> Result<Addresses, Cli
     let mut causes = Vec::new();
     while let Some((addr, reply)) = replies.next().await {
         match reply {
-            Ok(NodeInfo { roster, mut addrs }) => {
-                addrs.insert(roster.node, addr.clone());
+            Ok(NodeInfo { node, mut addrs, .. }) => {
+                addrs.insert(node, addr.clone());
                 return Ok(Addresses(addrs));
             }
             Err(error) => causes.push(format!("{addr} ({error})")),
@@ -100,7 +100,7 @@ async fn discover(seeds: &[Addr], time_limit: Duration) -> Result<Addresses, Cli
 /// Fails if the replies come from two clusters, because a client would use either one at random.
 fn check_one_cluster<'a>(replies: impl Iterator<Item = Reply<'a>>) -> Result<(), CliError> {
     let mut clusters =
-        replies.filter_map(|(addr, info)| Some((addr, info.ok()?.roster.cluster()?)));
+        replies.filter_map(|(addr, info)| Some((addr, info.ok()?.cluster?)));
     if let Some((first, cluster)) = clusters.next()
         && let Some((second, _)) = clusters.find(|(_, other)| *other != cluster)
     {

@@ -86,8 +86,9 @@ impl From<wal::OpenError> for CliError {
             E::CorruptIdentity { .. } | E::Corrupt { .. } | E::Snapshots(_) => Exit::Storage,
             E::Record(_) | E::Recovery(_) => return undecodable_log(&error),
             E::Listen { addr, reason } => return cannot_listen(addr, reason),
+            E::Removed => Exit::Ok,
             E::Config(_) => Exit::Usage,
-            E::Io { source, .. } | E::Roster(source) if is_disk_full(source.kind()) => {
+            E::Io { source, .. } | E::ClusterFile(source) if is_disk_full(source.kind()) => {
                 Exit::Storage
             }
             _ => Exit::Environment,

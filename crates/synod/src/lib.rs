@@ -53,7 +53,7 @@ mod flags;
 mod line_editor;
 mod local_cluster;
 mod logging;
-mod membership;
+mod settings;
 mod output;
 mod output_file;
 mod store;

@@ -1,12 +1,12 @@
 //! Runs the view service's core with a log and an RPC listener.
 
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{io, sync::Arc};
 
 use net::{
-    Addr, ConnectionLimits, DriverConfig, Founding, Identity, IdentityError, Inbox, Network,
+    Addr, ConnectionLimits, DriverConfig, Identity, IdentityError, Inbox, Network,
     NoPeers, RpcService, RunningNode, Server, drive, inbox, limits,
 };
-use protocol::{NodeId, record};
+use protocol::{ClusterId, NodeId, record};
 pub use wal::NodeStorage;
 use wal::OpenError;
 
@@ -45,19 +45,20 @@ pub type Service = RunningNode<Inbox<Request, Reply>>;
 /// Fails if the log is not that of a view service, or the address is not available.
 pub async fn open(options: NodeOptions) -> Result<Service, OpenError> {
     let NodeOptions { network, me, addr, storage } = options;
-    let NodeStorage { log, recovered, roster, .. } = storage.check_log().await?;
+    let NodeStorage { log, recovered, cluster, .. } = storage.check_log()?;
     let (core, saved) = record::replay(recovered, |records| ViewService::recover(records))?;
     let core = core.map_err(|error| OpenError::Recovery(error.to_string()))?;
     let listener = network.listen(&addr).await.map_err(OpenError::listen(&addr))?;
-    let founding = Founding::open(&network, me, &BTreeMap::new(), None, roster);
-    let founding = founding.await.map_err(OpenError::Roster)?;
+    // The service is a cluster of its own, with the id that it drew at its first start.
+    cluster.save_id(ClusterId(wal::random_disk_id().0)).map_err(OpenError::ClusterFile)?;
+    let identity = Identity::server(cluster.id(), me);
     let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
     let rpc_service = RpcService::from_inbox(LIMITS, handle.clone());
-    let mut service = Server::new(founding.identity()).mount(SERVICE, rpc_service).start(listener);
+    let mut service = Server::new(identity.clone()).mount(SERVICE, rpc_service).start(listener);
     let on_output = |view: View| tracing::info!(%view, "view changed");
     let driver = DriverConfig { me, core, saved, log, transport: NoPeers, inbox_rx, on_output };
     service.tasks.spawn_fallible(Box::pin(drive(driver)));
-    service.tasks.spawn_fallible(Box::pin(stop_if_disk_lost(founding.identity(), handle.clone())));
+    service.tasks.spawn_fallible(Box::pin(stop_if_disk_lost(identity, handle.clone())));
     Ok(service.with_handle(handle))
 }
 

@@ -9,7 +9,7 @@ pub enum OpenError {
     /// The directory is missing or uninitialized. Only an operator can tell a new node from one
     /// that lost its disk.
     #[error(
-        "{dir} holds no node yet: run `synod init` once if this is a new node; if it had data, its disk is lost and it must not vote"
+        "{dir} holds no node yet: run `synod init` once if this is a new node; if it had data, its disk is lost and it must not vote: see `synod member replace`"
     )]
     Empty {
         /// Data directory.
@@ -18,7 +18,7 @@ pub enum OpenError {
     /// The directory has only some of the files that `init` creates.
     #[error(
         "{dir} is partially initialized ({reason}): if this node never ran, empty the directory \
-         and run `synod init`; otherwise restore the missing file"
+         and run `synod init`; otherwise restore the missing file, or see `synod member replace`"
     )]
     PartiallyInitialized {
         /// Data directory.
@@ -50,10 +50,10 @@ pub enum OpenError {
         /// Node that tried to open the file.
         expected: String,
     },
-    /// The identity file or the roster is malformed or fails its checksum.
+    /// The identity file or the cluster file is malformed or fails its checksum.
     #[error(
         "the identity in {dir} is corrupt ({reason}): restore it from a backup, or replace \
-         the node; until then it must not vote"
+         the node (`synod member replace`); until then it must not vote"
     )]
     CorruptIdentity {
         /// Data directory.
@@ -61,10 +61,10 @@ pub enum OpenError {
         /// The check that failed.
         reason: String,
     },
-    /// The log of this group is empty, but the roster notes that it has had records.
+    /// The log of this group is empty, but the cluster file notes that it has had records.
     #[error(
         "the log of {0} is empty but has had records, so this node must not vote: put the \
-         original log back, or treat the disk as lost"
+         original log back, or treat the disk as lost and see `synod member replace`"
     )]
     LogLost(protocol::Gid),
     /// Another process has the directory open.
@@ -91,7 +91,7 @@ pub enum OpenError {
     },
     /// Acknowledged records are corrupt or missing. The log was not truncated.
     #[error(
-        "acknowledged data is corrupt in {dir}: {corruption}; nothing was changed: run `synod wal verify`, and do not start the node from an older copy"
+        "acknowledged data is corrupt in {dir}: {corruption}; nothing was changed: run `synod wal verify`, do not start the node from an older copy, and see `synod member replace`"
     )]
     Corrupt {
         /// Data directory.
@@ -117,9 +117,12 @@ pub enum OpenError {
     /// The disk failed while the snapshots were read.
     #[error("the snapshots cannot be read: {0}")]
     Snapshots(io::Error),
-    /// The roster cannot be saved, or lists members that differ from the configured ones.
-    #[error("the roster cannot be updated: {0}")]
-    Roster(io::Error),
+    /// The cluster file cannot be saved.
+    #[error("the cluster file cannot be saved: {0}")]
+    ClusterFile(io::Error),
+    /// Each of the node's groups has removed it.
+    #[error("this node was removed from its group, and its data directory is no longer needed")]
+    Removed,
     /// The server's address is in use or is not local.
     #[error("cannot listen on {addr}: {reason}")]
     Listen {

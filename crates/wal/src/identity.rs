@@ -7,9 +7,9 @@ use std::hash::{BuildHasher, RandomState};
 
 use protocol::{DiskId, NodeId};
 
+use crate::cluster_file::CLUSTER_FILE;
 use crate::disk::read_file;
 use crate::format::segment_number;
-use crate::roster_file::ROSTER_FILE;
 use crate::{Disk, OpenError};
 
 /// Name of the identity file.
@@ -106,7 +106,7 @@ impl DiskIdentity {
         if !names.iter().any(|name| name == IDENTITY_FILE) {
             // A new node must not adopt files that an earlier node has left.
             let is_node_file = |name: &&String| {
-                segment_number(name).is_some() || name.starts_with("snap-") || *name == ROSTER_FILE
+                segment_number(name).is_some() || name.starts_with("snap-") || *name == CLUSTER_FILE
             };
             if let Some(name) = names.iter().find(is_node_file) {
                 let reason = format!("it has the file {name} but no identity");

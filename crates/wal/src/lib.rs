@@ -59,6 +59,7 @@
 //! [`NodeStorage::open_custom`]. `docs/swap.md` has an example.
 
 mod blocking;
+mod cluster_file;
 mod config;
 #[cfg(feature = "testing")]
 pub mod conformance;
@@ -69,9 +70,7 @@ mod identity;
 mod inspect;
 mod log;
 mod memory_log;
-mod noted_log;
 mod recovery;
-mod roster_file;
 mod scan;
 mod segment_pool;
 mod shared;
@@ -85,6 +84,7 @@ pub mod storage;
 mod writer;
 
 pub use blocking::await_durable;
+pub use cluster_file::{CLUSTER_FILE, ClusterFile};
 pub use config::{
     Config, IDLE_MARK_DELAY_MS, MAX_BATCH_BYTES, MAX_QUEUED_COMMANDS, MAX_SEGMENT_BYTES,
     MIN_SEGMENT_BYTES,
@@ -99,7 +99,6 @@ pub use inspect::{
 pub use log::{FileLog, Wal};
 pub use memory_log::MemoryLog;
 pub use protocol::ClusterId;
-pub use roster_file::{ROSTER_FILE, RosterFile};
 pub use scan::{InspectedRecord, RecordBody, RecoveredStream};
 pub use shared::Stats;
 #[cfg(feature = "testing")]

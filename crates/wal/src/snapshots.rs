@@ -10,7 +10,7 @@
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
-use protocol::RosterStore;
+use crate::ClusterFile;
 
 use crate::disk::DiskFile;
 use crate::{ClusterId, Disk, StreamId};
@@ -241,24 +241,24 @@ pub struct NewestSnapshot<T> {
 /// The snapshot files of all streams on one disk.
 pub struct SnapshotStore {
     disk: Arc<dyn Disk>,
-    roster: Option<Arc<dyn RosterStore>>,
+    owner: Option<Arc<ClusterFile>>,
 }
 
 impl SnapshotStore {
     /// Creates a store that keeps its files on `disk`.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>) -> Self {
-        Self { disk, roster: None }
+        Self { disk, owner: None }
     }
 
-    /// Marks new snapshots with the cluster in `roster`, and refuses those of other clusters.
+    /// Marks new snapshots with the cluster id in `file`, and refuses those of other clusters.
     #[must_use]
-    pub fn owned_by(self, roster: Arc<dyn RosterStore>) -> Self {
-        Self { roster: Some(roster), ..self }
+    pub fn owned_by(self, file: Arc<ClusterFile>) -> Self {
+        Self { owner: Some(file), ..self }
     }
 
     fn cluster(&self) -> Option<ClusterId> {
-        self.roster.as_ref()?.load().cluster()
+        self.owner.as_ref()?.id()
     }
 
     /// Atomically saves a snapshot and returns its size in bytes. After an error, no unfinished
@@ -372,7 +372,7 @@ impl SnapshotStore {
             SnapshotHeader::read(&mut FileCursor { file, offset: 0 }, len, decode)?;
         match header.origin {
             Origin::Stream(_, Some(other))
-                if self.roster.is_some() && self.cluster() != Some(other) =>
+                if self.owner.is_some() && self.cluster() != Some(other) =>
             {
                 Err(corrupt(&format!("it belongs to another cluster ({other})")))
             }

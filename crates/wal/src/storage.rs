@@ -8,11 +8,11 @@ use std::{
     sync::Arc,
 };
 
-use protocol::{Gid, Log, Lsn, NodeId, Roster, RosterStore};
+use protocol::{DiskId, Gid, Log, Lsn, NodeId};
 
 use crate::{
-    Config, DiskIdentity, MemoryLog, OpenError, RealDisk, RosterFile, SnapshotStore, StreamId,
-    random_disk_id, roster_file::ROSTER_FILE,
+    ClusterFile, Config, DiskIdentity, MemoryLog, OpenError, RealDisk, SnapshotStore, StreamId,
+    cluster_file::NewLog, random_disk_id,
 };
 use crate::{Disk, Wal, sim_disk::SimDisk};
 
@@ -43,8 +43,8 @@ pub struct NodeStorage {
     pub recovered: (Lsn, Vec<Vec<u8>>),
     /// Snapshot store, shared by the node's replicas.
     pub snapshots: Arc<SnapshotStore>,
-    /// The disk ids of this node and its peers, shared by the node's replicas.
-    pub roster: Arc<dyn RosterStore>,
+    /// The node's cluster id and the groups that it has hosted, shared by the node's replicas.
+    pub cluster: Arc<ClusterFile>,
     /// Executor for snapshot I/O.
     pub snapshot_executor: SnapshotExecutor,
     /// Random seed that differs for each incarnation.
@@ -98,8 +98,8 @@ impl NodeStorage {
     ///
     /// # Errors
     ///
-    /// [`OpenError::UnlistedGroup`] if the log has records of a group that is not in `groups`, or
-    /// any error of [`open`](Self::open).
+    /// [`OpenError::UnlistedGroup`] if the log has records of a group that is not in `groups` and
+    /// has not removed the node, or any error of [`open`](Self::open).
     ///
     /// # Panics
     ///
@@ -113,18 +113,16 @@ impl NodeStorage {
         // Remove unfinished snapshots first, because the log may need their space.
         SnapshotStore::new(Arc::clone(&disk)).discard_unfinished().map_err(OpenError::Snapshots)?;
         let identity = DiskIdentity::open(&*disk, node)?;
-        let roster = Arc::new(RosterFile::open(Arc::clone(&disk), identity.disk)?);
-        if roster.load().disk != identity.disk {
-            return Err(OpenError::WrongOwner {
-                dir: disk.location(),
-                file: ROSTER_FILE.to_owned(),
-                found: format!("disk {}", roster.load().disk),
-                expected: identity.describe_owner(),
-            });
-        }
+        let cluster = Arc::new(ClusterFile::open(Arc::clone(&disk), node, identity.disk)?);
         let (wal, recovered) = Wal::open(Arc::clone(&disk), &identity, config)?;
+        cluster.create(!recovered.is_empty())?;
         let (wal, snapshots) =
-            (Arc::new(wal), Arc::new(SnapshotStore::new(disk).owned_by(roster.clone())));
+            (Arc::new(wal), Arc::new(SnapshotStore::new(disk).owned_by(Arc::clone(&cluster))));
+        for stream in &recovered {
+            // The node may have crashed just after its removal.
+            discard_if_removed(Gid(stream.stream.0), &cluster, &wal, &snapshots)
+                .map_err(OpenError::Snapshots)?;
+        }
         let mut by_group: BTreeMap<Gid, (Lsn, Vec<Vec<u8>>)> = recovered
             .into_iter()
             .map(|stream| (Gid(stream.stream.0), (stream.first_lsn, stream.records)))
@@ -139,12 +137,12 @@ impl NodeStorage {
                 ^ (u64::from(node.0) << 48)
                 ^ (u64::from(group.0) << 24)
                 ^ identity.disk.0,
-            roster: roster.clone(),
+            cluster: Arc::clone(&cluster),
             wal: Some(Arc::clone(&wal)),
             quota_bytes: crate::space::DEFAULT_QUOTA_BYTES,
         };
         let storages = groups.iter().map(storage).collect();
-        match by_group.keys().next() {
+        match by_group.keys().find(|group| !cluster.is_removed(**group)) {
             Some(unlisted) => Err(OpenError::UnlistedGroup(*unlisted)),
             None => Ok(storages),
         }
@@ -153,70 +151,102 @@ impl NodeStorage {
     /// Opens one storage for each group, in order, with logs of your own. `open` opens or creates
     /// the log of a group; `conformance::check_log` tests such a function.
     ///
-    /// The roster and the snapshots are files on `disk`. An empty disk gets a new disk id, so a
-    /// group refuses a node that has lost its disk. There is no quota, and no check of free space.
+    /// The cluster file and the snapshots are files on `disk`. There is no quota, and no check of
+    /// free space.
     ///
     /// # Errors
     ///
-    /// If `open` fails, if the disk belongs to another node or has logs but no roster, or if a
-    /// group that is not in `groups` has had records.
+    /// If `open` fails, if the disk belongs to another node or has logs but no cluster file, or
+    /// if a group that is not in `groups` has had records.
     pub fn open_custom<L: Log + Send + 'static>(
         disk: Arc<dyn Disk>,
         node: NodeId,
         groups: &BTreeSet<Gid>,
         mut open: impl FnMut(Arc<dyn Disk>, Gid) -> io::Result<OpenedLog<L>>,
     ) -> Result<Vec<Self>, OpenError> {
-        let (dir, new_id) = (disk.location(), random_disk_id());
-        let roster = Arc::new(RosterFile::open(Arc::clone(&disk), new_id)?);
-        let saved = roster.load();
-        let is_new = saved.disk == new_id;
-        if !is_new && saved.node != node {
-            let (found, expected) = (format!("node {}", saved.node), format!("node {node}"));
-            return Err(OpenError::WrongOwner { dir, file: ROSTER_FILE.into(), found, expected });
-        }
-        if let Some(unlisted) = roster.used_logs().difference(groups).next() {
+        let dir = disk.location();
+        let cluster = Arc::new(ClusterFile::open(Arc::clone(&disk), node, DiskId::default())?);
+        if let Some(unlisted) = cluster.groups().difference(groups).next() {
             return Err(OpenError::UnlistedGroup(*unlisted));
         }
-        let snapshots = Arc::new(SnapshotStore::new(Arc::clone(&disk)).owned_by(roster.clone()));
+        let snapshots = SnapshotStore::new(Arc::clone(&disk)).owned_by(Arc::clone(&cluster));
+        let snapshots = Arc::new(snapshots);
         snapshots.discard_unfinished().map_err(OpenError::Snapshots)?;
         let mut storages = Vec::new();
         for &group in groups {
             let (log, first, records) = open(Arc::clone(&disk), group)
                 .map_err(OpenError::io(&dir, format!("open the log of {group}")))?;
-            if is_new && (first > Lsn(1) || !records.is_empty()) {
-                let reason = format!("it has a log of {group} but no roster");
-                return Err(OpenError::PartiallyInitialized { dir, reason });
-            }
             storages.push(Self {
                 group,
                 log: Box::new(log),
                 recovered: (first, records),
                 snapshots: Arc::clone(&snapshots),
-                roster: roster.clone(),
+                cluster: Arc::clone(&cluster),
                 ..Self::in_memory(random_disk_id().0)
             });
         }
-        if is_new {
-            roster.save(&Roster { node, ..saved }).map_err(OpenError::Roster)?;
-        }
+        cluster.create(storages.iter().any(Self::has_records))?;
         Ok(storages)
+    }
+
+    fn has_records(&self) -> bool {
+        self.recovered.0 > Lsn(1) || !self.recovered.1.is_empty()
+    }
+
+    /// Checks that the log is not lost, and lets later starts check that too. A server calls this
+    /// before it uses the log.
+    ///
+    /// # Errors
+    ///
+    /// [`OpenError::LogLost`], or if the cluster file cannot be saved.
+    pub fn check_log(self) -> Result<Self, OpenError> {
+        if self.has_records() {
+            // The directory may have been restored, or the node crashed just before the note.
+            self.cluster.note_used(self.group).map_err(OpenError::ClusterFile)?;
+            return Ok(self);
+        }
+        if self.cluster.groups().contains(&self.group) {
+            return Err(OpenError::LogLost(self.group));
+        }
+        let unnoted = Some((Arc::clone(&self.cluster), self.group));
+        Ok(Self { log: Box::new(NewLog { log: self.log, unnoted }), ..self })
     }
 
     /// Creates storage that is lost when the process exits, for tests and demos. It counts as a
     /// new disk, so a group refuses a replica that restarts with it.
     #[must_use]
     pub fn in_memory(seed: u64) -> Self {
-        let roster = RosterFile::open(Arc::new(SimDisk::new()), random_disk_id());
+        let cluster = ClusterFile::open(Arc::new(SimDisk::new()), NodeId(0), DiskId::default());
         Self {
             group: Gid::NONE,
             log: Box::new(MemoryLog::default()),
             recovered: (Lsn(1), Vec::new()),
             snapshots: Arc::new(SnapshotStore::new(Arc::new(SimDisk::new()))),
             snapshot_executor: SnapshotExecutor::Thread,
-            seed,
-            roster: Arc::new(roster.expect("an empty disk has no corrupt roster")),
+            // A core draws its disk id from the seed.
+            seed: seed ^ random_disk_id().0,
+            cluster: Arc::new(cluster.expect("an empty disk has no corrupt file")),
             wal: None,
             quota_bytes: crate::space::DEFAULT_QUOTA_BYTES,
         }
     }
+}
+
+/// Discards the records and snapshots of `group`, if it has removed the node and the node has other
+/// groups. The records would keep the segments of the shared log from being reused.
+///
+/// # Panics
+///
+/// If the group's log is in use.
+pub fn discard_if_removed(
+    group: Gid,
+    cluster: &ClusterFile,
+    wal: &Wal,
+    snapshots: &SnapshotStore,
+) -> io::Result<()> {
+    if !cluster.is_removed(group) || cluster.groups().is_empty() {
+        return Ok(());
+    }
+    wal.stream(StreamId(group.0)).truncate_prefix(Lsn(u64::MAX));
+    snapshots.retain(StreamId(group.0), &|_| false)
 }

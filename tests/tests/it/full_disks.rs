@@ -27,8 +27,7 @@ async fn start(disks: &[SimDisk], quota_bytes: u64) -> (Vec<ReplicaNode<paxos::C
         storage.snapshot_executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(async {})));
         let members = addrs.keys().copied();
         let engine = paxos::Config { trailing_bytes: 16 << 10, ..paxos::Config::new(me, members) };
-        let (network, addrs) = (network.clone(), addrs.clone());
-        let network = NetworkConfig { network, parent: None, me, addrs, seed: storage.seed };
+        let network = NetworkConfig::new(&network, me, addrs.clone());
         nodes.push(kvpaxos::server::open(engine, Config::new(me), storage, network).await.unwrap());
     }
     (nodes, Client::new(Connections::new(network, addrs, 1), 1))

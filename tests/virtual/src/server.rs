@@ -1,14 +1,14 @@
 //! A simulated host that runs the real server.
 
-use std::{collections::BTreeMap, error::Error, io, pin::Pin, sync::Arc};
+use std::{collections::BTreeMap, error::Error, sync::Arc};
 
 use net::{Addr, Network};
 use paxosrsm::{
     Config, NetworkConfig, paxos,
     storage::{NodeStorage, SnapshotExecutor},
 };
-use protocol::{DiskId, Lsn, NodeId, Roster, RosterStore};
-use wal::{DiskIdentity, RosterFile, SnapshotStore, StreamId, Wal};
+use protocol::{DiskId, Lsn, NodeId};
+use wal::{ClusterFile, DiskIdentity, SnapshotStore, StreamId, Wal};
 
 use crate::{disk::VirtualDisk, log::VirtualLog, network::VirtualNetwork};
 
@@ -72,9 +72,10 @@ impl ServerHost {
         let stream = wal.stream(STREAM);
         let log = Box::new(VirtualLog::new(&wal, stream, &self.disk));
         let snapshot_disk = self.disk.clone();
-        let file = RosterFile::open(Arc::clone(&disk), identity.disk)?;
+        // Nothing waits for this file: the disk completes its writes before later ones of the log.
+        let cluster = Arc::new(ClusterFile::open(Arc::clone(&disk), self.me, identity.disk)?);
         Ok(NodeStorage {
-            roster: Arc::new(VirtualRoster { file, disk: self.disk.clone() }),
+            cluster,
             group: protocol::Gid::NONE,
             log,
             recovered,
@@ -92,13 +93,8 @@ impl ServerHost {
     pub(crate) async fn run(self) -> Result<(), Box<dyn Error>> {
         let storage = self.open_storage().await?;
         let network: Arc<dyn Network> = Arc::new(VirtualNetwork(host_name(self.me)));
-        let network_config = NetworkConfig {
-            network,
-            parent: None,
-            me: self.me,
-            addrs: addrs(),
-            seed: storage.seed,
-        };
+        let network_config =
+            NetworkConfig { seed: storage.seed, ..NetworkConfig::new(&network, self.me, addrs()) };
         let engine = paxos::Config {
             trailing_slots: TRAILING_SLOTS,
             ..paxos::Config::new(self.me, nodes())
@@ -107,33 +103,5 @@ impl ServerHost {
         let mut group = kvpaxos::server::open(engine, config, storage, network_config).await?;
         group.wait().await?;
         Err(format!("{} stopped unexpectedly", self.me).into())
-    }
-}
-
-/// A roster file whose writes take virtual time.
-struct VirtualRoster {
-    file: RosterFile,
-    disk: VirtualDisk,
-}
-
-impl RosterStore for VirtualRoster {
-    fn load(&self) -> Roster {
-        self.file.load()
-    }
-
-    fn save(&self, roster: &Roster) -> io::Result<()> {
-        self.file.save(roster)
-    }
-
-    fn is_log_used(&self, group: protocol::Gid) -> bool {
-        self.file.is_log_used(group)
-    }
-
-    fn note_log_used(&self, group: protocol::Gid) -> io::Result<()> {
-        self.file.note_log_used(group)
-    }
-
-    fn wait_until_durable(&self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        self.disk.wait_until_idle()
     }
 }

@@ -7,7 +7,7 @@ use net::{
         write_reply,
     },
 };
-use protocol::{ClusterId, DiskId, NodeId, Roster};
+use protocol::{ClusterId, NodeId};
 use sim::Golden;
 use tarpc::{ClientMessage, Response, trace};
 use tokio_util::codec::{Decoder, Encoder};
@@ -17,12 +17,11 @@ use crate::codec::{self, request, server};
 #[tokio::test]
 async fn handshakes_and_frames_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/wire.txt");
-    golden.section("Hello: magic, version, length, cluster, node, disk, service");
+    golden.section("Hello: magic, version, length, cluster, node, service");
     let client = net::Identity::client().hello("kv");
     let node = Hello {
         cluster: Some(ClusterId(u64::MAX)),
         node: Some(NodeId(3)),
-        disk: Some(DiskId(9)),
         service: "paxos".to_owned(),
     };
     let accepted = encode_reply(Ok(node_info())).await;
@@ -33,7 +32,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
         assert_eq!(read_hello(&mut &bytes[..]).await.expect("a valid hello"), hello);
         golden.add(name, &bytes);
     }
-    golden.section("Handshake replies: the server's roster and peers, or a refusal");
+    golden.section("Handshake replies: the server's id, cluster and peers, or a refusal");
     golden.add("accepted", &accepted);
     let (name_of, all_names) = sim::variants!(ConnectionRefusal:
         "wrong cluster" => ConnectionRefusal::WrongCluster { .. },
@@ -81,14 +80,6 @@ async fn encode_reply(result: Result<NodeInfo, ConnectionRefusal>) -> Vec<u8> {
 }
 
 fn node_info() -> NodeInfo {
-    let roster = Roster {
-        node: NodeId(2),
-        disk: DiskId(8),
-        members: [NodeId(2), NodeId(3)].into(),
-        origin: "kv".to_owned(),
-        parent: Some(ClusterId(7)),
-        disks: [(NodeId(2), DiskId(8)), (NodeId(3), DiskId(9))].into(),
-        is_founded: true,
-    };
-    NodeInfo { roster, addrs: [(NodeId(3), "h:3".into())].into() }
+    let addrs = [(NodeId(3), "h:3".into())].into();
+    NodeInfo { node: NodeId(2), cluster: Some(ClusterId(7)), addrs }
 }

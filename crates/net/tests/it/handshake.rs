@@ -30,7 +30,7 @@ async fn try_handshake(
     hello: &Hello,
 ) -> Result<NodeId, HandshakeError> {
     let mut stream = network.connect(&server.addr).await.unwrap();
-    handshake::client_handshake(&mut stream, hello).await.map(|info| info.roster.node)
+    handshake::client_handshake(&mut stream, hello).await.map(|info| info.node)
 }
 
 /// Connects and sends `bytes` instead of a handshake.

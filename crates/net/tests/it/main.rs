@@ -4,10 +4,10 @@
 
 mod admission;
 mod broken_networks;
+mod cluster;
 mod codec;
 mod driver;
 mod echo_service;
-mod founding;
 mod golden;
 mod handshake;
 mod malformed_input;

@@ -66,14 +66,8 @@ async fn short_lived_connections_cause_backoff() {
             let mut stream = listener.accept().await.unwrap();
             accepted += 1;
             if net::handshake::read_hello(&mut stream).await.is_ok() {
-                let parent = echo_service::hello().cluster;
-                let roster = protocol::Roster {
-                    node: SERVER,
-                    parent,
-                    is_founded: true,
-                    ..Default::default()
-                };
-                let info = net::handshake::NodeInfo { roster, addrs: [].into() };
+                let cluster = echo_service::hello().cluster;
+                let info = net::handshake::NodeInfo { node: SERVER, cluster, addrs: [].into() };
                 let _ = net::handshake::write_reply(&mut stream, Ok(info)).await;
             }
             if accepted == 5 {

@@ -39,6 +39,16 @@ pub trait ConsensusEngine: Sized + Send + 'static {
         records: RecoveredRecords<Self>,
     ) -> Result<Self::Consensus, String>;
 
+    /// Receives what the server knows before [`recover`](Self::recover): the configured `addresses`
+    /// with the node's own, and a description of the initial state. Nodes whose `origin` differs
+    /// must not found a group together.
+    fn prepare(&mut self, _addresses: BTreeMap<NodeId, String>, _origin: &str) {}
+
+    /// Returns whether the node joins a running group, whose members then tell it the cluster id.
+    fn is_joining(&self) -> bool {
+        false
+    }
+
     /// Returns the class of the connection that carries `request` to a peer.
     fn connection_class(_request: &<Self::Consensus as Core>::Request) -> ConnectionClass {
         ConnectionClass::Bulk
@@ -68,9 +78,11 @@ pub struct NetworkConfig {
     pub parent: Option<net::Parent>,
     /// This node's id.
     pub me: NodeId,
-    /// The listen address of this node, and the addresses of its peers. Every member must list the
-    /// same nodes. For the group's [founding](net::Founding), all members must be running at once.
+    /// The addresses at which this node and its peers are reached. A founder lists all founders, and
+    /// a joining node at least one member. Later the group's membership supplies the addresses.
     pub addrs: BTreeMap<NodeId, Addr>,
+    /// The address to listen on, if it is not the node's own one in `addrs`.
+    pub listen: Option<Addr>,
     /// The seed for the jitter of the reconnect backoff.
     pub seed: u64,
 }
@@ -79,6 +91,7 @@ impl NetworkConfig {
     /// Creates the settings of node `me`, using its id as the seed.
     #[must_use]
     pub fn new(network: &Arc<dyn Network>, me: NodeId, addrs: BTreeMap<NodeId, Addr>) -> Self {
-        Self { network: Arc::clone(network), parent: None, me, addrs, seed: u64::from(me.0) }
+        let (network, seed) = (Arc::clone(network), u64::from(me.0));
+        Self { network, parent: None, me, addrs, listen: None, seed }
     }
 }

@@ -38,6 +38,7 @@ async fn snapshot_is_reported_only_when_durable() {
     let network_config = NetworkConfig {
         network: Arc::new(MemoryNetwork::new()),
         parent: None,
+        listen: None,
         me,
         addrs: BTreeMap::from([(me, Addr::any())]),
         seed: 1,

@@ -21,7 +21,7 @@ use crate::{
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::Format,
-    membership,
+    settings,
     output::{self, row},
     supervisor::{Signals, SupervisedCommand, exit_code_for},
 };
@@ -111,7 +111,7 @@ pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliErro
     match &flags.command {
         LockCommand::Serve(ServeFlags { replica, policy }) => {
             let (node, paxos_config, config, storage, network) = replica
-                .open(membership::LOCKS_SERVICE, vec![("policy", Some(policy.to_string()))])
+                .open(settings::LOCKS_SERVICE, vec![("policy", Some(policy.to_string()))])
                 .await?;
             let server =
                 lockmgr::server::open(paxos_config, config, storage, network, *policy).await?;

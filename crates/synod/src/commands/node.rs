@@ -6,7 +6,7 @@
 //! opens the log, and notes its settings only once the server listens.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     io,
     net::{SocketAddr, ToSocketAddrs},
@@ -22,7 +22,7 @@ use clap::{
 use net::{Addr, IdentityError, Network, RunningNode, TcpNetwork};
 use paxosrsm::{Config, NetworkConfig, storage::NodeStorage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
-use protocol::{Gid, NodeId, Roster};
+use protocol::{Gid, NodeId};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::{
@@ -37,7 +37,7 @@ use crate::{
     data_dir::DataDir,
     error::{CliError, Exit},
     flags::Format,
-    membership::{self, Settings},
+    settings::{self, Settings},
     output,
 };
 
@@ -72,15 +72,27 @@ pub struct NodeFlags {
     pub bootstrap: bool,
 }
 
-/// The flags of every role that is replicated by Paxos.
+/// The flags of a role that is replicated by one Paxos group.
 #[derive(Args)]
 pub(crate) struct ReplicaFlags {
+    #[command(flatten)]
+    member: MemberFlags,
+    /// Join a running group instead of founding one. --peers then lists this node and at least one
+    /// member. Add the node with `synod member add` or `replace`.
+    #[arg(long, env = "SYNOD_JOIN", value_parser = FalseyValueParser::new())]
+    join: bool,
+}
+
+/// The flags of every role that is replicated by Paxos.
+#[derive(Args)]
+struct MemberFlags {
     /// Set the node id, which must be unique in the cluster.
     #[arg(long, env = "SYNOD_ID")]
-    pub(crate) id: u16,
-    /// Set the replicas of the group, including this one: 1=127.0.0.1:7001,2=...
+    id: u16,
+    /// Set the replicas of the group, including this one: 1=127.0.0.1:7001,2=... After the first
+    /// start, this only changes addresses; `synod member` changes the members.
     #[arg(long, env = "SYNOD_PEERS")]
-    pub(crate) peers: Addresses,
+    peers: Addresses,
     /// Listen on this address instead of the node's own one in --peers, for example 0.0.0.0:7001.
     #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR")]
     listen: Option<HostPort>,
@@ -88,10 +100,10 @@ pub(crate) struct ReplicaFlags {
     node: NodeFlags,
     /// Take a snapshot after this many bytes of commands.
     #[arg(long, env = "SYNOD_SNAPSHOT_BYTES", value_name = "BYTES")]
-    pub(crate) snapshot_bytes: Option<u64>,
+    snapshot_bytes: Option<u64>,
     /// Set the size of a group's data beyond which writes are refused [default: 8 GiB].
     #[arg(long, env = "SYNOD_QUOTA_BYTES", value_name = "BYTES")]
-    pub(crate) quota_bytes: Option<u64>,
+    quota_bytes: Option<u64>,
     /// Use a leader lease to read without asking a majority. This relies on clocks and
     /// slows down failover. Turn it off again with --leader-lease=false.
     #[arg(long, env = "SYNOD_LEADER_LEASE", value_name = "BOOL", hide_possible_values = true)]
@@ -104,11 +116,15 @@ pub(crate) struct ReplicaFlags {
 #[derive(Args)]
 pub(crate) struct ShardFlags {
     #[command(flatten)]
-    replica: ReplicaFlags,
+    replica: MemberFlags,
     /// Host a replica of each of these groups: 1,2. They share the node's log.
     #[arg(long, env = "SYNOD_GROUPS", required = true, value_delimiter = ',')]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=paxosrsm::storage::MAX_GROUP.0.into()))]
     groups: Vec<u32>,
+    /// Join these running groups instead of founding them; all of --groups if none is given. Add the
+    /// node with `synod member add` or `replace`.
+    #[arg(long, env = "SYNOD_JOIN", value_name = "GROUPS", num_args = 0..=1, value_delimiter = ',')]
+    join: Option<Vec<u32>>,
     /// Connect to these shardmaster replicas: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_MASTER")]
     master: Addresses,
@@ -165,29 +181,29 @@ fn check_reachable(own: &Addr, others: &[&Addr], hint: &str) -> Result<(), CliEr
 /// Explains why a node of `service` was refused, and how the operator can recover.
 fn identity_error(error: &IdentityError, service: &str) -> CliError {
     let hint = match (error, service) {
-        (IdentityError::Foreign(_), membership::PB_SERVICE) => {
+        (IdentityError::Foreign(_), settings::PB_SERVICE) => {
             "correct --view or --data or, if the view service has lost its directory, see \
              `synod wal export --help`"
         }
-        (IdentityError::Foreign(_), _) => "correct the addresses or --data",
+        (IdentityError::Foreign(_), _) => {
+            "correct the addresses or --data; a new node needs --join to enter a running group"
+        }
         (IdentityError::AddressInUse, _) => {
             "use the original --data or, if it is lost, stop these servers, run `synod wal export` on \
              the directory of the last primary, and `synod load` the output into a new store; \
              servers without --durable cannot be exported"
         }
         (IdentityError::ReplacedWhileFounding(_), _) => {
-            "use the original --data or, if the group has never served, create all its nodes again"
+            "use the original --data; if that is lost, create all nodes again if the group has \
+             never served, and otherwise see `synod member replace`"
         }
-        (_, membership::KV_SERVICE) => {
-            "if the original is lost, run `synod snapshot save` and restore it as a new cluster"
+        (IdentityError::IdUsed, _) => {
+            "start a node with an unused --id in a new directory, and run `synod member replace`"
         }
-        (_, membership::SHARD_SERVICE) => {
-            "if the original is lost, let a new group join and this one leave"
+        (IdentityError::Replaced(_) | IdentityError::OlderCopy, _) => {
+            "if the original is lost, start a node with --bootstrap --join and an unused --id in a \
+             new directory, and run `synod member replace`"
         }
-        (_, membership::SHARDMASTER_SERVICE) => {
-            "if the original is lost, copy the keys to a new store with `synod scan` and `load`"
-        }
-        _ => "if the original is lost, move the clients to a new service",
     };
     CliError::new(Exit::Environment, format!("{error}: {hint}"))
 }
@@ -208,15 +224,14 @@ struct Role<'a> {
     id: NodeId,
     service: &'a str,
     listen: &'a Addr,
-    voters: BTreeSet<NodeId>,
     groups: BTreeSet<Gid>,
     settings: Settings,
 }
 
 impl<'a> Role<'a> {
-    /// Returns the role of a node that has no peers and one log stream.
+    /// Returns the role of a node that has one log stream.
     fn single(id: NodeId, service: &'a str, listen: &'a Addr, settings: Settings) -> Self {
-        Self { id, service, listen, voters: [id].into(), groups: [Gid::NONE].into(), settings }
+        Self { id, service, listen, groups: [Gid::NONE].into(), settings }
     }
 }
 
@@ -232,8 +247,8 @@ impl StartingNode<'_> {
     /// Notes the settings, and runs the server like [`NodeFlags::run_until_signal`].
     pub(crate) async fn run(mut self, server: RunningNode, format: Format) -> Result<(), CliError> {
         // The server's tasks have not run yet, because the runtime has only this thread.
-        let previous = membership::read(&self.dir.path).unwrap_or_default();
-        if let Err(error) = membership::write(&self.dir, &self.settings) {
+        let previous = settings::read(&self.dir.path).unwrap_or_default();
+        if let Err(error) = settings::write(&self.dir, &self.settings) {
             let _ = server.shutdown().await;
             return Err(error);
         }
@@ -242,7 +257,7 @@ impl StartingNode<'_> {
         // Only the peers can reveal that the new addresses are those of another cluster.
         let cause = error.get_ref().and_then(|error| error.downcast_ref());
         if matches!(cause, Some(IdentityError::Foreign(_))) && !previous.is_empty() {
-            let _ = membership::write(&self.dir, &previous).inspect_err(CliError::report);
+            let _ = settings::write(&self.dir, &previous).inspect_err(CliError::report);
         }
         Err(self.flags.explain_failure(self.id.0, &error))
     }
@@ -251,11 +266,11 @@ impl StartingNode<'_> {
 impl NodeFlags {
     /// Opens the storage of each group. Creates the directory first if `--bootstrap` is set.
     async fn open(&self, role: Role<'_>) -> Result<(StartingNode<'_>, Vec<NodeStorage>), CliError> {
-        let Role { id, service, listen, voters, groups, settings } = role;
+        let Role { id, service, listen, groups, settings } = role;
         let missing = || CliError::usage("--data is missing: pass the node's data directory");
         let data = self.data.as_deref().ok_or_else(missing)?;
         let mut dir = if self.bootstrap { DataDir::create(data) } else { DataDir::open(data) }?;
-        membership::noted_flags(data, service)?;
+        settings::noted_flags(data, service)?;
         // A wrong directory is reported below, in preference to a busy port.
         let is_right_dir = match self.bootstrap {
             true => dir.is_empty(),
@@ -270,19 +285,7 @@ impl NodeFlags {
         }
         let config = wal::Config::default();
         let storages = NodeStorage::open_shared_on(dir.disk.clone(), id, config, &groups)?;
-        let roster = storages[0].roster.load();
-        membership::check_voters(data, &roster, &voters)?;
-        // Only nodes with the same origin form a group, so this keeps different services apart. The
-        // name of another service can only remain from a start that failed.
-        let is_unclaimed =
-            roster.origin.is_empty() || membership::SERVICES.contains(&roster.origin.as_str());
-        if is_unclaimed && roster.disks.is_empty() && roster.origin != service {
-            storages[0]
-                .roster
-                .save(&Roster { origin: service.to_owned(), ..roster })
-                .map_err(wal::OpenError::Roster)?;
-        }
-        let settings = membership::to_table(service, settings);
+        let settings = settings::to_table(service, settings);
         Ok((StartingNode { flags: self, id, dir, settings }, storages))
     }
 
@@ -322,7 +325,7 @@ impl NodeFlags {
             std::thread::Builder::new().spawn(move || output::print_json(&serving))?;
         }
         let result = tokio::select! {
-            result = server.wait() => result,
+            result = server.wait() => result.inspect(|()| eprintln!("{}", wal::OpenError::Removed)),
             _ = next_signal() => {
                 eprintln!("node {id} waits for its disk and then exits; signal again to exit now");
                 // Closing the log on a stalled disk blocks this thread, so another thread waits for
@@ -346,21 +349,21 @@ impl NodeFlags {
         }
         let data = self.data.clone().unwrap_or_default();
         if let Some(error) = error.get_ref().and_then(|error| error.downcast_ref()) {
-            return identity_error(error, &membership::read_service(&data));
+            return identity_error(error, &settings::read_service(&data));
         }
         let hint = if crate::error::is_disk_full(error.kind()) {
             "nothing acknowledged is lost; make space and start the node again"
         } else {
             "it may lack acknowledged writes; check it with `synod wal verify`, and start the node \
-             only from its original files"
+             only from its original files, or see `synod member replace`"
         };
         let message = format!("the log in {} failed ({error}): {hint}", data.display());
         CliError::new(Exit::Storage, message)
     }
 }
 
-impl ReplicaFlags {
-    fn paxos_config(&self) -> Result<paxos::Config, CliError> {
+impl MemberFlags {
+    fn paxos_config(&self, service: &str, is_joining: bool) -> Result<paxos::Config, CliError> {
         let id = self.id;
         let Some(own) = self.peers.0.get(&NodeId(id)) else {
             return Err(CliError::usage(format!("--peers lacks node {id}: add {id}=HOST:PORT")));
@@ -372,16 +375,21 @@ impl ReplicaFlags {
                 "add --listen 0.0.0.0:PORT",
             )?;
         }
-        let mut paxos_config = paxos::Config::new(NodeId(id), self.peers.0.keys().copied());
+        let mut paxos_config = match is_joining {
+            true => paxos::Config::join(NodeId(id)),
+            false => paxos::Config::new(NodeId(id), self.peers.0.keys().copied()),
+        };
+        // Only nodes with the same origin found a group, so this keeps different services apart.
+        paxos_config.origin = format!("synod {service}");
         paxos_config.leader_lease = self.leader_lease.unwrap_or_default();
         paxos_config.validate().map_err(CliError::usage)?;
         Ok(paxos_config)
     }
 
     fn network_config(&self, seed: u64) -> NetworkConfig {
-        let (me, mut addrs) = (NodeId(self.id), self.peers.0.clone());
-        addrs.extend(self.listen.clone().map(|listen| (me, listen.0)));
-        NetworkConfig { network: Arc::new(TcpNetwork), parent: None, me, addrs, seed }
+        let (me, addrs) = (NodeId(self.id), self.peers.0.clone());
+        let listen = self.listen.clone().map(|listen| listen.0);
+        NetworkConfig { network: Arc::new(TcpNetwork), parent: None, me, addrs, listen, seed }
     }
 
     /// Returns the role of a replica with one log stream. `settings` are the service's own flags.
@@ -396,26 +404,7 @@ impl ReplicaFlags {
             ("leader-lease", self.leader_lease.map(|is_enabled| is_enabled.to_string())),
         ]);
         let listen = self.listen.as_ref().map_or(&self.peers.0[&id], |listen| &listen.0);
-        let voters = self.peers.0.keys().copied().collect();
-        Role { voters, ..Role::single(id, service, listen, settings) }
-    }
-
-    /// Opens the data directory of a single-group node and returns the arguments for starting its
-    /// server. `settings` are the service's own flags, which the directory notes too.
-    pub(crate) async fn open(
-        &self,
-        service: &str,
-        settings: Settings,
-    ) -> Result<(StartingNode<'_>, paxos::Config, Config, NodeStorage, NetworkConfig), CliError>
-    {
-        let id = NodeId(self.id);
-        let paxos_config = self.paxos_config()?;
-        let (node, mut storages) = self.node.open(self.role(service, settings)).await?;
-        let storage = storages.remove(0);
-        let mut config = Config::new(id);
-        let network = self.network_config(storage.seed);
-        config.snapshot_bytes = self.snapshot_bytes.unwrap_or(config.snapshot_bytes);
-        Ok((node, paxos_config, config, self.with_quota(storage), network))
+        Role::single(id, service, listen, settings)
     }
 
     fn with_quota(&self, storage: NodeStorage) -> NodeStorage {
@@ -423,16 +412,40 @@ impl ReplicaFlags {
     }
 }
 
+impl ReplicaFlags {
+    /// Opens the data directory of a single-group node and returns the arguments for starting its
+    /// server. `settings` are the service's own flags, which the directory notes too.
+    pub(crate) async fn open(
+        &self,
+        service: &str,
+        mut settings: Settings,
+    ) -> Result<(StartingNode<'_>, paxos::Config, Config, NodeStorage, NetworkConfig), CliError>
+    {
+        let Self { member, join } = self;
+        let paxos_config = member.paxos_config(service, *join)?;
+        if *join && member.peers.0.len() < 2 {
+            return Err(CliError::usage("--join needs a member of the group in --peers: add one"));
+        }
+        settings.push(("join", join.then(|| true.to_string())));
+        let (node, mut storages) = member.node.open(member.role(service, settings)).await?;
+        let storage = storages.remove(0);
+        let mut config = Config::new(NodeId(member.id));
+        let network = member.network_config(storage.seed);
+        config.snapshot_bytes = member.snapshot_bytes.unwrap_or(config.snapshot_bytes);
+        Ok((node, paxos_config, config, member.with_quota(storage), network))
+    }
+}
+
 pub(crate) async fn run_kv(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
     let (node, paxos_config, config, storage, network) =
-        flags.open(membership::KV_SERVICE, Vec::new()).await?;
+        flags.open(settings::KV_SERVICE, Vec::new()).await?;
     let server = kvpaxos::server::open(paxos_config, config, storage, network).await?;
     node.run(server.with_handle(()), format).await
 }
 
 pub(crate) async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
     let (node, paxos_config, config, storage, network) =
-        flags.open(membership::SHARDMASTER_SERVICE, Vec::new()).await?;
+        flags.open(settings::SHARDMASTER_SERVICE, Vec::new()).await?;
     let initial_state =
         shardmaster::ShardMaster::new(shardmaster::Scheme::default(), shardmaster::DEFAULT_SHARDS);
     let server =
@@ -441,9 +454,12 @@ pub(crate) async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(
 }
 
 pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
-    let ShardFlags { replica, groups, master } = flags;
+    let ShardFlags { replica, groups, join, master } = flags;
     let id = NodeId(replica.id);
-    let paxos_config = replica.paxos_config()?;
+    let join = join.as_ref().map_or(&[][..], |join| if join.is_empty() { groups } else { join });
+    let paxos_config = |group| replica.paxos_config(settings::SHARD_SERVICE, join.contains(group));
+    let configs = groups.iter().map(|group| Ok((Gid(*group), paxos_config(group)?)));
+    let mut configs = configs.collect::<Result<BTreeMap<_, _>, CliError>>()?;
     if replica.listen.is_none() {
         check_reachable(
             &replica.peers.0[&id],
@@ -451,13 +467,20 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
             "add --listen 0.0.0.0:PORT",
         )?;
     }
+    let list = |groups: &[u32]| Vec::from_iter(groups.iter().map(u32::to_string)).join(",");
     let settings = vec![
-        ("groups", Some(Vec::from_iter(groups.iter().map(u32::to_string)).join(","))),
+        ("groups", Some(list(groups))),
+        ("join", (!join.is_empty()).then(|| list(join))),
         ("master", Some(master.to_string())),
     ];
-    let groups = groups.iter().copied().map(Gid).collect();
-    let role = Role { groups, ..replica.role(membership::SHARD_SERVICE, settings) };
+    let groups = configs.keys().copied().collect();
+    let role = Role { groups, ..replica.role(settings::SHARD_SERVICE, settings) };
     let (node, storages) = replica.node.open(role).await?;
+    // The noted --join may still name a group that has removed the node since.
+    let is_known = |gid| configs.contains_key(&gid) || storages[0].cluster.is_removed(gid);
+    if let Some(group) = join.iter().find(|group| !is_known(Gid(**group))) {
+        return Err(CliError::usage(format!("--join names group {group}: add it to --groups")));
+    }
     let seed = storages.first().map_or(0, |storage| storage.seed);
     let options = shardkv::server::NodeOptions {
         network_config: replica.network_config(seed),
@@ -467,7 +490,7 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
     };
     let groups = storages
         .into_iter()
-        .map(|storage| (paxos_config.clone(), replica.with_quota(storage)))
+        .filter_map(|storage| Some((configs.remove(&storage.group)?, replica.with_quota(storage))))
         .collect();
     node.run(shardkv::server::open(options, groups).await?, format).await
 }
@@ -476,7 +499,7 @@ pub(crate) async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), Cl
     let me = SERVICE_NODE;
     let addr = flags.listen.0.clone();
     let settings = vec![("listen", Some(addr.to_string()))];
-    let role = Role::single(me, membership::VIEW_SERVICE, &addr, settings);
+    let role = Role::single(me, settings::VIEW_SERVICE, &addr, settings);
     let (node, mut storages) = flags.node.open(role).await?;
     let storage = storages.remove(0);
     let options = viewservice::NodeOptions { network: Arc::new(TcpNetwork), me, addr, storage };
@@ -502,7 +525,7 @@ pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliErr
             ("advertise", flags.advertise.as_ref().map(|addr| addr.0.to_string())),
             ("durable", Some(true.to_string())),
         ];
-        let role = Role::single(id, membership::PB_SERVICE, &flags.listen.0, settings);
+        let role = Role::single(id, settings::PB_SERVICE, &flags.listen.0, settings);
         let (durable, mut storages) = node.open(role).await?;
         (Some(durable), storages.remove(0))
     } else if node.data.is_some() || node.bootstrap {
@@ -586,8 +609,10 @@ Examples:
   synod kv --id 1 --data data/1 --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
   synod kv --config node-1.toml
   synod kv --data data/1               after the first start
+  synod kv --id 4 --data data/4 --bootstrap --join --peers 4=127.0.0.1:7004,1=127.0.0.1:7001
 
 A new group serves once all its nodes have been up together. From then on a majority is enough.
+A node that joins waits for `synod member add` or `replace`. A removed node exits with 0.
 
 A config file:
   id = 1
@@ -619,6 +644,9 @@ Examples:
       --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
 A group serves no keys until it is added with `synod cluster join`.
+
+To add a running group to a node, restart the node with --groups 1,2 --join 2, and run `synod
+member add`. A node drops a group that removes it, and exits with 0 once it has none left.
 
 The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 

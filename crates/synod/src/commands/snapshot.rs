@@ -21,7 +21,7 @@ use paxosrsm::{
     ClientRequest, Codec, Restored, Sessions, Slot, StateMachine, clerk::AttemptResult,
     snapshot::ChunkRequest, state_machine::fingerprint,
 };
-use protocol::{Lsn, NodeId, Roster, RosterStore, record};
+use protocol::{Lsn, NodeId, record};
 use serde_json::json;
 use tokio::time::Instant;
 use wal::{
@@ -36,7 +36,7 @@ use crate::{
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{Format, StoreKind},
-    membership, output,
+    settings, output,
     output_file::OutputFile,
     store,
 };
@@ -232,9 +232,9 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, State), CliError> {
     let identity = if dir.is_dir() { wal::DiskIdentity::peek(&*disk) } else { Err(missing) };
     let identity = identity.map_err(|error| inspect_error(dir, error))?;
     let log = wal::read_records(&*disk).inspect_err(|error| eprintln!("skipped the log: {error}"));
-    // The cluster id only labels the file, so a corrupt roster does not prevent a rescue.
-    let roster = wal::RosterFile::open(disk.clone(), identity.disk).ok();
-    let cluster = roster.and_then(|roster| roster.load().cluster()).unwrap_or(ClusterId(0));
+    // The cluster id only labels the file, so a corrupt cluster file does not prevent a rescue.
+    let file = wal::ClusterFile::open(disk.clone(), identity.node, identity.disk).ok();
+    let cluster = file.and_then(|file| file.id()).unwrap_or(ClusterId(0));
     let newest = SnapshotStore::new(disk).newest(StreamId(0), State::read)?;
     newest.skipped.iter().for_each(|error| eprintln!("skipped a snapshot: {error}"));
     let mut state = match newest.snapshot {
@@ -243,7 +243,7 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, State), CliError> {
     };
     // The log of a `synod kv` node has a single stream.
     if let Some(stream) = log.unwrap_or_default().pop()
-        && membership::read_service(dir) == membership::KV_SERVICE
+        && settings::read_service(dir) == settings::KV_SERVICE
     {
         apply_chosen(&mut state, stream, identity.node)?;
     }
@@ -427,12 +427,10 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
     let temporary = tempfile::tempdir_in(dir).map_err(io_error("create", dir))?;
     NodeStorage::init(temporary.path(), NodeId(id), &wal::Config::default())?;
     let storage = NodeStorage::open(temporary.path(), NodeId(id), wal::Config::default())?;
-    // Only nodes with the same origin form a group, so all must be restored from the same file.
-    let origin = format!("snapshot {:016x}", export.checksum);
-    storage
-        .roster
-        .save(&Roster { origin, ..storage.roster.load() })
-        .and_then(|()| write_initial_state(storage, &export.state))
+    // Only nodes whose states have the same hash form a group, so all need the same file.
+    let hash = &mut export.state.applied_hash;
+    *hash = fingerprint(*hash, &export.checksum.to_le_bytes());
+    write_initial_state(storage, &export.state)
         .and_then(|()| move_files(temporary.path(), dir))
         .map_err(io_error("create", dir))?;
     new_dir.keep();

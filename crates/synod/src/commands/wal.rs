@@ -14,20 +14,17 @@ use clap::{Args, Subcommand};
 use histcheck::bytes_to_json;
 use paxos::{Value, agreement::Record, core::NodeRecord};
 use paxosrsm::{Codec, sessions::Command};
-use protocol::{
-    RosterStore,
-    record::{decode, replay},
-};
+use protocol::record::{decode, replay};
 use serde_json::json;
 use wal::{
-    InspectedRecord, Inspection, Integrity, OpenError, ROSTER_FILE, RealDisk, RecordBody,
-    RosterFile, SnapshotId, SnapshotStore, StreamId, StreamReport,
+    InspectedRecord, Inspection, Integrity, OpenError, CLUSTER_FILE, RealDisk, RecordBody,
+    ClusterFile, SnapshotId, SnapshotStore, StreamId, StreamReport,
 };
 
 use crate::{
     error::{CliError, Exit},
     flags::Format,
-    membership, output,
+    settings, output,
 };
 
 /// The length at which `dump` cuts off a printed record, except in JSON output.
@@ -67,8 +64,8 @@ pub(crate) enum WalCommand {
     },
     /// Check the files of a data directory. Exits with 1 on corruption, but not for a torn tail.
     ///
-    /// Checks the log, the snapshots, the identity, the roster and the syntax of the settings. Does
-    /// not check whether this version can decode the data, or whether the directory is an old copy.
+    /// Checks the log, the snapshots, the identity, the cluster file and the syntax of the settings.
+    /// Does not check whether this version can decode the data, or whether the directory is an old copy.
     #[command(after_help = "Example:\n  synod wal verify data/1")]
     Verify {
         /// Read this data directory. The node may be running.
@@ -145,7 +142,8 @@ fn describe_verdict(dir: &Path, report: &Inspection) -> Result<String, CliError>
              acknowledged"
         )),
         Integrity::Corrupt(corruption) => {
-            let hint = "treat its disk as lost, and do not start it from an older copy";
+            let hint = "treat its disk as lost (`synod member replace`), and do not start it from \
+                an older copy";
             let message = format!("the log in {} is corrupt: {corruption}; {hint}", dir.display());
             Err(CliError::new(Exit::CheckFailed, message))
         }
@@ -154,7 +152,7 @@ fn describe_verdict(dir: &Path, report: &Inspection) -> Result<String, CliError>
 
 /// Scans the log. Also returns, for each Paxos stream, the slot below which it needs a snapshot.
 fn scan_log(dir: &Path) -> Result<(Inspection, BTreeMap<StreamId, u64>), CliError> {
-    let is_paxos = membership::PAXOS_SERVICES.contains(&membership::read_service(dir).as_str());
+    let is_paxos = settings::PAXOS_SERVICES.contains(&settings::read_service(dir).as_str());
     let mut floors = BTreeMap::new();
     let report = wal::inspect_dir(dir, &mut |entry| {
         if is_paxos
@@ -168,35 +166,35 @@ fn scan_log(dir: &Path) -> Result<(Inspection, BTreeMap<StreamId, u64>), CliErro
     Ok((report.map_err(|error| inspect_error(dir, error))?, floors))
 }
 
-/// Reads the roster, or says why the node cannot start with it.
-fn read_roster(dir: &Path, report: &Inspection) -> Result<RosterFile, String> {
-    let disk = report.identity.disk;
-    // A service saves its roster before its first record.
-    let has_run = !report.streams.is_empty() && !membership::read_service(dir).is_empty();
-    let path = dir.join(ROSTER_FILE);
-    let problem = match RosterFile::open(Arc::new(RealDisk::read_only(dir)), disk) {
+/// Reads the cluster file, or says why the node cannot start with it.
+fn read_cluster_file(dir: &Path, report: &Inspection) -> Result<ClusterFile, String> {
+    let wal::DiskIdentity { node, disk, .. } = report.identity;
+    let problem = match ClusterFile::open(Arc::new(RealDisk::read_only(dir)), node, disk) {
+        Err(OpenError::WrongOwner { .. }) => "belongs to another disk",
         Err(error) => return Err(error.to_string()),
-        Ok(_) if has_run && !path.exists() => "is missing",
-        Ok(roster) if roster.load().disk != disk => "belongs to another disk",
-        Ok(roster) => return Ok(roster),
+        // A service creates the file before its first record.
+        Ok(file) if file.exists() || report.streams.is_empty() => return Ok(file),
+        Ok(file) if settings::read_service(dir).is_empty() => return Ok(file),
+        Ok(_) => "is missing",
     };
-    Err(format!("{} {problem}: restore this node's file from a backup", path.display()))
+    let hint = "restore this node's file from a backup, or see `synod member replace`";
+    Err(format!("{} {problem}: {hint}", dir.join(CLUSTER_FILE).display()))
 }
 
 /// The name of a damaged file outside the log, and the error message.
 type Damage = (String, String);
 
 /// Returns the snapshot store as the node would open it, and any damage to the two files.
-fn check_roster_and_settings(dir: &Path, report: &Inspection) -> (SnapshotStore, Option<Damage>) {
+fn check_small_files(dir: &Path, report: &Inspection) -> (SnapshotStore, Option<Damage>) {
     let store = SnapshotStore::new(Arc::new(RealDisk::read_only(dir)));
-    match read_roster(dir, report) {
-        Ok(roster) => {
-            let error = membership::read(dir).err();
+    match read_cluster_file(dir, report) {
+        Ok(file) => {
+            let error = settings::read(dir).err();
             let damage =
                 error.map(|error| (crate::data_dir::SETTINGS_FILE.to_owned(), error.message));
-            (store.owned_by(Arc::new(roster)), damage)
+            (store.owned_by(Arc::new(file)), damage)
         }
-        Err(message) => (store, Some((ROSTER_FILE.to_owned(), message))),
+        Err(message) => (store, Some((CLUSTER_FILE.to_owned(), message))),
     }
 }
 
@@ -225,7 +223,7 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
         format!("segments: {segments} in use, {unused_segments} spare"),
         format!("positions: written up to {position}, proven durable up to {durable_mark}"),
     ];
-    let (store, mut damage) = check_roster_and_settings(dir, &report);
+    let (store, mut damage) = check_small_files(dir, &report);
     let mut streams = Vec::new();
     for &StreamReport { stream, first_lsn, records, live_bytes } in &report.streams {
         lines.push(format!(
@@ -235,7 +233,8 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
         let mut snapshots = Vec::new();
         let newest_first = store.list(stream)?;
         let needed = SnapshotId { stream, index: floors.get(&stream).copied().unwrap_or(0) };
-        if newest_first.first().map_or(0, |newest| newest.index) < needed.index {
+        // A node discards the snapshots of a group that has removed it.
+        if records > 0 && newest_first.first().map_or(0, |newest| newest.index) < needed.index {
             damage.get_or_insert(snapshot_damage(dir, &needed, "or a later snapshot is missing"));
         }
         for snapshot in newest_first {
@@ -289,7 +288,7 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
 }
 
 fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), CliError> {
-    let service = membership::read_service(dir);
+    let service = settings::read_service(dir);
     let print_entry =
         |&InspectedRecord { file, offset, position, durable_mark, body }: &InspectedRecord<'_>| {
             let (stream, length, content) = match body {
@@ -330,16 +329,16 @@ fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), Cl
 /// Decodes a record of the named service and formats it; `None` if it is not such a record.
 fn format_record(service: &str, bytes: &[u8]) -> Option<String> {
     match service {
-        membership::VIEW_SERVICE => {
+        settings::VIEW_SERVICE => {
             Some(format!("{:?}", decode::<viewservice::Record>(bytes).ok()?))
         }
-        membership::PB_SERVICE => Some(format!("{:?}", decode::<pbservice::Record>(bytes).ok()?)),
-        membership::KV_SERVICE => format_paxos_record::<Command<kvpaxos::Command>>(bytes),
-        membership::SHARDMASTER_SERVICE => {
+        settings::PB_SERVICE => Some(format!("{:?}", decode::<pbservice::Record>(bytes).ok()?)),
+        settings::KV_SERVICE => format_paxos_record::<Command<kvpaxos::Command>>(bytes),
+        settings::SHARDMASTER_SERVICE => {
             format_paxos_record::<Command<shardmaster::Command>>(bytes)
         }
-        membership::SHARD_SERVICE => format_paxos_record::<shardkv::Command>(bytes),
-        membership::LOCKS_SERVICE => format_paxos_record::<lockmgr::LogEntry>(bytes),
+        settings::SHARD_SERVICE => format_paxos_record::<shardkv::Command>(bytes),
+        settings::LOCKS_SERVICE => format_paxos_record::<lockmgr::LogEntry>(bytes),
         _ => None,
     }
 }
@@ -350,12 +349,13 @@ fn format_paxos_record<C: Codec + Debug>(bytes: &[u8]) -> Option<String> {
         NodeRecord::Agreement(record) => record,
         other => return Some(format!("{other:?}")),
     };
+    let has_commands = |value: &Value| !matches!(value, Value::Noop | Value::Membership(_));
     let (fields, value) = match record {
-        Record::Accepted { ballot, slot, committed, value } if value != Value::Noop => (
+        Record::Accepted { ballot, slot, committed, value } if has_commands(&value) => (
             format!("Accepted {{ ballot: {ballot:?}, slot: {slot:?}, committed: {committed:?}"),
             value,
         ),
-        Record::Learned { slot, value } if value != Value::Noop => {
+        Record::Learned { slot, value } if has_commands(&value) => {
             (format!("Learned {{ slot: {slot:?}"), value)
         }
         record => return Some(format!("{record:?}")),

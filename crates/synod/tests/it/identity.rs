@@ -59,7 +59,7 @@ fn empty_disk_does_not_take_up_an_id_that_has_voted() {
     store.kill(n1).unwrap();
     replace_disk(&mut store, n2);
     store.start(n3).unwrap();
-    assert_refused(&mut store, n2, "synod snapshot save");
+    assert_refused(&mut store, n2, "synod member replace");
     assert_ne!(exit_code(&store.run("get x --timeout 300")), 0);
     let _n1 = restart(&mut store, "kv", n1);
     assert_eq!(store.run_ok("get x"), "01");
@@ -131,15 +131,15 @@ fn shardmaster_group_and_lock_service_refuse_empty_disks() {
     store.run_ok(&format!("cluster join --wait --group 1 --peers {}", store.members(Gid(1))));
     let mut locks = TestCluster::launch(Topology::Locks);
     locks.run_ok("lock with a -- true");
-    let lose_disk = |store: &mut TestCluster, service, id, hint| {
+    let lose_disk = |store: &mut TestCluster, service, id| {
         replace_disk(store, NodeId(id));
-        assert_refused(store, NodeId(id), hint);
+        assert_refused(store, NodeId(id), "synod member replace");
         restart(store, service, NodeId(id + 1))
     };
     let _restarted = [
-        lose_disk(&mut store, "master", 1, "copy the keys"),
-        lose_disk(&mut store, "shard", 11, "let a new group join"),
-        lose_disk(&mut locks, "lock serve", 1, "new service"),
+        lose_disk(&mut store, "master", 1),
+        lose_disk(&mut store, "shard", 11),
+        lose_disk(&mut locks, "lock serve", 1),
     ];
     store.run_ok("put k v");
     locks.run_ok("lock with a -- true");
@@ -228,11 +228,19 @@ fn directory_pins_id_service_and_voters_and_notes_new_addresses() {
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
     for (line, message) in [
         ("kv --id 2", "belongs to node n1"),
-        ("kv --peers 1=127.0.0.1:1", "belongs to a group of the nodes 1, 2, 3"),
         ("master", "belongs to `synod kv`"),
     ] {
         assert_fails(&store.run(&format!("{line} --data node-1")), EXIT_ENVIRONMENT, message);
     }
+    // `--peers` does not change the voters, so the node forms no majority of its own.
+    let alone = format!("--peers 1={}", store.addr(NODES[0]));
+    let mut node = BackgroundProcess::start(&mut command(&format!(
+        "kv --data {:?} {alone}",
+        store.data_dir(NODES[0])
+    )));
+    node.wait_for_output("knows no leader");
+    assert_ne!(exit_code(&store.run(&format!("get k --timeout 300 {alone}"))), 0);
+    drop(node);
     store.peers = free_addresses(1..=3).unwrap();
     store.start_all().unwrap();
     store.wait_for_status("3 of 3 nodes up");

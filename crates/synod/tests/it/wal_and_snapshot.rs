@@ -167,9 +167,9 @@ fn verify_finds_corrupt_foreign_and_missing_files() {
     let foreign = |file: &str| Some(fs::read(old.data_dir(NODES[0]).join(file)).unwrap());
     let mut missed = Vec::new();
     for (file, contents, message) in [
-        ("roster", Some(b"damage".to_vec()), "checksum mismatch"),
-        ("roster", foreign("roster"), "another disk"),
-        ("roster", None, "roster is missing"),
+        ("cluster", Some(b"damage".to_vec()), "checksum mismatch"),
+        ("cluster", foreign("cluster"), "another disk"),
+        ("cluster", None, "cluster is missing"),
         ("settings.toml", Some(b"damage".to_vec()), "settings.toml is corrupt"),
         (&snapshot, foreign(&snapshot), "another cluster"),
         (&snapshot, None, "snapshot is missing"),

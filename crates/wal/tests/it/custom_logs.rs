@@ -1,11 +1,9 @@
 //! The storage of a node whose log is not a `FileLog`.
 
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
 
 use protocol::{Gid, Log, Lsn, NodeId};
-use wal::{Disk, NodeStorage, OpenError, ROSTER_FILE, SimDisk, await_durable};
+use wal::{CLUSTER_FILE, ClusterId, Disk, NodeStorage, OpenError, SimDisk, await_durable};
 
 use super::NODE;
 use super::conformance::{BuggyLog, LogBug};
@@ -16,13 +14,7 @@ fn start(disk: &SimDisk, node: NodeId, groups: &[u32]) -> Result<Vec<NodeStorage
     let groups = groups.iter().copied().map(Gid).collect();
     let open = |disk, group| BuggyLog::open(disk, group, LogBug::None);
     let storages = NodeStorage::open_custom(Arc::new(disk.clone()), node, &groups, open)?;
-    let check = |storage: NodeStorage| match pin!(storage.check_log())
-        .poll(&mut Context::from_waker(Waker::noop()))
-    {
-        Poll::Ready(checked) => checked,
-        Poll::Pending => unreachable!("a roster file is durable at once"),
-    };
-    storages.into_iter().map(check).collect()
+    storages.into_iter().map(NodeStorage::check_log).collect()
 }
 
 /// Returns a disk on which group 2 has a record, and group 1 has none.
@@ -36,11 +28,12 @@ fn used_disk() -> SimDisk {
 }
 
 #[test]
-fn disk_id_survives_a_restart_and_seeds_differ() {
-    let (disk, other) = (SimDisk::new(), SimDisk::new());
-    let [first, second, third] = [&disk, &disk, &other].map(|d| start(d, NODE, &[1, 2]).unwrap());
-    assert_eq!(first[0].roster.load().disk, second[1].roster.load().disk);
-    assert_ne!(first[0].roster.load().disk, third[0].roster.load().disk);
+fn first_cluster_id_survives_a_restart_and_seeds_differ() {
+    let disk = SimDisk::new();
+    let first = start(&disk, NODE, &[1, 2]).unwrap();
+    [7, 8].into_iter().for_each(|id| first[0].cluster.save_id(ClusterId(id)).unwrap());
+    let second = start(&disk, NODE, &[1, 2]).unwrap();
+    assert_eq!(second[1].cluster.id(), Some(ClusterId(7)));
     assert!(first[0].seed != first[1].seed && first[0].seed != second[0].seed);
 }
 
@@ -59,8 +52,8 @@ fn disk_of_another_node_or_with_an_unlisted_group_is_refused() {
 }
 
 #[test]
-fn node_that_lost_its_log_or_its_roster_never_starts() {
-    for (file, expected) in [("log-2", "must not vote"), (ROSTER_FILE, "but no roster")] {
+fn node_that_lost_its_log_or_its_cluster_file_never_starts() {
+    for (file, expected) in [("log-2", "must not vote"), (CLUSTER_FILE, "but no file cluster")] {
         let disk = used_disk();
         disk.remove(file).and_then(|()| disk.sync_dir()).unwrap();
         for _ in 0..2 {

@@ -133,7 +133,7 @@ fn read_only_disk_rejects_writes() {
 
 #[test]
 fn new_node_does_not_adopt_files_of_an_old_one() {
-    for name in ["snap-000-00000000000000005000", "roster"] {
+    for name in ["snap-000-00000000000000005000", "cluster"] {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(name), "old").unwrap();
         let error = init_dir(dir.path(), DISK, NODE, &Config::small()).unwrap_err();
@@ -142,19 +142,18 @@ fn new_node_does_not_adopt_files_of_an_old_one() {
 }
 
 #[test]
-fn roster_of_another_disk_or_with_any_damaged_byte_is_rejected() {
+fn cluster_file_of_another_disk_or_with_any_damaged_byte_is_rejected() {
     let open = |disk: &SimDisk| {
         wal::NodeStorage::open_on(std::sync::Arc::new(disk.clone()), NODE, inline_config())
     };
     let [own, foreign] = [0, 1].map(|_| SimDisk::new());
     let [intact, other] = [&own, &foreign].map(|disk| {
         init(disk, wal::random_disk_id(), NODE, &inline_config()).unwrap();
-        let store = open(disk).unwrap().roster;
-        store.save(&store.load()).unwrap();
-        wal::read_file(disk, "roster").unwrap()
+        open(disk).unwrap().cluster.save_id(wal::ClusterId(7)).unwrap();
+        wal::read_file(disk, "cluster").unwrap()
     });
     let open_with = |bytes: &[u8]| {
-        wal::write_atomically(&own, "roster", bytes).unwrap();
+        wal::write_atomically(&own, "cluster", bytes).unwrap();
         open(&own).err()
     };
     assert!(matches!(open_with(&other), Some(OpenError::WrongOwner { .. })));
@@ -164,6 +163,33 @@ fn roster_of_another_disk_or_with_any_damaged_byte_is_rejected() {
         assert!(matches!(open_with(&damaged), Some(OpenError::CorruptIdentity { .. })));
     }
     assert!(open_with(&intact).is_none());
+}
+
+#[test]
+fn removed_group_may_be_unlisted_and_is_discarded_if_another_remains() {
+    use protocol::{Gid, Lsn};
+
+    for (removed, records_left) in [(&[2][..], [1, 0]), (&[1, 2], [1, 1])] {
+        let disk = SimDisk::new();
+        init(&disk, DISK, NODE, &inline_config()).unwrap();
+        let open = |groups: &[u32]| {
+            let (disk, groups) = (disk.clone(), groups.iter().copied().map(Gid).collect());
+            let disk = std::sync::Arc::new(disk);
+            wal::NodeStorage::open_shared_on(disk, NODE, inline_config(), &groups)
+        };
+        for storage in open(&[1, 2]).unwrap() {
+            let mut log = storage.check_log().unwrap().log;
+            log.append(b"vote");
+            log.submit();
+            wal::await_durable(&mut log, Lsn(1)).unwrap();
+        }
+        assert!(matches!(open(&[1]), Err(OpenError::UnlistedGroup(Gid(2)))));
+        let cluster = open(&[1, 2]).unwrap().remove(0).cluster;
+        removed.iter().for_each(|group| cluster.note_removed(Gid(*group)).unwrap());
+        open(&[1]).unwrap()[0].wal.as_ref().unwrap().flush_mark();
+        let found = open(&[1, 2]).unwrap().into_iter().map(|storage| storage.recovered.1.len());
+        assert_eq!(Vec::from_iter(found), records_left);
+    }
 }
 
 #[test]

@@ -1,18 +1,16 @@
 //! The settings that a node notes in its data directory, so that later starts need only `--data`.
 //!
-//! The service is fixed at the first successful start, and the voters when the group is founded. A
-//! replica that restarted with different peers could form a second quorum. Addresses may change.
+//! The service is fixed at the first successful start. The members are not a setting: once the group
+//! is founded, its log has them, and `--peers` supplies only addresses.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{fs, path::Path};
 
 use anyhow::Context;
-use protocol::{NodeId, Roster};
 use toml::Table;
 
 use crate::{
     data_dir::{DataDir, SETTINGS_FILE},
     error::{CliError, Exit},
-    output,
     output_file::OutputFile,
 };
 
@@ -57,31 +55,13 @@ pub(crate) fn read_service(dir: &Path) -> String {
 pub(crate) fn noted_flags(dir: &Path, service: &str) -> Result<Table, CliError> {
     let mut noted = read(dir)?;
     match noted.remove(SERVICE_KEY).as_ref().and_then(|owner| owner.as_str()) {
-        Some(owner) if owner != service => Err(wrong_owner_error(dir, &format!("`synod {owner}`"))),
+        Some(owner) if owner != service => {
+            let hint = "a node cannot change its service; use that command, or another --data";
+            let message = format!("{} belongs to `synod {owner}`: {hint}", dir.display());
+            Err(CliError::new(Exit::Environment, message))
+        }
         _ => Ok(noted),
     }
-}
-
-fn wrong_owner_error(dir: &Path, owner: &str) -> CliError {
-    let message = format!(
-        "{} belongs to {owner}: a node cannot change its service or its voters; use the original \
-         command and --peers, or another --data",
-        dir.display()
-    );
-    CliError::new(Exit::Environment, message)
-}
-
-/// Fails if the node has noted the disks of other voters than these.
-pub(crate) fn check_voters(
-    dir: &Path,
-    roster: &Roster,
-    voters: &BTreeSet<NodeId>,
-) -> Result<(), CliError> {
-    if roster.disks.is_empty() || roster.members.iter().eq(voters) {
-        return Ok(());
-    }
-    let old = output::comma_separated(roster.members.iter().map(|node| node.0));
-    Err(wrong_owner_error(dir, &format!("a group of the nodes {old}")))
 }
 
 /// Returns the contents of the file for this service and these flags.

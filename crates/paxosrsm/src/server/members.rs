@@ -1,0 +1,172 @@
+//! What a node does with the memberships of its groups: it takes its peers' addresses and its
+//! cluster id from them, and says whom it waits for until it has them.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures_util::future::try_join;
+use net::{Addr, ConnectionPool, Identity, IdentityError, Inbox, Network, Parent};
+use paxos::{Membership, founding::Refusal};
+use protocol::{ClusterId, Gid, NodeId};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+use wal::ClusterFile;
+
+use crate::message::{Reply, Request};
+
+/// The interval at which a new node checks whom it is waiting for.
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A replica's newest membership. `None` until its group is founded, or has added it.
+pub type MembershipWatch = watch::Receiver<Option<Arc<Membership>>>;
+
+type Addresses = BTreeMap<NodeId, Addr>;
+
+/// The addresses of a node's peers. All its groups share one address for each peer.
+pub(super) struct AddressBook {
+    pub(super) identity: Identity,
+    pools: [Arc<ConnectionPool>; 3],
+    /// The members of each group, at the addresses that the group has reported last.
+    groups: Mutex<BTreeMap<Gid, Addresses>>,
+}
+
+impl AddressBook {
+    pub(super) fn new(
+        identity: Identity,
+        pools: [Arc<ConnectionPool>; 3],
+        groups: BTreeMap<Gid, Addresses>,
+    ) -> Self {
+        identity.set_members(groups.values().flatten().map(|(id, addr)| (*id, addr.clone())));
+        Self { identity, pools, groups: Mutex::new(groups) }
+    }
+
+    /// Applies the addresses that have changed in `group`, so that a group which has not heard of a
+    /// move does not undo it.
+    ///
+    /// The pools keep former members, because a removed node must learn of its removal.
+    pub(super) fn update(&self, group: Gid, new: &Membership, addrs: BTreeMap<NodeId, String>) {
+        let mut groups = self.groups();
+        let old = groups.remove(&group).unwrap_or_default();
+        let mut addrs: Addresses = addrs.into_iter().map(|(id, addr)| (id, addr.into())).collect();
+        for (node, addr) in addrs.iter().filter(|(node, addr)| old.get(node) != Some(addr)) {
+            self.pools.iter().for_each(|pool| pool.set_addr(*node, addr.clone()));
+        }
+        addrs.retain(|node, _| new.member(*node).is_some());
+        groups.insert(group, addrs);
+        self.publish(&groups);
+    }
+
+    /// Forgets a group that has removed this node.
+    pub(super) fn remove(&self, group: Gid) {
+        let mut groups = self.groups();
+        groups.remove(&group);
+        self.publish(&groups);
+    }
+
+    fn groups(&self) -> MutexGuard<'_, BTreeMap<Gid, Addresses>> {
+        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn publish(&self, groups: &BTreeMap<Gid, Addresses>) {
+        let members = groups.values().flat_map(BTreeMap::keys);
+        let addrs: Addresses = members.map(|node| (*node, self.addr(*node))).collect();
+        self.identity.set_members(addrs);
+    }
+
+    fn addr(&self, node: NodeId) -> Addr {
+        self.pools[0].peer(node).map_or_else(|| node.to_string().into(), |(addr, _)| addr)
+    }
+
+    /// Explains a refusal with the address of the node that it came from.
+    pub(super) fn explain(&self, refusal: Refusal) -> IdentityError {
+        match refusal {
+            Refusal::Replaced(by) => IdentityError::Replaced(self.addr(by)),
+            Refusal::ReplacedWhileFounding(by) => {
+                IdentityError::ReplacedWhileFounding(self.addr(by))
+            }
+            Refusal::Foreign(by) => IdentityError::Foreign(self.addr(by)),
+            Refusal::IdUsed => IdentityError::IdUsed,
+        }
+    }
+
+    /// Says why the founding waits for `node`.
+    fn describe_founder(&self, node: NodeId) -> String {
+        let error = self.pools.iter().find_map(|pool| pool.peer(node)?.1);
+        let cause = error.map_or("it is not ready".to_owned(), |error| error.cause.to_string());
+        format!("{} ({cause})", self.addr(node))
+    }
+}
+
+/// The task that gives a new node its cluster id, or checks the addresses of a restarted one.
+pub(super) struct Startup<Q, R> {
+    pub(super) network: Arc<dyn Network>,
+    pub(super) book: Arc<AddressBook>,
+    pub(super) file: Arc<ClusterFile>,
+    /// The nodes that have the cluster id. `None` if it is the identity of the first group.
+    pub(super) parent: Option<Parent>,
+    pub(super) replicas: Vec<(Inbox<Request<Q>, Reply<R>>, MembershipWatch)>,
+    /// The replicas that have recovered a membership, and are about to output it.
+    pub(super) recovered: Vec<MembershipWatch>,
+}
+
+impl<Q, R> Startup<Q, R> {
+    pub(super) async fn run(self) -> io::Result<()> {
+        let (network, identity) = (&*self.network, &self.book.identity);
+        let is_new = identity.cluster().is_none();
+        if is_new && let Some(parent) = &self.parent {
+            self.set_cluster(net::learn_cluster(network, identity, parent).await)?;
+        }
+        let check = async {
+            if is_new {
+                let mut first = self.replicas[0].1.clone();
+                let group = first.wait_for(Option::is_some).await.ok().and_then(|m| m.clone());
+                return group.map_or(Ok(()), |founded| self.set_cluster(ClusterId(founded.group.0)));
+            }
+            // A configured address may be that of a former member, and belong to anyone by now.
+            for mut membership in self.recovered.clone() {
+                drop(membership.wait_for(Option::is_some).await);
+            }
+            net::check_addresses(network, identity, self.parent.clone()).await
+        };
+        try_join(check, self.report_waiting()).await.map(drop)
+    }
+
+    fn set_cluster(&self, id: ClusterId) -> io::Result<()> {
+        if self.book.identity.cluster().is_none() {
+            self.file.save_id(id)?;
+            self.book.identity.set_cluster(id);
+            tracing::info!("this node now belongs to cluster {id}");
+        }
+        Ok(())
+    }
+
+    /// Reports whom the node is waiting for, until each replica has a membership.
+    async fn report_waiting(&self) -> io::Result<()> {
+        let start = Instant::now();
+        loop {
+            sleep(REPORT_INTERVAL).await;
+            let mut missing = Vec::new();
+            for (handle, _) in self.replicas.iter().filter(|(_, known)| known.borrow().is_none()) {
+                if let Ok(Reply::Status(status)) = handle.request(None, Request::Status).await
+                    && status.replica.consensus.membership.is_none()
+                {
+                    let founders = status.replica.consensus.waiting_for;
+                    missing.extend(founders.iter().map(|node| self.book.describe_founder(*node)));
+                    missing.extend(founders.is_empty().then(|| "`synod member add`".to_owned()));
+                }
+            }
+            if missing.is_empty() {
+                return Ok(());
+            }
+            missing.sort();
+            missing.dedup();
+            self.book.identity.report_waiting(start, missing.join(", "));
+        }
+    }
+}
