@@ -27,7 +27,7 @@ use crate::{
 };
 use engine::{ConsensusEngine, NetworkConfig};
 pub use members::MembershipWatch;
-use members::{AddressBook, Startup};
+use members::{AddressBook, StartingReplica, Startup};
 
 /// The capacity of a replica's notification channel.
 const MAX_PENDING_NOTIFICATIONS: usize = 256;
@@ -224,13 +224,15 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let host = Host::<E> { me, config, addrs, connections, book: Arc::clone(&book), running };
 
     let (mut replicas, mut tasks, mut monitored) = (Vec::new(), Vec::new(), Vec::new());
-    let mut recovered = Vec::new();
+    let mut starting = Vec::new();
     for (engine, storage, restored) in groups {
         let (wal, quota_bytes) = (storage.wal.clone(), storage.quota_bytes);
+        let is_joining = engine.is_joining();
         let RecoveredReplica { replica, is_member, driver, worker } =
             host.recover(engine, storage, restored)?;
-        monitored.extend(wal.map(|wal| (replica.handle.clone(), wal, quota_bytes)));
-        recovered.extend(is_member.then(|| replica.membership.clone()));
+        let (handle, membership) = (replica.handle.clone(), replica.membership.clone());
+        monitored.extend(wal.map(|wal| (handle.clone(), wal, quota_bytes)));
+        starting.push(StartingReplica { handle, membership, is_member, is_joining });
         tasks.push((driver, worker));
         replicas.push(replica);
     }
@@ -240,8 +242,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let peer_service = peer_service::<E>(handles.clone()).for_peers();
     let server = Server::new(identity).mount_per_class(SERVICE, peer_service);
     let mut node = mount_services(server, &handles).start(listener);
-    let watched = replicas.iter().map(|r| (r.handle.clone(), r.membership.clone())).collect();
-    let startup = Startup { network, book, file, parent, replicas: watched, recovered };
+    let startup = Startup { network, book, file, parent, replicas: starting };
     node.tasks.spawn_fallible(Box::pin(startup.run()));
     node.tasks.spawn_main(Box::pin(async move { Ok(all_stopped.recv().await.unwrap_or(())) }));
     for (driver, worker) in tasks {

@@ -110,9 +110,22 @@ pub(super) struct Startup<Q, R> {
     pub(super) file: Arc<ClusterFile>,
     /// The nodes that have the cluster id. `None` if it is the identity of the first group.
     pub(super) parent: Option<Parent>,
-    pub(super) replicas: Vec<(Inbox<Request<Q>, Reply<R>>, MembershipWatch)>,
-    /// The replicas that have recovered a membership, and are about to output it.
-    pub(super) recovered: Vec<MembershipWatch>,
+    pub(super) replicas: Vec<StartingReplica<Q, R>>,
+}
+
+pub(super) struct StartingReplica<Q, R> {
+    pub(super) handle: Inbox<Request<Q>, Reply<R>>,
+    pub(super) membership: MembershipWatch,
+    /// Whether it has recovered a membership, and is about to output it.
+    pub(super) is_member: bool,
+    pub(super) is_joining: bool,
+}
+
+impl<Q, R> StartingReplica<Q, R> {
+    /// Waits for the first membership. Returns `None` if the replica stops before that.
+    async fn first_membership(&self) -> Option<Arc<Membership>> {
+        self.membership.clone().wait_for(Option::is_some).await.ok()?.clone()
+    }
 }
 
 impl<Q, R> Startup<Q, R> {
@@ -124,13 +137,14 @@ impl<Q, R> Startup<Q, R> {
         }
         let check = async {
             if is_new {
-                let mut first = self.replicas[0].1.clone();
-                let group = first.wait_for(Option::is_some).await.ok().and_then(|m| m.clone());
-                return group.map_or(Ok(()), |founded| self.set_cluster(ClusterId(founded.group.0)));
+                let first = self.replicas[0].first_membership().await;
+                return first.map_or(Ok(()), |founded| self.set_cluster(ClusterId(founded.group.0)));
             }
             // A configured address may be that of a former member, and belong to anyone by now.
-            for mut membership in self.recovered.clone() {
-                drop(membership.wait_for(Option::is_some).await);
+            for replica in &self.replicas {
+                if replica.is_member {
+                    replica.first_membership().await;
+                }
             }
             net::check_addresses(network, identity, self.parent.clone()).await
         };
@@ -152,13 +166,16 @@ impl<Q, R> Startup<Q, R> {
         loop {
             sleep(REPORT_INTERVAL).await;
             let mut missing = Vec::new();
-            for (handle, _) in self.replicas.iter().filter(|(_, known)| known.borrow().is_none()) {
-                if let Ok(Reply::Status(status)) = handle.request(None, Request::Status).await
+            for replica in &self.replicas {
+                if replica.membership.borrow().is_none()
+                    && let Ok(Reply::Status(status)) =
+                        replica.handle.request(None, Request::Status).await
                     && status.replica.consensus.membership.is_none()
                 {
                     let founders = status.replica.consensus.waiting_for;
                     missing.extend(founders.iter().map(|node| self.book.describe_founder(*node)));
-                    missing.extend(founders.is_empty().then(|| "`synod member add`".to_owned()));
+                    let other = if replica.is_joining { "`synod member add`" } else { "its disk" };
+                    missing.extend(founders.is_empty().then(|| other.to_owned()));
                 }
             }
             if missing.is_empty() {
