@@ -75,7 +75,10 @@ impl Identity {
     #[must_use]
     pub fn server(cluster: Option<ClusterId>, node: NodeId) -> Self {
         let identity = Self::new(node, Kind::Server);
-        cluster.inspect(|cluster| identity.set_cluster(*cluster));
+        if let Some(cluster) = cluster {
+            identity.0.cluster.get_or_init(|| cluster);
+            identity.0.is_new.cancel();
+        }
         identity
     }
 
@@ -104,7 +107,9 @@ impl Identity {
 
     /// Gives a node its cluster id, which must be durable. The first one stays.
     pub fn set_cluster(&self, cluster: ClusterId) {
-        self.0.cluster.get_or_init(|| cluster);
+        if self.0.cluster.set(cluster).is_ok() {
+            tracing::info!("this node now belongs to cluster {cluster}");
+        }
         self.0.is_new.cancel();
     }
 

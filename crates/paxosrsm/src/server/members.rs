@@ -136,9 +136,12 @@ impl<Q, R> Startup<Q, R> {
             self.set_cluster(net::learn_cluster(network, identity, parent).await)?;
         }
         let check = async {
-            if is_new {
+            if identity.cluster().is_none() {
                 let first = self.replicas[0].first_membership().await;
                 return first.map_or(Ok(()), |founded| self.set_cluster(ClusterId(founded.group.0)));
+            }
+            if is_new {
+                return Ok(());
             }
             // A configured address may be that of a former member, and belong to anyone by now.
             for replica in &self.replicas {
@@ -152,12 +155,7 @@ impl<Q, R> Startup<Q, R> {
     }
 
     fn set_cluster(&self, id: ClusterId) -> io::Result<()> {
-        if self.book.identity.cluster().is_none() {
-            self.file.save_id(id)?;
-            self.book.identity.set_cluster(id);
-            tracing::info!("this node now belongs to cluster {id}");
-        }
-        Ok(())
+        self.file.save_id(id).map(|()| self.book.identity.set_cluster(id))
     }
 
     /// Reports whom the node is waiting for, until each replica has a membership.
