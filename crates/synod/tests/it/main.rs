@@ -12,6 +12,7 @@ mod files;
 mod flags;
 mod harness;
 mod identity;
+mod joining;
 mod keys;
 mod leases;
 mod load;
