@@ -292,7 +292,7 @@ impl<E: ConsensusEngine> Host<E> {
         engine.prepare(self.addrs.iter().map(|(id, at)| (*id, at.to_string())).collect(), &origin);
         let consensus =
             engine.recover(seed, restored.applied, records).map_err(OpenError::Recovery)?;
-        let is_member = consensus.status().membership.is_some();
+        let is_member = consensus.membership().is_some();
         let (decoder, executor) = (restored.machine.decoder(), storage.snapshot_executor);
         let core = ReplicaCore::with_application(self.config.clone(), consensus, restored);
         let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
@@ -308,7 +308,7 @@ impl<E: ConsensusEngine> Host<E> {
             Output::Notification(notification) => drop(notification_tx.try_send(notification)),
             Output::Notice(level, text) => log_notice(group, level, &text),
             Output::Membership { membership, addresses } => {
-                book.update(group, &membership, addresses);
+                book.update(group, &membership, &addresses);
                 membership_tx.send_replace(Some(membership));
             }
             Output::Stopped(stop) => drop(stop_tx.try_send(stop)),

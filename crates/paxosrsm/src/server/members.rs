@@ -50,15 +50,21 @@ impl AddressBook {
     /// move does not undo it.
     ///
     /// The pools keep former members, because a removed node must learn of its removal.
-    pub(super) fn update(&self, group: Gid, new: &Membership, addrs: BTreeMap<NodeId, String>) {
+    pub(super) fn update(&self, group: Gid, new: &Membership, addrs: &BTreeMap<NodeId, String>) {
         let mut groups = self.groups();
         let old = groups.remove(&group).unwrap_or_default();
-        let mut addrs: Addresses = addrs.into_iter().map(|(id, addr)| (id, addr.into())).collect();
-        for (node, addr) in addrs.iter().filter(|(node, addr)| old.get(node) != Some(addr)) {
-            self.pools.iter().for_each(|pool| pool.set_addr(*node, addr.clone()));
+        let mut members = Addresses::new();
+        for (node, _) in new.members() {
+            let addr = addrs.get(&node).filter(|addr| !addr.is_empty());
+            let Some(addr) = addr.map(|addr| addr.as_str().into()).or(old.get(&node).cloned()) else {
+                continue;
+            };
+            if old.get(&node) != Some(&addr) {
+                self.pools.iter().for_each(|pool| pool.set_addr(node, addr.clone()));
+            }
+            members.insert(node, addr);
         }
-        addrs.retain(|node, _| new.member(*node).is_some());
-        groups.insert(group, addrs);
+        groups.insert(group, members);
         self.publish(&groups);
     }
 
@@ -138,7 +144,7 @@ impl<Q, R> Startup<Q, R> {
         let check = async {
             if identity.cluster().is_none() {
                 let first = self.replicas[0].first_membership().await;
-                return first.map_or(Ok(()), |founded| self.set_cluster(ClusterId(founded.group.0)));
+                return first.map_or(Ok(()), |founded| self.set_cluster(cluster_id(&founded)));
             }
             if is_new {
                 return Ok(());
@@ -184,4 +190,11 @@ impl<Q, R> Startup<Q, R> {
             self.book.identity.report_waiting(start, missing.join(", "));
         }
     }
+}
+
+/// Returns the cluster id on which the founders of a group agree. A single founder draws it, because
+/// its core needs no disk id.
+fn cluster_id(first: &Membership) -> ClusterId {
+    let is_alone = first.number == 0 && first.voters.len() == 1;
+    ClusterId(if is_alone { wal::random_disk_id().0 } else { first.group.0 })
 }
