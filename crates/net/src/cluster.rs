@@ -14,7 +14,9 @@ use tokio::time::{Instant, sleep};
 use crate::{
     Addr, Identity, Network,
     handshake::{ConnectionRefusal, HandshakeError, INFO_SERVICE, fetch_info},
-    limits::{CONNECT_TIMEOUT, MAX_STARTUP_INTERVAL, MIN_STARTUP_INTERVAL, OVERDUE_CONNECT_TIMEOUT},
+    limits::{
+        CONNECT_TIMEOUT, MAX_STARTUP_INTERVAL, MIN_STARTUP_INTERVAL, OVERDUE_CONNECT_TIMEOUT,
+    },
 };
 
 /// The nodes whose cluster a node joins, such as a shardmaster or a view service.

@@ -9,9 +9,9 @@ use std::{
 
 use futures_util::future::Either;
 use net::{
-    Addr, CallError, ConnectionLimits, ConnectionPool, Counters, DriverConfig, Identity,
-    Inbox, Network, Parent, PeerTransport, Peers, PeersConfig, RpcService, RunningNode, drive,
-    inbox, limits,
+    Addr, CallError, ConnectionLimits, ConnectionPool, Counters, DriverConfig, Identity, Inbox,
+    Network, Parent, PeerTransport, Peers, PeersConfig, RpcService, RunningNode, drive, inbox,
+    limits,
 };
 use protocol::{NodeId, record};
 use tokio::sync::mpsc;

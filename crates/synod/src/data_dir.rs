@@ -8,7 +8,7 @@ use std::{
 
 use protocol::NodeId;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
-use wal::{Disk, DiskIdentity, IDENTITY_FILE, OpenError, CLUSTER_FILE, RealDisk};
+use wal::{CLUSTER_FILE, Disk, DiskIdentity, IDENTITY_FILE, OpenError, RealDisk};
 
 use crate::error::{CliError, Exit};
 

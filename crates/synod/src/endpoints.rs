@@ -99,8 +99,7 @@ async fn discover(seeds: &[Addr], time_limit: Duration) -> Result<Addresses, Cli
 
 /// Fails if the replies come from two clusters, because a client would use either one at random.
 fn check_one_cluster<'a>(replies: impl Iterator<Item = Reply<'a>>) -> Result<(), CliError> {
-    let mut clusters =
-        replies.filter_map(|(addr, info)| Some((addr, info.ok()?.cluster?)));
+    let mut clusters = replies.filter_map(|(addr, info)| Some((addr, info.ok()?.cluster?)));
     if let Some((first, cluster)) = clusters.next()
         && let Some((second, _)) = clusters.find(|(_, other)| *other != cluster)
     {

@@ -53,9 +53,9 @@ mod flags;
 mod line_editor;
 mod local_cluster;
 mod logging;
-mod settings;
 mod output;
 mod output_file;
+mod settings;
 mod store;
 mod supervisor;
 

@@ -3,8 +3,8 @@
 use std::{io, sync::Arc};
 
 use net::{
-    Addr, ConnectionLimits, DriverConfig, Identity, IdentityError, Inbox, Network,
-    NoPeers, RpcService, RunningNode, Server, drive, inbox, limits,
+    Addr, ConnectionLimits, DriverConfig, Identity, IdentityError, Inbox, Network, NoPeers,
+    RpcService, RunningNode, Server, drive, inbox, limits,
 };
 use protocol::{ClusterId, NodeId, record};
 pub use wal::NodeStorage;

@@ -13,21 +13,30 @@
 //! | [`Effects::reply_to_self`] | `on_persist_ready` |
 //! | [`Output::NeedSnapshot`] | a `MsgSnapshot` without data |
 //!
-//! Members are fixed and trusted: raft-rs may panic on a well-formed message that lies. A leader
-//! does not step down for a stalled disk. A member that finds its log to be an older copy exits, but
+//! Raft starts once the group is founded (`raft/founding.rs`). Members are fixed and trusted:
+//! raft-rs may panic on a well-formed message that lies. A leader does not step down for a stalled disk. A member that finds its log to be an older copy exits, but
 //! would vote again after a restart.
 
+mod founding;
 mod message;
 mod queue;
 mod store;
 
-use std::{collections::VecDeque, fmt, mem, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt, mem,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use net::ConnectionClass;
 use paxosrsm::{
     ConsensusEngine, RecoveredRecords,
-    consensus::{Consensus, Level, Output, RequestError, Role, Slot, Status},
+    consensus::{
+        Consensus, Level, Membership, Output, RequestError, Role, Slot, Status, Stop,
+        founding::Founding,
+    },
 };
 use protocol::{Core, Effects, Input, NodeId, Responder, Rng, Time, codec};
 use raft::{
@@ -36,7 +45,7 @@ use raft::{
 };
 
 use message::{FromLeader, Received, node_id, raft_id};
-pub use message::{RaftMessage, RaftReply};
+pub use message::{RaftMessage, RaftReply, RaftRequest};
 use queue::{MAX_BATCH_BYTES, Queue};
 pub use store::RaftRecord;
 use store::Store;
@@ -60,6 +69,8 @@ pub struct RaftEngine {
     pub heartbeat_ticks: usize,
     /// The shortest election timeout in ticks. The longest is twice as long. Default: 20.
     pub election_ticks: usize,
+    /// The initial state, which all founders must share. The server sets it.
+    pub origin: String,
 }
 
 impl RaftEngine {
@@ -67,7 +78,7 @@ impl RaftEngine {
     #[must_use]
     pub fn new(me: NodeId, members: &[NodeId]) -> Self {
         let (members, tick) = (members.to_vec(), Duration::from_millis(25));
-        Self { me, members, tick, heartbeat_ticks: 3, election_ticks: 20 }
+        Self { me, members, tick, heartbeat_ticks: 3, election_ticks: 20, origin: String::new() }
     }
 }
 
@@ -98,12 +109,11 @@ impl ConsensusEngine for RaftEngine {
             ..raft::Config::new(raft_id(self.me))
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let mut node = RawNode::new(&config, store, &logger).map_err(|error| error.to_string())?;
-        if self.members.len() == 1 {
-            node.campaign().map_err(|error| error.to_string())?;
-        }
+        let founding = self.founding(seed, store.roster.clone());
+        let node = RawNode::new(&config, store, &logger).map_err(|error| error.to_string())?;
         Ok(RaftCore {
             node,
+            founding: Some(founding),
             options: self.clone(),
             rng: Rng::new(seed).fork(config.id),
             election_timeout: self.election_ticks,
@@ -121,14 +131,23 @@ impl ConsensusEngine for RaftEngine {
         })
     }
 
-    fn connection_class(message: &RaftMessage) -> ConnectionClass {
-        if message.is_append() { ConnectionClass::Bulk } else { ConnectionClass::Control }
+    fn prepare(&mut self, _: BTreeMap<NodeId, String>, origin: &str) {
+        origin.clone_into(&mut self.origin);
+    }
+
+    fn connection_class(request: &RaftRequest) -> ConnectionClass {
+        match request {
+            RaftRequest::Raft(_, message) if message.is_append() => ConnectionClass::Bulk,
+            _ => ConnectionClass::Control,
+        }
     }
 }
 
 /// A member of a Raft group.
 pub struct RaftCore {
     node: RawNode<Store>,
+    /// `None` once raft has started.
+    founding: Option<Founding>,
     options: RaftEngine,
     rng: Rng,
     /// The current election timeout in ticks.
@@ -207,16 +226,21 @@ impl Consensus for RaftCore {
             role,
             term: raft.term,
             leader: self.leader(),
-            voters: store.voters.voters.iter().copied().map(node_id).collect(),
+            membership: store.membership.clone(),
+            waiting_for: self.missing_founders(),
             committed: self.next.max(Slot(raft.raft_log.committed)),
             floor: Slot(store.floor()),
-            lease_reads: 0,
+            ..Status::default()
         }
+    }
+
+    fn membership(&self) -> Option<&Arc<Membership>> {
+        self.node.store().membership.as_ref()
     }
 }
 
 impl Core for RaftCore {
-    type Request = RaftMessage;
+    type Request = RaftRequest;
     type Reply = RaftReply;
     type Record = RaftRecord;
     type Output = Output;
@@ -224,11 +248,15 @@ impl Core for RaftCore {
     fn step(&mut self, now: Time, input: Input<Self>, fx: &mut Effects<Self>) {
         match input {
             _ if self.is_stopped => {}
-            Input::Request { responder, request } => {
+            Input::Request { responder, request: RaftRequest::Founding(roster) } => {
+                self.on_founder(responder, &roster, fx)
+            }
+            _ if self.founding.is_some() => self.step_founding(now, input, fx),
+            Input::Request { responder, request: RaftRequest::Raft(group, request) } => {
                 let me = self.options.me;
                 let peer = responder.peer().filter(|peer| self.options.members.contains(peer));
                 fx.reply_immediately(responder, Received);
-                if let Some(peer) = peer.filter(|peer| *peer != me)
+                if let Some(peer) = peer.filter(|peer| *peer != me && group == self.group())
                     && let Some(message) = request.into_raft(peer, me, &self.node.store().voters)
                 {
                     self.on_message(message, fx);
@@ -260,7 +288,12 @@ impl Core for RaftCore {
     }
 
     fn deadline(&self) -> Option<Time> {
-        (!self.is_stopped).then_some(if self.has_work { Time::ZERO } else { self.next_tick })
+        match &self.founding {
+            _ if self.is_stopped => None,
+            _ if self.has_work => Some(Time::ZERO),
+            Some(founding) => founding.deadline(),
+            None => Some(self.next_tick),
+        }
     }
 }
 
@@ -283,7 +316,7 @@ impl RaftCore {
             // A heartbeat commits only entries that this member has acknowledged.
             MessageType::MsgHeartbeat if message.commit > log.last_index() => {
                 self.is_stopped = true;
-                return fx.output_immediately(Output::VotesLost);
+                return fx.output_immediately(Output::Stopped(Stop::VotesLost));
             }
             _ => {}
         }
@@ -396,7 +429,7 @@ impl RaftCore {
         self.node.mut_store().save_ready(&ready, fx);
         fx.reply_to_self(RaftReply::Persisted(ready.number()));
         for message in ready.take_persisted_messages() {
-            fx.send(node_id(message.to), message.into());
+            fx.send(node_id(message.to), RaftRequest::Raft(self.group(), message.into()));
         }
         let messages = ready.take_messages();
         self.node.advance_append_async(ready);
@@ -405,7 +438,7 @@ impl RaftCore {
                 // A download may fail, so repeat the offer after each heartbeat until it is taken.
                 self.node.report_snapshot(message.to, SnapshotStatus::Failure);
             }
-            fx.send_immediately(node_id(message.to), FromLeader(message));
+            fx.send_immediately(node_id(message.to), FromLeader(self.group(), message));
         }
     }
 }

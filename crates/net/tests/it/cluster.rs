@@ -109,7 +109,8 @@ async fn node_stops_only_if_most_peers_or_parents_are_foreign_and_none_is_its_ow
         servers.push(serve(&network, &Identity::fixed(cluster, NodeId(id))).await);
     }
     let foreign = Err(IdentityError::Foreign(addr(NodeId(1))));
-    for (ids, expected) in [([1, 2, 4], Some(foreign)), ([1, 2, 3], Some(Ok(()))), ([1, 4, 5], None)]
+    for (ids, expected) in
+        [([1, 2, 4], Some(foreign)), ([1, 2, 3], Some(Ok(()))), ([1, 4, 5], None)]
     {
         for (peers, parents) in [(&ids[..], &[][..]), (&[], &ids)] {
             let node = Identity::fixed(OWN, ME);

@@ -56,7 +56,8 @@ impl AddressBook {
         let mut members = Addresses::new();
         for (node, _) in new.members() {
             let addr = addrs.get(&node).filter(|addr| !addr.is_empty());
-            let Some(addr) = addr.map(|addr| addr.as_str().into()).or(old.get(&node).cloned()) else {
+            let Some(addr) = addr.map(|addr| addr.as_str().into()).or(old.get(&node).cloned())
+            else {
                 continue;
             };
             if old.get(&node) != Some(&addr) {

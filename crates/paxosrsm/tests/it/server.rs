@@ -41,24 +41,23 @@ impl RequestValidator for AcceptAll {
     }
 }
 
-/// Starts one replica of three.
+/// Starts one replica of three, after their founding.
 async fn open(
     network: Arc<dyn Network>,
     leader: Addr,
-    storage: NodeStorage,
+    mut storage: NodeStorage,
 ) -> ReplicaNode<paxos::Config> {
     let engine = paxos::Config::new(ME, vec![ME, LEADER, NodeId(3)]);
     let addrs = BTreeMap::from([(LEADER, leader)]);
-    let network_config = NetworkConfig { network, parent: None, me: ME, addrs, seed: 1 };
+    let network_config = NetworkConfig::new(&network, ME, addrs);
     let config = Config::new(ME);
-    let roster = protocol::Roster {
-        node: ME,
-        members: [ME, LEADER].into(),
-        parent: Some(protocol::ClusterId(CLUSTER)),
-        is_founded: true,
-        ..storage.roster.load()
-    };
-    storage.roster.save(&roster).expect("the roster is saved");
+    for (_, record) in paxos::testing::founded(&engine) {
+        let mut bytes = Vec::new();
+        protocol::record::encode(&record, &mut bytes);
+        storage.log.append(&bytes);
+        storage.recovered.1.push(bytes);
+    }
+    storage.cluster.save_id(protocol::ClusterId(CLUSTER)).expect("the id is saved");
     let opened = server::open(
         engine,
         config,

@@ -399,7 +399,9 @@ impl Admin {
                 }
             }
         };
-        let voters = BTreeSet::from_iter(leader.consensus.voters);
+        let voters = BTreeSet::from_iter(
+            leader.consensus.membership.iter().flat_map(|it| it.voters.keys().copied()),
+        );
         if !voters.iter().eq(peers.0.keys()) {
             let voters = output::comma_separated(voters.iter().map(|node| node.0));
             return Err(CliError::new(

@@ -21,8 +21,8 @@ use crate::{
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::Format,
-    settings,
     output::{self, row},
+    settings,
     supervisor::{Signals, SupervisedCommand, exit_code_for},
 };
 

@@ -37,8 +37,8 @@ use crate::{
     data_dir::DataDir,
     error::{CliError, Exit},
     flags::Format,
-    settings::{self, Settings},
     output,
+    settings::{self, Settings},
 };
 
 /// The default of `--snapshot-bytes` for each group of a sharded store.

@@ -36,9 +36,9 @@ use crate::{
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{Format, StoreKind},
-    settings, output,
+    output,
     output_file::OutputFile,
-    store,
+    settings, store,
 };
 
 /// The number of versions that a restored store skips: four months of 100,000 writes a second.

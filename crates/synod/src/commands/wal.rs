@@ -17,14 +17,14 @@ use paxosrsm::{Codec, sessions::Command};
 use protocol::record::{decode, replay};
 use serde_json::json;
 use wal::{
-    InspectedRecord, Inspection, Integrity, OpenError, CLUSTER_FILE, RealDisk, RecordBody,
-    ClusterFile, SnapshotId, SnapshotStore, StreamId, StreamReport,
+    CLUSTER_FILE, ClusterFile, InspectedRecord, Inspection, Integrity, OpenError, RealDisk,
+    RecordBody, SnapshotId, SnapshotStore, StreamId, StreamReport,
 };
 
 use crate::{
     error::{CliError, Exit},
     flags::Format,
-    settings, output,
+    output, settings,
 };
 
 /// The length at which `dump` cuts off a printed record, except in JSON output.
@@ -329,9 +329,7 @@ fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), Cl
 /// Decodes a record of the named service and formats it; `None` if it is not such a record.
 fn format_record(service: &str, bytes: &[u8]) -> Option<String> {
     match service {
-        settings::VIEW_SERVICE => {
-            Some(format!("{:?}", decode::<viewservice::Record>(bytes).ok()?))
-        }
+        settings::VIEW_SERVICE => Some(format!("{:?}", decode::<viewservice::Record>(bytes).ok()?)),
         settings::PB_SERVICE => Some(format!("{:?}", decode::<pbservice::Record>(bytes).ok()?)),
         settings::KV_SERVICE => format_paxos_record::<Command<kvpaxos::Command>>(bytes),
         settings::SHARDMASTER_SERVICE => {

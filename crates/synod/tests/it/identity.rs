@@ -226,10 +226,9 @@ fn directory_pins_id_service_and_voters_and_notes_new_addresses() {
     let mut store = TestCluster::kv();
     store.run_ok("put k v");
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
-    for (line, message) in [
-        ("kv --id 2", "belongs to node n1"),
-        ("master", "belongs to `synod kv`"),
-    ] {
+    for (line, message) in
+        [("kv --id 2", "belongs to node n1"), ("master", "belongs to `synod kv`")]
+    {
         assert_fails(&store.run(&format!("{line} --data node-1")), EXIT_ENVIRONMENT, message);
     }
     // `--peers` does not change the voters, so the node forms no majority of its own.

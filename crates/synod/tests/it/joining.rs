@@ -148,7 +148,8 @@ fn new_node_says_whom_it_waits_for_and_services_do_not_found_a_group_together() 
     wait_until("the node names the cause", || store.log(NODES[0]).contains(&cause));
     assert_fails(&store.run("get k --timeout 500"), EXIT_ENVIRONMENT, &cause);
 
-    let mut other = BackgroundProcess::start(&mut store.command("master --id 3 --data m --bootstrap"));
+    let mut other =
+        BackgroundProcess::start(&mut store.command("master --id 3 --data m --bootstrap"));
     other.wait_for_output("it starts as `synod kv");
     drop(other);
     store.start(NODES[2]).unwrap();

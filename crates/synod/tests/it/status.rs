@@ -28,7 +28,8 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
         replica.is_disk_stalled = letter == 'h';
         replica.is_full = letter == 'f';
         replica.applied_hash = u64::from(letter == 'x');
-        replica.consensus.voters.clone_from(&voters);
+        let members = voters.iter().map(|voter| (*voter, paxos::Member::default()));
+        replica.consensus.membership = Some(paxos::Membership::founded(members.collect()).into());
         replica.consensus.role = if node.0 == 1 { Role::Leader } else { Role::Follower };
         replica.consensus.leader = (letter != 'c').then_some(NodeId(1));
         (*node, if letter == 'd' { Err("refused".to_owned()) } else { Ok(status) })

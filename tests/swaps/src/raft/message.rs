@@ -4,7 +4,11 @@
 //! leave a gap between entries, or change the members.
 
 use bytes::Bytes;
-use paxosrsm::Slot;
+use paxosrsm::{
+    Slot,
+    consensus::founding::{Answer, Roster},
+    paxos::GroupIdentity,
+};
 use protocol::{Immediate, NodeId};
 use raft::eraftpb::{ConfState, Message, MessageType};
 use serde::{Deserialize, Serialize};
@@ -31,6 +35,21 @@ pub(super) fn raft_id(node: NodeId) -> u64 {
 
 pub(super) fn node_id(id: u64) -> NodeId {
     NodeId(u16::try_from(id - 1).expect("raft names only members"))
+}
+
+/// A call to a member.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum RaftRequest {
+    /// A founder asks for the receiver's roster.
+    Founding(Box<Roster>),
+    /// A message of raft, which only a member of this group accepts.
+    Raft(GroupIdentity, RaftMessage),
+}
+
+impl From<Roster> for RaftRequest {
+    fn from(roster: Roster) -> Self {
+        Self::Founding(Box::new(roster))
+    }
 }
 
 /// A [`Message`] to a peer. A snapshot is named by `index` and `log_term`.
@@ -109,12 +128,20 @@ impl RaftMessage {
 }
 
 /// The reply to a call. Raft's own responses are calls too.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum RaftReply {
     /// The peer has received the message.
     Received,
     /// From a member to itself: the `Ready` with this number is durable.
     Persisted(u64),
+    /// The reply to [`RaftRequest::Founding`].
+    Founding(Answer),
+}
+
+impl From<Answer> for RaftReply {
+    fn from(answer: Answer) -> Self {
+        Self::Founding(answer)
+    }
 }
 
 pub(super) struct Received;
@@ -129,15 +156,15 @@ impl From<Received> for RaftReply {
     }
 }
 
-pub(super) struct FromLeader(pub(super) Message);
+pub(super) struct FromLeader(pub(super) GroupIdentity, pub(super) Message);
 
 impl Immediate for FromLeader {
     const SAFE_BECAUSE: &'static str =
         "a leader's term is durable, and it counts its own entries only once they are persisted";
 }
 
-impl From<FromLeader> for RaftMessage {
-    fn from(message: FromLeader) -> Self {
-        message.0.into()
+impl From<FromLeader> for RaftRequest {
+    fn from(FromLeader(group, message): FromLeader) -> Self {
+        Self::Raft(group, message.into())
     }
 }

@@ -3,9 +3,10 @@
 //! A crash keeps a prefix of the records, so a term is saved before its entries. The commit index
 //! is not saved: a member learns it again, and a commit then costs no sync.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
+use paxosrsm::consensus::{Membership, founding::Roster};
 use protocol::{Effects, Lsn};
 use raft::{
     GetEntriesContext, RaftState, Ready, Storage, StorageError,
@@ -29,11 +30,24 @@ pub enum RaftRecord {
     Compacted(u64, u64),
     /// A snapshot with this index and term replaces all entries.
     Restored(u64, u64),
+    /// A step of founding.
+    Roster(Box<Roster>),
+    /// The result of founding. It replaces the roster.
+    Founded(Arc<Membership>),
+}
+
+impl From<Roster> for RaftRecord {
+    fn from(roster: Roster) -> Self {
+        Self::Roster(Box::new(roster))
+    }
 }
 
 #[derive(Default)]
 pub(super) struct Store {
     pub(super) voters: ConfState,
+    /// The roster that was recovered from the log.
+    pub(super) roster: Option<Roster>,
+    pub(super) membership: Option<Arc<Membership>>,
     term: u64,
     vote: u64,
     /// The index and term of the entry before the first one.
@@ -104,13 +118,16 @@ impl Store {
     }
 
     fn truncate(&mut self, floor: RaftRecord, fx: &mut Effects<RaftCore>) {
-        // The last record of the vote may be among those that are dropped.
+        // The last records of the vote and the membership may be among those that are dropped.
         let vote = self.save(RaftRecord::Vote(self.term, self.vote), fx);
+        if let Some(membership) = self.membership.clone() {
+            self.save(RaftRecord::Founded(membership), fx);
+        }
         self.save(floor, fx);
         fx.truncate_log(self.entries.front().map_or(vote, |(lsn, _)| *lsn));
     }
 
-    fn save(&mut self, record: RaftRecord, fx: &mut Effects<RaftCore>) -> Lsn {
+    pub(super) fn save(&mut self, record: RaftRecord, fx: &mut Effects<RaftCore>) -> Lsn {
         let lsn = fx.save(record.clone());
         self.apply(lsn, record);
         lsn
@@ -120,6 +137,8 @@ impl Store {
     fn apply(&mut self, lsn: Lsn, record: RaftRecord) {
         match record {
             RaftRecord::Vote(term, vote) => (self.term, self.vote) = (term, vote),
+            RaftRecord::Roster(roster) => self.roster = Some(*roster),
+            RaftRecord::Founded(membership) => self.membership = Some(membership),
             RaftRecord::Entry(index, term, data) => {
                 while self.entries.pop_back_if(|(_, entry)| entry.index >= index).is_some() {}
                 self.entries.push_back((lsn, entry(index, term, data)));

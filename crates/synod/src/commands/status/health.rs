@@ -68,8 +68,8 @@ impl GroupStatus {
 
     /// Returns the voters as the replicas report them. Without a reply, returns the asked nodes.
     fn voters(&self) -> BTreeSet<NodeId> {
-        match self.replicas().next() {
-            Some(replica) => replica.consensus.voters.iter().copied().collect(),
+        match self.replicas().find_map(|replica| replica.consensus.membership.as_ref()) {
+            Some(membership) => membership.voters.keys().copied().collect(),
             None => self.nodes.iter().map(|(node, _)| *node).collect(),
         }
     }
