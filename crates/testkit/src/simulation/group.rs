@@ -141,7 +141,7 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
                 return self.checker.on_installed(node, upto);
             }
             Output::Stopped(reason) => panic!("durability: {node} has stopped: {reason:?}"),
-            Output::Membership { .. } => {}
+            Output::Membership { .. } => return,
             Output::Notice(Level::ERROR, text) => panic!("agreement: {node} reports that {text}"),
             Output::Notification(_) | Output::Notice(..) => return,
         };
