@@ -237,7 +237,7 @@ fn directory_pins_id_service_and_voters_and_notes_new_addresses() {
         "kv --data {:?} {alone}",
         store.data_dir(NODES[0])
     )));
-    node.wait_for_output("knows no leader");
+    node.wait_for_output("(voters n1 n2 n3)");
     assert_ne!(exit_code(&store.run(&format!("get k --timeout 300 {alone}"))), 0);
     drop(node);
     store.peers = free_addresses(1..=3).unwrap();
