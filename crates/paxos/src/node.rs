@@ -134,7 +134,7 @@ impl<S: Storage, C> Node<S, C> {
         self.raw.transfer_leadership(to);
     }
 
-    /// Prepares a shutdown: this node never becomes the leader again, and if it is the leader, it hands
+    /// Prepares a shutdown. This node never becomes the leader again. If it is the leader, it hands
     /// over to the first voter that can take over.
     ///
     /// Keep the loop running until [`leader`](Self::leader) names another node, but at most for two
@@ -161,10 +161,14 @@ impl<S: Storage, C> Node<S, C> {
     /// Makes this member the only voter, after its group has lost a majority for good.
     ///
     /// **Committed commands may be lost**, so pick the survivor that has committed most, stop all other
-    /// members, and call this once. They get [`Error::Removed`] if they ever reach the new group. The
-    /// call has no effect on a node that is no member, or is installing a snapshot.
-    pub fn force_membership(&mut self) {
-        self.raw.force_membership();
+    /// members, and call this once. They get [`Error::Removed`] if they ever reach the new group.
+    ///
+    /// Returns `false` and does nothing if the node is no member, is installing a snapshot, or was
+    /// opened with a state whose last command its log lacks. Then pick another survivor or an older
+    /// state. Otherwise the change is durable once the node reports itself as the leader.
+    #[must_use]
+    pub fn force_membership(&mut self) -> bool {
+        self.raw.force_membership()
     }
 
     /// Returns the address to which to send the messages for `node`, if one is known. Addresses come
@@ -221,7 +225,8 @@ impl<S: Storage, C> Node<S, C> {
     /// commands. Until this call the state need not be durable, because the log repeats it.
     ///
     /// The log keeps the batch of `index` and up to [`Config::trailing_slots`] earlier ones (1,024 by
-    /// default), so a short log does not shrink. Set that option to 0 to test snapshots.
+    /// default), so a short log does not shrink. Set that option to 0 to test snapshots. While a
+    /// peer downloads a snapshot, compaction [waits](crate::snapshot::Retention).
     ///
     /// A program that compacts must handle [`Event::SnapshotRequested`] and
     /// [`Event::SnapshotChunk`], and must not open the node with a lower `applied` again.
