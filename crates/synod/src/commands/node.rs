@@ -123,7 +123,8 @@ pub(crate) struct ShardFlags {
     groups: Vec<u32>,
     /// Join these running groups instead of founding them; all of --groups if none is given. Add the
     /// node with `synod member add` or `replace`.
-    #[arg(long, env = "SYNOD_JOIN", value_name = "GROUPS", num_args = 0..=1, value_delimiter = ',')]
+    #[arg(long, env = "SYNOD_JOIN_GROUPS", value_name = "GROUPS")]
+    #[arg(num_args = 0..=1, value_delimiter = ',')]
     join: Option<Vec<u32>>,
     /// Connect to these shardmaster replicas: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_MASTER")]

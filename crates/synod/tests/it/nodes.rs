@@ -54,9 +54,9 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
     }
     assert_eq!(fs::read(unrelated_file).unwrap(), b"text");
     assert_fails(
-        &host.run("kv --id 1 --data kv"),
+        &host.run("master --id 1 --data kv"),
         EXIT_ENVIRONMENT,
-        "cannot change its service or its voters",
+        "cannot change its service",
     );
     for data in ["master", "lock", "pb"] {
         assert_fails(
