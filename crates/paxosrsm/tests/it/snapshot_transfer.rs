@@ -269,6 +269,20 @@ fn source_of_a_snapshot_is_asked_for_its_log_before_another_download_starts() {
     assert!(matches!(miss_the_source()[..], [(OTHER, _, 0)]), "the source stays silent");
 }
 
+/// A download of a large state can take longer than two intervals between snapshots.
+#[test]
+fn snapshot_file_is_kept_for_downloading_peer() {
+    let mut node = Follower::new();
+    node.snapshot_at(10);
+    node.serve_chunk(10);
+    node.snapshot_at(12);
+    node.answer_fetch(Slot(0), Slot(14));
+    node.0.call(None, Request::Snapshot { covering: Slot(14) });
+    assert!(matches!(node.take_last_job(), Some(Job::Save { keep: Slot(10), .. })));
+    node.report(JobResult::Saved(Slot(14), TOTAL));
+    node.serve_chunk(10);
+}
+
 /// An overestimate at one follower could make the whole group refuse writes.
 #[test]
 fn installed_snapshot_resets_size_estimate() {
