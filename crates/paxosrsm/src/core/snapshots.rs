@@ -72,7 +72,7 @@ impl SnapshotState {
         self.durable
     }
 
-    /// Returns the older snapshot to keep beside a new one: the one that a peer downloads, or else
+    /// Returns the older snapshot to keep beside a new one. It is the one that a peer downloads, or else
     /// the newest that is not known to be damaged.
     pub(super) fn choose_previous(&mut self) -> Slot {
         let is_needed = self.served == self.previous && self.retention.deadline().is_some();
