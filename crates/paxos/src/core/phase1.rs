@@ -142,6 +142,7 @@ impl Paxos {
         let leader = candidate.into_leader();
         let (ballot, start) = (leader.ballot(), leader.watermark().slots.start);
         let gaps = leader.adopted_end().0 - start.0 - leader.adopted_slots().len() as u64;
+        let is_state_ahead = self.delivery.next > leader.adopted_end();
         self.role = Role::Leader(leader);
         if self.config.mode == Mode::Append && gaps > MAX_NOOPS {
             self.step_down(RoleChangeReason::CampaignFailed, None, fx);
@@ -149,6 +150,10 @@ impl Paxos {
         }
         self.start_replication(now, start);
         self.forget_committed(fx);
+        if is_state_ahead && self.is_only_voter() {
+            // The state was saved along with a forced membership, and no peer has those slots.
+            self.skip_applied(self.delivery.next, fx);
+        }
         self.election.on_elected(now, ballot, self.next_needed());
         self.catch_up.raise_target(start);
         self.redirect_catch_up();

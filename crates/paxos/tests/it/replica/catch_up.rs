@@ -168,3 +168,10 @@ fn node_without_a_state_and_without_peers_stays_idle() {
     node.run_millis(2000);
     assert_eq!(node.decided(), []);
 }
+
+#[test]
+fn only_voter_whose_state_was_saved_without_a_checkpoint_proposes_after_it() {
+    let mut node = Harness::recover_with_snapshot(Config::new(N1, [N1]), Slot(9), Vec::new());
+    node.append(1);
+    assert_eq!(node.decided(), [9]);
+}
