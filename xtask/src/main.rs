@@ -4,9 +4,9 @@
 
 mod bench;
 mod mutants;
+mod package;
 mod process;
 mod programs;
-mod standalone;
 mod test_all;
 mod test_layer;
 mod tidy;
@@ -34,8 +34,8 @@ enum Command {
     },
     /// Check crate dependencies, file lengths, imports, links, quotes and doc comments.
     Tidy,
-    /// Check that a program outside the workspace can use `paxos` alone, without tokio.
-    Standalone,
+    /// Build and check the registry packages of `paxos` and the crates below it. Publish nothing.
+    Package,
     /// Format the code and apply clippy's suggestions.
     Fix,
     /// Rewrite golden files with the current output of the tests. Review each changed line.
@@ -132,7 +132,7 @@ fn run(command: Command) -> Result<bool> {
         Command::Test(options) => test_layer::run(&workspace, &options),
         Command::TestAll { changed } => test_all::run(&workspace, changed),
         Command::Tidy => tidy::run(&workspace),
-        Command::Standalone => standalone::run(&workspace),
+        Command::Package => package::run(&workspace),
         Command::Fix => fix(&workspace),
         Command::Golden { name } => golden(&workspace, name),
         Command::Soak { hours, crates } => programs::soak(&workspace, hours, &crates),

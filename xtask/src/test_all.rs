@@ -34,11 +34,10 @@ const IO_BOUND_THREADS: &str = "8";
 const SLOWEST_PROGRAMS: [&str; 2] = ["synod", "tests"];
 
 /// The checks that cargo runs, with its arguments.
-const CHECKS: [(&str, &str); 6] = [
+const CHECKS: [(&str, &str); 5] = [
     ("fmt", "fmt --all --check"),
     ("fmt-peers", "fmt --check --manifest-path xtask/peers/Cargo.toml"),
     ("clippy", "clippy --quiet --workspace --all-targets -- -D warnings"),
-    ("standalone", "xtask standalone"),
     ("rustdoc", "doc --quiet --workspace --no-deps"),
     ("doctests", "test --quiet --workspace --doc"),
 ];

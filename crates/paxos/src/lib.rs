@@ -75,12 +75,8 @@
 //! | testing your [`Storage`] under power cuts | [`conformance`] (features `testing` and `wal`) | |
 //!
 //! Run an example with `cargo run -p paxos --example counter`. This crate is the only dependency
-//! that you need, by path or by git. The feature `net` is on by default; without it, neither tokio
-//! nor tarpc is built. For the simulator without tokio:
-//!
-//! ```toml
-//! paxos = { path = "../synod/crates/paxos", default-features = false, features = ["testing"] }
-//! ```
+//! that you need; its package for the registry is named `synod-paxos`. Its default feature, `files`,
+//! has [`FileStorage`] and [`SnapshotFile`]. Only the feature `net` builds tokio and tarpc.
 //!
 //! # Commands and reads
 //!
@@ -104,7 +100,7 @@
 //!
 //! **What do I do after [`RequestError::OutcomeUnknown`]?** The command may have been committed, or
 //! may be committed later, without its client. Propose it again only if your state recognizes a
-//! repeat, for example by a client id and a sequence number in the command. The `paxosrsm` crate
+//! repeat, for example by a client id and a sequence number in the command. The example `retries`
 //! does that. After any other error the command was not applied, and a retry is safe.
 //!
 //! # The transport
@@ -236,9 +232,8 @@
 //!
 //! # Where to read on
 //!
-//! `docs/coming-from-raft.md` maps the words and calls of those libraries to this one.
-//! `docs/paxos.md` explains each rule of the protocol, with its line of code and its test. The
-//! rules are in [`agreement`], and the [`core`] decides when to apply them. Programs need neither.
+//! [`agreement`] explains the rules of the protocol and holds their code. The [`core`] decides when
+//! to apply them. Programs need neither.
 
 // The text above links to the modules of both features.
 #![cfg_attr(not(all(feature = "net", feature = "testing")), allow(rustdoc::broken_intra_doc_links))]

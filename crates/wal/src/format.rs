@@ -1,7 +1,7 @@
 //! The on-disk format of segments and records.
 //!
 //! Integers are little-endian. The encoding is written by hand so that no dependency can change it,
-//! and `tests/golden/disk.txt` pins it. A record's header and padded payload form a *frame*.
+//! and a golden file pins it. A record's header and padded payload form a *frame*.
 //!
 //! ```text
 //! segment   header (8 KiB) | record | record | ...

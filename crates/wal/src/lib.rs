@@ -52,11 +52,11 @@
 //! # Where to start reading
 //!
 //! `log.rs` for the API, [`format`](mod@format) for the bytes, `writer.rs` for group commit,
-//! `scan.rs` and `recovery.rs` for restarts. `docs/wal.md` explains the design.
+//! `scan.rs` and `recovery.rs` for restarts.
 //!
 //! Servers receive their log through [`NodeStorage`]. To replace the log, implement
 //! [`protocol::Log`], test it with `conformance::check_log`, and pass it to
-//! [`NodeStorage::open_custom`]. `docs/swap.md` has an example.
+//! [`NodeStorage::open_custom`].
 
 mod blocking;
 mod config;

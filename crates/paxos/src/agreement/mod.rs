@@ -99,8 +99,8 @@
 //! # Reading order
 //!
 //! `ballot.rs`, `quorum.rs` and `message.rs` define the terms. `acceptor.rs`, `proposer.rs` and
-//! `learner.rs` hold the three roles, and `recovery.rs` the restart. `tests/it/model_check.rs`
-//! checks these very types under every order of messages and crashes.
+//! `learner.rs` hold the three roles, and `recovery.rs` the restart. A model checker runs
+//! these very types under every order of messages and crashes.
 
 #![deny(clippy::disallowed_methods)]
 

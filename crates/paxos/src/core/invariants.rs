@@ -1,6 +1,6 @@
 //! Checks of the Paxos safety invariants, for simulations that can see every node's disk.
 //!
-//! Each error starts with the name of an invariant that `docs/testing.md` defines.
+//! Each error starts with the name of the invariant that was violated.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -65,7 +65,7 @@ pub enum RequestError {
     Malformed,
     /// Not applied: the given node has no space to store the command.
     ///
-    /// Only services that share this type, such as `paxosrsm`, report this. A [`Node`](crate::Node)
+    /// Only other services that share this type report this. A [`Node`](crate::Node)
     /// whose disk is full stops with [`Error::Storage`](crate::Error::Storage).
     #[error("not applied: {0} is out of space")]
     NoSpace(NodeId),
@@ -211,7 +211,7 @@ pub enum RoleChangeReason {
     Transferred,
 }
 
-/// The reason a message was ignored. Each variant has an example in `tests/scripts`.
+/// The reason a message was ignored. A golden script shows each variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Ignored {
     /// The reply is for a ballot that this node no longer uses.

@@ -1,6 +1,6 @@
 //! The requests and committed commands of a run, against which each event is checked.
 //!
-//! Each failure starts with the name of an invariant that `docs/testing.md` defines.
+//! Each failure starts with the name of the invariant that was violated.
 
 use std::{collections::BTreeMap, ops::Bound};
 

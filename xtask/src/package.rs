@@ -1,0 +1,135 @@
+//! `cargo xtask package`: builds and checks the registry packages of `paxos`. It publishes nothing.
+//!
+//! The names of these crates are taken on crates.io, so a copy gives each package a prefix. The
+//! libraries keep their names.
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{
+    Workspace,
+    process::{cargo, run_inherited, stdout},
+};
+
+/// `paxos` and the crates that it needs.
+const PACKAGED: [&str; 4] = ["protocol", "wal", "net", "paxos"];
+
+/// What a package takes from its crate's folder. The tests stay, since they need other crates.
+const CONTENTS: [&str; 4] = ["Cargo.toml", "README.md", "src/", "examples/"];
+
+/// The packages that the default features of `paxos` must not build.
+const EXCLUDED: [&str; 2] = ["tokio", "tarpc"];
+
+/// The checks that cargo runs in the copy, which has the same files as the packages.
+const CHECKS: [&str; 5] = [
+    "check --quiet --package synod-paxos --examples --no-default-features",
+    "check --quiet --package synod-paxos --examples",
+    "check --quiet --workspace --examples --all-features",
+    "doc --quiet --workspace --no-deps --all-features",
+    "package --workspace --allow-dirty",
+];
+
+/// Makes the copy, checks it, and packages it. Returns false if a check failed.
+pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
+    let copy = workspace.target.join("registry");
+    let findings = make_copy(workspace, &copy)?;
+    findings.iter().for_each(|finding| println!("{finding}"));
+
+    let tree = "tree --package synod-paxos --edges normal,build --prefix none";
+    let tree = stdout(cargo(&copy).args(tree.split(' ')))?;
+    for name in tree.lines().filter_map(|line| line.split(' ').next()) {
+        ensure!(!EXCLUDED.contains(&name), "the default features of paxos build {name}");
+    }
+    for check in CHECKS {
+        let mut cargo = cargo(&copy);
+        cargo.env("CARGO_TARGET_DIR", copy.join("target")).env("RUSTDOCFLAGS", "-D warnings");
+        ensure!(run_inherited(cargo.args(check.split(' ')))?, "`cargo {check}` failed in {copy:?}");
+    }
+    println!("the packages are in {}", copy.join("target/package").display());
+    Ok(findings.is_empty())
+}
+
+/// Writes a workspace of the renamed crates. Returns where their docs refer to something else.
+fn make_copy(workspace: &Workspace, copy: &Path) -> Result<Vec<String>> {
+    let read = |path: &str| fs::read_to_string(workspace.root.join(path)).context(path.to_owned());
+    let write = |path: &str, text: &str| {
+        fs::create_dir_all(copy.join(path).with_file_name(""))?;
+        fs::write(copy.join(path), text)
+    };
+    if copy.join("crates").exists() {
+        fs::remove_dir_all(copy.join("crates"))?;
+    }
+    write("Cargo.toml", &workspace_manifest(&read("Cargo.toml")?)?)?;
+    write("Cargo.lock", &read("Cargo.lock")?)?;
+
+    let (files, mut findings) = (workspace.files()?, Vec::new());
+    let crates = files.iter().filter_map(|path| path.strip_prefix("crates/"));
+    let crates = crates.filter_map(|path| path.strip_suffix("/Cargo.toml"));
+    let others = Vec::from_iter(crates.filter(|name| !PACKAGED.contains(name)));
+    for name in PACKAGED {
+        let folder = format!("crates/{name}/");
+        for license in ["LICENSE-APACHE", "LICENSE-MIT"] {
+            write(&format!("{folder}{license}"), &read(license)?)?;
+        }
+        for path in &files {
+            if CONTENTS.iter().any(|part| path.starts_with(&format!("{folder}{part}"))) {
+                let mut text = read(path)?;
+                findings.extend(outside_references(path, &text, &others));
+                if path.ends_with("Cargo.toml") {
+                    text = crate_manifest(name, &text, &others);
+                }
+                write(path, &text.replace(&format!("-p {name} "), &format!("-p synod-{name} ")))?;
+            }
+        }
+    }
+    Ok(findings)
+}
+
+/// Keeps the shared settings, allows publishing, and gives each dependency its name and version.
+fn workspace_manifest(original: &str) -> Result<String> {
+    let start = original.find("[workspace.package]").context("no [workspace.package]")?;
+    let end = original.find("[profile").context("no [profile]")?;
+    let mut shared = original[start..end].replace("publish = false", "publish = true");
+    for name in PACKAGED {
+        let (path, version) = (format!("path = \"crates/{name}\""), env!("CARGO_PKG_VERSION"));
+        let renamed = format!("{path}, package = \"synod-{name}\", version = \"{version}\"");
+        shared = shared.replace(&path, &renamed);
+    }
+    Ok(format!("[workspace]\nresolver = \"3\"\nmembers = [\"crates/*\"]\n\n{shared}"))
+}
+
+/// Renames the package, and drops what only its tests use: itself, and the crates in `others`.
+fn crate_manifest(name: &str, original: &str, others: &[&str]) -> String {
+    let is_for_tests = |key: &str| key == name || others.contains(&key);
+    let lines = original.lines().filter(|line| !line.split([' ', '.']).take(1).any(is_for_tests));
+    let kept = Vec::from_iter(lines).join("\n").replace("[lib]\ntest = false", "");
+    let kept = kept.replacen(&format!("name = \"{name}\""), &format!("name = \"synod-{name}\""), 1);
+    format!("{kept}\n\n[lib]\nname = \"{name}\"\ntest = false\n")
+}
+
+/// Finds documentation that names a file or one of the crates `others`, which no package has.
+fn outside_references(path: &str, text: &str, others: &[&str]) -> Vec<String> {
+    let names = others.iter().flat_map(|name| ["`", "::", " "].map(|end| format!("`{name}{end}")));
+    let paths = ["docs/", "tests/", "crates/", "../", "xtask"].map(str::to_owned);
+    let outside = Vec::from_iter(names.chain(paths));
+    let is_doc = |line: &str| path.ends_with(".md") || line.trim_start().starts_with("//");
+    let finding = |(number, line): (usize, &str)| {
+        let found = outside.iter().find(|word| is_doc(line) && line.contains(*word))?;
+        Some(format!("{path}:{number}: {found} is not in the package; explain it here, or omit it"))
+    };
+    (1..).zip(text.lines()).filter_map(finding).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn docs_that_refer_outside_the_package_are_found() {
+        let count = |path, text| outside_references(path, text, &["sim"]).len();
+        assert_eq!(count("a.rs", "//! See `docs/a.md`.\n  /// As `sim::run` or\n// `sim` do."), 3);
+        assert_eq!(count("README.md", "[a](../a.md)"), 1);
+        assert_eq!(count("a.rs", "/// See `simulate`.\nopen(\"tests/a\");"), 0);
+    }
+}
