@@ -3,7 +3,7 @@
 //! The names of these crates are taken on crates.io, so a copy gives each package a prefix. The
 //! libraries keep their names.
 
-use std::{fs, path::Path};
+use std::{fs, os::unix::fs::symlink, path::Path, time::UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 
@@ -41,9 +41,14 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     for name in tree.lines().filter_map(|line| line.split(' ').next()) {
         ensure!(!EXCLUDED.contains(&name), "the default features of paxos build {name}");
     }
+    // To verify a package, cargo reuses the dependencies that it once unpacked for the same build
+    // folder and version, even if they have changed. So each run gives that folder a new name.
+    let target = copy.join(format!("crates/.target-{}", UNIX_EPOCH.elapsed()?.as_nanos()));
+    fs::create_dir_all(copy.join("target"))?;
+    symlink("../target", &target)?;
     for check in CHECKS {
         let mut cargo = cargo(&copy);
-        cargo.env("CARGO_TARGET_DIR", copy.join("target")).env("RUSTDOCFLAGS", "-D warnings");
+        cargo.env("CARGO_TARGET_DIR", &target).env("RUSTDOCFLAGS", "-D warnings");
         ensure!(run_inherited(cargo.args(check.split(' ')))?, "`cargo {check}` failed in {copy:?}");
     }
     println!("the packages are in {}", copy.join("target/package").display());
@@ -96,7 +101,8 @@ fn workspace_manifest(original: &str) -> Result<String> {
         let renamed = format!("{path}, package = \"synod-{name}\", version = \"{version}\"");
         shared = shared.replace(&path, &renamed);
     }
-    Ok(format!("[workspace]\nresolver = \"3\"\nmembers = [\"crates/*\"]\n\n{shared}"))
+    let members = PACKAGED.map(|name| format!("crates/{name}"));
+    Ok(format!("[workspace]\nresolver = \"3\"\nmembers = {members:?}\n\n{shared}"))
 }
 
 /// Renames the package, and drops what only its tests use: itself, and the crates in `others`.

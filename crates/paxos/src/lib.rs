@@ -67,8 +67,8 @@
 //!
 //! | for | use | example |
 //! |---|---|---|
-//! | a replicated log over your own transport | [`Node`], on a thread of its own | `counter`, `counter_tcp` |
-//! | the same in tokio, with TCP included | [`server::start`] (feature `net`) | `async` |
+//! | a replicated log over your own transport | [`Node`], on a thread of its own | `counter`, `counter_tcp`, `retries` |
+//! | the same in tokio, with TCP included | [`server::start`] (feature `net`) | `async`, `replace` |
 //! | writing the log on another thread, or supplying the clock | [`RawNode`] | |
 //! | separate agreements that you number, as in the 6.824 lab | [`Instances`] | `instances` |
 //! | testing your state machine under faults | [`testing::simulate`] (feature `testing`) | |
@@ -190,15 +190,47 @@
 //! **Why is a node with emptied storage refused?** It has forgotten its promises and votes, so its
 //! next vote could undo a committed command. The members note each other's storage at their first
 //! start, which therefore **needs all of them**. A node that returns with other storage, such as a
-//! new [`MemoryStorage`], gets [`Error::StorageLost`]. The others go on while they are a majority.
+//! new [`MemoryStorage`], gets [`Error::StorageLost`]. The others go on while they are a majority,
+//! and can [replace](#changing-the-members) it.
+//!
+//! # Changing the members
+//!
+//! A [`Membership`] lists the *voters*, and the *learners*, which get the log but are not counted.
+//! Memberships are numbered, and each follows from the last by one [`MembershipChange`]. Ask the
+//! leader with [`Node::change_membership`], and pass the number in [`Status::membership`], so that a
+//! repeated request cannot act twice. The client comes back in [`Event::MembershipChanged`], or in
+//! [`Event::Failed`]. Commands wait while a change is being chosen, for about two round trips.
+//!
+//! | to | do |
+//! |---|---|
+//! | start a new node | open it with [`Config::join`], an empty storage and an id that was never used |
+//! | add it | [`AddLearner`](MembershipChange::AddLearner), with the [`Status::member`] of that node |
+//! | let it vote | [`Promote`](MembershipChange::Promote), which is refused until it has caught up |
+//! | remove a member | [`Remove`](MembershipChange::Remove); if it runs, it ends with [`Error::Removed`] |
+//! | replace a member | the three changes above, in the order that [`replace::Replacement`] plans |
+//! | change an address | [`Move`](MembershipChange::Move); your transport looks up [`Node::address`] |
+//! | shut a leader down | [`Node::resign`], then poll until another node leads |
+//!
+//! **What does the new node start from?** From the initial state, with `applied` 0. It gets the log
+//! from its peers, or a snapshot if they have compacted theirs. The example `replace` adds one.
+//!
+//! **Why was a change refused?** [`RequestError::Refused`] holds a [`ChangeError`]. Retry `Pending`
+//! and `Lagging`. The leader also refuses a change that would leave no healthy majority;
+//! [`Status::peers`] shows which member is silent or behind. A leader that is asked to remove itself
+//! hands over and fails the request with `NotLeader`, so ask its successor.
+//!
+//! **What if a majority is lost for good?** Then no change can be chosen. Stop all nodes, and call
+//! [`Node::force_membership`] on the survivor with the highest [`Status::committed`]. It goes on as
+//! the only voter, and you add new nodes. **Committed commands that it lacks are lost.** Never start
+//! the other old nodes again: a majority of them that has not heard of this would go on as well.
 //!
 //! # Guarantees
 //!
 //! - **Agreement.** All nodes get the same commands in the same order, despite crashes, concurrent
 //!   leaders and network faults. Each proposal is committed at most once.
-//! - **Durability.** A committed command is durable on a majority.
+//! - **Durability.** A committed command is durable on a majority of the voters.
 //! - **Linearizable reads.** A read sees every command that any node had applied when it started.
-//! - **Progress.** Commands are committed while a majority is up, connected and able to write.
+//! - **Progress.** Commands are committed while most voters are up, connected and able to write.
 //!
 //! # Assumptions
 //!
@@ -209,26 +241,30 @@
 //!
 //! # Limits
 //!
-//! A group has at most 15 members, and they are fixed: a member that has lost its storage cannot be
-//! replaced. A command has at most 1 MiB. The crate has not been used in production.
+//! - A group has at most 15 voters and 4 learners. They change one at a time, and the group of
+//!   [`Instances`] never changes. Quorums are always majorities.
+//! - A command has at most 1 MiB. The log since the last [`Node::compact`] is also in memory.
+//! - Only the leader serves requests, so learners do not take reads off it.
+//! - The crate needs Unix, and has not been used in production.
 //!
 //! # Compared with other libraries
 //!
-//! | | `paxos` | omnipaxos 0.2 | openraft 0.10 | raft-rs 0.7 | etcd/raft |
-//! |---|---|---|---|---|---|
-//! | membership change while running | no | by starting a new instance | yes | yes | yes |
-//! | learners (non-voting members) | no | no | yes | yes | yes |
-//! | leadership transfer | yes | a node can take over | yes | yes | yes |
-//! | leader priorities | no | yes | no | yes | no |
-//! | leader leases | optional | no | optional | optional | optional |
-//! | storage interface | 2 methods | 20 methods | 4 traits | 6 methods to read | 6 methods to read |
-//! | persist before send is ensured by | types | blocking storage calls | the library | the program | the program |
-//! | a client's answer | comes with its command | the program searches the log | a future | the program keeps a map | the program keeps a map |
-//! | proposal without a majority | fails within 5 s | no notice | waits, or is refused | no notice once accepted | no notice once accepted |
-//! | snapshots | streamed | in one message | by the program's transport | in one message | in one message |
-//! | member with an emptied disk | is refused | can vote | can vote | can vote | can vote |
-//! | deterministic simulation | yes, also of your state machine | no | yes | a test harness | scripts |
-//! | lines of a small three-node program | 54 | 83 | not counted | not counted | not counted |
+//! The other columns follow the source and documentation of exactly these versions.
+//!
+//! | | `paxos` | omnipaxos 0.2.4 | openraft 0.10.2 | raft-rs 0.7.0 |
+//! |---|---|---|---|---|
+//! | membership change while running | one voter at a time | by starting a new instance | several voters at once | several voters at once |
+//! | learners (non-voting members) | yes | no | yes | yes |
+//! | quorums other than majorities | no | yes | yes | no |
+//! | leadership transfer | yes | a node can try to take over | yes | yes |
+//! | leader priorities | no | yes | no | yes |
+//! | reads under a leader lease | optional | no | optional | optional |
+//! | linearizable reads on followers | no | no | yes | yes |
+//! | storage interface | 2 required methods | 20 methods | 4 traits | 6 methods to read |
+//! | persist before send is ensured by | types | blocking storage calls | the library | the program |
+//! | a client's answer | comes with its command | the program searches the log | a future | the program keeps a map |
+//! | snapshots | streamed | in one message | by the program's transport | in one message |
+//! | member with an emptied disk | is refused | can vote | can vote | can vote |
 //!
 //! # Where to read on
 //!

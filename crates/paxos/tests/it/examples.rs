@@ -9,6 +9,11 @@ mod counter;
 mod counter_tcp;
 #[path = "../../examples/instances.rs"]
 mod instances;
+#[cfg(feature = "net")]
+#[path = "../../examples/replace.rs"]
+mod replace;
+#[path = "../../examples/retries.rs"]
+mod retries;
 
 use std::{
     collections::BTreeMap,
@@ -81,12 +86,38 @@ fn instances_agree_and_forget() {
 
 #[cfg(feature = "net")]
 #[test]
-fn async_counter_adds_and_stops() {
+fn async_counter_catches_up_from_a_snapshot() {
     if env::var_os(ARGUMENTS).is_some() {
         limit_run_time();
         return asynchronous::main().unwrap();
     }
-    let printed = output_of("examples::async_counter_adds_and_stops");
+    let printed = output_of("examples::async_counter_catches_up_from_a_snapshot");
+    assert!(printed.contains("n3 installed a snapshot"), "{printed}");
+    assert!(printed.contains("n3 is back with the total 55\n"), "{printed}");
+}
+
+#[test]
+fn retry_that_is_committed_twice_takes_effect_once() {
+    if env::var_os(ARGUMENTS).is_some() {
+        limit_run_time();
+        return retries::main().unwrap();
+    }
+    let printed = output_of("examples::retry_that_is_committed_twice_takes_effect_once");
+    let commits = |id| printed.matches(&format!("n{id} got request 2, and has 12\n")).count();
+    assert!(printed.contains("unknown") && (1..=3).any(|id| commits(id) >= 2), "{printed}");
+    assert!(printed.contains("added 7: the total is 12\n"), "{printed}");
+}
+
+#[cfg(feature = "net")]
+#[test]
+fn replacement_of_a_dead_member_lets_the_group_survive_another_loss() {
+    if env::var_os(ARGUMENTS).is_some() {
+        limit_run_time();
+        return replace::main().unwrap();
+    }
+    let printed =
+        output_of("examples::replacement_of_a_dead_member_lets_the_group_survive_another_loss");
+    assert_eq!(printed.matches(" is dead\n").count(), 2, "{printed}");
     assert!(printed.contains("added 7: the total is 12\n"), "{printed}");
 }
 
