@@ -255,7 +255,7 @@
 //! |---|---|---|---|---|
 //! | membership change while running | one voter at a time | by starting a new instance | several voters at once | several voters at once |
 //! | learners (non-voting members) | yes | no | yes | yes |
-//! | quorums other than majorities | no | yes | yes | no |
+//! | quorums other than majorities | no | yes | yes | a majority that spans zones |
 //! | leadership transfer | yes | a node can try to take over | yes | yes |
 //! | leader priorities | no | yes | no | yes |
 //! | reads under a leader lease | optional | no | optional | optional |
