@@ -256,6 +256,7 @@ mod instances;
 mod message;
 mod node;
 mod raw_node;
+pub mod replace;
 #[cfg(feature = "net")]
 pub mod server;
 mod snapshot_file;

@@ -1,0 +1,102 @@
+//! The order of the changes that replace one member by another, free of I/O.
+//!
+//! ```text
+//! add NEW as a learner ─▶ wait until it has caught up ─▶ does OLD answer?
+//!     yes: promote NEW, remove OLD     (3 → 4 → 3 voters)
+//!     no:  remove OLD, promote NEW     (3 → 2 → 3 voters)
+//! ```
+//!
+//! With OLD dead, the voters {1, 2, OLD} and {1, 2} both need 1 and 2, while {1, 2, OLD, NEW} would
+//! also need NEW. If NEW has OLD's address, OLD is removed before NEW is added.
+//!
+//! Each step follows from the leader's status alone, so an interrupted replacement can be repeated.
+
+use std::time::Duration;
+
+use crate::{ChangeError, Member, Membership, MembershipChange, NodeId, PeerHealth};
+
+/// A peer that has been silent for longer than this counts as dead.
+const MAX_SILENCE: Duration = Duration::from_millis(500);
+/// A learner that lacks at most this many slots has caught up.
+const MAX_LAG_SLOTS: u64 = 64;
+
+/// The plan to make the node `new` a voter, and to remove the node `old`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Replacement {
+    /// The member that leaves.
+    pub old: NodeId,
+    /// An id that the group has never used.
+    pub new: NodeId,
+    /// The disk and address of `new`, from its own status.
+    pub member: Member,
+}
+
+/// What a [`Replacement`] needs next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Ask for this change, with the membership's number as `expected`. Then plan again, also after
+    /// [`ChangeError::Pending`], [`ChangeError::Lagging`] and [`ChangeError::Outdated`].
+    Change(MembershipChange),
+    /// The new node is catching up. Plan again in a moment.
+    Wait {
+        /// The number of slots that it lacks, or `None` if it does not answer the leader.
+        lag: Option<u64>,
+    },
+    /// The new node is a voter, and the old one is removed.
+    Done,
+}
+
+impl Replacement {
+    /// Returns the next step. `membership` and `peers` must come from the status of the leader.
+    ///
+    /// # Errors
+    ///
+    /// If `old` was never a member, if the id `new` belongs to another disk, or if the membership
+    /// has no room for the new node.
+    pub fn next_step(
+        &self,
+        membership: &Membership,
+        peers: &[PeerHealth],
+    ) -> Result<Step, ChangeError> {
+        let old = membership.member(self.old);
+        if old.is_none() && !membership.is_retired(self.old) {
+            return Err(ChangeError::NoSuchMember(self.old));
+        }
+        let (promote, remove) =
+            (MembershipChange::Promote(self.new), MembershipChange::Remove(self.old));
+        let Some(new) = membership.member(self.new) else { return self.add(membership) };
+        if self.new == self.old || new.disk != self.member.disk {
+            return Err(ChangeError::IdUsed(self.new));
+        }
+        if membership.is_voter(self.new) {
+            return Ok(if old.is_some() { Step::Change(remove) } else { Step::Done });
+        }
+        let health = |node| peers.iter().find(|peer| peer.node == node);
+        let lag = health(self.new).filter(|peer| answers(peer)).and_then(|peer| peer.lag);
+        if lag.is_none_or(|slots| slots > MAX_LAG_SLOTS) {
+            return Ok(Step::Wait { lag });
+        }
+        // The only member that is not among the leader's peers is the leader.
+        let is_old_dead = health(self.old).is_some_and(|peer| !answers(peer));
+        let is_full = membership.apply(&promote).is_err();
+        Ok(Step::Change(if old.is_some() && (is_old_dead || is_full) { remove } else { promote }))
+    }
+
+    fn add(&self, membership: &Membership) -> Result<Step, ChangeError> {
+        let add = MembershipChange::AddLearner(self.new, self.member.clone());
+        match membership.apply(&add) {
+            Err(ChangeError::AddressInUse(by)) if by == self.old => {
+                let remove = MembershipChange::Remove(self.old);
+                // The old node stays if the new one could not be added afterwards either.
+                membership.apply(&remove)?.apply(&add)?;
+                Ok(Step::Change(remove))
+            }
+            result => result.map(|_| Step::Change(add)),
+        }
+    }
+}
+
+fn answers(peer: &PeerHealth) -> bool {
+    let is_recent = peer.last_contact.is_some_and(|silence| silence <= MAX_SILENCE);
+    is_recent && !peer.is_refused && !peer.is_disk_stalled
+}
