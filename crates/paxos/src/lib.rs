@@ -288,6 +288,7 @@ mod instances;
 mod message;
 mod node;
 mod raw_node;
+pub mod replace;
 #[cfg(feature = "net")]
 pub mod server;
 mod snapshot_file;
