@@ -211,8 +211,9 @@
 //! | change an address | [`Move`](MembershipChange::Move); your transport looks up [`Node::address`] |
 //! | shut a leader down | [`Node::resign`], then poll until another node leads |
 //!
-//! **What does the new node start from?** From the initial state, with `applied` 0. It gets the log
-//! from its peers, or a snapshot if they have compacted theirs. The example `replace` adds one.
+//! **What does the new node start from?** From the state with which the founders started, and
+//! `applied` 0. **If that was a saved state, the new node needs it too**; nothing checks this. It then
+//! gets the log from its peers, or a snapshot if they have compacted theirs. See the example `replace`.
 //!
 //! **Why was a change refused?** [`RequestError::Refused`] holds a [`ChangeError`]. Retry `Pending`
 //! and `Lagging`. The leader also refuses a change that would leave no healthy majority;
