@@ -272,8 +272,11 @@
 //! [`agreement`] explains the rules of the protocol and holds their code. The [`core`] decides when
 //! to apply them. Programs need neither.
 
-// The text above links to the modules of both features.
-#![cfg_attr(not(all(feature = "net", feature = "testing")), allow(rustdoc::broken_intra_doc_links))]
+// The text above links to the items of all features.
+#![cfg_attr(
+    not(all(feature = "files", feature = "net", feature = "testing")),
+    allow(rustdoc::broken_intra_doc_links)
+)]
 
 pub mod agreement;
 mod config;
