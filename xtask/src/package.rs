@@ -30,11 +30,11 @@ const CHECKS: [&str; 5] = [
     "package --workspace --allow-dirty",
 ];
 
-/// Makes the copy, checks it, and packages it. Returns false if a check failed.
+/// Makes the copy, checks it, and packages it. Fails at the first check that does.
 pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     let copy = workspace.target.join("registry");
     let findings = make_copy(workspace, &copy)?;
-    findings.iter().for_each(|finding| println!("{finding}"));
+    ensure!(findings.is_empty(), "the docs refer outside the packages:\n{}", findings.join("\n"));
 
     let tree = "tree --package synod-paxos --edges normal,build --prefix none";
     let tree = stdout(cargo(&copy).args(tree.split(' ')))?;
@@ -52,7 +52,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
         ensure!(run_inherited(cargo.args(check.split(' ')))?, "`cargo {check}` failed in {copy:?}");
     }
     println!("the packages are in {}", copy.join("target/package").display());
-    Ok(findings.is_empty())
+    Ok(true)
 }
 
 /// Writes a workspace of the renamed crates. Returns where their docs refer to something else.

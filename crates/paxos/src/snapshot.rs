@@ -4,8 +4,8 @@
 //! tags mean equal bytes, so a download can resume at any peer that offers the same tag. Meanwhile
 //! the sender's [`Retention`] keeps the log that follows the snapshot.
 //!
-//! Neither does I/O or knows the consensus protocol. [`RawNode`](crate::RawNode) and the replicas
-//! of `paxosrsm` embed both, so their programs need not.
+//! Neither does I/O or knows the consensus protocol. [`RawNode`](crate::RawNode) embeds both, so
+//! programs need not.
 
 #![deny(clippy::disallowed_methods)]
 
