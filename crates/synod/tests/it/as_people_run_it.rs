@@ -1,137 +1,55 @@
 //! Each kind of store as people run it. The documented commands start it, and it is then put
 //! through crashes, a full disk, a wrong address and a lost disk.
-//!
-//! The commands are the code blocks after `<!-- session: NAME -->` in `README.md` and
-//! `docs/operations.md`.
 
-use std::{collections::BTreeSet, fs, path::Path, process::Command};
-
-use rustix::process::Signal;
-use tempfile::TempDir;
-use testbed::free_addresses;
+use std::{
+    collections::BTreeSet,
+    fs,
+    ops::{Deref, DerefMut},
+};
 
 use crate::{
     harness::{
-        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, SYNOD, assert_ok, command,
-        limit_file_size, program, signal, stdout, tempdir, wait_until,
+        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, command, limit_file_size, wait_until,
     },
     load::tsv_lines,
+    manual::{Manual, Node},
 };
 
-const PAGES: &str =
-    concat!(include_str!("../../../../README.md"), include_str!("../../../../docs/operations.md"));
-
-/// Runs before a session. Stubs out `cargo`, and records the process id and the arguments of each
-/// node. The nodes exit when the shell's standard input closes.
-const PROLOGUE: &str = r#"set -e; exec 3<&0; trap 'echo "session ended with $?"' EXIT
-cargo() { :; }
-synod() {
-    case "$1 $2" in
-    kv\ * | master\ * | shard\ * | view\ * | pb\ * | "lock serve")
-        echo "$BASHPID $*" >>nodes
-        SYNOD_EXIT_WITH_PARENT=1 exec "$0" "$@" <&3 >/dev/null 2>>nodes.log ;;
-    *) "$0" "$@" ;;
-    esac
-}"#;
-const EPILOGUE: &str = "env | grep ^SYNOD_ >variables; echo 'session ended with 0'; read end";
 /// An address at which nothing listens.
 const WRONG_ADDR: &str = "127.0.0.1:1";
 
-struct Node {
-    /// The documented command line, without `--bootstrap`.
-    line: String,
-    /// The process that the session started, until it is killed.
-    first_pid: Option<u32>,
-    restarted: Option<BackgroundProcess>,
-}
-
-impl Node {
-    fn role(&self) -> &str {
-        self.line.split(" --").next().unwrap()
-    }
-
-    fn flag(&self, name: &str) -> Option<&str> {
-        self.line.split(' ').skip_while(|word| *word != name).nth(1)
-    }
-
-    fn kill(&mut self) {
-        self.restarted = None;
-        if let Some(pid) = self.first_pid.take() {
-            signal(pid, Signal::KILL);
-            wait_until("the node has exited", || !Path::new(&format!("/proc/{pid}")).exists());
-        }
-    }
-}
-
-/// A running store, with nodes sorted by id. The tests assume that the last two share a group.
+/// A running store. The tests assume that its last two nodes share a group.
 struct Deployment {
-    nodes: Vec<Node>,
-    shell: BackgroundProcess,
-    /// What the session has exported, as lines of `NAME=VALUE`.
-    variables: String,
+    manual: Manual,
     /// Increments a counter in the store and returns it.
     increment: fn(&Self) -> usize,
     counter: usize,
-    dir: TempDir,
+}
+
+impl Deref for Deployment {
+    type Target = Manual;
+
+    fn deref(&self) -> &Manual {
+        &self.manual
+    }
+}
+
+impl DerefMut for Deployment {
+    fn deref_mut(&mut self) -> &mut Manual {
+        &mut self.manual
+    }
 }
 
 impl Deployment {
-    /// Runs sessions in an empty directory, with free ports.
+    /// Runs sessions, of which the first starts all nodes.
     fn start(sessions: &[&str], node_count: usize, increment: fn(&Self) -> usize) -> Self {
-        let blocks = String::from_iter(sessions.iter().map(|name| {
-            let (_, rest) =
-                PAGES.split_once(&format!("<!-- session: {name} -->\n```text")).unwrap();
-            rest.split_once("```").unwrap().0
-        }));
-        let mut script = format!("{PROLOGUE}{blocks}{EPILOGUE}");
-        let words = blocks.split([' ', '\n', '=', ',']);
-        let addrs = BTreeSet::from_iter(words.filter(|word| word.starts_with("127.0.0.1:")));
-        let free = free_addresses(0..addrs.len() as u16).unwrap();
-        for (addr, free) in addrs.iter().zip(free.0.values()) {
-            script = script.replace(addr, free.as_str());
+        let mut manual = Manual::new();
+        for (index, name) in sessions.iter().enumerate() {
+            manual.run_session(name, if index == 0 { node_count } else { 0 });
         }
-        let dir = tempdir();
-        let bin = Path::new(SYNOD).parent().unwrap();
-        let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
-        let mut bash = program("bash");
-        bash.args(["-c", &script, SYNOD]).current_dir(&dir).env("PATH", path);
-        let mut shell = BackgroundProcess::start(&mut bash);
-        shell.wait_for_output("session ended");
-        let read = |name| fs::read_to_string(dir.path().join(name)).unwrap();
-        let output = shell.output();
-        assert!(output.contains("session ended with 0"), "{output}{}", read("nodes.log"));
-        wait_until("all nodes have started", || read("nodes").lines().count() == node_count);
-        let mut nodes = Vec::from_iter(read("nodes").lines().map(|line| {
-            let (pid, line) = line.split_once(' ').unwrap();
-            Node {
-                line: line.replace(" --bootstrap", ""),
-                first_pid: pid.parse().ok(),
-                restarted: None,
-            }
-        }));
-        nodes.sort_by_key(|node| node.flag("--id").map(|id| id.parse::<u16>().unwrap()));
-        let mut store =
-            Self { nodes, shell, variables: read("variables"), increment, counter: 0, dir };
+        let mut store = Self { manual, increment, counter: 0 };
         store.counter = increment(&store);
         store
-    }
-
-    /// Builds a command as typed in the session's shell.
-    fn command(&self, line: &str) -> Command {
-        let mut command = command(line);
-        command.envs(self.variables.lines().filter_map(|line| line.split_once('=')));
-        command.current_dir(&self.dir);
-        command
-    }
-
-    #[track_caller]
-    fn run(&self, line: &str) -> String {
-        assert_ok(&self.command(line).output().unwrap())
-    }
-
-    #[track_caller]
-    fn assert_printed(&self, text: &str) {
-        assert!(self.shell.output().contains(text), "{}", self.shell.output());
     }
 
     /// Asserts that the store accepts a write, and has applied each earlier one exactly once.
@@ -149,17 +67,16 @@ impl Deployment {
     fn wait_until_healthy(&self) {
         // A lock service has no status command.
         if self.nodes[0].role() != "lock serve" {
-            let status = || stdout(&self.command("status").output().unwrap());
-            wait_until("the store is healthy", || status().starts_with("healthy"));
+            self.wait_for_verdict("healthy");
         }
     }
 
     /// Restarts a node without the session's variables, with only `--data` and `flags`.
     fn restart(&mut self, index: usize, flags: &str) {
-        let node = &mut self.nodes[index];
+        let node = &mut self.manual.nodes[index];
         node.kill();
         let line = format!("{} --data {} {flags}", node.role(), node.flag("--data").unwrap());
-        let process = BackgroundProcess::start(command(&line).current_dir(&self.dir));
+        let process = BackgroundProcess::start(command(&line).current_dir(&self.manual.dir));
         node.restarted.insert(process).wait_for_output("is listening on");
     }
 
@@ -229,9 +146,9 @@ impl Deployment {
     /// state, while a Paxos group refuses the node.
     fn survive_lost_disk(&mut self, index: usize) {
         self.wait_until_healthy();
-        let node = &mut self.nodes[index];
+        let node = &mut self.manual.nodes[index];
         node.kill();
-        fs::remove_dir_all(self.dir.path().join(node.flag("--data").unwrap())).unwrap();
+        fs::remove_dir_all(self.manual.dir.path().join(node.flag("--data").unwrap())).unwrap();
         let line = format!("{} --bootstrap", node.line);
         let process = BackgroundProcess::start(&mut self.command(&line));
         if self.is_pb() {

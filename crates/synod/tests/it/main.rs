@@ -17,6 +17,7 @@ mod leases;
 mod load;
 mod locked_commands;
 mod locks;
+mod manual;
 mod nodes;
 mod output_files;
 mod primary_backup;

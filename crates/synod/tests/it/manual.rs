@@ -1,0 +1,175 @@
+//! Runs the documented commands: the code blocks after `<!-- session: NAME -->` in `README.md` and
+//! `docs/operations.md`.
+
+use std::{collections::BTreeMap, fs, path::Path, process::Command};
+
+use rustix::process::Signal;
+use tempfile::TempDir;
+use testbed::free_addresses;
+
+use crate::harness::{
+    BackgroundProcess, SYNOD, assert_ok, command, program, signal, stdout, tempdir, wait_until,
+};
+
+const PAGES: &str =
+    concat!(include_str!("../../../../README.md"), include_str!("../../../../docs/operations.md"));
+
+/// Runs before a session. Stubs out `cargo`, and records the process id and the arguments of each
+/// node. The nodes exit when the shell's standard input closes.
+const PROLOGUE: &str = r#"set -e; exec 3<&0; trap 'echo "session ended with $?"' EXIT
+cargo() { :; }
+synod() {
+    case "$1 $2" in
+    kv\ * | master\ * | shard\ * | view\ * | pb\ * | "lock serve")
+        echo "$BASHPID $*" >>nodes
+        SYNOD_EXIT_WITH_PARENT=1 exec "$0" "$@" <&3 >/dev/null 2>>nodes.log ;;
+    *) "$0" "$@" ;;
+    esac
+}"#;
+const EPILOGUE: &str = "env | grep ^SYNOD_ >variables; echo 'session ended with 0'; read end";
+/// The start of each documented address. Four digits follow.
+const DOCUMENTED_HOST: &str = "127.0.0.1:";
+
+/// A node that a session has started.
+pub(crate) struct Node {
+    /// The documented command line, without `--bootstrap`.
+    pub(crate) line: String,
+    /// The process that the session started, until it is killed.
+    first_pid: Option<u32>,
+    pub(crate) restarted: Option<BackgroundProcess>,
+}
+
+impl Node {
+    pub(crate) fn role(&self) -> &str {
+        self.line.split(" --").next().unwrap()
+    }
+
+    pub(crate) fn flag(&self, name: &str) -> Option<&str> {
+        self.line.split(' ').skip_while(|word| *word != name).nth(1)
+    }
+
+    fn id(&self) -> Option<u16> {
+        self.flag("--id").map(|id| id.parse().unwrap())
+    }
+
+    pub(crate) fn kill(&mut self) {
+        self.restarted = None;
+        self.first_pid.inspect(|pid| signal(*pid, Signal::KILL));
+        self.wait_for_exit();
+    }
+
+    /// Waits until the process that the session started is gone.
+    #[track_caller]
+    pub(crate) fn wait_for_exit(&mut self) {
+        if let Some(pid) = self.first_pid.take() {
+            wait_until("the node has exited", || !Path::new(&format!("/proc/{pid}")).exists());
+        }
+    }
+}
+
+/// A directory in which sessions run one after another. Dropping it ends their nodes.
+///
+/// Each session has a shell of its own, with the `SYNOD_` variables that earlier ones exported. Each
+/// documented address stands for the same free address in all of them.
+pub(crate) struct Manual {
+    /// The nodes of all sessions, sorted by `--id`. Those without that flag come first.
+    pub(crate) nodes: Vec<Node>,
+    shells: Vec<BackgroundProcess>,
+    /// What the sessions have exported, as lines of `NAME=VALUE`.
+    pub(crate) variables: String,
+    /// The free address for each documented port.
+    addrs: BTreeMap<String, String>,
+    pub(crate) dir: TempDir,
+}
+
+impl Manual {
+    pub(crate) fn new() -> Self {
+        let (nodes, shells, variables, addrs) = Default::default();
+        Self { nodes, shells, variables, addrs, dir: tempdir() }
+    }
+
+    /// Runs a session, which must succeed and start `new_nodes` nodes. Returns its output.
+    #[track_caller]
+    pub(crate) fn run_session(&mut self, name: &str, new_nodes: usize) -> String {
+        let (_, rest) = PAGES.split_once(&format!("<!-- session: {name} -->\n```text")).unwrap();
+        let block = self.with_free_addresses(rest.split_once("```").unwrap().0);
+        let bin = Path::new(SYNOD).parent().unwrap();
+        let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
+        let mut bash = self.in_session(program("bash"));
+        bash.args(["-c", &format!("{PROLOGUE}{block}{EPILOGUE}"), SYNOD]).env("PATH", path);
+        let mut shell = BackgroundProcess::start(&mut bash);
+        shell.wait_for_output("session ended");
+        let output = shell.output();
+        self.shells.push(shell);
+        assert!(output.contains("session ended with 0"), "{output}{}", self.read("nodes.log"));
+        self.variables = self.read("variables");
+        let known = self.nodes.len();
+        let has_started = || self.read("nodes").lines().count() == known + new_nodes;
+        wait_until("all nodes have started", has_started);
+        for line in self.read("nodes").lines().skip(known) {
+            let (pid, line) = line.split_once(' ').unwrap();
+            let line = line.replace(" --bootstrap", "");
+            self.nodes.push(Node { line, first_pid: pid.parse().ok(), restarted: None });
+        }
+        self.nodes.sort_by_key(Node::id);
+        output
+    }
+
+    /// Replaces the documented addresses in `text`.
+    pub(crate) fn with_free_addresses(&mut self, text: &str) -> String {
+        let mut parts = text.split(DOCUMENTED_HOST);
+        let mut text = parts.next().unwrap().to_owned();
+        for (port, rest) in parts.map(|part| part.split_at(4)) {
+            let free = || free_addresses([0]).unwrap().0.pop_first().unwrap().1.to_string();
+            text += self.addrs.entry(port.to_owned()).or_insert_with(free);
+            text += rest;
+        }
+        text
+    }
+
+    /// Returns the contents of a file in the directory, or nothing if it does not exist.
+    pub(crate) fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.dir.path().join(name)).unwrap_or_default()
+    }
+
+    fn in_session(&self, mut command: Command) -> Command {
+        command.envs(self.variables.lines().filter_map(|line| line.split_once('=')));
+        command.current_dir(&self.dir);
+        command
+    }
+
+    /// Builds a command as typed in the last session's shell.
+    pub(crate) fn command(&self, line: &str) -> Command {
+        self.in_session(command(line))
+    }
+
+    #[track_caller]
+    pub(crate) fn run(&self, line: &str) -> String {
+        assert_ok(&self.command(line).output().unwrap())
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_printed(&self, text: &str) {
+        let output = String::from_iter(self.shells.iter().map(BackgroundProcess::output));
+        assert!(output.contains(text), "{output}");
+    }
+
+    /// Waits until the output of `synod status` starts with `verdict`.
+    #[track_caller]
+    pub(crate) fn wait_for_verdict(&self, verdict: &str) {
+        let status = || stdout(&self.command("status").output().unwrap());
+        wait_until(&format!("the store is {verdict}"), || status().starts_with(verdict));
+    }
+
+    /// Returns the node that was last started with this `--id`.
+    pub(crate) fn node(&mut self, id: u16) -> &mut Node {
+        self.nodes.iter_mut().rfind(|node| node.id() == Some(id)).unwrap()
+    }
+
+    /// Kills a node and deletes its data directory.
+    pub(crate) fn lose_disk(&mut self, id: u16) {
+        self.node(id).kill();
+        let data = self.node(id).flag("--data").unwrap().to_owned();
+        fs::remove_dir_all(self.dir.path().join(data)).unwrap();
+    }
+}
