@@ -1,5 +1,7 @@
 //! The async client of a replicated state machine: shared connections and the retry loop.
 
+mod admin;
+
 use std::{collections::BTreeMap, marker::PhantomData, sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -186,7 +188,8 @@ impl<V: RequestValidator> Connections<V> {
 
 impl<V> Connections<V> {
     /// Erases the type of the service.
-    fn untyped(self) -> Connections<()> {
+    #[must_use]
+    pub fn untyped(self) -> Connections<()> {
         let Self { peers, group, servers, .. } = self;
         Connections { peers, group, servers, service: PhantomData }
     }

@@ -16,6 +16,7 @@ use crate::{
         kv::KvCommand,
         load::{self, LoadFlags},
         lock::{self, LockFlags},
+        member::{self, MemberFlags},
         node::{self, InitFlags, PbFlags, ReplicaFlags, ShardFlags, ViewFlags},
         shell::{self, ShellFlags},
         snapshot::SnapshotFlags,
@@ -86,6 +87,9 @@ pub(crate) enum CliCommand {
     Shard(ShardFlags),
     /// Show or change the groups and the shard assignment of a sharded store.
     Cluster(ClusterFlags),
+    /// List, replace, add or remove the replicas of a group.
+    #[command(after_help = member::HELP)]
+    Member(MemberFlags),
     /// Run a lock service, hold one of its locks, list them, or show its health.
     #[command(after_help = lock::HELP)]
     Lock(LockFlags),

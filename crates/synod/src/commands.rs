@@ -8,6 +8,7 @@ pub(crate) mod demo;
 pub(crate) mod kv;
 pub(crate) mod load;
 pub(crate) mod lock;
+pub(crate) mod member;
 pub(crate) mod node;
 pub(crate) mod shell;
 pub(crate) mod snapshot;

@@ -14,7 +14,7 @@ use crate::{
     commands::{
         bench, chaos,
         check::{self, CheckCommand},
-        cluster, demo, kv, load, lock, node, shell, snapshot, status, txn, wal,
+        cluster, demo, kv, load, lock, member, node, shell, snapshot, status, txn, wal,
     },
     config,
     error::{CliError, Exit},
@@ -74,6 +74,7 @@ fn dispatch(matches: &ArgMatches, typed: &[Id], runtime: &Runtime) -> Result<(),
         CliCommand::Master(flags) => block_on(pin!(node::run_master(&flags, format))),
         CliCommand::Shard(flags) => block_on(pin!(node::run_shard(&flags, format))),
         CliCommand::Cluster(flags) => block_on(pin!(cluster::run(flags, format))),
+        CliCommand::Member(flags) => block_on(pin!(member::run(&flags, typed, cli.store, format))),
         CliCommand::Lock(flags) => block_on(pin!(lock::run(&flags, format))),
         CliCommand::KeyValue(command) => {
             let (_, flags) = matches.subcommand().expect("a command was parsed");

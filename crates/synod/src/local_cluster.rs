@@ -5,7 +5,9 @@ use std::{collections::BTreeMap, path::Path, pin::Pin};
 use anyhow::Context;
 use histcheck::Completion;
 use serde_json::json;
-use testbed::{GROUPS, RunOptions, RunReport, Testbed, Topology, Workload, longest_outage};
+use testbed::{
+    GROUPS, Latencies, RunOptions, RunReport, Testbed, Topology, Workload, longest_outage,
+};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
@@ -120,7 +122,7 @@ impl<'a> Reporter<'a> {
         report: &RunReport,
         command: &str,
     ) -> Result<(), CliError> {
-        let RunReport { checks, period, kills, leader_kills, failovers, bank_counts } = report;
+        let RunReport { checks, period, kills, leader_kills, failovers, bank_counts, .. } = report;
         let Testbed { recorder, seed, .. } = testbed;
         let clients = self.flags.clients;
         let has_passed = checks.iter().all(|(_, _, result)| result.is_ok());
@@ -131,7 +133,6 @@ impl<'a> Reporter<'a> {
         let outage_ms = longest_outage(&operations, period.end, &[]).as_secs_f64() * 1e3;
         let ops = operations.len();
         let seconds = (period.end - period.start) as f64 / 1e9;
-        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| failovers.quantile_ms(quantile));
         let mut lines = Vec::new();
         if self.format == Format::Json {
             let checks: BTreeMap<_, _> = checks
@@ -143,7 +144,8 @@ impl<'a> Reporter<'a> {
                 "verdict": pass_or_fail(has_passed), "seed": seed, "ops": ops, "unknown": unknown,
                 "max_unavailable_ms": outage_ms, "checks": checks, "seconds": seconds,
                 "clients": clients, "kills": kills, "leader_kills": leader_kills,
-                "failover_ms": { "p50": p50, "p99": p99, "max": max },
+                "failover_ms": quantiles(failovers),
+                "changes": report.changes, "interruption_ms": quantiles(&report.interruptions),
                 "transfers": transfers, "interactive_transfers": interactive, "audits": audits,
                 "moves": testbed.moves, "repeat": command,
                 "dir": is_dir_kept.then(|| testbed.nodes.dir.to_string_lossy()),
@@ -158,10 +160,7 @@ impl<'a> Reporter<'a> {
             if let Some((transfers, audits)) = transfers.zip(audits) {
                 lines.push(format!("  {transfers} transfers between accounts, {audits} audits"));
             }
-            let times =
-                p50.zip(max).map(|(p50, max)| format!(": p50 {p50:.0} ms, max {max:.0} ms"));
-            let times = times.unwrap_or_default();
-            lines.push(format!("  kills: {kills}; failovers: {leader_kills}{times}"));
+            lines.extend(describe_faults(report));
             lines.push(format!("  to repeat: {command}"));
             lines.push(format!(
                 "{}: {ops} operations of {clients} clients in {seconds:.1} s, {unknown} unknown, \
@@ -172,6 +171,24 @@ impl<'a> Reporter<'a> {
         let printed = output::print_line(lines.join("\n"));
         if has_passed { printed } else { Err(CliError::silent(Exit::CheckFailed)) }
     }
+}
+
+fn quantiles(times: &Latencies) -> serde_json::Value {
+    let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| times.quantile_ms(quantile));
+    json!({ "p50": p50, "p99": p99, "max": max })
+}
+
+fn describe_faults(report: &RunReport) -> Vec<String> {
+    let RunReport { kills, leader_kills, failovers, changes, interruptions, .. } = report;
+    let times = failovers.quantile_ms(0.5).zip(failovers.quantile_ms(1.0));
+    let times = times.map(|(p50, max)| format!(": p50 {p50:.0} ms, max {max:.0} ms"));
+    let times = times.unwrap_or_default();
+    let mut lines = vec![format!("  kills: {kills}; failovers: {leader_kills}{times}")];
+    if let Some((p50, p99)) = interruptions.quantile_ms(0.5).zip(interruptions.quantile_ms(0.99)) {
+        let times = format!("p50 {p50:.0} ms, p99 {p99:.0} ms");
+        lines.push(format!("  replacements: {changes}; interruptions: {times}"));
+    }
+    lines
 }
 
 pub(crate) fn pass_or_fail(has_passed: bool) -> &'static str {

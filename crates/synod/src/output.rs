@@ -30,6 +30,11 @@ pub(crate) fn comma_separated(items: impl Iterator<Item = impl ToString>) -> Str
     Vec::from_iter(items.map(|item| item.to_string())).join(", ")
 }
 
+/// Formats a table cell that may have no value.
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
+}
+
 /// Formats ascending numbers as in `0-2,5`.
 pub fn format_ranges(numbers: impl IntoIterator<Item = u16>) -> String {
     let numbers = Vec::from_iter(numbers);

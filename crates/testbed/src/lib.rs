@@ -41,5 +41,5 @@ pub use proxy::Partition;
 pub use recorder::{Recorder, RecordingClient};
 pub use run::{GROUPS, RunOptions, RunReport, Testbed};
 pub use store::Connections;
-pub use verdict::{Check, longest_outage, run_checks};
+pub use verdict::{Check, interruptions, longest_outage, run_checks};
 pub use workload::Workload;

@@ -23,6 +23,8 @@ pub const REPLICAS: u16 = 3;
 /// The offset between the node ids of consecutive replica sets. A replica set is the nodes that
 /// host the same groups.
 const NODE_ID_STRIDE: u16 = 10;
+/// The id of the first node that joins a running cluster.
+const FIRST_JOINER: u16 = 1001;
 /// The environment variable that makes a child exit when its standard input, a pipe from the
 /// parent, closes.
 const EXIT_WITH_PARENT_VAR: &str = "SYNOD_EXIT_WITH_PARENT";
@@ -56,6 +58,8 @@ pub struct Processes {
     /// Whether Paxos replicas are started with `--leader-lease`.
     pub leader_lease: bool,
     proxy: Option<Proxy>,
+    /// The replica set of each node that was not there at the start.
+    joiners: BTreeMap<NodeId, u16>,
     running: BTreeMap<NodeId, Child>,
 }
 
@@ -84,6 +88,7 @@ impl Processes {
             peers,
             leader_lease: false,
             proxy: None,
+            joiners: BTreeMap::new(),
             running: BTreeMap::new(),
         })
     }
@@ -134,17 +139,26 @@ impl Processes {
     /// nodes.
     #[must_use]
     pub fn endpoints(&self) -> NodeAddrs {
-        self.advertised(&|node| node.0 < NODE_ID_STRIDE)
+        self.advertised(&|node| self.set_of(node) == 0)
     }
 
-    /// Returns the replicas of a group.
+    /// Returns the replicas of a group. [`Gid::NONE`] stands for the [endpoints](Self::endpoints).
     #[must_use]
     pub fn members(&self, gid: Gid) -> NodeAddrs {
-        self.advertised(&|node| self.groups_of(node).contains(&gid.0))
+        match gid {
+            Gid::NONE => self.endpoints(),
+            _ => self.advertised(&|node| self.groups_of(node).contains(&gid.0)),
+        }
     }
 
-    fn groups_of(&self, node: NodeId) -> &[u32] {
-        match (&self.topology, usize::from(node.0 / NODE_ID_STRIDE)) {
+    fn set_of(&self, node: NodeId) -> u16 {
+        self.joiners.get(&node).copied().unwrap_or(node.0 / NODE_ID_STRIDE)
+    }
+
+    /// Returns the groups that a shard node hosts. Other nodes have none.
+    #[must_use]
+    pub fn groups_of(&self, node: NodeId) -> &[u32] {
+        match (&self.topology, usize::from(self.set_of(node))) {
             (Topology::Sharded(sets), set @ 1..) => &sets[set - 1],
             _ => &[],
         }
@@ -155,7 +169,7 @@ impl Processes {
         let id = node.0;
         let listen = self.addr(node);
         let endpoints = self.endpoints();
-        let mut peers = self.advertised(&|other| other.0 / NODE_ID_STRIDE == id / NODE_ID_STRIDE);
+        let mut peers = self.advertised(&|other| self.set_of(other) == self.set_of(node));
         peers.0.insert(node, listen.clone());
         let lease = if self.leader_lease { "--leader-lease" } else { "" };
         let replica = format!("--id {id} --peers {peers} {lease}");
@@ -174,7 +188,7 @@ impl Processes {
                      {durable}"
                 )
             }
-            Topology::Sharded(_) if id < NODE_ID_STRIDE => format!("master {replica}"),
+            Topology::Sharded(_) if self.set_of(node) == 0 => format!("master {replica}"),
             Topology::Sharded(_) => {
                 let groups: Vec<_> = self.groups_of(node).iter().map(u32::to_string).collect();
                 format!("shard {replica} --groups {} --master {endpoints}", groups.join(","))
@@ -189,6 +203,7 @@ impl Processes {
         command.args(self.role_arguments(node).split_whitespace());
         if node == SERVICE_NODE || self.topology != (Topology::PrimaryBackup { durable: false }) {
             command.arg("--data").arg(&data).args((!data.exists()).then_some("--bootstrap"));
+            command.args((!data.exists() && self.joiners.contains_key(&node)).then_some("--join"));
         }
         // The settings of this process do not apply to its children.
         for (name, _) in std::env::vars_os() {
@@ -201,6 +216,36 @@ impl Processes {
         command.stdout(log.try_clone()?).stderr(log);
         self.running.insert(node, command.spawn()?);
         Ok(())
+    }
+
+    /// Starts a new node with `--join`, for the same groups as `peer`. Returns its id.
+    ///
+    /// # Panics
+    ///
+    /// If the cluster has a proxy.
+    pub fn start_joiner(&mut self, peer: NodeId) -> io::Result<NodeId> {
+        let node = NodeId(FIRST_JOINER + self.joiners.len() as u16);
+        self.joiners.insert(node, self.set_of(peer));
+        self.assign_new_address(node)?;
+        self.start(node).map(|()| node)
+    }
+
+    /// Gives a node another address, at which it listens from its next start on.
+    ///
+    /// # Panics
+    ///
+    /// If the cluster has a proxy.
+    pub fn assign_new_address(&mut self, node: NodeId) -> io::Result<()> {
+        assert!(self.proxy.is_none(), "a proxy knows only the first addresses");
+        self.peers.0.extend(free_addresses([node.0])?.0);
+        Ok(())
+    }
+
+    /// Kills a node, deletes its data, and forgets its address. Its log file stays.
+    pub fn destroy(&mut self, node: NodeId) -> io::Result<()> {
+        self.kill(node)?;
+        self.peers.0.remove(&node);
+        std::fs::remove_dir_all(self.data_dir(node))
     }
 
     /// Starts every node.

@@ -12,7 +12,7 @@ use protocol::{Gid, NodeId};
 
 use crate::{
     Bank, Check, Connections, Error, Latencies, Processes, REPLICAS, Recorder, Topology, Workload,
-    check_failed, cluster, longest_outage, run_checks, store::Client,
+    check_failed, cluster, interruptions, longest_outage, run_checks, store::Client,
 };
 
 /// The number of groups that a sharded testbed hosts.
@@ -43,6 +43,10 @@ pub struct RunReport {
     pub leader_kills: usize,
     /// The time from each kill of a leader until its group answered again.
     pub failovers: Latencies,
+    /// The number of [changes of members](Testbed::begin_change).
+    pub changes: usize,
+    /// The longest outage of a key during each of these changes.
+    pub interruptions: Latencies,
     /// For a sharded store: committed transfers, the interactive ones among them, and audits.
     pub bank_counts: Option<[u64; 3]>,
 }
@@ -65,6 +69,8 @@ pub struct Testbed {
     kills: usize,
     /// The time from each kill of a leader until its group answered again.
     failovers: Vec<Duration>,
+    /// The times at which changes of members began.
+    changes: Vec<u64>,
     /// The periods in which the injected faults were more than the store can tolerate.
     expected_outages: Vec<Range<u64>>,
 }
@@ -99,6 +105,7 @@ impl Testbed {
             options,
             kills: 0,
             failovers: Vec::new(),
+            changes: Vec::new(),
             expected_outages: Vec::new(),
         })
     }
@@ -121,12 +128,16 @@ impl Testbed {
         Ok(Workload::start(recorder, &self.connections, self.seed, clients))
     }
 
-    /// Waits for a leader or primary other than `except`. Only a sharded store uses `gid`.
+    /// Waits for a leader or primary other than `except`. Only a sharded store uses `gid`, where
+    /// [`Gid::NONE`] is the shardmaster.
     pub async fn wait_for_leader(&self, gid: Gid, except: Option<NodeId>) -> Result<NodeId, Error> {
         match &self.connections {
             Connections::Kv(group) => cluster::wait_for_leader(group, except).await,
             Connections::Pb(store) => {
                 Ok(cluster::wait_for_healthy_view(store, except).await?.primary)
+            }
+            Connections::Shard(store) if gid == Gid::NONE => {
+                cluster::wait_for_leader(store.master(), except).await
             }
             Connections::Shard(store) => {
                 cluster::wait_for_leader(
@@ -184,6 +195,16 @@ impl Testbed {
         Ok(leader)
     }
 
+    /// Notes that a change of members begins, so that the report has the interruption that it causes.
+    pub fn begin_change(&mut self) {
+        self.changes.push(self.recorder.now());
+    }
+
+    /// Connects the testbed to the present nodes. The running clients must find them by themselves.
+    pub fn reconnect(&mut self) {
+        self.connections = cluster::connect(&self.nodes, self.seed);
+    }
+
     /// Exempts the time from `start` until now from the availability check.
     pub fn excuse_outage_since(&mut self, start: u64) {
         self.expected_outages.push(start..self.recorder.now());
@@ -217,6 +238,7 @@ impl Testbed {
     pub async fn finish(&mut self, workload: Workload) -> Result<RunReport, Error> {
         let period = workload.stop().await;
         let available = self.check_available();
+        let interruptions = interruptions(&self.recorder.operations(), period.end, &self.changes);
         self.recorder.log("the clients have stopped; checking");
         cluster::wait_until_up(&mut self.nodes).await?;
         let bank_checks = match &mut self.bank {
@@ -233,6 +255,8 @@ impl Testbed {
             kills: self.kills,
             leader_kills: self.failovers.len(),
             failovers: Latencies::new(self.failovers.clone()),
+            changes: self.changes.len(),
+            interruptions: Latencies::new(interruptions),
             bank_counts: self.bank.as_ref().map(Bank::counts),
         })
     }

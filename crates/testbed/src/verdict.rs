@@ -92,6 +92,31 @@ async fn check_linearizable(recorder: &Recorder) -> Result<(), Error> {
 /// Each key is judged alone, so that the replies of other groups cannot hide an outage.
 #[must_use]
 pub fn longest_outage(operations: &[Operation], end: u64, excused: &[Range<u64>]) -> Duration {
+    let lengths = outages(operations, end).into_iter().map(|outage| {
+        let overlap = |period: &Range<u64>| {
+            period.end.min(outage.end).saturating_sub(period.start.max(outage.start))
+        };
+        outage.end - outage.start - excused.iter().map(overlap).sum::<u64>()
+    });
+    Duration::from_nanos(lengths.max().unwrap_or_default())
+}
+
+/// Returns the interruption that each event has caused: the longest outage of a key between that
+/// event and the next one. `events` are ascending times.
+#[must_use]
+pub fn interruptions(operations: &[Operation], end: u64, events: &[u64]) -> Vec<Duration> {
+    let mut longest = vec![Duration::ZERO; events.len()];
+    for outage in outages(operations, end) {
+        // A request that an event interrupts was sent before it, so go by the end of the outage.
+        if let Some(event) = events.partition_point(|at| *at <= outage.end).checked_sub(1) {
+            longest[event] = longest[event].max(Duration::from_nanos(outage.end - outage.start));
+        }
+    }
+    longest
+}
+
+/// Returns, for each request before `end`, the time until its key was next served.
+fn outages(operations: &[Operation], end: u64) -> Vec<Range<u64>> {
     let mut acks = BTreeMap::<_, Vec<u64>>::new();
     for operation in operations.iter().filter(|op| matches!(op.outcome, Completion::Ok(_))) {
         acks.entry(operation.key()).or_default().extend(operation.return_time);
@@ -101,10 +126,7 @@ pub fn longest_outage(operations: &[Operation], end: u64, excused: &[Range<u64>]
     let outages = requests.map(|request| {
         let from = request.call_time;
         let times = acks.get(&request.key()).map_or(&[][..], Vec::as_slice);
-        let until = *times.get(times.partition_point(|time| *time < from)).unwrap_or(&end);
-        let overlap =
-            |period: &Range<u64>| period.end.min(until).saturating_sub(period.start.max(from));
-        until - from - excused.iter().map(overlap).sum::<u64>()
+        from..*times.get(times.partition_point(|time| *time < from)).unwrap_or(&end)
     });
-    Duration::from_nanos(outages.max().unwrap_or_default())
+    outages.collect()
 }

@@ -1,20 +1,22 @@
-//! `synod chaos`: kills nodes and moves shards at random under load, then checks the store.
+//! `synod chaos`: kills or replaces nodes and moves shards under load, then checks the store.
 
 use std::time::Duration;
 
 use clap::{Args, builder::FalseyValueParser};
 use histcheck::MarkKind;
-use protocol::Rng;
+use protocol::{NodeId, Rng};
 use shardkv::{Gid, ShardId};
 use shardmaster::Change;
 use testbed::{Connections, GROUPS, Recorder, Testbed, cluster};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
+    addresses::Addresses,
+    commands::member,
     error::CliError,
     flags::{Format, StoreKind, TestbedFlags, parse_seconds, value_name},
     local_cluster::{Reporter, new_testbed, supervise},
-    store,
+    store::{self, StoreAddr},
 };
 
 /// The range of the time between two kills, in milliseconds. A slow restart extends it.
@@ -29,6 +31,10 @@ const MOVE_INTERVAL: Duration = Duration::from_secs(2);
 const ACCOUNTS: u64 = 10;
 /// The share of kills that are aimed at a leader.
 const LEADER_KILLS_PER_MILLE: u64 = 500;
+/// The time between two lost disks. A slow replacement extends it.
+const REPLACE_INTERVAL: Duration = Duration::from_secs(5);
+/// The time until the first disk is lost.
+const FIRST_LOSS: Duration = Duration::from_secs(1);
 // Arbitrary values that give kills and moves independent random sequences.
 const KILL_SALT: u64 = 0xC4A05;
 const MOVE_SALT: u64 = 0x407E;
@@ -42,6 +48,9 @@ pub(crate) struct ChaosFlags {
     /// Start the replicas with --leader-lease.
     #[arg(long, env = "SYNOD_LEADER_LEASE", value_parser = FalseyValueParser::new())]
     leader_lease: bool,
+    /// Delete a replica's disk every 5 s and replace the replica, instead of restarting nodes.
+    #[arg(long, env = "SYNOD_REPLACE", value_parser = FalseyValueParser::new())]
+    replace: bool,
     #[command(flatten)]
     testbed: TestbedFlags,
 }
@@ -60,18 +69,27 @@ pub(crate) async fn run(
         let reporter = Reporter::new(&flags.testbed, format)?;
         let mut testbed = new_testbed(store, &flags.testbed, dir, can_partition)?;
         testbed.nodes.leader_lease = flags.leader_lease;
-        let workload = testbed.start(GROUPS - 1, ACCOUNTS).await?;
+        let workload =
+            testbed.start(if flags.replace { GROUPS } else { GROUPS - 1 }, ACCOUNTS).await?;
         let connections = testbed.connections.clone();
         let recorder = testbed.recorder.clone();
-        if let Connections::Shard(store) = &connections {
+        if let (Connections::Shard(store), false) = (&connections, flags.replace) {
             kill_new_group(&mut testbed, store).await?;
         }
         let end = Instant::now() + flags.seconds;
         let moves = move_shards(&connections, &recorder, testbed.seed, end);
-        testbed.moves = tokio::try_join!(moves, kill_nodes(&mut testbed, end))?.0;
+        let faults = async {
+            match flags.replace {
+                true => replace_nodes(&mut testbed, end).await,
+                false => kill_nodes(&mut testbed, end).await,
+            }
+        };
+        testbed.moves = tokio::try_join!(moves, faults)?.0;
         let seconds = flags.seconds.as_secs_f64();
         let lease = if flags.leader_lease { " --leader-lease" } else { "" };
-        let command = format!("chaos --store {} --seconds {seconds}{lease}", value_name(&store));
+        let replace = if flags.replace { " --replace" } else { "" };
+        let command =
+            format!("chaos --store {} --seconds {seconds}{lease}{replace}", value_name(&store));
         reporter.finish(&mut testbed, workload, &command).await
     })
     .await
@@ -136,6 +154,58 @@ async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError>
     }
 }
 
+/// Destroys and replaces replicas until `end`, at least once. The shardmaster and the groups of a
+/// sharded store take turns, and each group loses its leader one time in three.
+async fn replace_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
+    let mut rng = Rng::new(testbed.seed).fork(KILL_SALT);
+    let is_sharded = matches!(testbed.connections, Connections::Shard(_));
+    sleep_until(end.min(Instant::now() + FIRST_LOSS)).await;
+    for gid in (0..=if is_sharded { GROUPS } else { 0 }).map(Gid).cycle() {
+        let next_loss = Instant::now() + REPLACE_INTERVAL;
+        let replicas = Vec::from_iter(testbed.nodes.members(gid).0.into_keys());
+        let mut old = replicas[rng.below(replicas.len() as u64) as usize];
+        testbed.begin_change();
+        if old != testbed.wait_for_leader(gid, None).await? {
+            testbed.kill(&[old], "a follower")?;
+        } else if is_sharded && gid == Gid::NONE {
+            testbed.kill(&[old], "the leader of the shardmaster")?;
+        } else {
+            old = testbed.kill_leader(gid).await?;
+        }
+        replace_node(testbed, old).await?;
+        sleep_until(next_loss.min(end)).await;
+        if Instant::now() >= end {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the disk of a killed node, and replaces it in all its groups as `synod member replace` does.
+async fn replace_node(testbed: &mut Testbed, old: NodeId) -> Result<(), CliError> {
+    let started = Instant::now();
+    testbed.nodes.destroy(old)?;
+    let endpoints = Addresses(testbed.nodes.endpoints().0);
+    let store_addr = match testbed.connections {
+        Connections::Shard(_) => StoreAddr::Shard { master: endpoints },
+        _ => StoreAddr::Kv { peers: endpoints },
+    };
+    let new = testbed.nodes.start_joiner(old)?;
+    let groups = Vec::from_iter(testbed.nodes.groups_of(new).iter().copied().map(Gid));
+    for gid in if groups.is_empty() { vec![Gid::NONE] } else { groups } {
+        let mut group = member::connect(&store_addr, gid, cluster::TIMEOUT).await?;
+        let recorder = testbed.recorder.clone();
+        group.report = Box::new(move |line| recorder.log(line));
+        group.replace(old, new, testbed.nodes.addr(new), cluster::TIMEOUT).await?;
+    }
+    testbed.reconnect();
+    let (old, new, elapsed_ms) = (old.0, new.0, started.elapsed().as_millis());
+    testbed.recorder.end_mark(&format!("killed node {old},"));
+    let text = format!("node {new} replaced node {old}, whose disk is lost, in {elapsed_ms} ms");
+    testbed.recorder.mark(MarkKind::Restart, text);
+    Ok(())
+}
+
 /// Moves random shards until `end` and returns the number of moves. Does nothing unless the store
 /// is sharded.
 async fn move_shards(
@@ -166,4 +236,5 @@ pub(crate) const HELP: &str = "\
 Examples:
   synod chaos                                    kill nodes of one group for a minute
   synod chaos --store shard                      also kill a new group and move shards
+  synod chaos --replace                          lose a disk every 5 s and replace its replica
   synod chaos --seconds 10 --seed 7 --history run.jsonl";

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, fmt::Display, time::Duration};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::future::join_all;
-use health::{GroupStatus, Health, HealthLevel, ShardCounts};
+use health::{GroupStatus, Health, HealthLevel, MemberHealth, ShardCounts};
 use net::CallError;
 use paxosrsm::{
     Codec, RetryingClient,
@@ -39,11 +39,13 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay between two inspections.
 const WAIT_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a survey follows a reply to a newer membership.
+const MAX_SURVEY_ROUNDS: usize = 4;
 /// An arbitrary seed for the retries of the clients.
 const SEED: u64 = 1;
 
-const REPLICA_COLUMNS: &str =
-    "GROUP NODE ROLE TERM COMMITTED APPLIED TRUNCATED LAG SNAPSHOT SYNCS BATCH SYNC-US HASH";
+const REPLICA_COLUMNS: &str = "GROUP NODE ROLE STATE BEHIND CONTACT TERM COMMITTED APPLIED \
+                               TRUNCATED LAG SNAPSHOT SYNCS BATCH SYNC-US HASH";
 const PB_COLUMNS: &str =
     "NODE INCARNATION ADDRESS LAST-PING ROLE VIEW KEYS BYTES SESSIONS LAST ACKED SYNCS";
 
@@ -148,19 +150,57 @@ async fn inspect_group<M>(
     query: Bytes,
     time_limit: Duration,
 ) -> (GroupStatus, Option<Bytes>) {
-    let nodes = replica_statuses(&connections, time_limit).await;
-    let mut group = GroupStatus { gid, nodes, can_read: true };
+    let connections = connections.untyped();
+    let given = connections.servers().to_vec();
+    let mut group =
+        GroupStatus { can_read: true, ..survey(&connections, &given, time_limit).await };
     let mut result = None;
     if group.availability().is_serving() {
         let mut client = RetryingClient::new(connections.clone(), SEED);
         result = client.query(query, time_limit.min(READ_TIMEOUT)).await.ok();
         if check_quorum(&group.nodes).is_err() {
             // The followers may have named a dead leader, and replaced it during the read.
-            group.nodes = replica_statuses(&connections, time_limit).await;
+            group = survey(&connections, &given, time_limit).await;
         }
     }
-    group.can_read = result.is_some();
-    (group, result)
+    (GroupStatus { gid, can_read: result.is_some(), ..group }, result)
+}
+
+/// Asks the `given` nodes for their status, and then the other members that they name. The result
+/// leaves out the given nodes that neither reply nor are members.
+pub(crate) async fn survey(
+    connections: &paxosrsm::Connections<()>,
+    given: &[NodeId],
+    time_limit: Duration,
+) -> GroupStatus {
+    let nodes = ask_replicas(connections, given, time_limit).await;
+    let mut group = GroupStatus { gid: Gid::NONE, nodes, can_read: false };
+    for _ in 0..MAX_SURVEY_ROUNDS {
+        let Some(membership) = group.membership().cloned() else { break };
+        // A given address that works wins: the node may have moved without telling the group yet.
+        let unasked = membership.members().filter_map(|(node, member)| {
+            let addr = net::Addr::from(member.address.as_str());
+            let reply = group.nodes.iter().find(|(other, _)| *other == node);
+            let is_other_addr = connections.addr(node).as_ref() != Some(&addr);
+            reply.is_none_or(|(_, reply)| reply.is_err() && is_other_addr).then_some((node, addr))
+        });
+        let is_needed = count_up(&group.nodes) <= membership.voters.len() / 2;
+        let replies = join_all(unasked.map(|(node, addr)| async move {
+            let call = || connections.status_at(node, addr.clone());
+            (node, ask_node(time_limit, is_needed, call).await)
+        }));
+        let replies = replies.await;
+        if replies.is_empty() {
+            break;
+        }
+        group.nodes.retain(|(node, _)| replies.iter().all(|(other, _)| other != node));
+        group.nodes.extend(replies);
+    }
+    if let Some(membership) = group.membership().cloned() {
+        group.nodes.retain(|(node, reply)| reply.is_ok() || membership.member(*node).is_some());
+    }
+    group.nodes.sort_by_key(|(node, _)| *node);
+    group
 }
 
 /// Inspects a sharded store. Every migration leaves a shard unserved briefly, so the inspection is
@@ -331,8 +371,16 @@ pub(crate) async fn replica_statuses<M>(
     group: &paxosrsm::Connections<M>,
     time_limit: Duration,
 ) -> Replies<NodeStatus> {
+    ask_replicas(group, &group.servers().to_vec(), time_limit).await
+}
+
+async fn ask_replicas<M>(
+    group: &paxosrsm::Connections<M>,
+    nodes: &[NodeId],
+    time_limit: Duration,
+) -> Replies<NodeStatus> {
     let ask_all = |is_needed| {
-        join_all(group.servers().iter().map(move |&node| async move {
+        join_all(nodes.iter().map(move |&node| async move {
             (node, ask_node(time_limit, is_needed, || group.status(node)).await)
         }))
     };
@@ -366,23 +414,40 @@ fn replica_reports(groups: &[GroupStatus], default_label: &str) -> Vec<NodeRepor
         let gid = group.gid;
         let label = if gid.is_some() { &gid.0.to_string() } else { default_label };
         for (node, status) in &group.nodes {
+            let health = group.member_health(*node);
+            let is_learner = group.membership().is_some_and(|m| m.learners.contains_key(node));
+            let role = match status {
+                _ if is_learner => "learner".to_owned(),
+                Ok(status) => status.replica.consensus.role.to_string(),
+                Err(_) => "-".to_owned(),
+            };
+            let cells = [row![label, node.0, role, health.state.name()], health.cells().into()];
             let details = status.as_ref().map(|status| (json!(status), replica_row(status)));
-            let (mut object, row) = node_report(*node, row![label, node.0], details);
+            let (mut object, row) = node_report(*node, cells.concat(), details);
             object["group"] = json!(gid.0);
+            object["learner"] = json!(is_learner);
+            add_health(&mut object, &health);
             reports.push((object, row));
         }
     }
     reports
 }
 
+/// Adds a member's health to its line of JSON.
+pub(crate) fn add_health(object: &mut Value, health: &MemberHealth) {
+    object["state"] = json!(health.state.name());
+    object["behind"] = json!(health.behind);
+    object["last_contact_ms"] = json!(health.last_contact.map(|time| time.as_millis() as u64));
+}
+
 fn replica_row(NodeStatus { replica, log, .. }: &NodeStatus) -> Vec<String> {
-    let Status { role, term, committed, floor, .. } = replica.consensus;
+    let Status { term, committed, floor, .. } = replica.consensus;
     let log = log.unwrap_or_default();
     let (committed, applied) = (committed.0, replica.applied.0);
     let batch = format!("{:.1}", replica.commands as f64 / replica.entries.max(1) as f64);
     let lag = committed.saturating_sub(applied);
     let hash = format!("{:016x}", replica.applied_hash);
-    let consensus = row![role, term, committed, applied, floor.0, lag];
+    let consensus = row![term, committed, applied, floor.0, lag];
     [consensus, row![replica.snapshot.0, log.syncs, batch, log.last_sync_us, hash]].concat()
 }
 
@@ -441,7 +506,8 @@ Examples:
 Exits with 0 if the store is healthy or degraded (one more failure stops it), and with 1 if it is
 not serving or raises an alarm. For a lock service, use synod lock status.
 
-COMMITTED, APPLIED and TRUNCATED are slots of the node's log, and LAG is COMMITTED minus
-APPLIED. BATCH is the mean number of commands per proposal, SYNC-US the duration of the last
-sync in microseconds, and HASH a hash of all applied commands and their responses.
+BEHIND is the number of slots that a member lacks, and CONTACT the time since its last reply, both
+as the leader sees them. COMMITTED, APPLIED and TRUNCATED are slots of the node's log, and LAG is
+COMMITTED minus APPLIED. BATCH is the mean number of commands per proposal, SYNC-US the duration of
+the last sync in microseconds, and HASH a hash of all applied commands and their responses.
 docs/operations.md explains the columns of a primary/backup store.";

@@ -1,7 +1,8 @@
 //! `synod status`: its verdict and its exit code.
 
+use paxos::{Member, Membership, PeerHealth};
 use paxosrsm::{consensus::Role, message::NodeStatus};
-use protocol::{Gid, NodeId};
+use protocol::{DiskId, Gid, NodeId};
 use synod::health::{self, GroupStatus, ShardCounts};
 use testbed::Topology;
 use tokio::net::{TcpListener, TcpStream};
@@ -14,26 +15,48 @@ use crate::{
     sharded::start_two_groups,
 };
 
-/// Builds a group with one letter for each voter. Node 1 is the leader, unless it is down.
+/// Builds a group with one letter for each member. Node 1 is the leader, unless it is down, and
+/// remembers all others as caught up.
 ///
-/// `u` is up, `d` is down, `?` is not asked, and `c` is cut off from the leader. `h` has a
-/// hung disk, `f` a full one, and `x` a different state.
+/// `u` is up, `d` is down, `?` answers only the leader, and `c` is cut off from the leader. `h` has
+/// a hung disk, `f` a full one, `w` a wiped one, and `x` a different state. `l` is a learner.
 fn group(gid: u32, letters: &str) -> GroupStatus {
-    let voters = Vec::from_iter((1..).map(NodeId).take(letters.len()));
-    let asked = voters.iter().zip(letters.chars()).filter(|(_, letter)| *letter != '?');
-    let nodes = asked.map(|(node, letter)| {
+    let members = Vec::from_iter((1..).map(NodeId).zip(letters.chars()));
+    let member = |node: NodeId| Member::new(DiskId(node.0.into()), format!("host:{}", node.0));
+    let of_role = |is_learner| {
+        let nodes = members.iter().filter(move |(_, letter)| (*letter == 'l') == is_learner);
+        nodes.map(|(node, _)| (*node, member(*node))).collect()
+    };
+    let membership = Membership { learners: of_role(true), ..Membership::founded(of_role(false)) };
+    let peers = members[1..].iter().map(|&(node, letter)| {
+        let (last_contact, lag) = (Some(std::time::Duration::ZERO), (letter != 'd').then_some(0));
+        PeerHealth { node, last_contact, lag, is_disk_stalled: false, is_refused: false }
+    });
+    let nodes = members.iter().map(|&(node, letter)| {
         let mut status = NodeStatus::default();
         let replica = &mut status.replica;
-        replica.me = *node;
+        replica.me = node;
         replica.is_disk_stalled = letter == 'h';
         replica.is_full = letter == 'f';
         replica.applied_hash = u64::from(letter == 'x');
-        replica.consensus.voters.clone_from(&voters);
-        replica.consensus.role = if node.0 == 1 { Role::Leader } else { Role::Follower };
-        replica.consensus.leader = (letter != 'c').then_some(NodeId(1));
-        (*node, if letter == 'd' { Err("refused".to_owned()) } else { Ok(status) })
+        let consensus = &mut replica.consensus;
+        consensus.membership = (letter != 'w').then(|| membership.clone().into());
+        consensus.member = Some(member(if letter == 'w' { NodeId(99) } else { node }));
+        consensus.leader = (letter != 'c').then_some(NodeId(1));
+        if node.0 == 1 {
+            (consensus.role, consensus.peers) = (Role::Leader, peers.clone().collect());
+        }
+        (node, if "d?".contains(letter) { Err("refused".to_owned()) } else { Ok(status) })
     });
     GroupStatus { gid: Gid(gid), nodes: nodes.collect(), can_read: !letters.starts_with('d') }
+}
+
+#[test]
+fn leaders_memory_of_a_log_counts_only_if_the_member_still_has_its_disk() {
+    for (letters, behind) in [("uuu", Some(0)), ("uuw", None), ("uu?", None)] {
+        let health = group(0, letters).member_health(NodeId(3));
+        assert_eq!((health.behind, health.committed), (behind, behind), "{letters}");
+    }
 }
 
 #[test]
@@ -50,8 +73,11 @@ fn group_is_judged_against_all_voters() {
         ("fuu", "alarm: node 1 is out of space", ""),
         ("uuf", "alarm: node 3 is out of space", ""),
         ("uux", "alarm: nodes 1 and 3 have different states", ""),
-        ("?u?", "serving: node 1 leads, 1 of 3", "node 3 was not asked"),
-        ("uuu??", "serving: node 1 leads, 3 of 5", "node 5 was not asked"),
+        ("u??", "degraded: node 1 leads, 1 of 3", "one more failure stops it"),
+        ("uuw", "degraded", "node 3 has lost its disk and needs `synod member replace`"),
+        ("udw", "not serving: no majority", "`synod member replace`"),
+        ("uudl", "degraded: node 1 leads, 2 of 3", "node 4 is a learner"),
+        ("uddll", "not serving: no majority", "node 5 is a learner"),
         ("udd", "not serving: no majority", "1 of 3 nodes up"),
         ("duu", "not serving: no leader", "2 of 3 nodes up"),
     ] {
@@ -77,7 +103,7 @@ fn exit_code_tells_whether_store_serves() {
     for node in NODES {
         let text =
             store.run_ok(&format!("status --wait 1m --peers {}={}", node.0, store.addr(node)));
-        assert!(text.contains(" of 3 nodes up"), "{text}");
+        assert!(text.contains("3 of 3 nodes up"), "{text}");
     }
     store.kill(NODES[0]).unwrap();
     assert_eq!(store.run_json("status --wait 1m")["state"], "degraded");
@@ -96,7 +122,7 @@ fn nodes_are_listed_while_shardmaster_has_no_majority() {
     NODES[..2].iter().for_each(|node| store.kill(*node).unwrap());
     let output = store.run("status");
     assert_fails(&output, EXIT_CHECK_FAILED, "not serving: the shardmaster has no majority");
-    for row in ["\nmaster\t1\tunreachable", "\nmaster\t3\t", "\n2\t13\t"] {
+    for row in ["\nmaster\t1\t-\tunreachable", "\nmaster\t3\t", "\n2\t13\t"] {
         assert!(stdout(&output).contains(row), "{}", stdout(&output));
     }
 }

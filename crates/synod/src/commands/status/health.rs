@@ -1,21 +1,21 @@
 //! Judges the health of a store from the replies of its nodes. Does no I/O.
 
-use std::{collections::BTreeSet, fmt};
+use std::{fmt, sync::Arc, time::Duration};
 
+use paxos::{Membership, PeerHealth};
 use paxosrsm::message::{NodeStatus, ReplicaStatus};
 use pbservice::ServerRole;
 use protocol::{Gid, NodeId};
 use viewservice::{MemberAddr, Outage};
 
 use super::{Replies, is_leader};
+use crate::output;
 
 /// The condition of a store or a group, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HealthLevel {
     /// It serves, and keeps serving if any one node fails.
     Healthy,
-    /// It serves. Too few nodes were asked to tell whether it survives a failure.
-    Serving,
     /// It serves, but one more failure can stop it.
     Degraded,
     /// Some or all requests fail.
@@ -28,7 +28,6 @@ impl HealthLevel {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
-            Self::Serving => "serving",
             Self::Degraded => "degraded",
             Self::NotServing => "not serving",
             Self::Alarm => "alarm",
@@ -51,6 +50,57 @@ impl fmt::Display for Health {
     }
 }
 
+/// The condition of one node of a Paxos group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemberState {
+    /// It leads, or follows the leader.
+    Up,
+    /// It did not reply.
+    Unreachable,
+    /// It has lost its disk or its votes, so it can never vote again.
+    Refused,
+    /// Its disk does not finish writes.
+    DiskHangs,
+    /// It replied, but does not follow the leader.
+    CutOff,
+    /// It replied, but has been removed or has not been added yet.
+    NoMember,
+}
+
+impl MemberState {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Unreachable => "unreachable",
+            Self::Refused => "refused",
+            Self::DiskHangs => "disk-hangs",
+            Self::CutOff => "cut-off",
+            Self::NoMember => "no-member",
+        }
+    }
+}
+
+/// What a node and its leader say of that node.
+#[derive(Debug)]
+pub struct MemberHealth {
+    /// Its condition.
+    pub state: MemberState,
+    /// The first slot that it does not know to be committed, if it replied with the member's disk.
+    pub committed: Option<u64>,
+    /// The number of slots that it lacks, if it also answers the leader.
+    pub behind: Option<u64>,
+    /// The time since it last answered the leader.
+    pub last_contact: Option<Duration>,
+}
+
+impl MemberHealth {
+    /// Returns the columns BEHIND and CONTACT.
+    pub(crate) fn cells(&self) -> [String; 2] {
+        let contact = self.last_contact.map(|time| format!("{:.2}s", time.as_secs_f64()));
+        [output::or_dash(self.behind), output::or_dash(contact)]
+    }
+}
+
 /// What was observed of one Paxos group.
 pub struct GroupStatus {
     /// The group, or [`Gid::NONE`] for a shardmaster or an unsharded store.
@@ -66,23 +116,28 @@ impl GroupStatus {
         self.nodes.iter().flat_map(|(_, status)| status).map(|status| &status.replica)
     }
 
-    /// Returns the voters as the replicas report them. Without a reply, returns the asked nodes.
-    fn voters(&self) -> BTreeSet<NodeId> {
-        match self.replicas().next() {
-            Some(replica) => replica.consensus.voters.iter().copied().collect(),
+    fn replica(&self, node: NodeId) -> Option<&ReplicaStatus> {
+        self.replicas().find(|replica| replica.me == node)
+    }
+
+    /// Returns the newest membership that a node has reported.
+    pub(crate) fn membership(&self) -> Option<&Arc<Membership>> {
+        let memberships =
+            self.replicas().filter_map(|replica| replica.consensus.membership.as_ref());
+        memberships.max_by_key(|membership| membership.number)
+    }
+
+    /// Returns the voters of the newest membership. Without one, returns the asked nodes.
+    fn voters(&self) -> Vec<NodeId> {
+        match self.membership() {
+            Some(membership) => membership.voters.keys().copied().collect(),
             None => self.nodes.iter().map(|(node, _)| *node).collect(),
         }
     }
 
-    /// Returns the voters whose address is not known.
-    fn not_asked(&self) -> Vec<NodeId> {
-        let is_asked = |voter: &NodeId| self.nodes.iter().any(|(node, _)| node == voter);
-        self.voters().into_iter().filter(|voter| !is_asked(voter)).collect()
-    }
-
     /// Returns the leader with the highest term. The leader that a follower names counts only
     /// if that leader did not reply itself.
-    fn leader(&self) -> Option<NodeId> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         let has_no_reply = |node: &NodeId| self.replicas().all(|replica| replica.me != *node);
         let claims = self.nodes.iter().flat_map(|(_, status)| status).filter_map(|status| {
             let consensus = &status.replica.consensus;
@@ -92,15 +147,63 @@ impl GroupStatus {
         claims.max().map(|(_, leader)| leader)
     }
 
-    /// Returns why a replica does not count as up, although it replied.
-    fn defect(&self, replica: &ReplicaStatus) -> Option<String> {
-        let node = replica.me;
-        if replica.is_disk_stalled {
-            return Some(format!("the disk of node {} hangs", node.0));
-        }
+    /// Returns the status of the leader, if it has replied.
+    pub(crate) fn leader_status(&self) -> Option<&ReplicaStatus> {
+        self.replica(self.leader()?)
+    }
+
+    /// Returns what the leader knows of `node`.
+    fn peer(&self, node: NodeId) -> Option<&PeerHealth> {
+        self.leader_status()?.consensus.peers.iter().find(|peer| peer.node == node)
+    }
+
+    fn state(&self, node: NodeId) -> MemberState {
+        let is_refused = self.peer(node).is_some_and(|peer| peer.is_refused);
+        let Some(replica) = self.replica(node) else {
+            return if is_refused { MemberState::Refused } else { MemberState::Unreachable };
+        };
+        let own = replica.consensus.member.as_ref().map(|member| member.disk);
+        let listed = self.membership().map(|all| all.member(node).map(|member| member.disk));
         let is_other = |leader| node != leader && replica.consensus.leader != Some(leader);
-        let is_cut_off = self.leader().is_some_and(is_other);
-        is_cut_off.then(|| format!("node {} has no contact with the leader", node.0))
+        match listed {
+            Some(None) => MemberState::NoMember,
+            // The leader's `is_refused` may date from before the original disk was put back.
+            Some(disk) if disk != own => MemberState::Refused,
+            _ if replica.is_disk_stalled => MemberState::DiskHangs,
+            _ if self.leader().is_some_and(is_other) => MemberState::CutOff,
+            _ => MemberState::Up,
+        }
+    }
+
+    /// Judges one node. What the leader remembers of its log counts only while the node confirms
+    /// that it still has its disk.
+    #[must_use]
+    pub fn member_health(&self, node: NodeId) -> MemberHealth {
+        let (state, peer) = (self.state(node), self.peer(node));
+        let replica = self.replica(node).filter(|_| state != MemberState::Refused);
+        MemberHealth {
+            state,
+            committed: replica.map(|replica| replica.consensus.committed.0),
+            behind: replica.and(peer).and_then(|peer| peer.lag),
+            last_contact: peer.and_then(|peer| peer.last_contact),
+        }
+    }
+
+    /// Returns what the count of voters that are up does not say about a node.
+    fn remark(&self, node: NodeId) -> Option<String> {
+        let is_learner = self.membership().is_some_and(|all| all.learners.contains_key(&node));
+        let id = node.0;
+        Some(match self.state(node) {
+            MemberState::Refused => {
+                format!("node {id} has lost its disk and needs `synod member replace`")
+            }
+            MemberState::DiskHangs => format!("the disk of node {id} hangs"),
+            MemberState::CutOff => format!("node {id} has no contact with the leader"),
+            MemberState::NoMember => format!("node {id} is not a member"),
+            MemberState::Up if is_learner => format!("node {id} is a learner"),
+            MemberState::Unreachable if is_learner => format!("learner {id} is unreachable"),
+            MemberState::Up | MemberState::Unreachable => return None,
+        })
     }
 
     /// Returns a problem that needs an operator even if all nodes are up.
@@ -122,19 +225,32 @@ impl GroupStatus {
     }
 
     fn count_up(&self) -> usize {
-        self.replicas().filter(|replica| self.defect(replica).is_none()).count()
+        self.voters().into_iter().filter(|node| self.state(*node) == MemberState::Up).count()
+    }
+
+    /// Returns whether a voter that is not up may vote nevertheless. The leader may reach a node
+    /// that cannot connect to it, or that this program cannot reach.
+    fn may_vote(&self, node: NodeId) -> bool {
+        match self.state(node) {
+            MemberState::Up | MemberState::CutOff => true,
+            MemberState::Unreachable => {
+                self.leader_status().is_none()
+                    || self.peer(node).is_some_and(|peer| peer.lag.is_some())
+            }
+            _ => false,
+        }
     }
 
     fn majority(&self) -> usize {
         self.voters().len() / 2 + 1
     }
 
-    /// Returns how many more nodes can fail, even if those that were not asked are down.
+    /// Returns how many more nodes can fail.
     fn tolerated(&self) -> usize {
         self.count_up().saturating_sub(self.majority())
     }
 
-    /// Judges the group against all its voters, including those that were not asked.
+    /// Judges the group against the voters of its newest membership.
     #[must_use]
     pub fn health(&self) -> Health {
         let health = self.availability();
@@ -144,15 +260,13 @@ impl GroupStatus {
         }
     }
 
-    pub(super) fn availability(&self) -> Health {
-        let not_asked = self.not_asked();
-        let up_at_most = self.count_up() + not_asked.len();
+    pub(crate) fn availability(&self) -> Health {
         let count = format!("{} of {} nodes up", self.count_up(), self.voters().len());
-        // A node that cannot connect to the leader still votes if the leader can connect to it.
-        // A successful read proves enough such votes, but says nothing about disks.
-        let with_working_disk = self.replicas().filter(|replica| !replica.is_disk_stalled).count();
-        let voting_at_most =
-            if self.can_read { with_working_disk + not_asked.len() } else { up_at_most };
+        // A successful read proves enough votes, but says nothing about disks.
+        let voting_at_most = match self.can_read && self.leader().is_some() {
+            true => self.voters().into_iter().filter(|node| self.may_vote(*node)).count(),
+            false => self.count_up(),
+        };
         let (state, text) = match self.leader() {
             _ if voting_at_most < self.majority() => {
                 (HealthLevel::NotServing, format!("no majority, {count}"))
@@ -163,9 +277,6 @@ impl GroupStatus {
             }
             Some(NodeId(leader)) => {
                 let (state, margin) = match self.tolerated() {
-                    0 if up_at_most > self.majority() => {
-                        (HealthLevel::Serving, "one more failure may stop it".to_owned())
-                    }
                     0 => (HealthLevel::Degraded, "one more failure stops it".to_owned()),
                     tolerated => (HealthLevel::Healthy, format!("{tolerated} more can fail")),
                 };
@@ -173,8 +284,7 @@ impl GroupStatus {
             }
         };
         let mut parts = vec![text];
-        parts.extend(self.replicas().filter_map(|replica| self.defect(replica)));
-        parts.extend(not_asked.iter().map(|node| format!("node {} was not asked", node.0)));
+        parts.extend(self.nodes.iter().filter_map(|(node, _)| self.remark(*node)));
         Health(state, parts.join("; "))
     }
 }

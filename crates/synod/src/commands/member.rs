@@ -1,0 +1,302 @@
+//! `synod member`: lists and changes the members of a Paxos group.
+//!
+//! This file has the flags, selects the group and prints the result. `changes.rs` does the work.
+
+mod changes;
+
+use std::{str::FromStr, sync::Arc, time::Duration};
+
+use clap::{Args, Id, Subcommand};
+use humantime::parse_duration;
+use net::{Addr, TcpNetwork};
+use paxos::Membership;
+use protocol::{Gid, NodeId};
+use serde_json::json;
+
+pub(crate) use changes::Group;
+
+use crate::{
+    addresses::Addresses,
+    commands::status::{self, health::GroupStatus},
+    endpoints::Endpoints,
+    error::{CliError, Exit},
+    flags::{Format, StoreFlags, StoreKind, typed_store},
+    output::{self, row},
+    store::{self, Connections, StoreAddr},
+};
+
+const COLUMNS: [&str; 7] = ["NODE", "ROLE", "STATE", "COMMITTED", "BEHIND", "CONTACT", "ADDRESS"];
+
+/// The arguments of `synod member`.
+#[derive(Args)]
+#[command(subcommand_required = true, arg_required_else_help = true)]
+pub(crate) struct MemberFlags {
+    #[command(subcommand)]
+    command: MemberCommand,
+    /// Select this group of a sharded store instead of its shardmaster. With --peers, call the
+    /// group there and not at the addresses that the shardmaster has.
+    #[arg(long, global = true, env = "SYNOD_GROUP")]
+    group: Option<u32>,
+    /// Connect to these replicas of a lock service: HOST:PORT,... or 1=HOST:PORT,2=...
+    #[arg(long, global = true, env = "SYNOD_LOCKS")]
+    locks: Option<Endpoints>,
+    #[command(flatten)]
+    store_flags: StoreFlags,
+}
+
+/// The subcommands of `synod member`.
+#[derive(Subcommand)]
+enum MemberCommand {
+    /// List the members with their health and addresses.
+    #[command(after_help = LIST_HELP)]
+    List,
+    /// Add a node as a learner, which gets the log but does not vote.
+    #[command(after_help = ADD_HELP)]
+    Add {
+        /// Add this node, which was started with --join.
+        #[arg(value_name = "ID=ADDR")]
+        node: NewNode,
+    },
+    /// Make a learner a voter.
+    #[command(after_help = PROMOTE_HELP)]
+    Promote {
+        /// Promote the learner with this id.
+        node: u16,
+        /// Wait up to this long, such as 10m, for the learner to catch up.
+        #[arg(long, default_value = "0s", value_parser = parse_duration)]
+        wait: Duration,
+    },
+    /// Remove a member for good.
+    #[command(after_help = REMOVE_HELP)]
+    Remove {
+        /// Remove the member with this id.
+        node: u16,
+        /// Allow leaving fewer than three voters, which survive no failure.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Replace a member, dead or alive, by a new node.
+    #[command(after_help = REPLACE_HELP)]
+    Replace {
+        /// Remove the member with this id.
+        old: u16,
+        /// Make this node a voter, which was started with --join.
+        #[arg(value_name = "ID=ADDR")]
+        new: NewNode,
+        /// Wait up to this long for the new node to catch up.
+        #[arg(long, default_value = "10m", value_parser = parse_duration)]
+        wait: Duration,
+    },
+    /// Tell the group the new addresses of members that have kept their data.
+    #[command(after_help = MOVE_HELP)]
+    Move {
+        /// Use these addresses, at which the members already run.
+        #[arg(value_name = "ID=ADDR,...")]
+        nodes: Addresses,
+    },
+}
+
+/// One node and its address: `4=10.0.0.4:7001`.
+#[derive(Clone)]
+struct NewNode(NodeId, Addr);
+
+impl FromStr for NewNode {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let Addresses(mut nodes) = text.parse()?;
+        match nodes.pop_first() {
+            Some((node, addr)) if nodes.is_empty() => Ok(Self(node, addr)),
+            _ => Err("name one node at a time".to_owned()),
+        }
+    }
+}
+
+/// Runs a subcommand. `typed` are the flags on the command line, and `store` is `--store`.
+pub(crate) async fn run(
+    flags: &MemberFlags,
+    typed: &[Id],
+    store: StoreKind,
+    format: Format,
+) -> Result<(), CliError> {
+    let mut group = flags.select_group(typed, store).await?;
+    let membership = match &flags.command {
+        MemberCommand::List => return print_members(&group.survey().await?, format),
+        MemberCommand::Add { node: NewNode(node, addr) } => group.add(*node, addr).await?,
+        MemberCommand::Promote { node, wait } => group.promote(NodeId(*node), *wait).await?,
+        MemberCommand::Remove { node, yes } => group.remove(NodeId(*node), *yes).await?,
+        MemberCommand::Replace { old, new: NewNode(new, addr), wait } => {
+            group.replace(NodeId(*old), *new, addr, *wait).await?
+        }
+        MemberCommand::Move { nodes } => group.move_members(nodes).await?,
+    };
+    print_membership(&membership, format)
+}
+
+impl MemberFlags {
+    /// Connects to the group that the flags name. Typed flags win over exported settings.
+    async fn select_group(&self, typed: &[Id], store: StoreKind) -> Result<Group, CliError> {
+        let flags = &self.store_flags;
+        let (timeout, seed) = (flags.timeout(), std::process::id().into());
+        let is_typed = |flag| typed.iter().any(|id| id == flag);
+        let is_store_typed =
+            ["store", "peers", "view", "master", "group"].into_iter().any(is_typed);
+        if let Some(locks) = self.locks.as_ref().filter(|_| is_typed("locks") || !is_store_typed) {
+            let is_store_set = flags.peers.is_some() || flags.master.is_some();
+            if is_store_typed || (is_store_set && !is_typed("locks")) {
+                return Err(CliError::usage(
+                    "both a store and a lock service are given: pass one of --peers, --master and \
+                     --locks",
+                ));
+            }
+            let nodes = locks.resolve(timeout).await?.0;
+            let locks = paxosrsm::Connections::<lockmgr::LockStateMachine>::new(
+                Arc::new(TcpNetwork),
+                nodes,
+                seed,
+            );
+            return Ok(Group::new(locks, "lock serve".to_owned(), timeout));
+        }
+        if let (Some(gid), Some(peers)) = (self.group, &flags.peers)
+            && is_typed("group")
+            && is_typed("peers")
+        {
+            let store = shardkv::Connections::new(Arc::new(TcpNetwork), [].into(), seed);
+            let group = store.group_at(Gid(gid), peers.resolve(timeout).await?.0);
+            return Ok(Group::new(group, format!("shard --groups {gid} --master ..."), timeout));
+        }
+        let kind = match (typed_store(typed, store)?, is_typed("group")) {
+            (None | Some(StoreKind::Shard), true) => StoreKind::Shard,
+            (_, true) => return Err(CliError::usage("only a sharded store has a --group")),
+            (kind, false) => kind.unwrap_or(store),
+        };
+        let store_addr = StoreAddr::from_flags(kind, flags).await?;
+        connect(&store_addr, self.group.map_or(Gid::NONE, Gid), timeout).await
+    }
+}
+
+/// Connects to a group of a store. [`Gid::NONE`] selects the shardmaster of a sharded store.
+pub(crate) async fn connect(
+    store_addr: &StoreAddr,
+    gid: Gid,
+    timeout: Duration,
+) -> Result<Group, CliError> {
+    let seed = std::process::id().into();
+    match (store_addr.connect(seed), store_addr) {
+        (Connections::Kv(group), _) => Ok(Group::new(group, "kv".to_owned(), timeout)),
+        (Connections::Shard(store), StoreAddr::Shard { master }) if gid.is_some() => {
+            let mut client = shardmaster::Client::new(store.master().clone(), seed);
+            client.timeout = timeout;
+            let map = match client.map(None).await {
+                Ok(map) => map,
+                // A group can change its members while the shardmaster has no majority.
+                Err(error) => client.newest_known_map().await.ok_or(error)?,
+            };
+            if map.members(gid).is_none() {
+                let hint = "if it has not joined yet, add --peers with its addresses";
+                return Err(CliError::new(Exit::NotFound, format!("there is no {gid}: {hint}")));
+            }
+            let command = format!("shard --groups {} --master {master}", gid.0);
+            Ok(Group::new(store.group(gid, &map), command, timeout))
+        }
+        (Connections::Shard(store), _) => {
+            Ok(Group::new(store.master().clone(), "master".to_owned(), timeout))
+        }
+        (Connections::Pb(_), _) => Err(store::unsupported_by_pb("member")),
+    }
+}
+
+fn print_members(group: &GroupStatus, format: Format) -> Result<(), CliError> {
+    let membership = group.membership().expect("a survey fails without a membership");
+    let mut rows = Vec::new();
+    for (node, member) in membership.members() {
+        let health = group.member_health(node);
+        let role = match membership.is_voter(node) {
+            true if group.leader() == Some(node) => "leader",
+            true => "voter",
+            false => "learner",
+        };
+        let address = output::escape_cell(member.address.as_bytes());
+        let mut object = json!({"node": node.0, "role": role, "address": member.address});
+        object["committed"] = json!(health.committed);
+        status::add_health(&mut object, &health);
+        output::print_if_json(format, &object)?;
+        let ([behind, contact], committed) = (health.cells(), output::or_dash(health.committed));
+        rows.push(row![node.0, role, health.state.name(), committed, behind, contact, address]);
+    }
+    output::print_table(format, &COLUMNS, &rows)?;
+    if format == Format::Plain { Ok(()) } else { print_membership(membership, format) }
+}
+
+/// Prints the voters and learners. The plain format has the voters as `--peers` takes them.
+fn print_membership(membership: &Membership, format: Format) -> Result<(), CliError> {
+    let Membership { number, voters, learners, .. } = membership;
+    let ids = [voters, learners].map(|members| Vec::from_iter(members.keys().map(|node| node.0)));
+    let peers = voters.iter().map(|(node, member)| (*node, Addr::from(member.address.as_str())));
+    let peers = Addresses(peers.collect()).to_string();
+    let object =
+        json!({"membership": number, "voters": ids[0], "learners": ids[1], "peers": peers});
+    let peers = output::escape_cell(peers.as_bytes());
+    let mut table = format!("membership {number}: voters {peers}");
+    if !learners.is_empty() {
+        table += &format!("; learners {}", output::comma_separated(ids[1].iter()));
+    }
+    output::print_result(format, &object, &peers, &table)
+}
+
+pub(crate) const HELP: &str = "\
+--peers selects a single group, --master a shardmaster, --master with --group N a group of a sharded
+store, and --locks a lock service. One address of the group is enough.
+
+Each command can be repeated, and continues where it was interrupted. It prints its steps on
+standard error, and then the voters as --peers takes them.
+
+Exit codes: 0 done or already so, 3 no such member, 4 refused, 5 unfinished or unknown (repeat the
+command), 6 no leader or the new node is unreachable.";
+
+const LIST_HELP: &str = "\
+Examples:
+  synod member list --peers 127.0.0.1:7001
+  synod member list --master 127.0.0.1:7301 --group 2 -o json
+
+COMMITTED is what the member reports itself. BEHIND is the number of slots that it lacks, and
+CONTACT the time since its last reply, both as the leader sees them.";
+
+const ADD_HELP: &str = "\
+Example:
+  synod kv --bootstrap --join --id 4 --data data/4 --peers 4=db4:7001,1=db1:7001 &
+  synod member add 4=db4:7001 --peers db1:7001
+  synod member promote 4 --wait 10m --peers db1:7001
+
+The id must be new to the group, and in a sharded store to the whole store.";
+
+const PROMOTE_HELP: &str = "\
+Example:
+  synod member promote 4 --wait 10m --peers db1:7001
+
+A learner is refused until it has caught up, because a voter that lags can stall the group.";
+
+const REMOVE_HELP: &str = "\
+Example:
+  synod member remove 3 --peers db1:7001
+
+A leader hands the leadership over first. The removed node exits with 0 once it has no group left.
+Its id can never be used again. A removal is refused unless a majority of the remaining voters is
+healthy.";
+
+const REPLACE_HELP: &str = "\
+Examples:
+  synod kv --bootstrap --join --id 4 --data data/4 --peers 4=db4:7001,1=db1:7001 &
+  synod member replace 3 4=db4:7001 --peers db1:7001
+  synod member replace 13 14=db4:7311 --master db1:7301 --group 1
+
+The new node is added as a learner and catches up. It is then promoted and the old one is removed,
+in the order that needs the fewest nodes to stay up. The new node may have the old one's address,
+but never its id.";
+
+const MOVE_HELP: &str = "\
+Examples:
+  synod kv --data data/2 --peers 1=db1:7001,2=db9:7001,3=db3:7001 &
+  synod member move 2=db9:7001 --peers db1:7001
+
+Start each member at its new address first. An address at which it does not answer is refused.";
