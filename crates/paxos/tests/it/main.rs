@@ -12,6 +12,7 @@ mod scenarios;
 
 // The interface: `Node` and `RawNode`
 mod node;
+mod replace;
 
 // Every order of messages
 mod interleavings;
