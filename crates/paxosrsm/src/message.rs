@@ -2,17 +2,18 @@
 //!
 //! A message that implements [`Immediate`] may be sent before pending log records are durable.
 
+use std::{collections::BTreeMap, sync::Arc};
+
 use bytes::Bytes;
 use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    consensus::{Level, RequestError, Slot, Status},
+    consensus::{Level, Membership, MembershipChange, RequestError, Slot, Status, Stop},
     snapshot::{ChunkRequest, Digest, Job, JobResult},
 };
 
-/// The maximum size of a snapshot chunk.
-pub const MAX_CHUNK_BYTES: usize = 512 << 10;
+pub use paxos::snapshot::MAX_CHUNK_BYTES;
 
 /// A request to a replica. `Q` is the request type of its consensus core.
 ///
@@ -39,6 +40,16 @@ pub enum Request<Q> {
     SnapshotDamaged(Slot),
     /// Tells the leader how much space a follower has left.
     PeerHeadroom(PeerHeadroom),
+    /// Asks for a change of the membership. A follower forwards it to the leader.
+    ChangeMembership {
+        /// The number of the present membership, so that a repeated request cannot act twice.
+        expected: u64,
+        /// The change.
+        change: MembershipChange,
+    },
+    /// Local: the node is about to stop, so the replica should hand over its leadership.
+    #[serde(skip)]
+    Resign,
     /// Local: this many bytes are left before the replica's disk reserve or quota. Sent once per
     /// [`SPACE_INTERVAL`](wal::space::SPACE_INTERVAL).
     #[serde(skip)]
@@ -100,6 +111,8 @@ pub enum Reply<R> {
     Status(Box<NodeStatus>),
     /// The reply to [`Request::Digest`].
     Digest(Digest),
+    /// The reply to [`Request::ChangeMembership`], once the change is complete.
+    Membership(Arc<Membership>),
 }
 
 /// The result of a successful [`ClientRequest`].
@@ -122,21 +135,9 @@ impl Immediate for ClientReply {
     const SAFE_BECAUSE: &'static str = "committed entries are already durable on a quorum";
 }
 
-/// A byte range of a snapshot file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotFileChunk {
-    /// The index of the snapshot.
-    pub upto: Slot,
-    /// The byte offset of the chunk.
-    pub offset: u64,
-    /// The size of the whole snapshot in bytes, or 0 if the replica does not have it.
-    pub total: u64,
-    /// The contents of the chunk.
-    pub bytes: Bytes,
-}
-impl Immediate for SnapshotFileChunk {
-    const SAFE_BECAUSE: &'static str = "only durable snapshots are served";
-}
+/// A byte range of the snapshot file whose index is the tag. Its `total` is 0 if the replica does
+/// not have that snapshot.
+pub type SnapshotFileChunk = paxos::snapshot::Chunk<Slot>;
 
 /// The index of the latest durable snapshot, if it covers the requested entries.
 ///
@@ -216,8 +217,15 @@ pub enum Output {
     },
     /// A snapshot downloaded from a peer has replaced this replica's state.
     SnapshotInstalled(Slot),
-    /// The replica's log is an older copy, so it has stopped voting. The process should exit.
-    VotesLost,
+    /// See [`consensus::Output::Membership`](crate::consensus::Output::Membership).
+    Membership {
+        /// The membership.
+        membership: Arc<Membership>,
+        /// Where to reach the members.
+        addresses: BTreeMap<NodeId, String>,
+    },
+    /// The replica takes no further part in its group.
+    Stopped(Stop),
     /// An encoded message from the leader's scheduler to another task in this process. It may be
     /// dropped, so the scheduler must repeat it.
     Notification(Bytes),
@@ -247,4 +255,5 @@ impl_from!(
     Reply::Snapshot(SnapshotReply),
     Reply::Status(Box<NodeStatus>),
     Reply::Digest(Digest),
+    Reply::Membership(Arc<Membership>),
 );

@@ -26,7 +26,6 @@ mod slow_hardware;
 mod testing;
 
 // Real files, sockets and processes
-#[cfg(feature = "wal")]
 mod conformance;
 mod examples;
 mod instances;

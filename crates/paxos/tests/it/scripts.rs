@@ -6,12 +6,12 @@ use std::{collections::BTreeMap, error::Error, fmt::Write as _, time::Duration};
 
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
+use paxos::testing::{founded, stamped};
 use paxos::{
     Ballot, Config, Mode, Slot, Value,
     agreement::{Accepted, Prepare, Promise},
     core::{
-        Accept, Forward, Heartbeat, Ignored, LocalRequest, Paxos, PeerRequest, Reply, Request,
-        Watermark,
+        Accept, Forward, Heartbeat, Ignored, LocalRequest, Paxos, PeerRequest, Reply, Watermark,
     },
 };
 use protocol::{CallId, NodeId};
@@ -27,6 +27,9 @@ fn is_hidden(text: &str) -> bool {
 /// Shortens `Debug` output for the scripts.
 fn abbreviate(text: &str) -> String {
     let mut text = hide_responders(text.replace("Watermark ", "").replace("Proposal ", ""));
+    if let Some((start, _)) = text.split_once(", addresses: {") {
+        text = format!("{start} }}");
+    }
     for (long, short) in [
         ("Prepare(Prepare {", "Prepare {"),
         ("Promise(Promise {", "Promise {"),
@@ -48,6 +51,8 @@ fn abbreviate(text: &str) -> String {
         (&format!("..{}", Slot::END), ".."),
         (", sent_at: None", ""),
         (", lease_until: None", ""),
+        (", membership: 0", ""),
+        ("Membership { membership: membership", "Membership { membership"),
         (", can_take_over: false", ""),
         (", can_take_over: true", ""),
         (", responders: []", ""),
@@ -120,6 +125,7 @@ impl PaxosScript {
         self.incarnations += 1;
         let seed = self.incarnations;
         self.runner.start_node(node, |records| {
+            let records = founded(&config).chain(records);
             Paxos::recover(config, seed, Slot(0), records).expect("valid configuration")
         });
     }
@@ -303,8 +309,8 @@ impl PaxosScript {
             self.runner.inject_reply(from, to, CallId(u64::MAX), reply);
             return Ok(());
         }
-        let request: Request = match fields[2] {
-            "prepare" => PeerRequest::Prepare(Prepare { ballot, slots }, None).into(),
+        let request = stamped(match fields[2] {
+            "prepare" => PeerRequest::Prepare(Prepare { ballot, slots }, None),
             "accept" => Accept { ballot, slot, value, watermark, in_flight_kib: 0 }.into(),
             "forward" => Forward { slot, value }.into(),
             "watermark" => {
@@ -312,7 +318,7 @@ impl PaxosScript {
                 Heartbeat { ballot, watermark, ..Heartbeat::default() }.into()
             }
             other => return Err(format!("unknown request {other}").into()),
-        };
+        });
         self.runner.inject_request(from, to, request);
         Ok(())
     }
