@@ -2,6 +2,9 @@
 //!
 //! A [`Clerk`] follows redirects, backs off and renews expired sessions. It retries a command with
 //! the same sequence number, so that the replicas can detect the duplicate.
+//!
+//! Each attempt names the membership that the clerk knows. A replica that has a newer one answers
+//! with its members, so a client learns of a change from its next request.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,6 +12,7 @@ use bytes::Bytes;
 use protocol::{NodeId, Rng, SeqNum};
 
 use crate::{
+    Members,
     consensus::RequestError,
     message::{ClientRequest, Reply},
     sessions::{ClientId, Command, Response},
@@ -36,6 +40,8 @@ pub enum AttemptResult {
     Done(Bytes, Option<NodeId>),
     /// The server returned an error.
     Error(RequestError),
+    /// The server did not serve the request, because the group now has these members.
+    Members(Members),
     /// There was no connection, so the request was not sent.
     Unreachable,
     /// The request was sent but no reply arrived. It may have been applied.
@@ -47,6 +53,7 @@ impl<R> From<Reply<R>> for AttemptResult {
         match reply {
             Reply::Done(done) => Self::Done(done.bytes, done.leader_hint),
             Reply::Error(error) => Self::Error(error),
+            Reply::Members(members) => Self::Members(members),
             _ => Self::NoReply,
         }
     }
@@ -118,6 +125,8 @@ impl LeaderHints {
 #[derive(Clone, Debug)]
 pub struct Clerk {
     servers: Vec<NodeId>,
+    /// The number of the membership that `servers` are from. Those given at the start count as 0.
+    membership: u64,
     /// The index in `servers` of the server to try next.
     server_index: usize,
     /// The id of the session, or `None` until one is registered.
@@ -148,6 +157,7 @@ impl Clerk {
         let server_index = rng.below(servers.len() as u64) as usize;
         Self {
             servers,
+            membership: 0,
             server_index,
             client: None,
             nonce,
@@ -221,11 +231,9 @@ impl Clerk {
             true => Command::<Bytes>::Register { nonce: self.nonce }.to_bytes(),
             false => self.bytes.clone(),
         };
-        Attempt {
-            to: self.leader_hint(),
-            delay,
-            request: ClientRequest { is_command: self.kind != RequestKind::Query, bytes },
-        }
+        let (is_command, membership) = (self.kind != RequestKind::Query, Some(self.membership));
+        let request = ClientRequest { is_command, bytes, membership };
+        Attempt { to: self.leader_hint(), delay, request }
     }
 
     /// Updates the client id and sequence number in the encoded command.
@@ -274,8 +282,25 @@ impl Clerk {
                 self.hints.on_unreachable(self.leader_hint());
                 self.try_next_server()
             }
+            AttemptResult::Members(members) => match self.on_members(&members) {
+                Some(attempt) => NextStep::Retry(attempt),
+                None => self.try_next_server(),
+            },
             AttemptResult::Error(error) => self.fail(error),
         }
+    }
+
+    /// Adopts `members` if they are newer, and then returns an attempt that replaces the one that
+    /// was to be sent next. Do not call it while an attempt is in flight.
+    pub fn on_members(&mut self, members: &Members) -> Option<Attempt> {
+        if !members.is_newer_than(self.membership) {
+            return None;
+        }
+        let current = self.leader_hint();
+        (self.servers, self.membership) = (members.addrs.keys().copied().collect(), members.number);
+        self.server_index =
+            self.index_of(current).unwrap_or(self.server_index % self.servers.len());
+        Some(self.attempt(Duration::ZERO))
     }
 
     fn index_of(&self, server: NodeId) -> Option<usize> {

@@ -1,5 +1,7 @@
 //! The async client of a replicated state machine: shared connections and the retry loop.
 
+mod directory;
+
 use std::{collections::BTreeMap, marker::PhantomData, sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -8,8 +10,10 @@ use net::{
     Addr, CallError, ClientError, Identity, Network, PeerTransport, Peers, PeersConfig, Retries,
 };
 use protocol::{Gid, NodeId};
+use tokio::sync::watch;
 
 use crate::{
+    Members,
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
     client_service::RequestValidator,
     consensus::{RequestError, Slot},
@@ -17,6 +21,7 @@ use crate::{
     snapshot::{ChunkRequest, Digest},
     state_machine::Codec,
 };
+use directory::Directory;
 
 /// The time after which a client tries another server. [`net::attempt_timeout`] extends it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -88,6 +93,12 @@ impl RetryingClient {
                 break;
             }
             is_retry = true;
+            match &self.connections.directory {
+                Some(directory) => {
+                    attempt = self.clerk.on_members(&directory.newest.borrow()).unwrap_or(attempt)
+                }
+                None => attempt.request.membership = None,
+            }
             let result = self.connections.attempt(attempt.to, attempt.request, &mut retries).await;
             match self.clerk.on_result(result) {
                 NextStep::Retry(next) => attempt = next,
@@ -123,18 +134,23 @@ fn call(
 
 /// Connections to the replicas of a group. Clones share the connections.
 ///
+/// They follow the group's membership, unless they come from [`to_group`](Self::to_group). Create
+/// them inside a runtime, so that they also do so while no request is sent.
+///
 /// `V` is the [`RequestValidator`] that names the service.
 pub struct Connections<V> {
     peers: Peers<ServiceRequest, ServiceReply>,
     group: Gid,
     servers: Vec<NodeId>,
+    directory: Option<Arc<Directory>>,
     service: PhantomData<fn() -> V>,
 }
 
 impl<V> Clone for Connections<V> {
     fn clone(&self) -> Self {
         let (peers, servers) = (self.peers.clone(), self.servers.clone());
-        Self { peers, group: self.group, servers, service: PhantomData }
+        let directory = self.directory.clone();
+        Self { peers, group: self.group, servers, directory, service: PhantomData }
     }
 }
 
@@ -154,7 +170,7 @@ impl<V: RequestValidator> Connections<V> {
         addrs: BTreeMap<NodeId, Addr>,
         seed: u64,
     ) -> Self {
-        let servers = addrs.keys().copied().collect();
+        let (servers, given) = (addrs.keys().copied().collect(), addrs.clone());
         let service = V::SERVICE.to_owned();
         let call_timeout = |(_, request): &ServiceRequest| match request {
             Request::Chunk(_) => CHUNK_TIMEOUT,
@@ -163,32 +179,35 @@ impl<V: RequestValidator> Connections<V> {
         let config =
             PeersConfig { identity, service, addrs, limits: V::LIMITS, call_timeout, seed };
         let peers = Peers::new(network, config);
-        Self { peers, group: Gid::NONE, servers, service: PhantomData }
+        let directory = (!given.is_empty()).then(|| Directory::new(peers.clone(), given));
+        Self { peers, group: Gid::NONE, servers, directory, service: PhantomData }
     }
 
-    /// Returns a clone that addresses `group`, whose replicas listen at `addrs`.
+    /// Returns a clone that addresses `group`, whose replicas listen at `addrs`. It calls no other
+    /// replicas: the caller follows the group's membership.
     #[must_use]
     pub fn to_group(&self, group: Gid, addrs: &BTreeMap<NodeId, Addr>) -> Self {
         for (node, addr) in addrs {
             self.peers.set_addr(*node, addr.clone());
         }
         let servers = addrs.keys().copied().collect();
-        Self { peers: self.peers.clone(), group, servers, service: PhantomData }
+        Self { peers: self.peers.clone(), group, servers, directory: None, service: PhantomData }
     }
 
     /// Like [`to_group`](Self::to_group) for a single replica, and cheap enough for every request.
     #[must_use]
     pub fn to_replica(&self, group: Gid, node: NodeId, addr: Addr) -> Self {
         self.peers.set_addr(node, addr);
-        Self { peers: self.peers.clone(), group, servers: vec![node], service: PhantomData }
+        let peers = self.peers.clone();
+        Self { peers, group, servers: vec![node], directory: None, service: PhantomData }
     }
 }
 
 impl<V> Connections<V> {
     /// Erases the type of the service.
     fn untyped(self) -> Connections<()> {
-        let Self { peers, group, servers, .. } = self;
-        Connections { peers, group, servers, service: PhantomData }
+        let Self { peers, group, servers, directory, .. } = self;
+        Connections { peers, group, servers, directory, service: PhantomData }
     }
 
     /// Returns the cluster id, once a server has accepted a connection.
@@ -197,10 +216,23 @@ impl<V> Connections<V> {
         self.peers.identity().cluster()
     }
 
-    /// Returns the ids of the servers in ascending order.
+    /// Returns the ids of the servers that were given at the start, in ascending order.
     #[must_use]
     pub fn servers(&self) -> &[NodeId] {
         &self.servers
+    }
+
+    /// Returns the newest members that these connections know, if they follow the membership. Until
+    /// the first change, these are the given servers without an identity.
+    #[must_use]
+    pub fn watch_members(&self) -> Option<watch::Receiver<Members>> {
+        self.directory.as_ref().map(|directory| directory.newest.subscribe())
+    }
+
+    /// Asks `server` for the members that it knows.
+    pub async fn members(&self, server: NodeId) -> Result<Members, CallError> {
+        let extract = |reply| if let Reply::Members(body) = reply { Some(body) } else { None };
+        self.request(server, Request::Members, extract).await
     }
 
     async fn request<T>(
@@ -267,7 +299,14 @@ impl<V> Connections<V> {
         retries: &mut Retries,
     ) -> AttemptResult {
         let bytes = request.bytes.len();
-        match self.peers.attempt(to, (self.group, Request::Client(request)), bytes, retries).await {
+        let request = (self.group, Request::Client(request));
+        let result = self.peers.attempt(to, request, bytes, retries).await;
+        match (&self.directory, &result) {
+            (Some(directory), Ok(Reply::Members(members))) => directory.learn(members),
+            (Some(directory), Err(error)) => directory.on_error(to, error),
+            _ => {}
+        }
+        match result {
             Ok(Reply::Error(error @ RequestError::NotLeader(None))) => {
                 retries.set_cause(to, format!("{to} cannot reach a leader"));
                 AttemptResult::Error(error)

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time};
 
 use crate::{
+    Members,
     consensus::{self, Consensus, MAX_COMMAND_BYTES, RequestError, Slot},
     message::{ClientReply, ClientRequest, NodeStatus, Output, ReplicaStatus, Reply, Request},
     snapshot::Restored,
@@ -72,6 +73,8 @@ pub struct ReplicaCore<C, S: ?Sized> {
     consensus: C,
     /// The number of members that vote.
     voters: usize,
+    /// The members for clients, or `None` until this replica has a membership.
+    members: Option<Members>,
     application: Box<S>,
     /// The next index to apply.
     applied: Slot,
@@ -100,9 +103,14 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         &mut self,
         now: Time,
         responder: Responder,
-        request: ClientRequest,
+        mut request: ClientRequest,
         fx: &mut Effects<Self>,
     ) {
+        if let (Some(known), Some(members)) = (request.membership.take(), &self.members)
+            && members.is_newer_than(known)
+        {
+            return fx.reply_immediately(responder, members.clone());
+        }
         if request.is_command
             && let Some(response) = self.application.cached_response(&request.bytes)
         {
@@ -262,6 +270,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         Self {
             config,
             voters: consensus.status().voters.len(),
+            members: Some(Members::default()),
             consensus,
             application,
             applied,
@@ -380,6 +389,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 let status = NodeStatus { replica: self.status(), ..NodeStatus::default() };
                 fx.reply_immediately(responder, Box::new(status));
             }
+            Request::Members => match self.members.clone() {
+                Some(members) => fx.reply_immediately(responder, members),
+                None => fx.reply_immediately(responder, RequestError::NotLeader(None)),
+            },
             Request::Digest => self.on_digest_request(responder, fx),
         }
     }

@@ -7,6 +7,7 @@ use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    Members,
     consensus::{Level, RequestError, Slot, Status},
     snapshot::{ChunkRequest, Digest, Job, JobResult},
 };
@@ -39,6 +40,8 @@ pub enum Request<Q> {
     SnapshotDamaged(Slot),
     /// Tells the leader how much space a follower has left.
     PeerHeadroom(PeerHeadroom),
+    /// Asks for the members that the replica knows.
+    Members,
     /// Local: this many bytes are left before the replica's disk reserve or quota. Sent once per
     /// [`SPACE_INTERVAL`](wal::space::SPACE_INTERVAL).
     #[serde(skip)]
@@ -59,6 +62,9 @@ pub struct ClientRequest {
     pub is_command: bool,
     /// The command or query in the state machine's encoding.
     pub bytes: Bytes,
+    /// The number of the membership that the client knows. A replica that has a newer one does not
+    /// serve the request, and answers [`Reply::Members`]. `None` skips this check.
+    pub membership: Option<u64>,
 }
 impl Immediate for ClientRequest {
     const SAFE_BECAUSE: &'static str = "it only forwards a client's request";
@@ -67,12 +73,12 @@ impl Immediate for ClientRequest {
 impl<Q> Request<Q> {
     /// Creates a request to apply an encoded command.
     pub fn command(bytes: Bytes) -> Self {
-        Self::Client(ClientRequest { is_command: true, bytes })
+        Self::Client(ClientRequest { is_command: true, bytes, membership: None })
     }
 
     /// Creates a request to run an encoded query.
     pub fn query(bytes: Bytes) -> Self {
-        Self::Client(ClientRequest { is_command: false, bytes })
+        Self::Client(ClientRequest { is_command: false, bytes, membership: None })
     }
 }
 
@@ -100,6 +106,8 @@ pub enum Reply<R> {
     Status(Box<NodeStatus>),
     /// The reply to [`Request::Digest`].
     Digest(Digest),
+    /// The reply to [`Request::Members`], and to a client that knows only earlier members.
+    Members(Members),
 }
 
 /// The result of a successful [`ClientRequest`].
@@ -247,4 +255,5 @@ impl_from!(
     Reply::Snapshot(SnapshotReply),
     Reply::Status(Box<NodeStatus>),
     Reply::Digest(Digest),
+    Reply::Members(Members),
 );

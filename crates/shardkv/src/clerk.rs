@@ -2,16 +2,17 @@
 //!
 //! The [`Clerk`] routes each request by its cached shard map. After a stale map, a migration or a
 //! leader change it resends the request under the same id, so the request is applied at most once.
+//! A group that has newer members than the map answers with them, and the clerk corrects its copy.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use paxosrsm::{
-    ClientId, Codec, RequestError, SeqNum,
+    ClientId, Codec, Members, RequestError, SeqNum,
     clerk::{AttemptResult, LeaderHints},
 };
 use protocol::{NodeId, Rng};
-use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
+use shardmaster::{ConfigNum, Gid, GroupInfo, ShardId, ShardMap};
 
 use crate::{
     Command, MAX_PARTICIPANTS, Map, MiniTransaction, ParticipantCommand, Query, QueryResult,
@@ -63,6 +64,8 @@ pub struct Attempt {
     pub bytes: Bytes,
     /// Whether `bytes` is a command rather than a query.
     pub is_command: bool,
+    /// The number of the group's membership in the cached map.
+    pub membership: u64,
 }
 
 /// A request for the group that serves all its shards.
@@ -410,8 +413,8 @@ impl Clerk {
         if pending.is_id_assigned_by_clerk && shards.len() > MAX_PARTICIPANTS {
             return self.refuse(pending, RefusalReason::TooLarge);
         }
-        let members = map.members(gid).filter(|members| !members.is_empty());
-        let Some(members) = members else {
+        let group = map.group_info(gid).filter(|group| !group.members.is_empty());
+        let Some(&GroupInfo { ref members, membership, .. }) = group else {
             // The shard is unassigned. A later configuration may assign it.
             return Step::FetchMap(map.num, delay.max(MAX_BACKOFF));
         };
@@ -445,7 +448,7 @@ impl Clerk {
             }
         };
         self.leaders.insert(gid, to);
-        Step::Send(Attempt { gid, to, delay, bytes, is_command })
+        Step::Send(Attempt { gid, to, delay, bytes, is_command, membership })
     }
 
     /// Handles the result of the last attempt and returns the next step.
@@ -475,6 +478,7 @@ impl Clerk {
                 self.hint_filter.on_unreachable(pending.to);
                 self.try_other_replica(pending, None)
             }
+            AttemptResult::Members(members) => self.on_members(pending, &members),
             AttemptResult::Error(RequestError::TooLarge) => {
                 self.refuse(pending, RefusalReason::TooLarge)
             }
@@ -484,6 +488,16 @@ impl Clerk {
             AttemptResult::Error(RequestError::Malformed) => {
                 self.refuse(pending, RefusalReason::Malformed)
             }
+        }
+    }
+
+    /// Notes a group's new members in the cached map, which needs no shardmaster.
+    fn on_members(&mut self, pending: &mut PendingRequest, members: &Members) -> Step {
+        let Some(map) = self.map.as_mut().map(Arc::make_mut) else { return self.retry(pending) };
+        map.update_members(pending.gid, members);
+        match map.group_info(pending.gid) {
+            Some(group) if group.identity == members.identity => self.retry(pending),
+            _ => self.try_other_replica(pending, None),
         }
     }
 

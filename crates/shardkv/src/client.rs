@@ -12,16 +12,16 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvpaxos::{Expect, Version};
 use net::{Addr, Network, Retries, deadline_after};
-use paxosrsm::{ClientId, Codec, RetryingClient, clerk};
+use paxosrsm::{ClientId, ClientRequest, clerk};
 use protocol::{Gid, NodeId};
-use shardmaster::{ConfigNum, GroupIdentity, GroupMembers, JoiningGroup, ShardId, ShardMap};
+use shardmaster::{ConfigNum, GroupMembers, JoiningGroup, ShardId, ShardMap};
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep, timeout, timeout_at},
 };
 
 use crate::{
-    AbortReason, Clerk, Command, Compare, Group, MiniTransaction, Op, OpResult, Query, QueryResult,
+    AbortReason, Clerk, Compare, Group, MiniTransaction, Op, OpResult, Query, QueryResult,
     ReadResult, Response, StartTimestamp, TxnId, TxnStart,
     clerk::{Attempt, MAX_MAP_WAIT, PendingRequest, RefusalReason, ShardReply, ShardRequest, Step},
     participant::{Correction, wall_clock},
@@ -34,6 +34,9 @@ use master::{MasterCalls, MasterRequest};
 /// capacity is reserved for the requests that unlock keys.
 pub const MAX_WAITING_CALLS: usize =
     <Group as paxosrsm::client_service::RequestValidator>::LIMITS.max_in_flight * 3 / 4;
+
+/// The delay before [`Connections::identify`] asks the next replica.
+const IDENTIFY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The error of an operation. Each variant states whether the operation may have been applied.
 pub type Error = net::ClientError<MultipleGroups>;
@@ -95,28 +98,29 @@ impl Connections {
         self.groups.to_group(gid, &addrs)
     }
 
-    /// Gives the group at `addrs` a random identity unless it has one, and returns what the
-    /// shardmaster needs to add the group.
+    /// Asks the group at `addrs` for its identity, and returns what the shardmaster needs to add it.
     ///
     /// # Errors
     ///
-    /// If the group cannot write to its log within `timeout`. The call can be repeated.
+    /// If no replica answers within `timeout`. A new group answers once it is founded.
     pub async fn identify(
         &self,
         gid: Gid,
         addrs: BTreeMap<NodeId, Addr>,
         timeout: Duration,
     ) -> Result<JoiningGroup, Error> {
-        // Not derived from a seed: a group and its replacement could then get the same identity.
-        let random = net::random_nonce();
         let members = addrs.iter().map(|(node, addr)| (*node, addr.to_string())).collect();
-        let mut client = RetryingClient::new(self.group_at(gid, addrs), random);
-        let command = Command::Identify(GroupIdentity(random)).to_bytes();
-        let reply = client.submit_without_session(command, timeout).await;
-        match Response::decode(&reply.map_err(net::ClientError::widen::<MultipleGroups>)?) {
-            Some(Response::Identity(identity)) => Ok(JoiningGroup { members, identity }),
-            _ => Err(Error::Malformed),
+        let (group, mut retries) = (self.group_at(gid, addrs), Retries::new(timeout));
+        for node in group.servers().iter().cycle() {
+            match group.members(*node).await {
+                Ok(known) => return Ok(JoiningGroup { members, identity: known.identity }),
+                Err(error) => retries.set_cause(*node, error.to_string()),
+            }
+            if !retries.back_off(IDENTIFY_BACKOFF).await {
+                break;
+            }
         }
+        Err(retries.give_up(false).widen())
     }
 
     /// Returns connections to a group at the addresses listed in `map`.
@@ -571,12 +575,13 @@ impl Client {
             // Unlike `Unreachable`, this keeps the clerk's leader hint.
             return clerk::AttemptResult::Error(paxosrsm::RequestError::Busy);
         }
-        let Attempt { gid, to, bytes, is_command, .. } = attempt;
+        let Attempt { gid, to, bytes, is_command, membership, .. } = attempt;
         let addr =
             self.map().and_then(|map| Some(Addr::from(map.members(gid)?.get(&to)?.as_str())));
         let Some(addr) = addr else { return clerk::AttemptResult::Unreachable };
         let group = self.shared.connections.groups.to_replica(gid, to, addr);
-        group.attempt(to, paxosrsm::ClientRequest { is_command, bytes }, retries).await
+        let request = ClientRequest { is_command, bytes, membership: Some(membership) };
+        group.attempt(to, request, retries).await
     }
 
     /// Returns the semaphore of `node` if the request counts towards [`MAX_WAITING_CALLS`].

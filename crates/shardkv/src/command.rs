@@ -9,7 +9,7 @@ use lockmgr::StartTimestamp;
 use paxosrsm::{SeqNum, impl_codec};
 use protocol::codec;
 use serde::{Deserialize, Serialize};
-use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupMembers, ShardId, ShardMap};
+use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupMembers, ShardId, ShardMap};
 use strum::EnumDiscriminants;
 
 use crate::{
@@ -42,9 +42,6 @@ pub enum Command {
     Forget(Vec<(TxnId, ShardId)>),
     /// A change of the configuration or of a shard's ownership.
     Migrator(MigratorCommand),
-    /// Gives the group this identity, unless it already has one. Returns the identity in effect. An
-    /// administrator sends this before adding the group.
-    Identify(GroupIdentity),
 }
 
 /// A step of two-phase commit, sent by a coordinator or a resolver.
@@ -177,7 +174,7 @@ impl Command {
                 is_valid_id(id) && is_valid_set(participants)
             }
             // These create no record from a client's input. `Install` checks its own chunk.
-            Self::Forget(_) | Self::Migrator(_) | Self::Identify(_) => true,
+            Self::Forget(_) | Self::Migrator(_) => true,
         }
     }
 }
@@ -206,8 +203,6 @@ pub enum Response {
     TxnStatus(Vec<TxnStatus>),
     /// The command was applied, or had nothing left to do.
     Ok,
-    /// The group's identity after an `Identify`.
-    Identity(GroupIdentity),
     /// Not applied: the group has not reached the command's configuration yet.
     ConfigNotReached,
     /// Not applied: the command is invalid or outdated.
@@ -330,8 +325,6 @@ pub struct PreparedTxn {
 /// A group's migration state, as polled by its migrator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingMigrations {
-    /// The group's identity, if it has one.
-    pub identity: Option<GroupIdentity>,
     /// The group's current configuration.
     pub config: ConfigNum,
     /// The client ids that the group knows to have expired.

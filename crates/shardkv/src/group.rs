@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use kvpaxos::Version;
 use serde::{Deserialize, Serialize};
-use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupIdentity, Scheme, ShardId, ShardMap};
+use shardmaster::{ConfigNum, ExpiredClients, Gid, Scheme, ShardId, ShardMap};
 
 use crate::{
     Map,
@@ -83,7 +83,6 @@ pub struct RetiredShard {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     gid: Gid,
-    pub(crate) identity: Option<GroupIdentity>,
     pub(crate) map: ShardMap,
     pub(crate) expired: ExpiredClients,
     pub(crate) owned: BTreeMap<ShardId, OwnedShard>,
@@ -104,7 +103,6 @@ impl Group {
     pub fn new(gid: Gid) -> Self {
         Self {
             gid,
-            identity: None,
             map: ShardMap::initial(Scheme::default(), 1),
             expired: ExpiredClients::default(),
             owned: BTreeMap::new(),

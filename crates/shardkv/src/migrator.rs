@@ -9,7 +9,7 @@
 //!   poll the group ─┬─▶ get the next configuration ─▶ Reconfigure
 //!                   ├─▶ incoming: (Chunk ─▶ Install)* ─▶ Freeze ─▶ (Chunk ─▶ Install)*
 //!                   ├─▶ frozen: installed by the new owner? ─▶ Drop ─▶ FreeDropped*
-//!                   └─▶ report progress and load to the shardmaster
+//!                   └─▶ report members, progress and load to the shardmaster
 //! ```
 //!
 //! `Chunk` and `Freeze` go to the old owner. The other commands go to the migrator's own group.
@@ -24,7 +24,8 @@ use bytes::Bytes;
 use paxosrsm::Codec;
 use protocol::Time;
 use shardmaster::{
-    ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupMembers, GroupReport, ShardId, ShardMap,
+    ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupMembers, GroupReport, Members, ShardId,
+    ShardMap,
 };
 
 use crate::{
@@ -58,12 +59,12 @@ pub enum MigratorRequest {
     /// A command to another group.
     RemoteCommand(Gid, GroupMembers, Command),
     /// Asks the shardmaster for this group's next configuration after the given one.
-    NextConfig(Gid, ConfigNum, Option<GroupIdentity>),
+    NextConfig(Gid, ConfigNum, GroupIdentity),
     /// Asks the shardmaster whether each group has installed the given configuration.
     Installed(Vec<(Gid, ConfigNum)>),
     /// Asks the shardmaster for the latest configuration, to refresh addresses.
     LatestConfig,
-    /// Reports the group's progress and load to the shardmaster.
+    /// Reports the group's members, progress and load to the shardmaster.
     Report(GroupReport),
 }
 
@@ -104,6 +105,14 @@ struct Source {
     shard: ShardId,
     config: ConfigNum,
     gid: Gid,
+}
+
+impl Source {
+    /// Returns the old owner's replicas, unless `map` is too old: it may then list an earlier group
+    /// with the same id.
+    fn members_in(self, map: &ShardMap) -> Option<&GroupMembers> {
+        map.members(self.gid).filter(|_| map.num > self.config)
+    }
 }
 
 /// Identifies one attempt to pull a shard.
@@ -158,12 +167,13 @@ enum Purpose {
 #[derive(Debug, Default)]
 pub struct Migrator {
     gid: Gid,
+    members: Members,
     last_id: u64,
     in_flight: Map<MigratorRequestId, Purpose>,
     next_poll: Time,
     pulls: Map<Source, ShardPull>,
-    /// The configuration that was the latest when a pull last timed out. It has the old owner's new
-    /// addresses, if they have changed.
+    /// The latest configuration, fetched while incoming shards hold the group back. It has the
+    /// present members of their old owners.
     latest_map: ShardMap,
     /// The configuration last reported to the shardmaster as installed.
     reported: Option<ConfigNum>,
@@ -179,6 +189,14 @@ impl Migrator {
     #[must_use]
     pub fn new(gid: Gid) -> Self {
         Self { gid, ..Self::default() }
+    }
+
+    /// Sets the members that the local replica knows, and reports them at the next poll if they have
+    /// changed. Call it before each [`tick`](Self::tick).
+    pub fn set_members(&mut self, members: Members) {
+        if members != self.members {
+            (self.members, self.reported) = (members, None);
+        }
     }
 
     /// Returns when [`tick`](Self::tick) must be called next.
@@ -200,8 +218,8 @@ impl Migrator {
         self.next_poll = now.plus(POLL_INTERVAL);
         if !is_leader {
             // Drop all state: the new leader resumes from the group's log.
-            *self =
-                Self { last_id: self.last_id, next_poll: self.next_poll, ..Self::new(self.gid) };
+            let Self { gid, members, last_id, next_poll, .. } = std::mem::take(self);
+            *self = Self { gid, members, last_id, next_poll, ..Self::default() };
         } else if !self.is_in_flight(&Purpose::Poll) {
             self.send(
                 Purpose::Poll,
@@ -233,15 +251,8 @@ impl Migrator {
                     ));
                     self.send(Purpose::Reconfigure, expire, &mut requests);
                 }
-                // A group that has left, drained and joined again starts over, so shards that were
-                // incoming before it left do not hold it back.
-                if let Some(map) = map
-                    && (can_reconfigure || map.since(self.gid) == Some(map.num))
-                {
-                    let reconfigure = MigratorRequest::LocalCommand(Command::Migrator(
-                        MigratorCommand::Reconfigure(Box::new(map)),
-                    ));
-                    self.send(Purpose::Reconfigure, reconfigure, &mut requests);
+                if let Some(map) = map {
+                    self.on_next_config(map, can_reconfigure, &mut requests);
                 }
             }
             (Purpose::Installed(migrations), MigratorReply::Installed(installed)) => {
@@ -256,7 +267,7 @@ impl Migrator {
                     }
                 }
             }
-            (Purpose::LatestConfig, MigratorReply::LatestConfig(map)) => self.latest_map = map,
+            (Purpose::LatestConfig, MigratorReply::LatestConfig(map)) => self.on_latest_config(map),
             (Purpose::Reconfigure | Purpose::FreeDropped(_), _) => self.poll_now(now),
             (Purpose::Pull(pull_id, step), reply) => {
                 self.on_pull_reply(now, pull_id, step, reply, &mut requests)
@@ -267,6 +278,26 @@ impl Migrator {
             _ => {}
         }
         requests
+    }
+
+    fn on_next_config(&mut self, map: ShardMap, can_reconfigure: bool, requests: &mut Requests) {
+        // A group that has left, drained and joined again starts over, so shards that were
+        // incoming before it left do not hold it back.
+        if can_reconfigure || map.since(self.gid) == Some(map.num) {
+            let reconfigure = Command::Migrator(MigratorCommand::Reconfigure(Box::new(map)));
+            self.send(Purpose::Reconfigure, MigratorRequest::LocalCommand(reconfigure), requests);
+        } else if !self.is_in_flight(&Purpose::LatestConfig) {
+            // The group waits for a shard, and a later configuration may tell where its old owner is.
+            self.send(Purpose::LatestConfig, MigratorRequest::LatestConfig, requests);
+        }
+    }
+
+    /// Ends the pulls from groups whose members have changed. The next poll restarts them.
+    fn on_latest_config(&mut self, map: ShardMap) {
+        self.pulls.retain(|source, pull| {
+            source.members_in(&map).is_none_or(|members| *members == pull.members)
+        });
+        self.latest_map = map;
     }
 
     /// Decodes the reply to request `id`. An undecodable reply counts as a timeout.
@@ -351,7 +382,7 @@ impl Migrator {
             let current = migrations.config;
             self.send(
                 Purpose::NextConfig(migrations.expired, migrations.can_reconfigure),
-                MigratorRequest::NextConfig(self.gid, current, migrations.identity),
+                MigratorRequest::NextConfig(self.gid, current, self.members.identity),
                 requests,
             );
         }
@@ -359,9 +390,9 @@ impl Migrator {
             self.reported = Some(installed);
             self.next_report = now.plus(REPORT_INTERVAL);
             let load = self.update_rates(now, migrations.op_counts);
-            let (identity, expired) = (migrations.identity, migrations.expired);
+            let (members, expired) = (self.members.clone(), migrations.expired);
             let (gid, adopted) = (self.gid, migrations.config);
-            let report = GroupReport { gid, identity, adopted, installed, expired, load };
+            let report = GroupReport { gid, members, adopted, installed, expired, load };
             self.send(Purpose::Report, MigratorRequest::Report(report), requests);
         }
     }
@@ -400,9 +431,7 @@ impl Migrator {
         let source = Source { shard, config, gid: from };
         let active = self.pulls.keys().filter(|source| source.gid == from).count();
         if active < MAX_PULLS_PER_GROUP && !self.pulls.contains_key(&source) {
-            // A map from before `config` may list an earlier group with the same id.
-            let refreshed = self.latest_map.members(from).filter(|_| self.latest_map.num > config);
-            let members = refreshed.cloned().unwrap_or(members);
+            let members = source.members_in(&self.latest_map).cloned().unwrap_or(members);
             // `last_id` is unique per attempt, because every attempt sends a request.
             let pull = ShardPull {
                 attempt: self.last_id,
@@ -449,12 +478,7 @@ impl Migrator {
                 self.fetch(source, requests)
             }
             // A step failed. End the pull; a later poll restarts it.
-            (_, reply) => {
-                self.pulls.swap_remove(&source);
-                if reply == MigratorReply::Timeout && !self.is_in_flight(&Purpose::LatestConfig) {
-                    self.send(Purpose::LatestConfig, MigratorRequest::LatestConfig, requests);
-                }
-            }
+            _ => drop(self.pulls.swap_remove(&source)),
         }
     }
 

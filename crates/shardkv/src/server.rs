@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use net::{Addr, RunningNode};
 use paxosrsm::{
-    Codec, Config, ConsensusEngine, NetworkConfig, RequestError, RetryingClient,
+    Codec, Config, ConsensusEngine, Members, NetworkConfig, RequestError, RetryingClient,
     client_service::{self, RequestValidator},
     message::{Reply, Request},
     server::{OpenError, ReplicaHandle, ReplicaHandles, RunningReplica, into_result, open_all},
@@ -111,7 +111,7 @@ pub async fn open<E: ConsensusEngine>(
     Ok(node)
 }
 
-/// Clients may send transaction commands and `Identify`. Other nodes may also copy and freeze a
+/// Clients may send transaction commands. Other nodes may also copy and freeze a
 /// shard. All other commands come from the local migrator, which bypasses this service.
 impl RequestValidator for Group {
     const SERVICE: &'static str = "shards";
@@ -123,10 +123,7 @@ impl RequestValidator for Group {
     fn validate_command(node: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
         let command = Command::decode(bytes).ok_or(RequestError::Malformed)?;
         let is_allowed = match &command {
-            Command::Exec { .. }
-            | Command::Participant(_)
-            | Command::Forget(_)
-            | Command::Identify(_) => true,
+            Command::Exec { .. } | Command::Participant(_) | Command::Forget(_) => true,
             Command::Migrator(MigratorCommand::Freeze { .. }) => node.is_some(),
             Command::Migrator(_) => false,
         };
@@ -258,6 +255,10 @@ async fn run_migrator<E: ConsensusEngine>(transport: MigratorTransport<E>) {
             () = sleep_until(to_instant(migrator.deadline())) => {
                 let Some(is_leader) = transport.is_leader().await else { return };
                 transport.is_leader.store(is_leader, Relaxed);
+                if is_leader {
+                    let Some(members) = transport.members().await else { return };
+                    migrator.set_members(members);
+                }
                 migrator.tick(now(), is_leader)
             }
         };
@@ -272,6 +273,14 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
     async fn is_leader(&self) -> Option<bool> {
         match self.handle.request(None, Request::Status).await.ok()? {
             Reply::Status(status) => Some(status.replica.consensus.leader == Some(self.me)),
+            _ => None,
+        }
+    }
+
+    /// Returns the members that the local leader knows, or `None` if it has stopped.
+    async fn members(&self) -> Option<Members> {
+        match self.handle.request(None, Request::Members).await.ok()? {
+            Reply::Members(members) => Some(members),
             _ => None,
         }
     }

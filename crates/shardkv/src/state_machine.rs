@@ -36,9 +36,6 @@ impl StateMachine for Group {
                 Response::Ok
             }
             Command::Migrator(command) => self.apply_migrator(command),
-            Command::Identify(identity) => {
-                Response::Identity(*self.identity.get_or_insert(identity))
-            }
         }
     }
 
@@ -75,8 +72,7 @@ impl StateMachine for Group {
                 | MigratorCommand::FreeDropped { .. }
                 | MigratorCommand::Abandon { .. },
             )
-            | Command::Forget(_)
-            | Command::Identify(_) => false,
+            | Command::Forget(_) => false,
         }
     }
 

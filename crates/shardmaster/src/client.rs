@@ -111,7 +111,8 @@ impl Client {
     pub async fn newest_known_map(&mut self) -> Option<ShardMap> {
         let connections = &self.connections;
         let ask = |server: &NodeId| connections.query_once(*server, Query::LocalMap.to_bytes());
-        let results = join_all(connections.servers().iter().map(ask)).await;
+        let members = connections.watch_members()?.borrow().clone();
+        let results = join_all(members.addrs.keys().map(ask)).await;
         let maps = results.iter().flatten().filter_map(|bytes| match QueryResult::decode(bytes)? {
             // A map from before the first join may have the wrong number of shards, so a client
             // would compute wrong shard ids from it.

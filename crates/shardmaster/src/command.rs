@@ -10,8 +10,8 @@ use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupMembers, Scheme, ShardAssignment, ShardId,
-    ShardMap,
+    ConfigNum, ExpiredClients, Gid, GroupIdentity, GroupMembers, Members, Scheme, ShardAssignment,
+    ShardId, ShardMap,
 };
 
 /// A change to the assignment of shards. Each accepted change creates one configuration.
@@ -42,7 +42,7 @@ pub enum Change {
 pub struct JoiningGroup {
     /// The group's replicas.
     pub members: GroupMembers,
-    /// The identity in the group's log. `shardkv::Connections::identify` asks the group for it.
+    /// The group's identity. `shardkv::Connections::identify` asks the group for it.
     pub identity: GroupIdentity,
 }
 
@@ -53,7 +53,7 @@ pub enum Command {
     Change(Change),
     /// Turns automatic load-based rebalancing on or off.
     SetAutoRebalance(bool),
-    /// Records a group's progress and load.
+    /// Records a group's progress and load. Creates a configuration if the group has new members.
     Report(GroupReport),
     /// Issues a new client id.
     Register {
@@ -64,13 +64,13 @@ pub enum Command {
     Tick,
 }
 
-/// A group's report of its migration progress and load.
+/// A group's report of its members, migration progress and load.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupReport {
     /// The reporting group.
     pub gid: Gid,
-    /// The identity in the group's log.
-    pub identity: Option<GroupIdentity>,
+    /// The group's identity and present replicas.
+    pub members: Members,
     /// The latest configuration that the group has logged.
     pub adopted: ConfigNum,
     /// The latest configuration for which the group has received all its shards.
@@ -188,8 +188,8 @@ pub enum Query {
         gid: Gid,
         /// The group's current configuration.
         current: ConfigNum,
-        /// The identity in the group's log.
-        identity: Option<GroupIdentity>,
+        /// The group's identity.
+        identity: GroupIdentity,
     },
     /// Returns for each pair whether the group has installed the configuration.
     Installed(Vec<(Gid, ConfigNum)>),

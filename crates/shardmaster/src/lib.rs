@@ -23,6 +23,7 @@
 //!   A refused change creates none.
 //! - **Balanced.** After a group is added or removed, shard counts differ by at most one, and as few
 //!   shards as possible have moved.
+//! - **Current addresses.** When a group reports new members, the next configuration lists them.
 //! - **Unique client ids.** An id is issued once, and expires for all groups after 30 minutes.
 //! - **Bounded.** Configurations, groups, members and client ids have limits.
 //!
@@ -61,10 +62,11 @@ pub use command::{
     Response,
 };
 pub use partition::{Scheme, ShardId};
+pub use paxosrsm::{GroupIdentity, Members};
 pub use protocol::Gid;
 pub use rebalance::{MAX_MOVES, balance};
 pub use shard_map::{
-    ConfigNum, DEFAULT_SHARDS, GroupIdentity, GroupInfo, GroupMembers, MAX_ADDRESS_LEN, MAX_GID,
+    ConfigNum, DEFAULT_SHARDS, GroupInfo, GroupMembers, MAX_ADDRESS_LEN, MAX_GID,
     MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, RemovedGroup, ShardAssignment, ShardMap,
 };
 pub use state_machine::{MAX_CONFIGS, MIN_RETAINED_CONFIGS, ShardMaster};

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use paxosrsm::{GroupIdentity, Members};
 use protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -33,12 +34,7 @@ protocol::display_newtype!(ConfigNum, "configuration {}");
 /// The replicas of a group and their addresses as `HOST:PORT`.
 pub type GroupMembers = BTreeMap<NodeId, String>;
 
-/// A random number in a group's log. It distinguishes the group from an earlier one with the same
-/// group id and node ids.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct GroupIdentity(pub u64);
-
-/// The maximum number of replicas in a group.
+/// The maximum number of replicas in a joining group.
 pub const MAX_MEMBERS: usize = 9;
 /// The maximum length of an address in bytes.
 pub const MAX_ADDRESS_LEN: usize = 255;
@@ -74,7 +70,9 @@ pub struct GroupInfo {
     pub joined_at: ConfigNum,
     /// The group's replicas.
     pub members: GroupMembers,
-    /// The group's identity.
+    /// The number of the membership that last changed `members`, or 0 if none has since the join.
+    pub membership: u64,
+    /// Tells the group from an earlier one with the same group id and node ids.
     pub identity: GroupIdentity,
 }
 
@@ -178,7 +176,8 @@ impl ShardMap {
     }
 
     /// Looks up a current or draining group.
-    pub(crate) fn group_info(&self, gid: Gid) -> Option<&GroupInfo> {
+    #[must_use]
+    pub fn group_info(&self, gid: Gid) -> Option<&GroupInfo> {
         let removed = || self.removed.get(&gid).map(|removed| &removed.info);
         self.groups.get(&gid).or_else(removed)
     }
@@ -187,6 +186,19 @@ impl ShardMap {
     #[must_use]
     pub fn members(&self, gid: Gid) -> Option<&GroupMembers> {
         self.group_info(gid).map(|group| &group.members)
+    }
+
+    /// Replaces the replicas of a current or draining group, if `members` are newer ones of the same
+    /// group. Returns whether they are.
+    pub fn update_members(&mut self, gid: Gid, members: &Members) -> bool {
+        let removed = self.removed.get_mut(&gid).map(|removed| &mut removed.info);
+        let Some(group) = self.groups.get_mut(&gid).or(removed) else { return false };
+        let is_newer =
+            members.identity == group.identity && members.is_newer_than(group.membership);
+        if is_newer {
+            (group.members, group.membership) = (members.addrs.clone(), members.number);
+        }
+        is_newer
     }
 
     /// Returns the first configuration that a current or draining group must adopt.

@@ -1,6 +1,6 @@
 //! The shardmaster's state machine, which creates, retains and discards configurations.
 //!
-//! 1. An accepted change appends one configuration, and a configuration never changes.
+//! 1. An accepted change, or a report of new members, appends one configuration. It never changes.
 //! 2. A group gets every configuration since it joined, in order.
 //! 3. A configuration is discarded only when no current or draining group needs it.
 //!
@@ -18,13 +18,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Change, Command, ConfigNum, Gid, GroupIdentity, GroupInfo, GroupReport, JoiningGroup,
-    MAX_ADDRESS_LEN, MAX_GID, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Overview, Query,
-    QueryResult, Refusal, Response, Scheme, ShardMap, balance, client_registry::ClientRegistry,
-    rebalance::LoadBalancer,
+    MAX_ADDRESS_LEN, MAX_GID, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Members, Overview,
+    Query, QueryResult, Refusal, Response, Scheme, ShardMap, balance,
+    client_registry::ClientRegistry, rebalance::LoadBalancer,
 };
 
 /// The maximum number of configurations retained for a lagging group. At this limit, only
-/// [`Change::Leave`] is accepted.
+/// [`Change::Leave`] and new members are accepted.
 pub const MAX_CONFIGS: usize = 4096;
 /// The number of recent configurations that are retained even if no group needs them.
 pub const MIN_RETAINED_CONFIGS: usize = 100;
@@ -293,11 +293,12 @@ impl ShardMaster {
                 continue;
             }
             let joined_at = latest.num.next();
-            let mut info = GroupInfo { since: joined_at, joined_at, members, identity };
+            let mut info =
+                GroupInfo { since: joined_at, joined_at, members, membership: 0, identity };
             // A group that rejoins while draining must have the same node ids and identity. It
             // continues from its current configuration.
             if let Some(before) = latest.group_info(gid).filter(|_| draining.contains(&gid)) {
-                info.since = before.since;
+                (info.since, info.membership) = (before.since, before.membership);
                 let has_same_nodes = before.members.keys().eq(info.members.keys());
                 if !has_same_nodes || identity != before.identity {
                     return Err(Refusal::MembersChanged(gid));
@@ -309,8 +310,8 @@ impl ShardMaster {
     }
 
     /// Returns whether the latest configuration lists group `gid` with this identity.
-    fn is_listed(&self, gid: Gid, identity: Option<GroupIdentity>) -> bool {
-        self.latest().group_info(gid).is_some_and(|group| Some(group.identity) == identity)
+    fn is_listed(&self, gid: Gid, identity: GroupIdentity) -> bool {
+        self.latest().group_info(gid).is_some_and(|group| group.identity == identity)
     }
 
     /// Appends the configuration with these owners and groups.
@@ -319,8 +320,10 @@ impl ShardMaster {
         owners: &[Gid],
         groups: BTreeMap<Gid, GroupInfo>,
     ) -> Result<ConfigNum, Refusal> {
-        let latest = self.latest();
-        let next = latest.next(owners, groups, &self.installed);
+        self.append(self.latest().next(owners, groups, &self.installed))
+    }
+
+    fn append(&mut self, next: ShardMap) -> Result<ConfigNum, Refusal> {
         // A new group starts without progress, even if an earlier group had the same id.
         let keep_known = |(gid, num): (&Gid, &ConfigNum)| {
             let is_known = next.since(*gid).is_some_and(|since| since < next.num);
@@ -355,9 +358,9 @@ impl ShardMaster {
         }
     }
 
-    /// Records a group's progress and load. Progress never goes back.
+    /// Records a group's progress, load and members. Progress never goes back.
     fn on_report(&mut self, report: &GroupReport) {
-        let GroupReport { gid, identity, adopted, installed, expired, load } = report;
+        let GroupReport { gid, members, adopted, installed, expired, load } = report;
         self.clients.skip(*expired);
         // An old copy may not list the group either, so this check comes first.
         let highest = *adopted.max(installed);
@@ -365,13 +368,29 @@ impl ShardMaster {
             self.lost_config = Some((*gid, highest));
             return;
         }
-        if !self.is_listed(*gid, *identity) {
+        if !self.is_listed(*gid, members.identity) {
             return;
         }
         let map = self.maps.back().expect("the history is never empty");
         self.balancer.on_report(map, *gid, self.ticks, load);
         let recorded = self.installed.entry(*gid).or_default();
         *recorded = (*recorded).max(*installed);
+        self.on_members(*gid, members);
+    }
+
+    /// Appends a configuration with a group's new members, in which no shard moves. A full history
+    /// does not prevent that, because the lagging group may be waiting for these addresses.
+    fn on_members(&mut self, gid: Gid, members: &Members) {
+        let latest = self.latest();
+        if self.lost_config.is_some() || latest.members(gid) == Some(&members.addrs) {
+            return;
+        }
+        let owners = Vec::from_iter(latest.assignments.iter().map(|assignment| assignment.gid));
+        let mut next = latest.next(&owners, latest.groups.clone(), &self.installed);
+        if next.update_members(gid, members) {
+            // If the configuration is too large, a later report tries again.
+            let _ = self.append(next);
+        }
     }
 
     fn tick(&mut self) {

@@ -12,21 +12,23 @@ use shardkv::{
     migrator::{Migrator, MigratorReply, MigratorRequest},
 };
 use shardmaster::{
-    Change, Command, GroupIdentity, GroupMembers, JoiningGroup, Query, QueryResult, Scheme,
-    ShardMaster,
+    Change, Command, GroupIdentity, GroupMembers, JoiningGroup, Members, Query, QueryResult,
+    Scheme, ShardMaster,
 };
 
 pub use migration::pending_migrations;
 pub use routing::{deliver, shards_of, value};
 
-/// The identity of every group, unless a test replaces one.
-pub const IDENTITY: GroupIdentity = GroupIdentity(7);
+/// The identity of every group, unless a test replaces one. A new migrator has it too.
+pub const IDENTITY: GroupIdentity = GroupIdentity(0);
 
 /// A shardmaster and its groups. A key belongs to the shard that its first digit names.
 #[derive(Clone)]
 pub struct Harness {
     pub master: ShardMaster,
     pub groups: BTreeMap<Gid, Group>,
+    /// What the migrators of these groups report, in place of [`IDENTITY`] and membership 0.
+    pub members: BTreeMap<Gid, Members>,
 }
 
 /// Returns the replicas of a group, for example nodes 11, 12 and 13 for group 1.
@@ -47,7 +49,7 @@ impl Harness {
     /// Creates a store whose shards are assigned to `gids` round-robin.
     pub fn new(shards: u16, gids: &[u32]) -> Self {
         let master = ShardMaster::new(Scheme::FirstByte, shards);
-        let mut harness = Self { master, groups: BTreeMap::new() };
+        let mut harness = Self { master, groups: BTreeMap::new(), members: BTreeMap::new() };
         if !gids.is_empty() {
             let owners = Vec::from_iter(gids.iter().copied().map(Gid).cycle().take(shards.into()));
             let master = ShardMaster::with_owners(Scheme::FirstByte, joining_groups(gids), &owners);
@@ -62,11 +64,14 @@ impl Harness {
 
     /// Returns a group, which is created on first use.
     pub fn group(&mut self, gid: u32) -> &mut Group {
-        self.groups.entry(Gid(gid)).or_insert_with(|| {
-            let mut group = Group::new(Gid(gid));
-            group.apply(shardkv::Command::Identify(IDENTITY));
-            group
-        })
+        self.groups.entry(Gid(gid)).or_insert_with(|| Group::new(Gid(gid)))
+    }
+
+    /// Returns a new migrator for a group.
+    pub fn migrator(&self, gid: Gid) -> Migrator {
+        let mut migrator = Migrator::new(gid);
+        migrator.set_members(self.members.get(&gid).cloned().unwrap_or_default());
+        migrator
     }
 
     /// Creates the next configuration. No group knows it yet.
@@ -81,7 +86,7 @@ impl Harness {
     /// Runs all migrators for long enough to install a few configurations.
     pub fn migrate(&mut self) {
         let mut migrators: Vec<_> =
-            self.groups.keys().map(|gid| (*gid, Migrator::new(*gid))).collect();
+            self.groups.keys().map(|gid| (*gid, self.migrator(*gid))).collect();
         for _ in 0..16 {
             for (gid, migrator) in &mut migrators {
                 drive(migrator, |request| self.run(*gid, request));

@@ -19,11 +19,11 @@ async fn expect_error(connections: &Connections, request: ClientRequest) -> Requ
 }
 
 fn command_request(bytes: Bytes) -> ClientRequest {
-    ClientRequest { is_command: true, bytes }
+    ClientRequest { is_command: true, bytes, membership: None }
 }
 
 fn query_request(bytes: Bytes) -> ClientRequest {
-    ClientRequest { is_command: false, bytes }
+    ClientRequest { is_command: false, bytes, membership: None }
 }
 
 fn in_session(command: Command) -> Bytes {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use protocol::NodeId;
 
 use paxosrsm::{
+    Members,
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
     consensus::RequestError,
     sessions::{ClientId, Command, Response},
@@ -197,4 +198,24 @@ fn idempotent_command_is_retried_without_session() {
     assert_eq!(expect_retry(clerk.on_result(AttemptResult::NoReply)).request, first);
     assert!(clerk.may_have_applied());
     assert_eq!(clerk.on_result(reply(&Response::Done(1))), NextStep::Done(1u64.to_bytes()));
+}
+
+fn members(number: u64, nodes: &[u16]) -> AttemptResult {
+    let addrs = nodes.iter().map(|node| (NodeId(*node), format!("host:{node}"))).collect();
+    AttemptResult::Members(Members { number, addrs, ..Members::default() })
+}
+
+#[test]
+fn newer_members_replace_the_servers() {
+    let (mut clerk, first) = registered_clerk();
+    let next = expect_retry(clerk.on_result(members(1, &[first.to.0, 7, 8])));
+    assert_eq!((next.to, next.request.membership), (first.to, Some(1)));
+    assert!(next.delay.is_zero() && next.request.bytes == first.request.bytes);
+    assert_eq!(expect_retry(clerk.on_result(members(5, &[9]))).to, NodeId(9));
+    assert!(!clerk.may_have_applied());
+    for useless in [members(4, &[1]), members(6, &[])] {
+        let next = expect_retry(clerk.on_result(useless));
+        assert_eq!((next.to, next.request.membership), (NodeId(9), Some(5)));
+        assert!(!next.delay.is_zero());
+    }
 }

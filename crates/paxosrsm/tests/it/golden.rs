@@ -134,6 +134,7 @@ fn replica_messages_match_golden_bytes() {
         Request::Digest,
         Request::SnapshotDamaged(upto),
         Request::PeerHeadroom(paxosrsm::message::PeerHeadroom(5)),
+        Request::Members,
     ];
     let (name_of, names) = sim::variants!(Request<u8>:
         "consensus" => Request::Consensus(_),
@@ -144,6 +145,7 @@ fn replica_messages_match_golden_bytes() {
         "peer headroom" => Request::PeerHeadroom(_),
         "digest" => Request::Digest,
         "damaged" => Request::SnapshotDamaged(_),
+        "members" => Request::Members,
         "local" => Request::JobDone(_) | Request::Headroom(_),
     );
     // The last variant is local and has no encoding.
@@ -162,6 +164,11 @@ fn replica_messages_match_golden_bytes() {
         Reply::Snapshot(SnapshotReply(Some(upto))),
         Reply::Status(Box::new(status())),
         Reply::Digest(Digest { applied: Slot(9), state_hash: 300 }),
+        Reply::Members(paxosrsm::Members {
+            identity: paxosrsm::GroupIdentity(7),
+            number: 300,
+            addrs: [(NodeId(2), "b:1".to_owned())].into(),
+        }),
     ];
     let variants = sim::variants!(Reply<u8>:
         "consensus reply" => Reply::Consensus(_),
@@ -176,6 +183,7 @@ fn replica_messages_match_golden_bytes() {
         "snapshot reply" => Reply::Snapshot(_),
         "status reply" => Reply::Status(_),
         "digest reply" => Reply::Digest(_),
+        "members reply" => Reply::Members(_),
     );
     golden.add_messages(&replies, variants);
     golden.finish();

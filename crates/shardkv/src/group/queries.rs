@@ -156,7 +156,6 @@ impl Group {
         let dropped = self.retired.iter().filter(|(_, copy)| copy.is_dropped);
         let frozen = self.retired.iter().filter(|(_, copy)| !copy.is_dropped && copy.to.is_some());
         PendingMigrations {
-            identity: self.identity,
             config: self.map.num,
             expired: self.expired,
             can_reconfigure: self.can_reconfigure(),

@@ -246,7 +246,7 @@ impl Scheduler<Group> for TxnScheduler {
         let affects_locks = Command::peek(&command).is_some_and(|kind| match kind {
             CommandKind::Exec => !self.is_idle(),
             CommandKind::Participant => true,
-            CommandKind::Forget | CommandKind::Migrator | CommandKind::Identify => false,
+            CommandKind::Forget | CommandKind::Migrator => false,
         });
         if !affects_locks {
             return Some((responder, command));
@@ -288,9 +288,7 @@ impl Scheduler<Group> for TxnScheduler {
                     ParticipantCommand::Prepare { .. } | ParticipantCommand::Fence { .. },
                 ),
             ) => Some((responder, command)),
-            Some(Command::Forget(_) | Command::Migrator(_) | Command::Identify(_)) | None => {
-                Some((responder, command))
-            }
+            Some(Command::Forget(_) | Command::Migrator(_)) | None => Some((responder, command)),
         }
     }
 

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use kvpaxos::MAX_VALUE;
 use paxosrsm::{ClientId, Codec, RequestError, clerk::AttemptResult};
 use protocol::NodeId;
-use shardmaster::{Scheme, ShardId};
+use shardmaster::{GroupIdentity, Members, Scheme, ShardId};
 
 use shardkv::{
     Attempt, Clerk, Command, ConfigNum, Gid, MiniTransaction, Op, Query, QueryResult, ReadResult,
     RefusalReason, Response, ShardMap, ShardReply, ShardRequest, StartTimestamp, Step, TxnId,
     Version, WrongGroup,
 };
-use testkit::direct::{Harness, joining, members};
+use testkit::direct::{Harness, IDENTITY, joining, members};
 
 use crate::fixture::{b, body, exec_command, id, written};
 
@@ -125,6 +125,20 @@ fn leader_hint_is_followed_only_if_plausible() {
     assert!(next != leader && members(1).contains_key(&next));
     assert_ne!(expect_send(clerk.on_result(&mut pending, hint(next))).to, next);
     assert!(!pending.may_have_applied(), "every attempt was refused");
+}
+
+#[test]
+fn new_members_are_learned_from_the_group_itself() {
+    let mut clerk = clerk(first_map());
+    let (mut pending, step) = clerk.exec(put("0a"), StartTimestamp(1));
+    let first = expect_send(step);
+    let reply =
+        |identity| AttemptResult::Members(Members { identity, number: 3, addrs: members(9) });
+    let next = expect_send(clerk.on_result(&mut pending, reply(GroupIdentity(8))));
+    assert!(members(1).contains_key(&next.to), "another group with the same id is ignored");
+    let next = expect_send(clerk.on_result(&mut pending, reply(IDENTITY)));
+    assert!(members(9).contains_key(&next.to) && !pending.may_have_applied());
+    assert_eq!((next.membership, next.bytes), (3, first.bytes));
 }
 
 #[test]

@@ -5,7 +5,6 @@
 use bytes::Bytes;
 use lockmgr::{StartTimestamp, Token};
 use paxosrsm::{ClientId, SeqNum, StateMachine, conformance};
-use shardmaster::GroupIdentity;
 use sim::Golden;
 
 use shardkv::{
@@ -158,7 +157,6 @@ fn commands() -> Vec<Command> {
         Command::Migrator(MigratorCommand::Drop { shard, config }),
         Command::Migrator(MigratorCommand::FreeDropped { shard, config }),
         Command::Migrator(MigratorCommand::Abandon { shard, config }),
-        Command::Identify(GroupIdentity(300)),
     ]
 }
 
@@ -180,7 +178,6 @@ fn responses() -> Vec<Response> {
         Response::Votes((1..).map(ShardId).zip(votes()).collect()),
         Response::TxnStatus(statuses()),
         Response::Ok,
-        Response::Identity(GroupIdentity(300)),
         Response::ConfigNotReached,
         Response::Refused,
     ]
@@ -208,7 +205,6 @@ fn all_queries() -> Vec<Query> {
 fn query_results() -> Vec<QueryResult> {
     let (shard, config, from, members) = (ShardId(1), ConfigNum(300), Gid(1), members(1));
     let migrations = PendingMigrations {
-        identity: Some(GroupIdentity(300)),
         config,
         expired: expired(7),
         can_reconfigure: true,
@@ -265,7 +261,6 @@ fn check_commands(golden: &mut Golden) {
         "freeze" => Command::Migrator(MigratorCommand::Freeze { .. }),
         "install" => Command::Migrator(MigratorCommand::Install { .. }),
         "abandon" => Command::Migrator(MigratorCommand::Abandon { .. }),
-        "identify" => Command::Identify(_),
         "drop" => Command::Migrator(MigratorCommand::Drop { .. }),
         "free dropped" => Command::Migrator(MigratorCommand::FreeDropped { .. }),
     );
@@ -282,7 +277,6 @@ fn check_commands(golden: &mut Golden) {
         "session full" => Response::SessionFull,
         "votes" => Response::Votes(_),
         "txn status" => Response::TxnStatus(_),
-        "identity" => Response::Identity(_),
         "ok" => Response::Ok,
         "config not reached" => Response::ConfigNotReached,
         "refused" => Response::Refused,

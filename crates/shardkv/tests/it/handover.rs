@@ -2,8 +2,8 @@
 
 use paxosrsm::StateMachine;
 use shardkv::{Command, ConfigNum, Gid, Group, MigratorCommand, Response, ShardId};
-use shardmaster::{Change, GroupIdentity, JoiningGroup};
-use testkit::direct::{Harness, IDENTITY, joining, members};
+use shardmaster::{Change, GroupIdentity, JoiningGroup, Members};
+use testkit::direct::{Harness, joining, members};
 
 use crate::fixture::{append, b, exec, exec_command, id, prepare_command, value, written};
 
@@ -72,11 +72,7 @@ fn frozen_shard_waits_for_its_new_owner() {
 fn replaced_group_gets_no_configuration_and_cannot_report() {
     let mut harness = Harness::new(1, &[1, 2]);
     exec(harness.group(1), id(1, 1), append("0k", "a"));
-    let (old, new) = (IDENTITY, GroupIdentity(8));
-    // Only the first `Identify` takes effect.
-    for identity in [old, new] {
-        assert_eq!(harness.group(1).apply(Command::Identify(identity)), Response::Identity(old));
-    }
+    let new = GroupIdentity(8);
     harness.change(leaving(&[1]));
     harness.migrate();
     let replacement = JoiningGroup { members: members(1), identity: new };
@@ -87,7 +83,7 @@ fn replaced_group_gets_no_configuration_and_cannot_report() {
     assert_eq!(harness.overview().installed.get(&Gid(1)), None);
     // Now the replacement takes the place of the old group 1.
     *harness.group(1) = Group::new(Gid(1));
-    harness.group(1).apply(Command::Identify(new));
+    harness.members.insert(Gid(1), Members { identity: new, ..Members::default() });
     harness.migrate();
     assert_eq!(value(harness.group(1), "0k"), Some(b("a")));
 }

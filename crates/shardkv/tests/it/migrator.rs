@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use protocol::Time;
-use shardmaster::{GroupInfo, GroupReport};
+use shardmaster::{GroupInfo, GroupMembers, GroupReport, Members};
 
 use shardkv::{
     Command, ConfigNum, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult,
@@ -13,7 +13,7 @@ use shardkv::{
         POLL_INTERVAL, Requests,
     },
 };
-use testkit::direct::members;
+use testkit::direct::{IDENTITY, members};
 
 use crate::fixture::{b, expired};
 
@@ -125,7 +125,7 @@ fn migrator_polls_group_then_requests_next_configuration() {
     let (ids, requests): (Vec<_>, Vec<_>) = poll(&mut migrator, &migrations).into_iter().unzip();
     let report = GroupReport {
         gid: Gid(2),
-        identity: None,
+        members: Members::default(),
         adopted: ConfigNum(3),
         installed: ConfigNum(3),
         expired: expired(4),
@@ -133,7 +133,10 @@ fn migrator_polls_group_then_requests_next_configuration() {
     };
     assert_eq!(
         requests,
-        [MigratorRequest::NextConfig(Gid(2), ConfigNum(3), None), MigratorRequest::Report(report)]
+        [
+            MigratorRequest::NextConfig(Gid(2), ConfigNum(3), IDENTITY),
+            MigratorRequest::Report(report)
+        ]
     );
     let map = ShardMap { num: ConfigNum(4), ..ShardMap::default() };
     let expired = expired(5);
@@ -154,7 +157,7 @@ fn migrator_polls_group_then_requests_next_configuration() {
     // During a migration the group needs only the expired client ids from the reply.
     let migrations = PendingMigrations { can_reconfigure: false, ..migrations };
     let (id, request) = only(poll(&mut migrator, &migrations));
-    assert_eq!(request, MigratorRequest::NextConfig(Gid(2), ConfigNum(3), None));
+    assert_eq!(request, MigratorRequest::NextConfig(Gid(2), ConfigNum(3), IDENTITY));
     assert!(
         migrator
             .on_reply(NOW, id, MigratorReply::NextConfig(Some(map), migrations.expired))
@@ -265,42 +268,53 @@ fn failed_pull_restarts_at_next_poll() {
     }
 }
 
-#[test]
-fn timeout_refreshes_addresses_from_latest_map() {
-    let mut migrator = Migrator::new(Gid(2));
-    let migrations = waiting_for(vec![incoming(0, 1), incoming(1, 1)]);
-    let lost = fetches(poll(&mut migrator, &migrations));
-    let (latest, request) = only(migrator.on_reply(NOW, lost[0].0, MigratorReply::Timeout));
+/// Answers the poll of a group that waits for shards: a later configuration exists, and in the latest
+/// one, `num`, group 1 has the replicas `addrs`. Returns the chunk requests.
+fn poll_behind(
+    migrator: &mut Migrator,
+    migrations: &PendingMigrations,
+    (num, addrs): (u64, GroupMembers),
+) -> Requests {
+    let requests = poll(migrator, migrations);
+    let next =
+        requests.iter().find(|(_, request)| matches!(request, MigratorRequest::NextConfig(..)));
+    let groups = BTreeMap::from([(Gid(1), GroupInfo { members: addrs, ..GroupInfo::default() })]);
+    let map = ShardMap { num: ConfigNum(num), groups, ..ShardMap::default() };
+    let reply = MigratorReply::NextConfig(Some(map.clone()), Default::default());
+    let (id, request) = only(migrator.on_reply(NOW, next.expect("a request").0, reply));
     assert_eq!(request, MigratorRequest::LatestConfig);
-    assert!(
-        migrator.on_reply(NOW, lost[1].0, MigratorReply::Timeout).is_empty(),
-        "a refresh is in flight"
-    );
-    let moved = GroupInfo { members: members(9), ..GroupInfo::default() };
-    let groups = BTreeMap::from([(Gid(1), moved)]);
-    let map = ShardMap { num: ConfigNum(3), groups, ..ShardMap::default() };
-    assert!(migrator.on_reply(NOW, latest, MigratorReply::LatestConfig(map)).is_empty());
-    let again = fetches(poll(&mut migrator, &migrations));
-    let uses_new_addrs = |request: &MigratorRequest| match request {
-        MigratorRequest::RemoteQuery(_, addrs, _) => *addrs == members(9),
-        _ => false,
-    };
-    assert!(
-        again.len() == 2 && again.iter().all(|(_, request)| uses_new_addrs(request)),
-        "{again:?}"
-    );
+    assert_eq!(migrator.on_reply(NOW, id, MigratorReply::LatestConfig(map)), []);
+    fetches(requests)
 }
 
-/// Group 1 is replaced after a refresh. Its old nodes may keep answering, so no timeout would
-/// trigger another refresh.
+#[test]
+fn pull_restarts_when_old_owner_has_new_members() {
+    let mut migrator = Migrator::new(Gid(2));
+    let migrations = waiting_for(vec![incoming(0, 1)]);
+    let (lost, _) = only(poll_behind(&mut migrator, &migrations, (3, members(1))));
+    assert_eq!(poll_behind(&mut migrator, &migrations, (4, members(9))), [], "the pull goes on");
+    let (_, request) = only(fetches(poll(&mut migrator, &migrations)));
+    assert!(matches!(request, MigratorRequest::RemoteQuery(_, addrs, _) if addrs == members(9)));
+    assert_eq!(migrator.on_reply(NOW, lost, chunk_reply(caught_up_chunk())), []);
+}
+
+#[test]
+fn new_members_are_reported_at_next_poll() {
+    let mut migrator = Migrator::new(Gid(2));
+    poll(&mut migrator, &PendingMigrations::default());
+    let new = Members { identity: IDENTITY, number: 1, addrs: members(9) };
+    migrator.set_members(new.clone());
+    let (_, request) = only(poll(&mut migrator, &PendingMigrations::default()));
+    assert!(matches!(request, MigratorRequest::Report(report) if report.members == new));
+    migrator.set_members(new);
+    assert_eq!(poll(&mut migrator, &PendingMigrations::default()), []);
+}
+
+/// Group 1 is replaced after a refresh, and its old nodes may keep answering.
 #[test]
 fn newer_configuration_overrides_refreshed_addresses() {
     let mut migrator = Migrator::new(Gid(2));
-    let (id, _) = only(fetches(poll(&mut migrator, &waiting_for(vec![incoming(0, 1)]))));
-    let (id, _) = only(migrator.on_reply(NOW, id, MigratorReply::Timeout));
-    let groups = [(Gid(1), GroupInfo { members: members(1), ..GroupInfo::default() })].into();
-    let map = ShardMap { num: ConfigNum(2), groups, ..ShardMap::default() };
-    migrator.on_reply(NOW, id, MigratorReply::LatestConfig(map));
+    poll_behind(&mut migrator, &waiting_for(vec![incoming(0, 1)]), (3, members(1)));
     let later = IncomingShard { config: ConfigNum(5), members: members(9), ..incoming(1, 1) };
     let (_, request) = only(fetches(poll(&mut migrator, &waiting_for(vec![later]))));
     let query =

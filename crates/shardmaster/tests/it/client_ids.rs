@@ -11,7 +11,11 @@ fn advance_clock(master: &mut ShardMaster, ticks: u32) -> ExpiredClients {
     for _ in 0..ticks {
         master.apply(Command::Tick);
     }
-    match master.query(Query::NextConfig { gid: Gid(1), current: ConfigNum(0), identity: None }) {
+    match master.query(Query::NextConfig {
+        gid: Gid(1),
+        current: ConfigNum(0),
+        identity: Default::default(),
+    }) {
         QueryResult::NextConfig(_, expired) => expired,
         other => panic!("{other:?}"),
     }
@@ -46,7 +50,7 @@ fn copy_skips_the_ids_that_a_group_refuses() {
     let (gid, installed, load) = (Gid(1), ConfigNum(0), Vec::new());
     copy.apply(Command::Report(GroupReport {
         gid,
-        identity: None,
+        members: Default::default(),
         adopted: installed,
         installed,
         expired,

@@ -106,7 +106,7 @@ fn configuration_records_previous_owners() {
 /// Returns the number of the configuration that group `gid` must adopt after `current`.
 fn next_config(master: &ShardMaster, gid: u32, current: u64) -> Option<u64> {
     let query =
-        Query::NextConfig { gid: Gid(gid), current: ConfigNum(current), identity: Some(IDENTITY) };
+        Query::NextConfig { gid: Gid(gid), current: ConfigNum(current), identity: IDENTITY };
     let QueryResult::NextConfig(map, _) = master.query(query) else {
         panic!("expected NextConfig")
     };
@@ -369,7 +369,7 @@ fn switching_automatic_rebalancing_needs_a_session() {
 fn only_nodes_may_report() {
     let report = GroupReport {
         gid: Gid(1),
-        identity: None,
+        members: Default::default(),
         adopted: ConfigNum(1),
         installed: ConfigNum(1),
         expired: Default::default(),
@@ -397,8 +397,8 @@ fn report_of_missing_configuration_stops_all_changes() {
         assert_applied(&mut master, join(&[1]));
         // The group still waits for a shard of configuration 2.
         let (adopted, installed) = (ConfigNum(2), ConfigNum(1));
-        let (identity, expired, load) = (None, Default::default(), Vec::new());
-        let report = GroupReport { gid: Gid(gid), identity, adopted, installed, expired, load };
+        let (members, expired, load) = Default::default();
+        let report = GroupReport { gid: Gid(gid), members, adopted, installed, expired, load };
         master.apply(Command::Report(report));
         for change in [join(&[2]), leave(&[1]), Change::Rebalance] {
             assert_refused(&mut master, change, Refusal::OldCopy(Gid(gid), ConfigNum(2)));

@@ -3,8 +3,8 @@
 use paxosrsm::StateMachine;
 use protocol::{Gid, NodeId};
 use shardmaster::{
-    Change, Command, ConfigNum, GroupIdentity, GroupMembers, GroupReport, JoiningGroup, Refusal,
-    Response, ShardId, ShardMap, ShardMaster,
+    Change, Command, ConfigNum, GroupIdentity, GroupMembers, GroupReport, JoiningGroup, Members,
+    Refusal, Response, ShardId, ShardMap, ShardMaster,
 };
 
 /// The identity of every group, unless a test replaces one.
@@ -52,7 +52,7 @@ pub fn report(master: &mut ShardMaster, gid: u32, installed: u64, load: &[(u16, 
     let load = load.iter().map(|(shard, load)| (ShardId(*shard), *load)).collect();
     let report = GroupReport {
         gid: Gid(gid),
-        identity: Some(IDENTITY),
+        members: Members { identity: IDENTITY, ..Members::default() },
         adopted: ConfigNum(installed),
         installed: ConfigNum(installed),
         expired: Default::default(),

@@ -5,10 +5,10 @@ use paxosrsm::{ClientId, StateMachine, conformance};
 use protocol::{Gid, NodeId};
 use sim::Golden;
 
-use crate::fixture::{assert_applied, join, leave, report};
+use crate::fixture::{assert_applied, join, leave, members, report};
 use shardmaster::{
-    Change, Command, ConfigNum, ExpiredClients, GroupIdentity, GroupReport, NoRebalance, Overview,
-    Query, QueryResult, Refusal, Response, Scheme, ShardId, ShardMaster,
+    Change, Command, ConfigNum, ExpiredClients, GroupIdentity, GroupReport, Members, NoRebalance,
+    Overview, Query, QueryResult, Refusal, Response, Scheme, ShardId, ShardMaster,
 };
 
 fn commands() -> Vec<Command> {
@@ -24,7 +24,7 @@ fn commands() -> Vec<Command> {
         Command::SetAutoRebalance(true),
         Command::Report(GroupReport {
             gid,
-            identity: Some(GroupIdentity(300)),
+            members: Members { identity: GroupIdentity(300), number: 2, addrs: members(1) },
             adopted: installed,
             installed,
             expired: Default::default(),
@@ -68,7 +68,7 @@ fn queries() -> Vec<Query> {
     vec![
         Query::Map(None),
         Query::Map(Some(ConfigNum(300))),
-        Query::NextConfig { gid: Gid(1), current: ConfigNum(300), identity: None },
+        Query::NextConfig { gid: Gid(1), current: ConfigNum(300), identity: GroupIdentity(300) },
         Query::Installed(vec![(Gid(1), ConfigNum(300)), (Gid(2), ConfigNum(3))]),
         Query::Overview,
         Query::LocalMap,

@@ -6,6 +6,7 @@ mod fixture;
 
 // Keys, shards and their balance
 mod balance;
+mod members;
 mod partition;
 
 // Configurations and client ids

@@ -345,8 +345,7 @@ impl Admin {
                 CliError::new(exit, format!("not applied: {gid} cannot join: {message}"))
             })?;
             let Ok(group) = self.store.identify(gid, peers.0, self.master.timeout).await else {
-                let message =
-                    format!("not applied: {gid} cannot write to its log: check its nodes");
+                let message = format!("not applied: {gid} does not answer: check its nodes");
                 return Err(CliError::new(Exit::Environment, message));
             };
             if joining.insert(gid, group).is_some() {

@@ -347,7 +347,8 @@ async fn choose_source(
     if let Some(NodeId(id)) = requested.filter(is_unlisted) {
         return Err(CliError::new(Exit::Usage, format!("--peers does not list node {id}")));
     }
-    let read = ClientRequest { is_command: false, bytes: Query::Get(Bytes::new()).to_bytes() };
+    let bytes = Query::Get(Bytes::new()).to_bytes();
+    let read = ClientRequest { bytes, ..ClientRequest::default() };
     let deadline = Instant::now() + timeout;
     let mut retries = net::Retries::new(timeout);
     for &server in connections.servers().iter().cycle().take_while(|_| Instant::now() < deadline) {

@@ -4,11 +4,11 @@ use paxosrsm::StateMachine;
 use shardkv::{
     Command, Gid, Group, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult,
     Response, Shard, ShardId, TransferChunk, TransferCursor,
-    migrator::{Migrator, MigratorReply, MigratorRequest},
+    migrator::{MigratorReply, MigratorRequest},
 };
 use shardmaster::Change;
 
-use super::{Harness, drive};
+use super::{Harness, IDENTITY, drive};
 
 pub fn pending_migrations(group: &Group) -> PendingMigrations {
     match group.query(Query::PendingMigrations) {
@@ -39,8 +39,8 @@ impl Harness {
     /// Advances a group to its next configuration, if possible. Returns whether it advanced.
     pub fn reconfigure(&mut self, gid: Gid) -> bool {
         let group = self.groups.get_mut(&gid).expect("the group exists");
-        let PendingMigrations { config: current, can_reconfigure, identity, .. } =
-            pending_migrations(group);
+        let PendingMigrations { config: current, can_reconfigure, .. } = pending_migrations(group);
+        let identity = self.members.get(&gid).map_or(IDENTITY, |members| members.identity);
         let next = self.master.query(shardmaster::Query::NextConfig { gid, current, identity });
         let shardmaster::QueryResult::NextConfig(map, _) = next else {
             panic!("expected NextConfig")
@@ -144,7 +144,7 @@ impl Harness {
             running.extend(overview.map.groups.keys());
             running.retain(|gid| !dead.contains(&gid.0));
             for gid in &running {
-                drive(&mut Migrator::new(*gid), |request| match request {
+                drive(&mut self.migrator(*gid), |request| match request {
                     MigratorRequest::RemoteQuery(to, ..) if !running.contains(&to) => {
                         MigratorReply::Timeout
                     }

@@ -22,7 +22,7 @@ use std::{
 
 use paxos::core::Paxos;
 use paxosrsm::{
-    Codec, Consensus, Replica, Sessions, StateMachine,
+    Codec, Consensus, Replica, Sessions,
     message::{Output, Reply, Request},
 };
 use protocol::{Action, Gid, NodeId, Rng, Time};
@@ -162,9 +162,7 @@ impl ShardedStore {
     fn recover_node(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
         let gid = gid_of(node);
         let empty = if gid != Gid::NONE {
-            let mut group = Group::new(gid);
-            group.apply(shardkv::Command::Identify(admin::IDENTITY));
-            Machine::Group(Box::new(ObservedGroup::new(group)))
+            Machine::Group(Box::new(ObservedGroup::new(Group::new(gid))))
         } else {
             let master = ShardMaster::new(self.params.scheme, self.params.shards);
             Machine::Master(Box::new(Sessions::new(master)))

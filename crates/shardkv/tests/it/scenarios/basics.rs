@@ -254,7 +254,7 @@ fn force_cyclic_rebalance(cluster: &mut ShardedCluster) {
             let load: Vec<(ShardId, u32)> = shards.into_iter().zip(rates).collect();
             reports.push(Command::Report(GroupReport {
                 gid,
-                identity: Some(IDENTITY),
+                members: shardmaster::Members { identity: IDENTITY, ..Default::default() },
                 adopted: before.num,
                 installed: before.num,
                 expired: Default::default(),

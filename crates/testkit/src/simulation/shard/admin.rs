@@ -10,7 +10,7 @@ use shardmaster::{Change, Command, GroupIdentity, GroupMembers, JoiningGroup, Qu
 use super::{Callback, Io, Params, ShardedStore, network::SHARDMASTER_TIMEOUT};
 
 /// The identity with which every simulated group starts.
-pub const IDENTITY: GroupIdentity = GroupIdentity(7);
+pub const IDENTITY: GroupIdentity = GroupIdentity(0);
 
 /// A request from an administrator to the shardmaster.
 #[derive(Clone, Debug, PartialEq, Eq)]

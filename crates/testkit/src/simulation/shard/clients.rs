@@ -98,7 +98,8 @@ impl ShardedStore {
                 (call.callback)(self, io, step);
             }
             Step::Send(send) => {
-                let request = ClientRequest { bytes: send.bytes, is_command: send.is_command };
+                let shardkv::Attempt { bytes, is_command, membership, .. } = send;
+                let request = ClientRequest { bytes, is_command, membership: Some(membership) };
                 let attempt = Attempt { to: send.to, delay: pause + send.delay, request };
                 let callback: Callback<_> = Box::new(move |store, io, result| {
                     let step = store.clients[client].clerk.on_result(&mut call.request, result);

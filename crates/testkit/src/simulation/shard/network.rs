@@ -40,11 +40,11 @@ pub struct PendingRequests {
 }
 
 pub fn command(bytes: Bytes) -> ClientRequest {
-    ClientRequest { is_command: true, bytes }
+    ClientRequest { is_command: true, bytes, membership: None }
 }
 
 pub fn query(bytes: Bytes) -> ClientRequest {
-    ClientRequest { is_command: false, bytes }
+    ClientRequest { is_command: false, bytes, membership: None }
 }
 
 impl ShardedStore {
@@ -102,12 +102,7 @@ impl ShardedStore {
         if self.hosts.down.contains(&to) {
             return self.complete(io, LATENCY.1, request_id, AttemptResult::Unreachable);
         }
-        let message = if request.is_command {
-            Request::command(request.bytes)
-        } else {
-            Request::query(request.bytes)
-        };
-        io.request(Duration::ZERO, to, request_id, message);
+        io.request(Duration::ZERO, to, request_id, Request::Client(request));
     }
 
     pub fn deliver_reply(
@@ -120,6 +115,7 @@ impl ShardedStore {
             _ if io.rng.chance(self.params.workload.loss) => return,
             Reply::Done(done) => AttemptResult::Done(done.bytes, done.leader_hint),
             Reply::Error(error) => AttemptResult::Error(error),
+            Reply::Members(members) => AttemptResult::Members(members),
             _ => return,
         };
         let delay = io.rng.between(LATENCY.0, LATENCY.1);
