@@ -2,12 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use paxos::{GroupIdentity, Membership};
 use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
-
-/// Temporary.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct GroupIdentity(pub u64);
 
 /// The replicas of a group and their addresses, as one of them knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +21,14 @@ impl Immediate for Members {
 }
 
 impl Members {
+    /// Lists the members of `membership`. An entry of `addresses` overrides a member's own.
+    pub(crate) fn new(membership: &Membership, addresses: &BTreeMap<NodeId, String>) -> Self {
+        let addrs = membership
+            .members()
+            .map(|(node, member)| (node, addresses.get(&node).unwrap_or(&member.address).clone()));
+        Self { identity: membership.group, number: membership.number, addrs: addrs.collect() }
+    }
+
     /// Returns whether these members replace those of membership `number`.
     #[must_use]
     pub fn is_newer_than(&self, number: u64) -> bool {

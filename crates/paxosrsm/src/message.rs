@@ -2,13 +2,15 @@
 //!
 //! A message that implements [`Immediate`] may be sent before pending log records are durable.
 
+use std::{collections::BTreeMap, sync::Arc};
+
 use bytes::Bytes;
 use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     Members,
-    consensus::{Level, RequestError, Slot, Status},
+    consensus::{Level, Membership, MembershipChange, RequestError, Slot, Status, Stop},
     snapshot::{ChunkRequest, Digest, Job, JobResult},
 };
 
@@ -42,6 +44,16 @@ pub enum Request<Q> {
     PeerHeadroom(PeerHeadroom),
     /// Asks for the members that the replica knows.
     Members,
+    /// Asks for a change of the membership. A follower forwards it to the leader.
+    ChangeMembership {
+        /// The number of the present membership, so that a repeated request cannot act twice.
+        expected: u64,
+        /// The change.
+        change: MembershipChange,
+    },
+    /// Local: the node is about to stop, so the replica should hand over its leadership.
+    #[serde(skip)]
+    Resign,
     /// Local: this many bytes are left before the replica's disk reserve or quota. Sent once per
     /// [`SPACE_INTERVAL`](wal::space::SPACE_INTERVAL).
     #[serde(skip)]
@@ -108,6 +120,8 @@ pub enum Reply<R> {
     Digest(Digest),
     /// The reply to [`Request::Members`], and to a client that knows only earlier members.
     Members(Members),
+    /// The reply to [`Request::ChangeMembership`], once the change is complete.
+    Membership(Arc<Membership>),
 }
 
 /// The result of a successful [`ClientRequest`].
@@ -224,8 +238,15 @@ pub enum Output {
     },
     /// A snapshot downloaded from a peer has replaced this replica's state.
     SnapshotInstalled(Slot),
-    /// The replica's log is an older copy, so it has stopped voting. The process should exit.
-    VotesLost,
+    /// See [`consensus::Output::Membership`](crate::consensus::Output::Membership).
+    Membership {
+        /// The membership.
+        membership: Arc<Membership>,
+        /// Where to reach the members.
+        addresses: BTreeMap<NodeId, String>,
+    },
+    /// The replica takes no further part in its group.
+    Stopped(Stop),
     /// An encoded message from the leader's scheduler to another task in this process. It may be
     /// dropped, so the scheduler must repeat it.
     Notification(Bytes),
@@ -256,4 +277,5 @@ impl_from!(
     Reply::Status(Box<NodeStatus>),
     Reply::Digest(Digest),
     Reply::Members(Members),
+    Reply::Membership(Arc<Membership>),
 );

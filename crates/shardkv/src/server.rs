@@ -255,8 +255,7 @@ async fn run_migrator<E: ConsensusEngine>(transport: MigratorTransport<E>) {
             () = sleep_until(to_instant(migrator.deadline())) => {
                 let Some(is_leader) = transport.is_leader().await else { return };
                 transport.is_leader.store(is_leader, Relaxed);
-                if is_leader {
-                    let Some(members) = transport.members().await else { return };
+                if is_leader && let Some(members) = transport.members().await {
                     migrator.set_members(members);
                 }
                 migrator.tick(now(), is_leader)
@@ -277,7 +276,7 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
         }
     }
 
-    /// Returns the members that the local leader knows, or `None` if it has stopped.
+    /// Returns the members that the local replica knows.
     async fn members(&self) -> Option<Members> {
         match self.handle.request(None, Request::Members).await.ok()? {
             Reply::Members(members) => Some(members),

@@ -154,16 +154,13 @@ fn migrator_polls_group_then_requests_next_configuration() {
         assert!(migrator.on_reply(NOW, id, ok()).is_empty());
     }
     assert_eq!(migrator.deadline(), NOW, "the next poll is due at once");
-    // During a migration the group needs only the expired client ids from the reply.
+    // During a migration the group cannot advance.
     let migrations = PendingMigrations { can_reconfigure: false, ..migrations };
     let (id, request) = only(poll(&mut migrator, &migrations));
     assert_eq!(request, MigratorRequest::NextConfig(Gid(2), ConfigNum(3), IDENTITY));
-    assert!(
-        migrator
-            .on_reply(NOW, id, MigratorReply::NextConfig(Some(map), migrations.expired))
-            .is_empty(),
-        "the group cannot advance, and no further client id has expired"
-    );
+    let reply = MigratorReply::NextConfig(Some(map), migrations.expired);
+    let (_, request) = only(migrator.on_reply(NOW, id, reply));
+    assert_eq!(request, MigratorRequest::LatestConfig, "no command for the group's log");
 }
 
 #[test]

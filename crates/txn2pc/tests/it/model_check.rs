@@ -103,7 +103,7 @@ fn group_of(request: &ShardRequest) -> usize {
 
 impl World {
     fn new(ack_at: AckAt, limits: Limits) -> Self {
-        let Harness { master, groups } = Harness::new(2, &[1, 2]);
+        let Harness { master, groups, .. } = Harness::new(2, &[1, 2]);
         let groups = groups.into_values().map(Rc::new).collect();
         let mut world = Self { groups, limits, ..Self::default() };
         let mut body = on_each_key(&KEYS, Op::Append(b("x")));
