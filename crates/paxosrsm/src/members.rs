@@ -22,7 +22,8 @@ impl Immediate for Members {
 
 impl Members {
     /// Lists the members of `membership`. An entry of `addresses` overrides a member's own.
-    pub(crate) fn new(membership: &Membership, addresses: &BTreeMap<NodeId, String>) -> Self {
+    #[must_use]
+    pub fn new(membership: &Membership, addresses: &BTreeMap<NodeId, String>) -> Self {
         let addrs = membership
             .members()
             .map(|(node, member)| (node, addresses.get(&node).unwrap_or(&member.address).clone()));

@@ -485,7 +485,7 @@ impl Clerk {
             AttemptResult::Error(RequestError::NoSpace(node)) => {
                 self.refuse(pending, RefusalReason::NoSpace(node))
             }
-            AttemptResult::Error(RequestError::Malformed) => {
+            AttemptResult::Error(RequestError::Malformed | RequestError::Refused(_)) => {
                 self.refuse(pending, RefusalReason::Malformed)
             }
         }

@@ -330,6 +330,13 @@ impl<S: SystemUnderTest> World<S> {
         }
     }
 
+    /// Crashes `node` and destroys its disk. It never starts again, not even after
+    /// [`heal_all`](Self::heal_all).
+    pub fn destroy(&mut self, node: NodeId) {
+        self.crash(node);
+        self.nodes.remove(&node);
+    }
+
     /// Returns the number of durable records on `node`.
     #[must_use]
     pub fn durable_count(&self, node: NodeId) -> usize {

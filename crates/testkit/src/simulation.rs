@@ -17,6 +17,7 @@ pub mod hosts;
 pub mod kv;
 pub mod pb;
 pub mod random_runs;
+pub mod replacements;
 pub mod scenarios;
 pub mod shard;
 pub mod sim_cluster;

@@ -6,6 +6,7 @@ use sim::FaultPlan;
 use testkit::simulation::{
     kv::{Params, random_run::setup},
     random_runs::{power_cut_plan, run, run_kv, run_seeds, with_drift},
+    replacements,
     sim_cluster::{StoreParams, scenario},
     slow_hardware::{self, group_params, workload},
 };
@@ -36,6 +37,11 @@ const PROBES: &[&str] = &[
 #[test]
 fn kv_survives_faults() {
     run_seeds(200, run_kv, PROBES);
+}
+
+#[test]
+fn kv_survives_replaced_replicas() {
+    replacements::run_seeds(16, replacements::run_kv, &["client learned new members"]);
 }
 
 #[test]

@@ -35,6 +35,8 @@ type Node<E, M> = Replica<CoreOf<E>, M>;
 pub struct GroupParams {
     /// The number of replicas.
     pub replicas: u16,
+    /// The number of further nodes, which wait to join.
+    pub spares: u16,
     /// Overrides the default election timeout. A short one causes frequent leader changes.
     pub election_timeout: Option<Duration>,
     /// The bytes that a replica applies between two snapshots.
@@ -58,6 +60,7 @@ impl GroupParams {
     pub fn new(replicas: u16) -> Self {
         Self {
             replicas,
+            spares: 0,
             election_timeout: None,
             snapshot_bytes: 64 << 20,
             leader_lease: false,
@@ -76,7 +79,11 @@ impl GroupParams {
 /// The snapshot storage and invariant checkers of one group. The simulator owns the replicas.
 pub struct ReplicaGroup<E = paxos::Config> {
     pub params: GroupParams,
-    members: Vec<NodeId>,
+    founders: Vec<NodeId>,
+    /// The nodes of the newest membership that any replica has had.
+    pub members: Vec<NodeId>,
+    /// The number of that membership.
+    membership: u64,
     pub protocol: Box<dyn Protocol<E>>,
     pub snapshots: SimSnapshots,
     pub checker: ReplicaChecker,
@@ -87,7 +94,8 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
     pub fn new(params: &GroupParams, members: Vec<NodeId>, protocol: Box<dyn Protocol<E>>) -> Self {
         let (snapshots, checker) = Default::default();
         let timers = Timers::new(members[0].0.into());
-        Self { params: params.clone(), members, protocol, snapshots, checker, timers }
+        let (params, founders) = (params.clone(), members.clone());
+        Self { params, founders, members, membership: 0, protocol, snapshots, checker, timers }
     }
 
     /// Recovers a replica from its log and its newest snapshot, or from `empty` if it has none.
@@ -104,7 +112,8 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
             }
             None => Restored::initial(empty),
         };
-        let engine = self.protocol.engine(me, &self.members);
+        let founders = if self.founders.contains(&me) { &self.founders[..] } else { &[] };
+        let engine = self.protocol.engine(me, founders);
         let records = self.protocol.earlier_records(&engine).into_iter().chain(records).collect();
         let core = engine.recover(seed, restored.applied, records);
         let core = core.unwrap_or_else(|error| panic!("progress: {me} cannot restart: {error}"));
@@ -141,7 +150,13 @@ impl<E: ConsensusEngine> ReplicaGroup<E> {
                 return self.checker.on_installed(node, upto);
             }
             Output::Stopped(reason) => panic!("durability: {node} has stopped: {reason:?}"),
-            Output::Membership { .. } => {}
+            Output::Membership { membership, .. } => {
+                if membership.number > self.membership {
+                    self.members = membership.members().map(|(node, _)| node).collect();
+                    self.membership = membership.number;
+                }
+                return;
+            }
             Output::Notice(Level::ERROR, text) => panic!("agreement: {node} reports that {text}"),
             Output::Notification(_) | Output::Notice(..) => return,
         };

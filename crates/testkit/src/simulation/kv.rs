@@ -62,7 +62,7 @@ impl StoreParams for Params {
     type Store = KvStore;
 
     fn nodes(&self) -> Vec<NodeId> {
-        (1..=self.group.replicas).map(NodeId).collect()
+        (1..=self.group.replicas + self.group.spares).map(NodeId).collect()
     }
 
     fn store(&self, plan: &FaultPlan) -> KvStore {
@@ -80,7 +80,7 @@ pub struct KvStore<E: ConsensusEngine = paxos::Config> {
 
 impl<E: ConsensusEngine> KvStore<E> {
     pub fn new(params: Params, protocol: Box<dyn Protocol<E>>, plan: &FaultPlan) -> Self {
-        let nodes = params.nodes();
+        let nodes = Vec::from_iter((1..=params.group.replicas).map(NodeId));
         let group = ReplicaGroup::new(&params.group, nodes.clone(), protocol);
         let (clients, hosts) = (Clients::new(params.workload, plan), Hosts::new(plan));
         let mut kv = Self { params, group, probes: CodeProbes::default(), clients, hosts };

@@ -152,6 +152,11 @@ impl ShardedStore {
         self.schedule(io, delay, callback);
     }
 
+    /// Returns the present replicas of a group, or of the shardmaster for `Gid::NONE`.
+    fn members(&self, gid: Gid) -> Vec<NodeId> {
+        self.groups[&gid].members.clone()
+    }
+
     /// Returns the size of a replica's newest snapshot.
     pub fn snapshot_bytes(&self, node: NodeId) -> u64 {
         let newest = self.groups[&gid_of(node)].snapshots.newest(node);
@@ -256,6 +261,11 @@ impl SystemUnderTest for ShardedStore {
             self.run_recovery_manager(io, node, |recovery_manager, group_by_owner| {
                 recovery_manager.on_stuck(stuck, group_by_owner)
             });
+        }
+        if let Output::Membership { membership, addresses } = &output
+            && let Some(tasks) = self.tasks.get_mut(&node)
+        {
+            tasks.migrator.set_members(paxosrsm::Members::new(membership, addresses));
         }
         let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
         group.on_output(node, output, &self.hosts, &mut self.probes, io);

@@ -203,11 +203,17 @@ impl<S: SimStore> SimCluster<S> {
         reply.expect("a reply")
     }
 
-    /// Ends all faults, waits for quiescence, verifies the run and returns its probe counts.
-    pub fn quiesce_and_verify(&mut self) -> CodeProbes {
+    /// Ends all faults, and restarts the nodes that are down.
+    pub fn heal_all(&mut self) {
         let now = self.world.now();
         self.world.system.on_heal_all(now);
         self.world.heal_all();
+    }
+
+    /// Ends all faults, waits for quiescence, verifies the run and returns its probe counts.
+    pub fn quiesce_and_verify(&mut self) -> CodeProbes {
+        let now = self.world.now();
+        self.heal_all();
         while let Err(reason) = self.world.system.check_quiescent(&self.world.view()) {
             assert!(
                 self.world.now().since(now) < self.quiescence_timeout,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use testkit::simulation::{
     random_runs::{run, run_seeds, run_transactions, with_drift},
+    replacements,
     shard::{Params, params::random_plan},
     sim_cluster::scenario,
     slow_hardware::{self, group_params, workload},
@@ -25,6 +26,17 @@ const PROBES: &[&str] = &[
 #[test]
 fn transactions_survive_faults() {
     run_seeds(150, run_transactions, PROBES);
+}
+
+#[test]
+fn transactions_survive_replaced_replicas() {
+    let probes = [
+        "client learned new members",
+        "transaction resolved by recovery",
+        "prepared transaction moved",
+        "migrated shard dropped",
+    ];
+    replacements::run_seeds(10, replacements::run_transactions, &probes);
 }
 
 #[test]

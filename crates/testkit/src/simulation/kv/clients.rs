@@ -48,6 +48,7 @@ impl<C: Consensus> Clerk<Node<C>> for paxosrsm::Clerk {
             AttemptResult::Error(RequestError::OutcomeUnknown) => {
                 probes.hit("leader deposed with commands in flight")
             }
+            AttemptResult::Members(_) => probes.hit("client learned new members"),
             _ => {}
         }
         match self.on_result(attempt_result) {

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use paxosrsm::{Clerk, Codec};
-use protocol::{Gid, Time};
+use protocol::{Gid, NodeId, Time};
 use shardmaster::{Change, Command, GroupIdentity, GroupMembers, JoiningGroup, Query, ShardId};
 
 use super::{Callback, Io, Params, ShardedStore, network::SHARDMASTER_TIMEOUT};
@@ -81,7 +81,7 @@ impl ShardedStore {
         let interval = params.change_interval?;
         let absent = self.absent_groups();
         if now >= self.fault_phase_end || params.has_fixed_groups && !absent.is_empty() {
-            return (!absent.is_empty()).then(|| join_change(params, &absent));
+            return (!absent.is_empty()).then(|| self.join_present(&absent));
         }
         if now < self.next_change {
             return None;
@@ -92,16 +92,29 @@ impl ShardedStore {
         Some(if has_joined_group && (params.has_fixed_groups || self.rng.chance(500)) {
             Change::Move(ShardId(self.rng.below(params.shards.into()) as u16), gid)
         } else if absent.contains(&gid) {
-            join_change(params, &[gid])
+            self.join_present(&[gid])
         } else {
             Change::Leave { gids: [gid].into(), allow_empty: true }
         })
     }
+
+    /// Returns the change that adds these groups with their present replicas.
+    fn join_present(&self, gids: &[Gid]) -> Change {
+        let group = |gid: &Gid| {
+            let members = with_addresses(self.members(*gid));
+            (*gid, JoiningGroup { members, identity: IDENTITY })
+        };
+        Change::Join(gids.iter().map(group).collect())
+    }
 }
 
-/// Returns the replicas of a group with placeholder addresses.
+/// Returns the founders of a group with placeholder addresses.
 pub fn members(params: &Params, gid: Gid) -> GroupMembers {
-    params.members(gid).into_iter().map(|node| (node, format!("node:{}", node.0))).collect()
+    with_addresses(params.members(gid))
+}
+
+fn with_addresses(nodes: Vec<NodeId>) -> GroupMembers {
+    nodes.into_iter().map(|node| (node, format!("node:{}", node.0))).collect()
 }
 
 /// Returns the change that adds these groups.

@@ -8,13 +8,13 @@ use std::{rc::Rc, time::Duration};
 use paxosrsm::Codec;
 use protocol::{Gid, NodeId};
 use shardkv::migrator::{Migrator, MigratorReply, MigratorRequest, Requests};
-use shardmaster::{Command, LIFETIME_TICKS, Query};
+use shardmaster::{Command, GroupMembers, LIFETIME_TICKS, Query};
 use txn2pc::{GroupByOwner, RecoveryManager};
 
 use super::{
     Io, ShardedStore,
     clients::Handler,
-    network::{SHARDMASTER_TIMEOUT, command, query},
+    network::{command, query},
     node::{gid_of, idempotent},
 };
 
@@ -39,11 +39,7 @@ impl ShardedStore {
         // The clock stops after the fault phase, so that the store can reach quiescence.
         if io.now >= self.next_tick && io.now < self.fault_phase_end {
             self.next_tick = io.now.plus(self.params.tick_interval);
-            self.call(
-                io,
-                (None, Gid::NONE),
-                command(idempotent(Command::Tick)),
-                SHARDMASTER_TIMEOUT,
+            self.call_master(io, command(idempotent(Command::Tick)),
                 |_, _, _| {},
             );
             // Renew client ids after half their lifetime, on average.
@@ -104,25 +100,25 @@ impl ShardedStore {
     fn run_migrator(&mut self, io: &mut Io, node: NodeId, requests: Requests) {
         // A restart replaces the client, so its index identifies the incarnation.
         let incarnation = self.tasks[&node].client;
-        let query_master = |master_query: Query| (Gid::NONE, query(master_query.to_bytes()));
         for (request_id, request) in requests {
-            if let MigratorRequest::RemoteQuery(gid, members, _)
-            | MigratorRequest::RemoteCommand(gid, members, _) = &request
-            {
-                assert!(members.keys().eq(&self.params.members(*gid)), "{request:?}");
-            }
+            let (own, master) = (self.members(gid_of(node)), self.members(Gid::NONE));
+            let query_master = |inner: Query| (master.clone(), query(inner.to_bytes()));
             let (to, encoded) = match request {
-                MigratorRequest::LocalQuery(inner) => (gid_of(node), query(inner.to_bytes())),
-                MigratorRequest::LocalCommand(inner) => (gid_of(node), command(inner.to_bytes())),
-                MigratorRequest::RemoteQuery(gid, _, inner) => (gid, query(inner.to_bytes())),
-                MigratorRequest::RemoteCommand(gid, _, inner) => (gid, command(inner.to_bytes())),
+                MigratorRequest::LocalQuery(inner) => (own, query(inner.to_bytes())),
+                MigratorRequest::LocalCommand(inner) => (own, command(inner.to_bytes())),
+                MigratorRequest::RemoteQuery(gid, members, inner) => {
+                    (nodes_of(gid, members), query(inner.to_bytes()))
+                }
+                MigratorRequest::RemoteCommand(gid, members, inner) => {
+                    (nodes_of(gid, members), command(inner.to_bytes()))
+                }
                 MigratorRequest::NextConfig(gid, current, identity) => {
                     query_master(Query::NextConfig { gid, current, identity })
                 }
                 MigratorRequest::Installed(inner) => query_master(Query::Installed(inner)),
                 MigratorRequest::LatestConfig => query_master(Query::Map(None)),
                 MigratorRequest::Report(inner) => {
-                    (Gid::NONE, command(idempotent(Command::Report(inner))))
+                    (master, command(idempotent(Command::Report(inner))))
                 }
             };
             self.call(io, (Some(node), to), encoded, MIGRATOR_TIMEOUT, move |store, io, reply| {
@@ -136,4 +132,10 @@ impl ShardedStore {
             });
         }
     }
+}
+
+/// Returns the nodes that a migrator has listed for group `gid`.
+fn nodes_of(gid: Gid, members: GroupMembers) -> Vec<NodeId> {
+    assert!(members.keys().all(|node| gid_of(*node) == gid), "{gid} is not at {members:?}");
+    members.into_keys().collect()
 }

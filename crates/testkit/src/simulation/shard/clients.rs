@@ -3,8 +3,8 @@
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
 use histcheck::Invocation;
-use paxosrsm::{ClientRequest, Codec, clerk::Attempt, sessions};
-use protocol::{Gid, NodeId};
+use paxosrsm::{ClientRequest, Codec, clerk::{Attempt, AttemptResult}, sessions};
+use protocol::NodeId;
 use shardkv::{
     AbortReason, Clerk, Compare, MAX_MAP_WAIT, MiniTransaction, Op, OpResult, PendingRequest,
     RefusalReason, RequestOutcome, Response, ShardReply, StartTimestamp, Step, Version,
@@ -17,7 +17,7 @@ use txn2pc::{
 
 use super::{
     Callback, Io, ShardedStore,
-    network::{SHARDMASTER_TIMEOUT, command, query},
+    network::{command, query},
     node::idempotent,
 };
 use crate::simulation::history::OperationResult;
@@ -102,6 +102,9 @@ impl ShardedStore {
                 let request = ClientRequest { bytes, is_command, membership: Some(membership) };
                 let attempt = Attempt { to: send.to, delay: pause + send.delay, request };
                 let callback: Callback<_> = Box::new(move |store, io, result| {
+                    if let AttemptResult::Members(_) = result {
+                        store.probes.hit("client learned new members");
+                    }
                     let step = store.clients[client].clerk.on_result(&mut call.request, result);
                     store.advance_call(io, call, step, Duration::ZERO);
                 });
@@ -147,11 +150,7 @@ impl ShardedStore {
         }
         let client_request = query(Query::Map(None).to_bytes());
         self.schedule(io, pause, move |store, io| {
-            store.call(
-                io,
-                (None, Gid::NONE),
-                client_request,
-                SHARDMASTER_TIMEOUT,
+            store.call_master(io, client_request,
                 move |store, io, reply| {
                     let state = &mut store.clients[client];
                     state.is_fetching_map = false;
@@ -171,11 +170,7 @@ impl ShardedStore {
             return;
         }
         let client_request = command(idempotent(Command::Register { nonce: 0 }));
-        self.call(
-            io,
-            (None, Gid::NONE),
-            client_request,
-            SHARDMASTER_TIMEOUT,
+        self.call_master(io, client_request,
             move |store, io, reply| {
                 let state = &mut store.clients[client];
                 state.is_registering = false;

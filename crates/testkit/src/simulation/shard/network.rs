@@ -155,19 +155,30 @@ impl ShardedStore {
         self.send(io, from, attempt, on_result);
     }
 
-    /// Sends an idempotent request to the group `to`, and retries until `timeout`.
+    /// Sends an idempotent request to the shardmaster, and retries until [`SHARDMASTER_TIMEOUT`].
     ///
-    /// `Gid::NONE` is the shardmaster. `from` is the sending node, or `None` for an external
-    /// client.
+    /// The caller knows the present replicas, which real connections find by polling.
+    pub fn call_master(
+        &mut self,
+        io: &mut Io,
+        request: ClientRequest,
+        callback: impl FnOnce(&mut Self, &mut Io, Option<Bytes>) + 'static,
+    ) {
+        self.call(io, (None, self.members(Gid::NONE)), request, SHARDMASTER_TIMEOUT, callback);
+    }
+
+    /// Sends an idempotent request to the replicas `to`, and retries until `timeout`.
+    ///
+    /// `from` is the sending node, or `None` for an external client.
     pub fn call(
         &mut self,
         io: &mut Io,
-        (from, to): (Option<NodeId>, Gid),
+        (from, to): (Option<NodeId>, Vec<NodeId>),
         request: ClientRequest,
         timeout: Duration,
         callback: impl FnOnce(&mut Self, &mut Io, Option<Bytes>) + 'static,
     ) {
-        let mut clerk = Clerk::new(self.params.members(to), io.rng.next_u64(), 0);
+        let mut clerk = Clerk::new(to, io.rng.next_u64(), 0);
         let first = if request.is_command {
             clerk.submit_without_session(request.bytes)
         } else {

@@ -97,13 +97,14 @@ impl Params {
         (1..=self.groups).map(Gid)
     }
 
-    /// Returns the replicas of a group, or of the shardmaster for `Gid::NONE`.
+    /// Returns the founders of a group, or of the shardmaster for `Gid::NONE`.
     pub fn members(&self, gid: Gid) -> Vec<NodeId> {
         replicas(gid, self.group.replicas)
     }
 
     pub fn nodes(&self) -> Vec<NodeId> {
-        (0..=self.groups).flat_map(|gid| self.members(Gid(gid))).collect()
+        let count = self.group.replicas + self.group.spares;
+        (0..=self.groups).flat_map(|gid| replicas(Gid(gid), count)).collect()
     }
 }
 
