@@ -56,7 +56,7 @@
 //!
 //! # Limits
 //!
-//! The state must fit in memory, and snapshots are not incremental. Group membership is fixed. Only
+//! The state must fit in memory, and snapshots are not incremental. Only
 //! the leader evaluates linearizable queries. A session has one request in flight; a client that
 //! needs more opens more sessions.
 //!
