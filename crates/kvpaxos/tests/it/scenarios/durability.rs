@@ -168,7 +168,7 @@ fn slots_covered_by_local_snapshot_are_committed() {
     let config = Config::new(NodeId(1), vec![NodeId(1), NodeId(2), NodeId(3)]);
     let (seed, snapshot_end) = (1, Slot(9));
     let paxos =
-        Paxos::recover(config.clone(), seed, snapshot_end, paxos::testing::founded(&config))
+        Paxos::recover(config.clone(), seed, snapshot_end, paxosrsm::paxos::testing::founded(&config))
             .expect("a valid configuration");
     let mut durable_core = DurableCore::new(NodeId(1), paxos, Lsn(0));
     durable_core.wake(Time(1));
