@@ -19,6 +19,7 @@ use bytes::Bytes;
 use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time};
 
 use crate::{
+    Members,
     consensus::{
         self, ChangeError, Consensus, Level, MAX_COMMAND_BYTES, MembershipChange, RequestError,
         Slot,
@@ -73,6 +74,8 @@ pub type Replica<C, M> = ReplicaCore<C, TypedApplication<M>>;
 pub struct ReplicaCore<C, S: ?Sized> {
     config: Config,
     consensus: C,
+    /// The members for clients, or `None` until this replica has a membership.
+    members: Option<Members>,
     application: Box<S>,
     /// The next index to apply.
     applied: Slot,
@@ -101,9 +104,14 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         &mut self,
         now: Time,
         responder: Responder,
-        request: ClientRequest,
+        mut request: ClientRequest,
         fx: &mut Effects<Self>,
     ) {
+        if let (Some(known), Some(members)) = (request.membership.take(), &self.members)
+            && members.is_newer_than(known)
+        {
+            return fx.reply_immediately(responder, members.clone());
+        }
         if request.is_command
             && let Some(response) = self.application.cached_response(&request.bytes)
         {
@@ -196,6 +204,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 fx.reply(responder, membership.into())
             }
             consensus::Output::Membership { membership, addresses } => {
+                self.members = Some(Members::new(&membership, &addresses));
                 fx.output_immediately(Output::Notice(Level::INFO, format!("has {membership}")));
                 fx.output_immediately(Output::Membership { membership, addresses })
             }
@@ -269,6 +278,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let Restored { machine: application, applied, applied_hash, size } = restored;
         Self {
             config,
+            members: None,
             consensus,
             application,
             applied,
@@ -428,6 +438,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 let status = NodeStatus { replica: self.status(), ..NodeStatus::default() };
                 fx.reply_immediately(responder, Box::new(status));
             }
+            Request::Members => match self.members.clone() {
+                Some(members) => fx.reply_immediately(responder, members),
+                None => fx.reply_immediately(responder, RequestError::NotLeader(None)),
+            },
             Request::Digest => self.on_digest_request(responder, fx),
         }
     }

@@ -9,6 +9,7 @@ use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    Members,
     consensus::{Level, Membership, MembershipChange, RequestError, Slot, Status, Stop},
     snapshot::{ChunkRequest, Digest, Job, JobResult},
 };
@@ -40,6 +41,8 @@ pub enum Request<Q> {
     SnapshotDamaged(Slot),
     /// Tells the leader how much space a follower has left.
     PeerHeadroom(PeerHeadroom),
+    /// Asks for the members that the replica knows.
+    Members,
     /// Asks for a change of the membership. A follower forwards it to the leader.
     ChangeMembership {
         /// The number of the present membership, so that a repeated request cannot act twice.
@@ -70,6 +73,9 @@ pub struct ClientRequest {
     pub is_command: bool,
     /// The command or query in the state machine's encoding.
     pub bytes: Bytes,
+    /// The number of the membership that the client knows. A replica that has a newer one does not
+    /// serve the request, and answers [`Reply::Members`]. `None` skips this check.
+    pub membership: Option<u64>,
 }
 impl Immediate for ClientRequest {
     const SAFE_BECAUSE: &'static str = "it only forwards a client's request";
@@ -78,12 +84,12 @@ impl Immediate for ClientRequest {
 impl<Q> Request<Q> {
     /// Creates a request to apply an encoded command.
     pub fn command(bytes: Bytes) -> Self {
-        Self::Client(ClientRequest { is_command: true, bytes })
+        Self::Client(ClientRequest { is_command: true, bytes, membership: None })
     }
 
     /// Creates a request to run an encoded query.
     pub fn query(bytes: Bytes) -> Self {
-        Self::Client(ClientRequest { is_command: false, bytes })
+        Self::Client(ClientRequest { is_command: false, bytes, membership: None })
     }
 }
 
@@ -111,6 +117,8 @@ pub enum Reply<R> {
     Status(Box<NodeStatus>),
     /// The reply to [`Request::Digest`].
     Digest(Digest),
+    /// The reply to [`Request::Members`], and to a client that knows only earlier members.
+    Members(Members),
     /// The reply to [`Request::ChangeMembership`], once the change is complete.
     Membership(Arc<Membership>),
 }
@@ -255,5 +263,6 @@ impl_from!(
     Reply::Snapshot(SnapshotReply),
     Reply::Status(Box<NodeStatus>),
     Reply::Digest(Digest),
+    Reply::Members(Members),
     Reply::Membership(Arc<Membership>),
 );

@@ -16,7 +16,7 @@ use crate::{
         kv::KvCommand,
         load::{self, LoadFlags},
         lock::{self, LockFlags},
-        member::{self, MemberFlags},
+        member::{self, MemberArgs},
         node::{self, InitFlags, PbFlags, ReplicaFlags, ShardFlags, ViewFlags},
         shell::{self, ShellFlags},
         snapshot::SnapshotFlags,
@@ -89,7 +89,7 @@ pub(crate) enum CliCommand {
     Cluster(ClusterFlags),
     /// List, replace, add or remove the replicas of a group.
     #[command(after_help = member::HELP)]
-    Member(MemberFlags),
+    Member(MemberArgs),
     /// Run a lock service, hold one of its locks, list them, or show its health.
     #[command(after_help = lock::HELP)]
     Lock(LockFlags),

@@ -169,10 +169,10 @@ impl Processes {
         let id = node.0;
         let listen = self.addr(node);
         let endpoints = self.endpoints();
-        let mut peers = self.advertised(&|other| self.set_of(other) == self.set_of(node));
-        peers.0.insert(node, listen.clone());
+        let peers = self.advertised(&|other| self.set_of(other) == self.set_of(node));
+        let own = if self.proxy.is_some() { format!("--listen {listen}") } else { String::new() };
         let lease = if self.leader_lease { "--leader-lease" } else { "" };
-        let replica = format!("--id {id} --peers {peers} {lease}");
+        let replica = format!("--id {id} --peers {peers} {own} {lease}");
         match self.topology {
             Topology::Kv => format!("kv {replica}"),
             Topology::Locks => format!("lock serve {replica}"),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use paxos::{
-    ChangeError, MAX_MEMBERS, Member, Membership,
+    ChangeError, MAX_VOTERS, Member, Membership,
     MembershipChange::{self, AddLearner, Promote, Remove},
     NodeId, PeerHealth,
     replace::{Replacement, Step},
@@ -51,7 +51,7 @@ fn old_member_leaves_last_only_if_it_can_still_vote() {
         (3, PeerHealth { last_contact: Some(Duration::from_secs(1)), ..healthy(OLD) }),
         (3, PeerHealth { is_refused: true, ..healthy(OLD) }),
         (3, PeerHealth { is_disk_stalled: true, ..healthy(OLD) }),
-        (MAX_MEMBERS, healthy(OLD)),
+        (MAX_VOTERS, healthy(OLD)),
     ] {
         let changes = changes(&replacement(), group(voters), old);
         assert_eq!(changes, [add.clone(), Remove(OLD), Promote(NEW)]);

@@ -30,7 +30,7 @@ const COLUMNS: [&str; 7] = ["NODE", "ROLE", "STATE", "COMMITTED", "BEHIND", "CON
 /// The arguments of `synod member`.
 #[derive(Args)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
-pub(crate) struct MemberFlags {
+pub(crate) struct MemberArgs {
     #[command(subcommand)]
     command: MemberCommand,
     /// Select this group of a sharded store instead of its shardmaster. With --peers, call the
@@ -114,7 +114,7 @@ impl FromStr for NewNode {
 
 /// Runs a subcommand. `typed` are the flags on the command line, and `store` is `--store`.
 pub(crate) async fn run(
-    flags: &MemberFlags,
+    flags: &MemberArgs,
     typed: &[Id],
     store: StoreKind,
     format: Format,
@@ -133,7 +133,7 @@ pub(crate) async fn run(
     print_membership(&membership, format)
 }
 
-impl MemberFlags {
+impl MemberArgs {
     /// Connects to the group that the flags name. Typed flags win over exported settings.
     async fn select_group(&self, typed: &[Id], store: StoreKind) -> Result<Group, CliError> {
         let flags = &self.store_flags;

@@ -45,9 +45,9 @@ fn refusals_say_why_and_what_to_do() {
         (format!("replace 9 4={nowhere}"), EXIT_NOT_FOUND, "synod member list"),
         (format!("move 9={nowhere}"), EXIT_NOT_FOUND, "synod member list"),
         ("remove 3".to_owned(), EXIT_REFUSED, "repeat with --yes"),
-        (format!("replace 2 2={second}"), EXIT_REFUSED, "an id that the group has never had"),
-        (format!("add 2={nowhere}"), EXIT_REFUSED, "an id that the group has never had"),
-        (format!("add 4={second}"), EXIT_REFUSED, "choose another address"),
+        (format!("replace 2 2={second}"), EXIT_REFUSED, "an id of its own"),
+        (format!("add 2={nowhere}"), EXIT_REFUSED, "an id of its own"),
+        (format!("add 4={second}"), EXIT_REFUSED, "n2 has that address"),
         (format!("add 4={nowhere}"), EXIT_ENVIRONMENT, start),
         (format!("move 2={nowhere}"), EXIT_ENVIRONMENT, "start it there first"),
         (format!("add 4={nowhere},5={nowhere}"), EXIT_USAGE, "one node at a time"),
@@ -66,7 +66,7 @@ fn refusals_say_why_and_what_to_do() {
     let silence = || line_of(&store, "member list", dead)["last_contact_ms"].as_u64();
     wait_until("the leader misses the node", || silence().is_none_or(|ms| ms > 1000));
     let output = store.run(&format!("member remove {} --yes --timeout 2000", alive.0));
-    assert_fails(&output, EXIT_REFUSED, "start that node, or replace or remove it first");
+    assert_fails(&output, EXIT_REFUSED, "would lose its majority");
     store.kill(leader).unwrap();
     let output = store.run(&format!("member remove {} --yes --timeout 1000", dead.0));
     assert_fails(&output, EXIT_ENVIRONMENT, "no majority");
@@ -91,7 +91,7 @@ fn each_command_can_be_repeated() {
     assert_eq!(store.wait_for_exit(NODES[0]), Some(0));
     store.destroy(NODES[0]).unwrap();
     assert_eq!(store.run_ok(&format!("member replace 1 {named}")), store.endpoints().to_string());
-    assert_fails(&store.run("member add 1=127.0.0.1:1"), EXIT_REFUSED, "has never had");
+    assert_fails(&store.run("member add 1=127.0.0.1:1"), EXIT_REFUSED, "an id of its own");
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn interrupted_replacement_keeps_the_voters_and_continues() {
     let silence = || line_of(&store, "member list", node)["last_contact_ms"].as_u64();
     wait_until("the leader misses the learner", || silence().is_none_or(|ms| ms > 1000));
     let output = store.run(&format!("member promote {} --timeout 2000", node.0));
-    assert_fails(&output, EXIT_REFUSED, "not applied");
+    assert_fails(&output, EXIT_REFUSED, "has not caught up");
     let output = store.run(&format!("member replace 3 {named} --wait 0s --timeout 2000"));
     assert_fails(&output, EXIT_UNKNOWN, "the new node does not answer the leader");
     assert_eq!(store.run_json("member list")["voters"], json!([1, 2, 3]));

@@ -22,7 +22,7 @@ use std::{
 
 use paxos::core::Paxos;
 use paxosrsm::{
-    Codec, Consensus, Replica, Sessions, StateMachine,
+    Codec, Consensus, Replica, Sessions,
     message::{Output, Reply, Request},
 };
 use protocol::{Action, Gid, NodeId, Rng, Time};
@@ -152,6 +152,11 @@ impl ShardedStore {
         self.schedule(io, delay, callback);
     }
 
+    /// Returns the present replicas of a group, or of the shardmaster for `Gid::NONE`.
+    fn members(&self, gid: Gid) -> Vec<NodeId> {
+        self.groups[&gid].members.clone()
+    }
+
     /// Returns the size of a replica's newest snapshot.
     pub fn snapshot_bytes(&self, node: NodeId) -> u64 {
         let newest = self.groups[&gid_of(node)].snapshots.newest(node);
@@ -162,9 +167,7 @@ impl ShardedStore {
     fn recover_node(&self, node: NodeId, seed: u64, records: Vec<Record<Node>>) -> Node {
         let gid = gid_of(node);
         let empty = if gid != Gid::NONE {
-            let mut group = Group::new(gid);
-            group.apply(shardkv::Command::Identify(admin::IDENTITY));
-            Machine::Group(Box::new(ObservedGroup::new(group)))
+            Machine::Group(Box::new(ObservedGroup::new(Group::new(gid))))
         } else {
             let master = ShardMaster::new(self.params.scheme, self.params.shards);
             Machine::Master(Box::new(Sessions::new(master)))
@@ -258,6 +261,11 @@ impl SystemUnderTest for ShardedStore {
             self.run_recovery_manager(io, node, |recovery_manager, group_by_owner| {
                 recovery_manager.on_stuck(stuck, group_by_owner)
             });
+        }
+        if let Output::Membership { membership, addresses } = &output
+            && let Some(tasks) = self.tasks.get_mut(&node)
+        {
+            tasks.migrator.set_members(paxosrsm::Members::new(membership, addresses));
         }
         let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
         group.on_output(node, output, &self.hosts, &mut self.probes, io);

@@ -64,7 +64,7 @@ impl Group {
     ) -> Self {
         let nodes = connections.servers().to_vec();
         let report = Box::new(|line: &str| eprintln!("{line}"));
-        Self { connections: connections.untyped(), nodes, command, timeout, report }
+        Self { connections: connections.untyped().pinned(), nodes, command, timeout, report }
     }
 
     pub(super) async fn add(
@@ -388,26 +388,14 @@ fn valid(membership: &Membership, change: MembershipChange) -> Result<Step, Chan
     membership.apply(&change).map(|_| Step::Change(change))
 }
 
-/// Adds the next step to the reason for a refusal.
+/// Most reasons name the next step themselves. The others get one.
 fn refusal(error: ChangeError) -> CliError {
-    use ChangeError as E;
-    let hint = match error {
-        E::NoSuchMember(_) => {
-            return CliError::new(Exit::NotFound, format!("{error}: see `synod member list`"));
-        }
-        E::IdUsed(_) => {
-            "start the new node with an empty directory and an id that the group has never had"
-        }
-        E::AddressInUse(_) => "choose another address, or replace that member",
-        E::TooManyLearners => "promote or remove a learner first",
-        E::TooManyVoters => "remove a voter first",
-        E::LastVoter => "add and promote another node first",
-        E::NoMajority { .. } => "start that node, or replace or remove it first",
-        E::Lagging { .. } => "repeat the command with a longer --wait",
-        E::Pending | E::Outdated { .. } => "repeat the command",
-        _ => "see `synod member list`",
+    let (exit, hint) = match error {
+        ChangeError::NoSuchMember(_) => (Exit::NotFound, "; see `synod member list`"),
+        ChangeError::Lagging { .. } => (Exit::Refused, ": check that it runs, and pass --wait"),
+        _ => (Exit::Refused, ""),
     };
-    CliError::new(Exit::Refused, format!("not applied: {error}: {hint}"))
+    CliError::new(exit, format!("not applied: {error}{hint}"))
 }
 
 fn no_leader(group: &GroupStatus) -> CliError {
