@@ -468,10 +468,12 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
         )?;
     }
     let list = |groups: &[u32]| Vec::from_iter(groups.iter().map(u32::to_string)).join(",");
+    let seen = replica.node.data.as_ref().and_then(|dir| settings::master_members(dir, master));
     let settings = vec![
         ("groups", Some(list(groups))),
         ("join", (!join.is_empty()).then(|| list(join))),
         ("master", Some(master.to_string())),
+        (settings::MASTER_MEMBERS_KEY, seen.as_ref().map(Addresses::to_string)),
     ];
     let groups = configs.keys().copied().collect();
     let role = Role { groups, ..replica.role(settings::SHARD_SERVICE, settings) };
@@ -484,7 +486,7 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
     let seed = storages.first().map_or(0, |storage| storage.seed);
     let options = shardkv::server::NodeOptions {
         network_config: replica.network_config(seed),
-        master: master.0.clone(),
+        master: seen.unwrap_or_else(|| master.clone()).0,
         snapshot_bytes: replica.snapshot_bytes.unwrap_or(SHARD_SNAPSHOT_BYTES),
         resolver: Arc::new(txn2pc::RecoveryRunner),
     };
@@ -492,7 +494,9 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
         .into_iter()
         .filter_map(|storage| Some((configs.remove(&storage.group)?, replica.with_quota(storage))))
         .collect();
-    node.run(shardkv::server::open(options, groups).await?, format).await
+    let mut server = shardkv::server::open(options, groups).await?;
+    server.tasks.spawn(settings::follow_master(node.dir.path.clone(), server.handle.clone()));
+    node.run(server.with_handle(()), format).await
 }
 
 pub(crate) async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {

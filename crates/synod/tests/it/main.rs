@@ -25,6 +25,7 @@ mod nodes;
 mod output_files;
 mod primary_backup;
 mod reconfiguration;
+mod replaced_store;
 mod restores;
 mod sharded;
 mod shell;
