@@ -2,13 +2,13 @@
 //!
 //! `cargo xtask mutants` also runs the suite on deliberate bugs within Paxos.
 
-use std::cell::Cell;
+use std::{cell::Cell, sync::Arc};
 
 use bytes::Bytes;
 use paxos::core::{Fx, NodeRecord, Paxos, Reply, Request};
 use paxosrsm::{
     Consensus, ConsensusEngine, RecoveredRecords, RequestError, Slot,
-    consensus::{Output, Status},
+    consensus::{Membership, Output, Status},
 };
 use protocol::{Core, Effects, Input, MessageMap, NodeId, Responder, Time};
 
@@ -128,6 +128,10 @@ impl Consensus for FlawedPaxos {
 
     fn status(&self) -> Status {
         Consensus::status(&self.paxos)
+    }
+
+    fn membership(&self) -> Option<&Arc<Membership>> {
+        self.paxos.membership()
     }
 }
 
