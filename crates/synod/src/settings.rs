@@ -3,18 +3,25 @@
 //! The service is fixed at the first successful start. The members are not a setting: once the group
 //! is founded, its log has them, and `--peers` supplies only addresses.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use anyhow::Context;
+use tokio::sync::watch;
 use toml::Table;
 
 use crate::{
+    addresses::Addresses,
     data_dir::{DataDir, SETTINGS_FILE},
     error::{CliError, Exit},
     output_file::OutputFile,
 };
 
 const SERVICE_KEY: &str = "service";
+/// The shardmaster's replicas as a shard node has last seen them. No flag has this name.
+pub(crate) const MASTER_MEMBERS_KEY: &str = "master-members";
 
 // The service names, which are the commands that run them. Part of the disk format.
 pub(crate) const KV_SERVICE: &str = "kv";
@@ -54,6 +61,7 @@ pub(crate) fn read_service(dir: &Path) -> String {
 /// Returns the flags noted in `dir`. Fails if the directory belongs to another service.
 pub(crate) fn noted_flags(dir: &Path, service: &str) -> Result<Table, CliError> {
     let mut noted = read(dir)?;
+    noted.remove(MASTER_MEMBERS_KEY);
     match noted.remove(SERVICE_KEY).as_ref().and_then(|owner| owner.as_str()) {
         Some(owner) if owner != service => {
             let hint = "a node cannot change its service; use that command, or another --data";
@@ -72,7 +80,11 @@ pub(crate) fn to_table(service: &str, settings: Settings) -> Table {
 
 /// Replaces the file, unless it already has these contents.
 pub(crate) fn write(dir: &DataDir, settings: &Table) -> Result<(), CliError> {
-    if read(&dir.path)? == *settings {
+    write_at(&dir.path, settings)
+}
+
+fn write_at(dir: &Path, settings: &Table) -> Result<(), CliError> {
+    if read(dir)? == *settings {
         return Ok(());
     }
     // All values are strings, which TOML quotes as JSON does.
@@ -82,6 +94,32 @@ pub(crate) fn write(dir: &DataDir, settings: &Table) -> Result<(), CliError> {
     let text: String = settings.iter().map(line).collect();
     // Not through `dir.disk`, which would stop the node if an editor replaced the file.
     let can_replace = true;
-    OutputFile::open(&dir.path.join(SETTINGS_FILE), can_replace)?
+    OutputFile::open(&dir.join(SETTINGS_FILE), can_replace)?
         .write(|file| file.write_all(text.as_bytes()))
+}
+
+/// Returns the shardmaster's replicas that the node has seen since it was first started with this
+/// `--master`. They take its place, so that an old start script does no harm.
+pub(crate) fn master_members(dir: &Path, flag: &Addresses) -> Option<Addresses> {
+    let noted = read(dir).ok()?;
+    let addresses = |key| noted.get(key)?.as_str()?.parse::<Addresses>().ok();
+    addresses(MASTER_MEMBERS_KEY).filter(|_| addresses("master").as_ref() == Some(flag))
+}
+
+/// Notes the shardmaster's replicas whenever they change.
+pub(crate) async fn follow_master(dir: PathBuf, mut master: watch::Receiver<paxosrsm::Members>) {
+    while master.changed().await.is_ok() {
+        let addrs = master.borrow_and_update().addrs.clone();
+        let addrs = addrs.into_iter().map(|(node, addr)| (node, addr.into()));
+        let (dir, members) = (dir.clone(), Addresses(addrs.collect()).to_string());
+        let note = move || {
+            let mut noted = read(&dir)?;
+            noted.insert(MASTER_MEMBERS_KEY.to_owned(), members.into());
+            write_at(&dir, &noted)
+        };
+        // The node can serve without the note, but may need --master at its next start.
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(note).await {
+            error.report();
+        }
+    }
 }

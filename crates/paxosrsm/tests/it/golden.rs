@@ -144,6 +144,7 @@ fn replica_messages_match_golden_bytes() {
         Request::Digest,
         Request::SnapshotDamaged(upto),
         Request::PeerHeadroom(paxosrsm::message::PeerHeadroom(5)),
+        Request::Members,
         Request::ChangeMembership { expected: 2, change: MembershipChange::Promote(NodeId(4)) },
     ];
     let (name_of, names) = sim::variants!(Request<u8>:
@@ -155,6 +156,7 @@ fn replica_messages_match_golden_bytes() {
         "peer headroom" => Request::PeerHeadroom(_),
         "digest" => Request::Digest,
         "damaged" => Request::SnapshotDamaged(_),
+        "members" => Request::Members,
         "change membership" => Request::ChangeMembership { .. },
         "local" => Request::Resign | Request::JobDone(_) | Request::Headroom(_),
     );
@@ -174,6 +176,11 @@ fn replica_messages_match_golden_bytes() {
         Reply::Snapshot(SnapshotReply(Some(upto))),
         Reply::Status(Box::new(status())),
         Reply::Digest(Digest { applied: Slot(9), state_hash: 300 }),
+        Reply::Members(paxosrsm::Members {
+            identity: paxosrsm::GroupIdentity(7),
+            number: 300,
+            addrs: [(NodeId(2), "b:1".to_owned())].into(),
+        }),
         Reply::Error(RequestError::Refused(ChangeError::Outdated { current: 3 })),
         Reply::Membership(membership()),
     ];
@@ -192,6 +199,7 @@ fn replica_messages_match_golden_bytes() {
         "refused" => Reply::Error(RequestError::Refused(_)),
         "membership" => Reply::Membership(_),
         "digest reply" => Reply::Digest(_),
+        "members reply" => Reply::Members(_),
     );
     golden.add_messages(&replies, variants);
     golden.finish();
