@@ -23,7 +23,7 @@ use paxosrsm::{
 };
 use protocol::{Gid, NodeId, Rng, Time};
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, watch},
     time::{Instant, sleep_until},
 };
 
@@ -56,13 +56,16 @@ pub struct NodeOptions {
 
 /// Starts this node's replica of each group. The replicas share one log and one address.
 ///
+/// The node's handle has the shardmaster's members, which the node follows. Save them when they
+/// change: at the next start, [`NodeOptions::master`] must list at least one that still exists.
+///
 /// # Errors
 ///
 /// If a replica cannot be recovered or the address cannot be bound.
 pub async fn open<E: ConsensusEngine>(
     options: NodeOptions,
     groups: Vec<(E, NodeStorage)>,
-) -> Result<RunningNode, OpenError> {
+) -> Result<RunningNode<watch::Receiver<Members>>, OpenError> {
     let NodeOptions { mut network_config, master, snapshot_bytes, resolver } = options;
     let log = groups.first().and_then(|(_, storage)| storage.wal.clone());
     let (me, seed) = (network_config.me, network_config.seed);
@@ -87,6 +90,8 @@ pub async fn open<E: ConsensusEngine>(
         master,
         seed,
     );
+    let master_members = master.watch_members();
+    let master_members = master_members.ok_or(OpenError::Config("no shardmaster".to_owned()))?;
     let other_groups =
         paxosrsm::Connections::<Group>::with_identity(network, identity, BTreeMap::new(), seed);
     for RunningReplica { group: gid, handle, notifications, .. } in replicas {
@@ -108,11 +113,11 @@ pub async fn open<E: ConsensusEngine>(
             ResolverContext { me, gid, connections, seed: seed ^ 0x9E7, notifications, is_leader };
         node.tasks.spawn(resolver.run(context));
     }
-    Ok(node)
+    Ok(node.with_handle(master_members))
 }
 
-/// Clients may send transaction commands. Other nodes may also copy and freeze a
-/// shard. All other commands come from the local migrator, which bypasses this service.
+/// Clients may send transaction commands. Other nodes may also copy and freeze a shard.
+/// All other commands come from the local migrator, which bypasses this service.
 impl RequestValidator for Group {
     const SERVICE: &'static str = "shards";
 

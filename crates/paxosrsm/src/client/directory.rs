@@ -58,11 +58,15 @@ impl Directory {
             if !members.is_newer_than(known.number) {
                 return false;
             }
-            let is_learned = |node: &&NodeId| !self.given.contains_key(node);
-            for node in known.addrs.keys().chain(members.addrs.keys()).filter(is_learned) {
-                match members.addrs.get(node) {
-                    Some(addr) => self.peers.set_addr(*node, addr.as_str().into()),
-                    None => self.peers.remove(*node),
+            for (node, addr) in &members.addrs {
+                let is_given = |old: &String| self.given.get(node) == Some(&old.as_str().into());
+                if known.addrs.get(node).is_none_or(|old| old != addr && !is_given(old)) {
+                    self.peers.set_addr(*node, addr.as_str().into());
+                }
+            }
+            for node in known.addrs.keys().filter(|node| !self.given.contains_key(node)) {
+                if !members.addrs.contains_key(node) {
+                    self.peers.remove(*node);
                 }
             }
             known.clone_from(members);
@@ -73,11 +77,14 @@ impl Directory {
     /// Switches between the given and the learned address of `node` if one of them has failed.
     pub(super) fn on_error(&self, node: NodeId, error: &CallError) {
         let known = self.newest.borrow();
-        if let CallError::NotConnected(Some(failed)) = error
-            && let (Some(given), Some(learned)) = (self.given.get(&node), known.addrs.get(&node))
-        {
-            let other = if failed.addr == *given { learned.as_str().into() } else { given.clone() };
-            self.peers.set_addr(node, other);
+        let (Some(given), Some(learned)) = (self.given.get(&node), known.addrs.get(&node)) else {
+            return;
+        };
+        let CallError::NotConnected(Some(failed)) = error else { return };
+        match (failed.addr == *given, failed.addr.as_str() == learned) {
+            (true, false) => self.peers.set_addr(node, learned.as_str().into()),
+            (false, true) => self.peers.set_addr(node, given.clone()),
+            _ => {}
         }
     }
 }
