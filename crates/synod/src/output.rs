@@ -140,7 +140,8 @@ pub(crate) fn print_table(
     }
     let mut widths: Vec<usize> = heading.iter().map(|cell| cell.len()).collect();
     for row in rows {
-        for (width, cell) in widths.iter_mut().zip(row) {
+        // A row's last cell needs no padding, and may be a long error in place of several cells.
+        for (width, cell) in widths.iter_mut().zip(row).take(row.len().saturating_sub(1)) {
             *width = (*width).max(cell.chars().count());
         }
     }

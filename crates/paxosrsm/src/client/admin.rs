@@ -9,7 +9,7 @@ use protocol::NodeId;
 use super::Connections;
 use crate::{
     consensus::RequestError,
-    message::{NodeStatus, Reply, Request},
+    message::{Reply, Request},
 };
 
 impl<V> Connections<V> {
@@ -25,10 +25,9 @@ impl<V> Connections<V> {
         self.peers.peer(node).map(|(addr, _)| addr)
     }
 
-    /// Returns the status of `node`, which need not be a member yet. Later calls use `addr` too.
-    pub async fn status_at(&self, node: NodeId, addr: Addr) -> Result<NodeStatus, CallError> {
+    /// Calls `node`, which need not be a member yet, at `addr` from now on.
+    pub fn set_addr(&self, node: NodeId, addr: Addr) {
         self.peers.set_addr(node, addr);
-        self.status(node).await
     }
 
     /// Asks `server` to change the membership with the number `expected`, without retries. Returns

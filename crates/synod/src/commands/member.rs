@@ -197,7 +197,11 @@ pub(crate) async fn connect(
                 return Err(CliError::new(Exit::NotFound, format!("there is no {gid}: {hint}")));
             }
             let command = format!("shard --groups {} --master {master}", gid.0);
-            Ok(Group::new(store.group(gid, &map), command, timeout))
+            let mut group = Group::new(store.group(gid, &map), command, timeout);
+            let others = map.groups.keys().chain(map.removed.keys()).filter(|other| **other != gid);
+            group.neighbors =
+                others.filter_map(|other| map.members(*other).cloned()).flatten().collect();
+            Ok(group)
         }
         (Connections::Shard(store), _) => {
             Ok(Group::new(store.master().clone(), "master".to_owned(), timeout))

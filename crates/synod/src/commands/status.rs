@@ -173,6 +173,8 @@ pub(crate) async fn survey(
     given: &[NodeId],
     time_limit: Duration,
 ) -> GroupStatus {
+    let addrs =
+        Vec::from_iter(given.iter().filter_map(|node| Some((*node, connections.addr(*node)?))));
     let nodes = ask_replicas(connections, given, time_limit).await;
     let mut group = GroupStatus { gid: Gid::NONE, nodes, can_read: false };
     for _ in 0..MAX_SURVEY_ROUNDS {
@@ -186,8 +188,8 @@ pub(crate) async fn survey(
         });
         let is_needed = count_up(&group.nodes) <= membership.voters.len() / 2;
         let replies = join_all(unasked.map(|(node, addr)| async move {
-            let call = || connections.status_at(node, addr.clone());
-            (node, ask_node(time_limit, is_needed, call).await)
+            connections.set_addr(node, addr);
+            (node, ask_node(time_limit, is_needed, || connections.status(node)).await)
         }));
         let replies = replies.await;
         if replies.is_empty() {
@@ -198,6 +200,12 @@ pub(crate) async fn survey(
     }
     if let Some(membership) = group.membership().cloned() {
         group.nodes.retain(|(node, reply)| reply.is_ok() || membership.member(*node).is_some());
+    }
+    // A node that is at neither address may be starting at the given one, so try that again next time.
+    for (node, addr) in addrs {
+        if group.nodes.iter().any(|(other, reply)| *other == node && reply.is_err()) {
+            connections.set_addr(node, addr);
+        }
     }
     group.nodes.sort_by_key(|(node, _)| *node);
     group

@@ -138,6 +138,19 @@ fn live_leader_of_lock_service_is_replaced_and_exits() {
 }
 
 #[test]
+fn move_needs_only_the_old_addresses_and_waits_for_the_node() {
+    let mut store = TestCluster::kv();
+    let (moved, old_addresses) = (leader(&store), store.endpoints());
+    store.kill(moved).unwrap();
+    store.assign_new_address(moved).unwrap();
+    let line = format!("member move {}={} --peers {old_addresses}", moved.0, store.addr(moved));
+    let moving = BackgroundProcess::start(&mut store.command(&line));
+    store.start(moved).unwrap();
+    let (exit, output) = moving.wait_for_exit();
+    assert!(exit == 0 && output.contains(&store.endpoints().to_string()), "{output}");
+}
+
+#[test]
 fn hung_node_is_replaced() {
     let mut store = TestCluster::kv();
     store.run_ok("put key value");

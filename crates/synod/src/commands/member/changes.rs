@@ -3,7 +3,7 @@
 //! Each step is planned from the leader's present membership, and names that membership's number.
 //! So a step never acts twice, and an interrupted command can be repeated.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use net::{Addr, CallError};
 use paxos::{
@@ -31,6 +31,8 @@ pub(crate) struct Group {
     nodes: Vec<NodeId>,
     /// The command that runs a node of this group, for hints.
     command: String,
+    /// The members of the store's other groups, with their addresses.
+    pub(super) neighbors: BTreeMap<NodeId, String>,
     /// How long one step is retried.
     timeout: Duration,
     /// Prints a line of progress.
@@ -64,7 +66,8 @@ impl Group {
     ) -> Self {
         let nodes = connections.servers().to_vec();
         let report = Box::new(|line: &str| eprintln!("{line}"));
-        Self { connections: connections.untyped().pinned(), nodes, command, timeout, report }
+        let connections = connections.untyped().pinned();
+        Self { connections, nodes, command, neighbors: BTreeMap::new(), timeout, report }
     }
 
     pub(super) async fn add(
@@ -143,6 +146,12 @@ impl Group {
         &mut self,
         Addresses(nodes): &Addresses,
     ) -> Result<Arc<Membership>, CliError> {
+        // A member that has moved may lead, because it can still reach the others.
+        for (node, addr) in nodes {
+            self.connections.set_addr(*node, addr.clone());
+            self.nodes.retain(|other| other != node);
+            self.nodes.push(*node);
+        }
         // A wrong address would cut a member off, and could cost the majority.
         let membership = self.wait_for_leader().await?.membership;
         for (node, addr) in nodes {
@@ -220,7 +229,9 @@ impl Group {
     ) -> Result<Member, CliError> {
         let membership = self.wait_for_leader().await?.membership;
         let added = membership.member(node);
-        if added.is_some_and(|member| member.address != addr.as_str()) {
+        // Clients have one address for each id, whatever its group.
+        let known = added.map(|member| &member.address).or(self.neighbors.get(&node));
+        if known.is_some_and(|known| known != addr.as_str()) {
             return Err(refusal(ChangeError::IdUsed(node)));
         }
         let any_disk = Member::new(DiskId(0), addr.to_string());
@@ -249,8 +260,9 @@ impl Group {
         hint: &str,
     ) -> Result<Member, CliError> {
         let deadline = net::deadline_after(time_limit);
+        self.connections.set_addr(node, addr.clone());
         loop {
-            let status = self.connections.status_at(node, addr.clone()).await;
+            let status = self.connections.status(node).await;
             let problem = match status.map(|status| status.replica.consensus) {
                 Ok(status)
                     if status.membership.as_ref().is_some_and(|m| m.group != membership.group) =>
