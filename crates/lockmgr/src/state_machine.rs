@@ -65,6 +65,14 @@ impl LockStateMachine {
         &self.state
     }
 
+    /// Prepares a state that lacks the end of its log for new use: ends all sessions, and skips
+    /// `count` tokens.
+    ///
+    /// A session that went on could renew its lease for a lock whose grant the state lacks.
+    pub fn revoke_all(&mut self, count: u64) {
+        self.state.revoke_all(count);
+    }
+
     fn execute(&mut self, command: Command) -> Applied {
         let mut events = Vec::new();
         let reply = self.state.apply(&command, &mut events);

@@ -90,6 +90,9 @@ pub const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// The uptime below which a lost connection counts as a failed connection attempt.
 pub const MIN_STABLE_UPTIME: Duration = Duration::from_secs(1);
 
+/// The longest time for which a node that shuts down waits for another one to take over.
+pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The number of consecutive call timeouts that close a connection. A half-open TCP connection
 /// never recovers by itself.
 pub const MAX_CONSECUTIVE_TIMEOUTS: u32 = 3;

@@ -9,7 +9,9 @@
 //!
 //! A call to a peer that is down starts a connection attempt if the backoff has elapsed. Calls wait
 //! for the first attempt, which is likely to succeed. Once an attempt has failed, they fail
-//! immediately while the peer is down, so that the caller can try another node.
+//! immediately while the peer is down, so that the caller can try another node. The exception is
+//! a peer that has refused the connection: it may have restarted, and otherwise refuses again at
+//! once, so calls wait for the next attempt too.
 //!
 //! An attempt that exceeds [`CONNECT_TIMEOUT`] counts as failed, so that a new one starts soon
 //! after a partition heals. But one such overdue attempt per peer keeps running, because a slow
@@ -19,7 +21,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     marker::PhantomData,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
     time::Duration,
@@ -88,6 +90,9 @@ struct Shared {
     service: String,
     limits: ConnectionLimits,
     decode: Decode,
+    /// The [control](ConnectionClass::Control) connections to the same peers, if these are of
+    /// another class.
+    control: OnceLock<Arc<Shared>>,
     table: Mutex<PeerTable>,
 }
 
@@ -121,7 +126,9 @@ impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
         let PeersConfig { identity, service, addrs, limits, call_timeout, seed } = config;
         let table = Mutex::new(PeerTable::new(addrs, seed));
         let decode = Incoming::decode::<R>;
-        let shared = Arc::new(Shared { network, identity, service, limits, decode, table });
+        let control = OnceLock::new();
+        let shared =
+            Arc::new(Shared { network, identity, service, limits, decode, control, table });
         Self { pool: Arc::new(ConnectionPool { shared }), call_timeout, reply: PhantomData }
     }
 }
@@ -295,6 +302,12 @@ impl Shared {
         lock(&self.table).peers.get(&node)?.last_error.clone()
     }
 
+    fn is_up(&self, node: NodeId) -> bool {
+        lock(&self.table).peers.get(&node).is_some_and(
+            |peer| matches!(&peer.state, PeerState::Up(connection) if !connection.is_closed()),
+        )
+    }
+
     /// Logs a problem with a connection: as a warning in a node, and at debug level in a client.
     fn log_problem(&self, peer: NodeId, problem: std::fmt::Arguments<'_>) {
         let service = &self.service;
@@ -366,14 +379,18 @@ impl Shared {
             self.log_problem(to, format_args!("lost the connection to {}", peer.addr));
             peer.on_disconnected(&connection, rng);
         }
-        let is_first_attempt = peer.failures == 0;
-        if matches!(&peer.state, PeerState::Down { retry_at } if *retry_at <= Instant::now()) {
+        let has_refused = peer.last_error.as_ref().is_some_and(|error| error.is_port_closed());
+        let should_wait = peer.failures == 0 || has_refused;
+        // A peer that is back must get replication as soon as it gets heartbeats.
+        let is_back = has_refused && self.control.get().is_some_and(|control| control.is_up(to));
+        if matches!(peer.state, PeerState::Down { retry_at } if is_back || retry_at <= Instant::now())
+        {
             let connect = Arc::clone(self).connect(to, peer.addr.clone());
             let task = tokio::spawn(connect).abort_handle();
             peer.state = PeerState::Connecting { task, waiters: Vec::new() };
         }
         match &mut peer.state {
-            PeerState::Connecting { waiters, .. } if is_first_attempt => {
+            PeerState::Connecting { waiters, .. } if should_wait => {
                 // A new node connects only once its group is founded, which may take any time.
                 // Remove the calls that have given up, so that they do not pile up.
                 if self.identity.cluster().is_none() {
@@ -690,8 +707,11 @@ impl<Q, R: DeserializeOwned + Send + 'static> PerClassTransport<Q, R> {
         };
         // Each class gets its own seed, so that their backoff jitter differs.
         let control = peers(control_service_name(&service), seed);
-        let slow = peers(service.clone(), seed ^ 2);
-        Self { control, slow, bulk: peers(service.clone(), seed ^ 1), classify }
+        let [slow, bulk] = [seed ^ 2, seed ^ 1].map(|seed| peers(service.clone(), seed));
+        for class in [&slow, &bulk] {
+            class.pool.shared.control.get_or_init(|| Arc::clone(&control.pool.shared));
+        }
+        Self { control, slow, bulk, classify }
     }
 }
 

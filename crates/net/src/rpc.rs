@@ -59,6 +59,12 @@ pub struct ConnectError {
 }
 
 impl ConnectError {
+    /// Returns whether the machine answered that nothing listens at the address.
+    pub(crate) fn is_port_closed(&self) -> bool {
+        let is_refusal = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+        matches!(&self.cause, HandshakeError::Io(error) if is_refusal(error))
+    }
+
     /// Returns whether the address is wrong, so that waiting cannot help. A closed port is not such
     /// a case, because its node may be starting.
     #[must_use]

@@ -6,7 +6,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Addr, Counters};
+use crate::{Addr, Counters, limits::HANDOVER_TIMEOUT};
 
 /// A running node. Dropping it aborts its tasks; [`shutdown`](Self::shutdown) also waits for them.
 pub struct RunningNode<H = ()> {
@@ -39,9 +39,23 @@ impl<H> RunningNode<H> {
         self.tasks.join()
     }
 
-    /// Stops the node and waits until its tasks, sockets and files are released. Returns the error
-    /// of a failed task, unless [`wait`](Self::wait) has returned it.
+    /// Lets the node [hand its work over](Tasks::set_handover), and then [stops](Self::stop) it.
     pub fn shutdown(self) -> BoxFuture<'static, io::Result<()>> {
+        let mut tasks = self.tasks;
+        Box::pin(async move {
+            if let Some(handover) = tasks.handover.take() {
+                let handover = tasks.token.run_until_cancelled(handover());
+                if tokio::time::timeout(HANDOVER_TIMEOUT, handover).await.is_err() {
+                    tracing::warn!("no other node has taken over in {HANDOVER_TIMEOUT:?}");
+                }
+            }
+            tasks.shutdown().await
+        })
+    }
+
+    /// Stops the node as in a crash, and waits until its tasks, sockets and files are released.
+    /// Returns the error of a failed task, unless [`wait`](Self::wait) has returned it.
+    pub fn stop(self) -> BoxFuture<'static, io::Result<()>> {
         self.tasks.shutdown()
     }
 }
@@ -52,9 +66,19 @@ impl<H> RunningNode<H> {
 pub struct Tasks {
     pub(crate) token: CancellationToken,
     set: JoinSet<io::Result<()>>,
+    handover: Option<Box<dyn FnOnce() -> BoxFuture<'static, ()> + Send + Sync>>,
 }
 
 impl Tasks {
+    /// Sets what [`RunningNode::shutdown`] does first, while all tasks still run. It gets at most
+    /// [`HANDOVER_TIMEOUT`].
+    pub fn set_handover(
+        &mut self,
+        handover: impl FnOnce() -> BoxFuture<'static, ()> + Send + Sync + 'static,
+    ) {
+        self.handover = Some(Box::new(handover));
+    }
+
     /// Runs `task` until it ends or the node shuts down.
     pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_fallible(Box::pin(task.map(Ok)));

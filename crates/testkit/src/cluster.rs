@@ -182,10 +182,10 @@ impl TestCluster {
         }
     }
 
-    /// Stops a server, and waits until it has released its files and its address.
+    /// Stops a server without a handover, and waits until it has released its files and its address.
     pub async fn stop(&mut self, node: NodeId) {
         let server = self.running.remove(&node).expect("the node is running");
-        server.shutdown().await.unwrap_or_else(|error| panic!("{node} has failed: {error}"));
+        server.stop().await.unwrap_or_else(|error| panic!("{node} has failed: {error}"));
     }
 
     /// Stops a server without waiting.
@@ -212,7 +212,7 @@ impl TestCluster {
             self.power_cuts += 1;
             let seed = self.power_cuts;
             *self.disk(*node) = self.disk(*node).crash_image(seed);
-            self.running.remove(node).expect("the node is running").shutdown()
+            self.running.remove(node).expect("the node is running").stop()
         };
         let shutdowns = Vec::from_iter(nodes.iter().map(stop));
         for result in futures_util::future::join_all(shutdowns).await {

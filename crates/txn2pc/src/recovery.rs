@@ -263,7 +263,7 @@ impl Resolver {
         result: RequestResult,
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
-        use TxnStatus::{Aborted, ClientExpired, Closed, Committed};
+        use TxnStatus::{Aborted, Absent, ClientExpired, Closed, Committed};
         let delay = if matches!(result, RequestResult::Reply(ShardReply::Split)) {
             Duration::ZERO
         } else {
@@ -272,8 +272,11 @@ impl Resolver {
         if let RequestResult::Reply(ShardReply::Response(Response::TxnStatus(statuses))) = result {
             // The reply has one status per shard, in order. Keep the unconfirmed shards.
             let mut statuses = statuses.into_iter();
-            shards.retain(|_| {
-                !matches!(statuses.next(), Some(Committed | Aborted | ClientExpired | Closed))
+            shards.retain(|_| match statuses.next() {
+                Some(Committed | Aborted | ClientExpired | Closed) => false,
+                // The shard has voted yes and lost that vote with its group's disks.
+                Some(Absent) => self.status != Some(GlobalTxnStatus::Committed),
+                _ => true,
             });
         }
         if !shards.is_empty() {

@@ -69,7 +69,7 @@ async fn fill_and_recover(disk_bytes: [u64; 3], quota_bytes: u64) {
     let (nodes, mut client) = start(&disks, quota_bytes).await;
     let (count, _) = fill(&mut client).await;
     for node in nodes {
-        node.shutdown().await.expect("the log has not failed");
+        node.stop().await.expect("the log has not failed");
     }
 
     let (nodes, mut client) = start(&disks, quota_bytes).await;
@@ -85,7 +85,7 @@ async fn fill_and_recover(disk_bytes: [u64; 3], quota_bytes: u64) {
             .expect("snapshots free the log as fast as overwrites fill it");
     }
     for node in nodes {
-        node.shutdown().await.expect("the log has not failed");
+        node.stop().await.expect("the log has not failed");
     }
 }
 
@@ -101,7 +101,7 @@ async fn smallest_of_nearly_full_disks_limits_group_until_its_node_stops() {
         disk_bytes[small] = SMALL_DISK_BYTES;
         let (mut nodes, mut client) = start(&new_disks(disk_bytes), UNLIMITED_BYTES).await;
         assert_eq!(fill(&mut client).await.1, NodeId(small as u16 + 1));
-        nodes.remove(small).shutdown().await.expect("the log has not failed");
+        nodes.remove(small).stop().await.expect("the log has not failed");
         tokio::time::sleep(Duration::from_secs(2)).await;
         client.put(key(0), VALUE).await.expect("the other nodes have space");
     }
@@ -119,12 +119,12 @@ async fn majority_on_large_disks_accepts_all_puts() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         for (index, node) in nodes.into_iter().enumerate() {
-            assert_eq!(node.shutdown().await.is_err(), index == small, "only the full node fails");
+            assert_eq!(node.stop().await.is_err(), index == small, "only the full node fails");
         }
         // With a larger disk, the failed node can be part of a majority again.
         disks[small].set_quota(Some(UNLIMITED_BYTES));
         let (mut nodes, mut client) = start(&disks, UNLIMITED_BYTES).await;
-        nodes.remove((small + 1) % 3).shutdown().await.unwrap();
+        nodes.remove((small + 1) % 3).stop().await.unwrap();
         assert_eq!(client.delete(key(399)).await, Ok(true));
     }
 }
@@ -134,7 +134,7 @@ async fn full_node_keeps_its_reserve_if_majority_needs_it() {
     let disks = new_disks([UNLIMITED_BYTES, SMALL_DISK_BYTES, UNLIMITED_BYTES]);
     let (mut nodes, mut client) = start(&disks, UNLIMITED_BYTES).await;
     client.get(key(0)).await.unwrap();
-    nodes.remove(2).shutdown().await.unwrap();
+    nodes.remove(2).stop().await.unwrap();
     assert_eq!(fill(&mut client).await.1, NodeId(2));
     assert_eq!(client.delete(key(0)).await, Ok(true));
 }

@@ -116,6 +116,16 @@ impl TableState {
         }
     }
 
+    /// Expires every owner, and skips `count` tokens.
+    pub(crate) fn revoke_all(&mut self, count: u64) {
+        self.last_token = self.last_token.map(|latest| Token(latest.0.saturating_add(count)));
+        for owner in Vec::from_iter(self.owners.keys().copied()) {
+            self.expire(owner, &mut Vec::new());
+        }
+        // No request waits any more.
+        self.freed.clear();
+    }
+
     /// Returns a copy for a snapshot, without the fields that are not serialized.
     pub(crate) fn without_index(&self) -> Self {
         let (locks, freed) = Default::default();

@@ -3,10 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use net::{Addr, CallError, MemoryNetwork, Network, PeerStatus, Retries, TcpNetwork};
+use net::{
+    Addr, CallError, ConnectionClass, ConnectionLimits, Identity, MemoryNetwork, Network,
+    PeerStatus, PeerTransport, PeersConfig, PerClassTransport, Retries, Server, TcpNetwork,
+};
 use tokio::time::Instant;
 
-use crate::echo_service::{self, CountersExt, Request, SERVER};
+use crate::echo_service::{self, CLIENT, CLUSTER, CountersExt, Reply, Request, SERVER};
 
 #[tokio::test]
 async fn client_reconnects_to_restarted_server() {
@@ -259,4 +262,34 @@ async fn overdue_attempt_does_not_delay_the_next_one() {
     let healed_at = Instant::now();
     echo_service::echo_eventually(&peers).await;
     assert!(healed_at.elapsed() <= Duration::from_secs(2), "{:?}", healed_at.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_server_is_reached_by_every_class_once_control_has_reached_it() {
+    let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
+    let addr = network.listen(&Addr::any()).await.unwrap().addr();
+    let identity = |node| Identity::fixed(protocol::ClusterId(CLUSTER), node);
+    let config = PeersConfig {
+        identity: identity(CLIENT),
+        service: "echo".into(),
+        addrs: [(SERVER, addr.clone())].into(),
+        limits: ConnectionLimits::PEER,
+        call_timeout: |_| Duration::from_secs(1),
+        seed: 1,
+    };
+    let peers = PerClassTransport::<_, Reply>::new(&network, config, |request| match request {
+        Request::WhoAmI => ConnectionClass::Control,
+        _ => ConnectionClass::Bulk,
+    });
+    // Each call makes an attempt, so that the backoff of bulk traffic reaches its maximum.
+    peers.call(SERVER, Request::WhoAmI).await.unwrap_err();
+    for _ in 0..10 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        peers.call(SERVER, Request::Zeros(1)).await.unwrap_err();
+    }
+    let service = echo_service::service(ConnectionLimits::PEER);
+    let server = Server::new(identity(SERVER)).mount_per_class("echo", service);
+    let _server = echo_service::serve_with(&*network, &addr, server).await;
+    peers.call(SERVER, Request::WhoAmI).await.expect("the call waits for its attempt");
+    peers.call(SERVER, Request::Zeros(1)).await.expect("the backoff has ended");
 }

@@ -1,6 +1,6 @@
 //! Shutdown must leak no tasks or sockets.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use net::{FaultInjector, Network, TcpNetwork};
 use tokio::runtime::Handle;
@@ -54,13 +54,13 @@ async fn peers_dropped_during_partition_leak_no_tasks() {
     echo_service::echo(&peers, "hello").await;
     faults.isolate("n2");
     let big = echo_service::call(&peers, Request::Echo(vec![0; 1 << 20].into()));
-    let result = tokio::time::timeout(std::time::Duration::from_millis(20), big).await;
+    let result = tokio::time::timeout(Duration::from_millis(20), big).await;
     assert!(result.is_err(), "the call hangs during the partition");
     // A new connection attempt hangs as well.
     let connecting =
         echo_service::peers(Arc::new(faults.wrap(Arc::new(TcpNetwork), "n2")), &server.addr);
     let attempt = tokio::time::timeout(
-        std::time::Duration::from_millis(20),
+        Duration::from_millis(20),
         echo_service::call(&connecting, Request::WhoAmI),
     );
     assert!(attempt.await.is_err());
@@ -110,4 +110,15 @@ fn shutdown_closes_all_server_sockets() {
         assert_eq!(descriptors(), before + 2, "only the clients' sockets remain");
     }
     sim::in_own_process(test);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_waits_a_limited_time_for_the_handover_and_stop_does_not_wait() {
+    for (is_orderly, expected) in [(true, net::limits::HANDOVER_TIMEOUT), (false, Duration::ZERO)] {
+        let mut server = echo_service::serve(&net::MemoryNetwork::new()).await;
+        server.tasks.set_handover(|| Box::pin(std::future::pending()));
+        let start = tokio::time::Instant::now();
+        if is_orderly { server.shutdown() } else { server.stop() }.await.unwrap();
+        assert_eq!(start.elapsed(), expected);
+    }
 }
