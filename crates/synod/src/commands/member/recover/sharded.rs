@@ -1,0 +1,217 @@
+//! Brings a recovered shardmaster or group in line with the rest of its store.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use net::TcpNetwork;
+use paxosrsm::{Codec, StateMachine};
+use shardkv::{
+    Command, ConfigNum, Connections, Gid, Group, MigratorCommand, Phase, Query, QueryResult,
+    ShardId, ShardMap,
+};
+use shardmaster::{GroupIdentity, Overview, ShardMaster};
+
+use super::refusal;
+use crate::{commands::cluster::group_overview, endpoints::Endpoints, error::CliError, output};
+
+/// The time for which the other groups must serve the same shards. A shard that moves between two of
+/// them is served by neither for a moment.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+
+/// Takes back the configurations that the groups have adopted and the shardmaster lacks. It would
+/// otherwise issue their numbers again, with other contents.
+pub(super) async fn prepare_master(master: &mut ShardMaster) -> Result<String, CliError> {
+    let store = Connections::new(Arc::new(TcpNetwork), [].into(), std::process::id().into());
+    loop {
+        let latest = master.latest().clone();
+        let gids = latest.groups.keys().chain(latest.removed.keys());
+        let (mut newer, mut current, mut silent) = (BTreeMap::new(), Vec::new(), Vec::new());
+        for &gid in gids.filter(|gid| !latest.is_lost(**gid)) {
+            let maps = adopted_maps(&store, gid, &latest).await;
+            match maps.iter().map(|map| map.num).max() {
+                _ if !latest.groups.contains_key(&gid) => {}
+                Some(num) => current.push((gid, num.next().max(latest.groups[&gid].since))),
+                None => silent.push(gid.0),
+            }
+            newer.extend(maps.into_iter().filter(|it| it.num > latest.num).map(|it| (it.num, it)));
+        }
+        if !newer.is_empty() {
+            // These may list further groups and other addresses, so ask again.
+            newer.into_values().for_each(|map| master.restore_config(map));
+            continue;
+        }
+        if let Some((gid, num)) = current.iter().find(|(_, needed)| *needed < master.oldest()) {
+            return Err(refusal(format!(
+                "{gid} needs {num}, which neither this directory nor a group has: use another \
+                 directory, or stop that group and later declare it lost"
+            )));
+        }
+        let mut remark = format!("it goes on from {}", latest.num);
+        if !silent.is_empty() {
+            let silent = output::comma_separated(silent.iter());
+            remark += &format!("; these groups do not answer and may have a later one: {silent}");
+        }
+        return Ok(remark);
+    }
+}
+
+/// Returns the configuration of each replica of a group that answers.
+async fn adopted_maps(store: &Connections, gid: Gid, map: &ShardMap) -> Vec<ShardMap> {
+    let group = store.group(gid, map);
+    let ask = async |node| {
+        match QueryResult::decode(&group.query_once(node, Query::LocalMap.to_bytes()).await.ok()?)? {
+            QueryResult::Map(map) => Some(*map),
+            _ => None,
+        }
+    };
+    join_all(group.servers().iter().copied().map(ask)).await.into_iter().flatten().collect()
+}
+
+/// Repeats the steps of moves that the group has lost and the others have seen.
+///
+/// The group must not serve a shard that it has handed over. Nor may it wait for one that it has
+/// reported as received, because the old owner has dropped that.
+pub(super) async fn prepare_group(
+    group: &mut Group,
+    identity: GroupIdentity,
+    master: &Endpoints,
+    timeout: Duration,
+) -> Result<String, CliError> {
+    let (gid, seed) = (group.gid(), std::process::id().into());
+    let no_master = |CliError { exit, message }| {
+        let hint = "a group needs its shardmaster; start or recover that first, or pass --master";
+        CliError::new(exit, format!("nothing was changed: {hint} ({message})"))
+    };
+    let master = master.resolve(timeout).await.map_err(no_master)?;
+    let store = Connections::new(Arc::new(TcpNetwork), master.0, seed);
+    let mut master = shardmaster::Client::new(store.master().clone(), seed);
+    master.timeout = timeout;
+    let overview = master.overview().await.map_err(|error| no_master(error.into()))?;
+    let is_listed = overview.map.group_info(gid).is_some_and(|info| info.identity == identity);
+    if group.map().num > overview.map.num {
+        let num = group.map().num;
+        return Err(refusal(format!("the shardmaster lacks {num}: recover it while this node runs")));
+    }
+    if !is_listed || overview.map.is_lost(gid) {
+        return Err(refusal(format!("{gid} is not part of the store: create a new group instead")));
+    }
+    let installed = overview.installed.get(&gid).copied().unwrap_or_default();
+    let maps = missed_maps(group, &overview, installed, &mut master).await?;
+    let elsewhere = served_elsewhere(group, &maps, &overview, &store, timeout).await?;
+
+    let mut emptied = finish_moves(group, &elsewhere, installed);
+    for map in maps {
+        group.apply(Command::Migrator(MigratorCommand::Reconfigure(Box::new(map))));
+        emptied.extend(finish_moves(group, &elsewhere, installed));
+    }
+    let is_duplicate = |(shard, owned): (ShardId, &shardkv::OwnedShard)| {
+        owned.phase.is_serving() && elsewhere.contains(&shard)
+    };
+    if group.map().num < installed || group.owned().any(is_duplicate) {
+        return Err(refusal(format!("this directory is too far behind: {GIVE_UP}")));
+    }
+    group.skip_versions();
+    let mut remark = format!("{gid} goes on from {}", group.map().num);
+    if !emptied.is_empty() {
+        let shards = output::format_ranges(emptied.into_iter().map(|shard| shard.0));
+        remark += &format!("; these shards arrived later and LOSE ALL KEYS: {shards}");
+    }
+    Ok(remark + "; its latest transactions may stay half applied")
+}
+
+const GIVE_UP: &str = "use another one, or give the group up with `synod cluster leave --lost`";
+
+/// Returns the configurations that the group may have adopted in its lost entries. It reports each
+/// one as installed when it goes on to the next.
+async fn missed_maps(
+    group: &Group,
+    overview: &Overview,
+    installed: ConfigNum,
+    master: &mut shardmaster::Client,
+) -> Result<Vec<ShardMap>, CliError> {
+    let first = group.map().num.next().max(overview.map.since(group.gid()).unwrap_or_default());
+    let last = installed.next().max(first).min(overview.map.num);
+    if first < overview.oldest {
+        return Err(refusal(format!("the shardmaster has discarded {first}: {GIVE_UP}")));
+    }
+    let mut maps = Vec::new();
+    for num in first.0..=last.0 {
+        maps.push(master.map(Some(ConfigNum(num))).await?);
+    }
+    Ok(maps)
+}
+
+/// Returns the shards that other groups serve, among those that may have moved to or from `group`.
+async fn served_elsewhere(
+    group: &Group,
+    missed: &[ShardMap],
+    overview: &Overview,
+    store: &Connections,
+    timeout: Duration,
+) -> Result<BTreeSet<ShardId>, CliError> {
+    let (gid, latest, draining) = (group.gid(), &overview.map, overview.draining_groups());
+    let assigned = missed.iter().flat_map(|map| map.shards_of(gid));
+    let mut moved: BTreeSet<_> = group.owned().map(|(shard, _)| shard).chain(assigned).collect();
+    let is_settled = |shard: &ShardId| {
+        group.owned().any(|(id, owned)| id == *shard && owned.phase == Phase::Serving)
+            && latest.assignment(*shard).is_some_and(|it| it.since <= group.map().num)
+    };
+    moved.retain(|shard| !is_settled(shard));
+    let holders = |shard: &ShardId| latest.sources(*shard).chain([latest.owner(*shard)]);
+    let mut others: BTreeSet<Gid> = moved.iter().flat_map(holders).collect();
+    others.retain(|it| *it != gid && (latest.groups.contains_key(it) || draining.contains(it)));
+    let ask = async || {
+        let mut served = BTreeSet::new();
+        for &other in &others {
+            let Some(overview) = group_overview(store.group(other, latest), timeout).await else {
+                return Err(refusal(format!(
+                    "{other} does not answer, and may have exchanged shards with {gid}: start or \
+                     recover it first, or declare it lost"
+                )));
+            };
+            served.extend(overview.serving.into_iter().map(|(shard, _)| shard));
+        }
+        served.retain(|shard| moved.contains(shard));
+        Ok(served)
+    };
+    let served = ask().await?;
+    if others.len() > 1 {
+        tokio::time::sleep(SETTLE_TIME).await;
+        if ask().await? != served {
+            return Err(refusal("shards are moving between other groups: repeat the command"));
+        }
+    }
+    Ok(served)
+}
+
+/// Finishes the moves of the group's configuration that are over for the others. Returns the shards
+/// that start empty.
+fn finish_moves(
+    group: &mut Group,
+    elsewhere: &BTreeSet<ShardId>,
+    installed: ConfigNum,
+) -> BTreeSet<ShardId> {
+    use MigratorCommand::{Abandon, Drop, Freeze, StartEmpty};
+    let (mut commands, mut emptied) = (Vec::new(), BTreeSet::new());
+    for (shard, owned) in group.owned() {
+        match (owned.phase, elsewhere.contains(&shard)) {
+            (Phase::Outgoing { config, .. }, true) => {
+                commands.extend([Freeze { shard, config }, Drop { shard, config }]);
+            }
+            (Phase::Incoming { config, .. }, true) if config <= installed => {
+                commands.push(Abandon { shard, config });
+            }
+            (Phase::Incoming { config, .. }, false) if config <= installed => {
+                commands.push(StartEmpty { shard, config });
+                emptied.insert(shard);
+            }
+            _ => {}
+        }
+    }
+    commands.into_iter().for_each(|command| _ = group.apply(Command::Migrator(command)));
+    emptied
+}
