@@ -234,7 +234,7 @@ fn new_group_replaces_a_lost_one_whose_transaction_is_then_resolved() {
 #[test]
 fn manual_recovers_from_a_lost_majority() {
     let mut manual = Manual::new();
-    manual.run_session("README", 3);
+    manual.run_session("cluster", 3);
     manual.wait_for_verdict("healthy");
     manual.lose_disk(1);
     manual.run("put k v");
