@@ -56,7 +56,7 @@
 //!
 //! # Limits
 //!
-//! The state must fit in memory, and snapshots are not incremental. Group membership is fixed. Only
+//! The state must fit in memory, and snapshots are not incremental. Only
 //! the leader evaluates linearizable queries. A session has one request in flight; a client that
 //! needs more opens more sessions.
 //!
@@ -73,6 +73,7 @@ pub mod client_service;
 pub mod conformance;
 pub mod consensus;
 mod core;
+mod members;
 pub mod message;
 mod multi_paxos;
 mod paged_map;
@@ -88,9 +89,10 @@ pub use clerk::Clerk;
 pub use client::{Connections, RetryingClient, ServiceReply, ServiceRequest};
 pub use consensus::{Consensus, RequestError, Slot};
 pub use core::{Config, Replica, ReplicaCore};
+pub use members::Members;
 pub use message::ClientRequest;
 pub use paged_map::PagedMap;
-pub use paxos;
+pub use paxos::{self, GroupIdentity};
 pub use protocol::SeqNum;
 pub use server::engine::{ConsensusEngine, NetworkConfig, RecoveredRecords};
 pub use sessions::{ClientId, Sessions};

@@ -2,12 +2,15 @@
 //!
 //! A message that implements [`Immediate`] may be sent before pending log records are durable.
 
+use std::{collections::BTreeMap, sync::Arc};
+
 use bytes::Bytes;
 use protocol::{Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    consensus::{Level, RequestError, Slot, Status},
+    Members,
+    consensus::{Level, Membership, MembershipChange, RequestError, Slot, Status, Stop},
     snapshot::{ChunkRequest, Digest, Job, JobResult},
 };
 
@@ -39,6 +42,18 @@ pub enum Request<Q> {
     SnapshotDamaged(Slot),
     /// Tells the leader how much space a follower has left.
     PeerHeadroom(PeerHeadroom),
+    /// Asks for the members that the replica knows.
+    Members,
+    /// Asks for a change of the membership. A follower forwards it to the leader.
+    ChangeMembership {
+        /// The number of the present membership, so that a repeated request cannot act twice.
+        expected: u64,
+        /// The change.
+        change: MembershipChange,
+    },
+    /// Local: the node is about to stop, so the replica should hand over its leadership.
+    #[serde(skip)]
+    Resign,
     /// Local: this many bytes are left before the replica's disk reserve or quota. Sent once per
     /// [`SPACE_INTERVAL`](wal::space::SPACE_INTERVAL).
     #[serde(skip)]
@@ -59,6 +74,9 @@ pub struct ClientRequest {
     pub is_command: bool,
     /// The command or query in the state machine's encoding.
     pub bytes: Bytes,
+    /// The number of the membership that the client knows. A replica that has a newer one does not
+    /// serve the request, and answers [`Reply::Members`]. `None` skips this check.
+    pub membership: Option<u64>,
 }
 impl Immediate for ClientRequest {
     const SAFE_BECAUSE: &'static str = "it only forwards a client's request";
@@ -67,12 +85,12 @@ impl Immediate for ClientRequest {
 impl<Q> Request<Q> {
     /// Creates a request to apply an encoded command.
     pub fn command(bytes: Bytes) -> Self {
-        Self::Client(ClientRequest { is_command: true, bytes })
+        Self::Client(ClientRequest { is_command: true, bytes, membership: None })
     }
 
     /// Creates a request to run an encoded query.
     pub fn query(bytes: Bytes) -> Self {
-        Self::Client(ClientRequest { is_command: false, bytes })
+        Self::Client(ClientRequest { is_command: false, bytes, membership: None })
     }
 }
 
@@ -100,6 +118,10 @@ pub enum Reply<R> {
     Status(Box<NodeStatus>),
     /// The reply to [`Request::Digest`].
     Digest(Digest),
+    /// The reply to [`Request::Members`], and to a client that knows only earlier members.
+    Members(Members),
+    /// The reply to [`Request::ChangeMembership`], once the change is complete.
+    Membership(Arc<Membership>),
 }
 
 /// The result of a successful [`ClientRequest`].
@@ -216,8 +238,15 @@ pub enum Output {
     },
     /// A snapshot downloaded from a peer has replaced this replica's state.
     SnapshotInstalled(Slot),
-    /// The replica's log is an older copy, so it has stopped voting. The process should exit.
-    VotesLost,
+    /// See [`consensus::Output::Membership`](crate::consensus::Output::Membership).
+    Membership {
+        /// The membership.
+        membership: Arc<Membership>,
+        /// Where to reach the members.
+        addresses: BTreeMap<NodeId, String>,
+    },
+    /// The replica takes no further part in its group.
+    Stopped(Stop),
     /// An encoded message from the leader's scheduler to another task in this process. It may be
     /// dropped, so the scheduler must repeat it.
     Notification(Bytes),
@@ -247,4 +276,6 @@ impl_from!(
     Reply::Snapshot(SnapshotReply),
     Reply::Status(Box<NodeStatus>),
     Reply::Digest(Digest),
+    Reply::Members(Members),
+    Reply::Membership(Arc<Membership>),
 );
