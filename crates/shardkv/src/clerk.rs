@@ -588,10 +588,11 @@ impl Clerk {
         shards.iter().filter_map(|shard| self.redirects.swap_remove(shard)).count() > 0
     }
 
-    /// Returns the group to contact for `shard`, ignoring redirects to groups that are no longer in
-    /// the map.
+    /// Returns the group to contact for `shard`, ignoring redirects to groups that are lost or no
+    /// longer in the map.
     fn owner(&self, map: &ShardMap, shard: ShardId) -> Gid {
-        let redirect = self.redirects.get(&shard).filter(|gid| map.members(**gid).is_some());
+        let redirect = self.redirects.get(&shard);
+        let redirect = redirect.filter(|gid| map.members(**gid).is_some() && !map.is_lost(**gid));
         redirect.copied().unwrap_or_else(|| map.owner(shard))
     }
 

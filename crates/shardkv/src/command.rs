@@ -122,6 +122,17 @@ pub enum MigratorCommand {
         /// The configuration that assigned the shard to this group.
         config: ConfigNum,
     },
+    /// Drops the partial copy of an incoming shard, and serves the shard without keys. Sent if only a
+    /// [lost](ShardMap::is_lost) group can have it.
+    StartEmpty {
+        /// The incoming shard.
+        shard: ShardId,
+        /// The configuration that assigned the shard to this group.
+        config: ConfigNum,
+    },
+    /// Stops serving all shards, unless the group has adopted this configuration. Sent after
+    /// [`Outdated`](shardmaster::QueryResult::Outdated).
+    StopIfBehind(ConfigNum),
 }
 
 /// A transaction's commit or abort decision, addressed to one shard.
@@ -261,6 +272,8 @@ pub enum Query {
     PreparedTxns,
     /// Tells the leader's scheduler the wall-clock time. Only the replica's own node sends this.
     SetClock(StartTimestamp),
+    /// Returns the configuration at the replica that is asked, which needs no leader.
+    LocalMap,
 }
 
 /// The result of a [`Query`].
@@ -303,6 +316,8 @@ pub enum QueryResult {
     PreparedTxns(Vec<PreparedTxn>),
     /// No key was locked. See [`Response::ClockBehind`].
     ClockBehind(StartTimestamp),
+    /// The replica's configuration.
+    Map(Box<ShardMap>),
 }
 
 /// A summary of a prepared transaction, for operators. The key and waiter lists may be truncated.

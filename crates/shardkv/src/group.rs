@@ -6,6 +6,7 @@
 #![deny(clippy::disallowed_methods)]
 
 mod execute;
+mod lost;
 mod migration;
 mod queries;
 

@@ -18,6 +18,8 @@
 //! At most one of them offers it. If the shard is reassigned again before this group has frozen it,
 //! it *skips* this group, and the pull ends in `Abandon`.
 
+mod lost;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -81,6 +83,8 @@ pub enum MigratorReply {
     Installed(Vec<bool>),
     /// The latest configuration.
     LatestConfig(ShardMap),
+    /// The group must stop serving unless it has adopted this configuration.
+    Outdated(ConfigNum),
     /// No usable reply arrived in time. The request may have been applied.
     Timeout,
 }
@@ -161,6 +165,9 @@ enum Purpose {
     Report,
     Drop,
     FreeDropped(MigrationId),
+    /// Ends the wait for a shard that only a lost group can have.
+    GiveUp(MigrationId),
+    StopIfBehind,
 }
 
 /// The migration driver of one replica.
@@ -175,6 +182,10 @@ pub struct Migrator {
     /// The latest configuration, fetched while incoming shards hold the group back. It has the
     /// present members of their old owners.
     latest_map: ShardMap,
+    /// For the incoming shards, the old owners that have answered that they have no copy.
+    without_copy: Map<Source, ()>,
+    /// The configuration in the last `StopIfBehind`.
+    outdated_by: ConfigNum,
     /// The configuration last reported to the shardmaster as installed.
     reported: Option<ConfigNum>,
     next_report: Time,
@@ -268,7 +279,13 @@ impl Migrator {
                 }
             }
             (Purpose::LatestConfig, MigratorReply::LatestConfig(map)) => self.on_latest_config(map),
-            (Purpose::Reconfigure | Purpose::FreeDropped(_), _) => self.poll_now(now),
+            (Purpose::NextConfig(..), MigratorReply::Outdated(config)) => {
+                self.on_outdated(config, &mut requests)
+            }
+            (Purpose::StopIfBehind, MigratorReply::Timeout) => self.outdated_by = ConfigNum(0),
+            (Purpose::Reconfigure | Purpose::FreeDropped(_) | Purpose::GiveUp(_), _) => {
+                self.poll_now(now)
+            }
             (Purpose::Pull(pull_id, step), reply) => {
                 self.on_pull_reply(now, pull_id, step, reply, &mut requests)
             }
@@ -317,6 +334,7 @@ impl Migrator {
                         Some(MigratorReply::Installed(installed))
                     }
                     Some(MasterResult::Map(map)) => Some(MigratorReply::LatestConfig(map)),
+                    Some(MasterResult::Outdated(config)) => Some(MigratorReply::Outdated(config)),
                     _ => None,
                 }
             }
@@ -351,6 +369,7 @@ impl Migrator {
             true => migrations.config,
             false => ConfigNum(migrations.config.0.saturating_sub(1)),
         };
+        self.give_up_lost_shards(&migrations, requests);
         for incoming in migrations.incoming {
             self.start_pull(incoming, requests);
         }
@@ -427,6 +446,9 @@ impl Migrator {
 /// The steps of pulling one shard.
 impl Migrator {
     fn start_pull(&mut self, incoming: IncomingShard, requests: &mut Requests) {
+        if self.is_lost(&incoming) {
+            return;
+        }
         let IncomingShard { shard, config, from, members, cursor } = incoming;
         let source = Source { shard, config, gid: from };
         let active = self.pulls.keys().filter(|source| source.gid == from).count();

@@ -152,6 +152,7 @@ impl RequestValidator for Group {
             | Query::TxnStatus(..)
             | Query::Chunk { .. }
             | Query::Overview
+            | Query::LocalMap
             | Query::ReadForUpdate(..)
             | Query::Validate(_)
             | Query::Participants(_)

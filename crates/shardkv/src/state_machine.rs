@@ -7,7 +7,7 @@ use paxosrsm::state_machine::{LazySnapshot, SnapshotReader, StateMachine, read_s
 
 use crate::{
     Group, TxnId,
-    command::{Command, MigratorCommand, ParticipantCommand, Query, QueryResult, Response},
+    command::{Command, MigratorCommand, ParticipantCommand, Query, QueryKind, QueryResult, Response},
     participant::TxnScheduler,
     transfer::TransferCursor,
 };
@@ -70,7 +70,9 @@ impl StateMachine for Group {
                 | MigratorCommand::Freeze { .. }
                 | MigratorCommand::Drop { .. }
                 | MigratorCommand::FreeDropped { .. }
-                | MigratorCommand::Abandon { .. },
+                | MigratorCommand::Abandon { .. }
+                | MigratorCommand::StartEmpty { .. }
+                | MigratorCommand::StopIfBehind(_),
             )
             | Command::Forget(_) => false,
         }
@@ -92,7 +94,12 @@ impl StateMachine for Group {
                 QueryResult::PendingMigrations(Box::new(self.pending_migrations()))
             }
             Query::Overview => QueryResult::Overview(self.overview()),
+            Query::LocalMap => QueryResult::Map(Box::new(self.map.clone())),
         }
+    }
+
+    fn allows_stale_read(query: &Bytes) -> bool {
+        Query::peek(query) == Some(QueryKind::LocalMap)
     }
 
     fn take_freed_bytes(&mut self) -> u64 {

@@ -35,6 +35,9 @@ pub enum Change {
     SetSharding(Scheme, u16),
     /// Moves up to four shards from busy groups to idle ones.
     Rebalance,
+    /// Gives up a current or draining group whose disks are lost. It leaves without handing anything
+    /// over: **the shards that it has start again without keys.** Its id cannot be used again.
+    DeclareLost(Gid),
 }
 
 /// A group in a [`Change::Join`].
@@ -152,9 +155,12 @@ pub enum Refusal {
     /// that number again, with other contents.
     #[error(
         "{0} has adopted {1}, which the shardmaster lacks because it runs on an old copy of its \
-         data: restart it on its current directories"
+         data: restart it on its current directories or, if they are lost, use `member recover`"
     )]
     OldCopy(Gid, ConfigNum),
+    /// The group was [declared lost](Change::DeclareLost).
+    #[error("{0} was declared lost: use another id for a new group")]
+    GroupLost(Gid),
 }
 
 /// The reason why load-based rebalancing moves no shard.
@@ -213,6 +219,9 @@ pub enum QueryResult {
     Installed(Vec<bool>),
     /// The result of [`Query::Overview`].
     Overview(Overview),
+    /// The answer to [`Query::NextConfig`] for a group that must stop serving if its log lacks this
+    /// configuration. It has been declared lost, or others have gone on in its name.
+    Outdated(ConfigNum),
 }
 
 /// The latest configuration, with the progress and load of each group.

@@ -101,7 +101,8 @@ pub struct ShardMap {
     pub earlier_owners: BTreeMap<ShardId, Vec<Gid>>,
     /// The current groups.
     pub groups: BTreeMap<Gid, GroupInfo>,
-    /// The groups that have left but may still have to hand over shards.
+    /// The groups that have left but may still have to hand over shards, and the
+    /// [lost](Self::is_lost) ones.
     pub removed: BTreeMap<Gid, RemovedGroup>,
 }
 
@@ -201,6 +202,12 @@ impl ShardMap {
         is_newer
     }
 
+    /// Returns whether the group was declared lost. It then stays listed, without replicas.
+    #[must_use]
+    pub fn is_lost(&self, gid: Gid) -> bool {
+        self.removed.get(&gid).is_some_and(|group| group.info.members.is_empty())
+    }
+
     /// Returns the first configuration that a current or draining group must adopt.
     #[must_use]
     pub fn since(&self, gid: Gid) -> Option<ConfigNum> {
@@ -208,7 +215,7 @@ impl ShardMap {
     }
 
     /// Returns the next configuration, with these owners and groups. Groups that left earlier stay
-    /// listed only if they are draining.
+    /// listed only if they are draining or lost.
     #[must_use]
     pub(crate) fn next(
         &self,
@@ -236,10 +243,10 @@ impl ShardMap {
             (*gid, RemovedGroup { info: info.clone(), left_at: num, needed_until: num })
         });
         let draining = self.draining_groups(installed);
-        let still_draining = self.removed.iter().filter(|(gid, _)| draining.contains(gid));
-        let still_draining = still_draining.map(|(gid, removed)| (*gid, removed.clone()));
+        let kept = self.removed.iter().filter(|(gid, _)| draining.contains(gid) || self.is_lost(**gid));
+        let kept = kept.map(|(gid, removed)| (*gid, removed.clone()));
         let removed =
-            leaving.chain(still_draining).filter(|(gid, _)| !groups.contains_key(gid)).collect();
+            leaving.chain(kept).filter(|(gid, _)| !groups.contains_key(gid)).collect();
         let mut next =
             Self { num, scheme: self.scheme, assignments, earlier_owners, groups, removed };
         let reassigned = next.shards().filter(|(_, assignment)| assignment.since == num);
@@ -274,7 +281,10 @@ impl ShardMap {
                 |(gid, group): (&Gid, &GroupInfo)| may_need(*gid, group.joined_at, until);
             self.moving_shards(installed).any(is_source) || self.groups.iter().any(is_lagging)
         };
-        let removed = || self.removed.iter().map(|(gid, removed)| (*gid, removed));
+        let removed = || {
+            let groups = self.removed.iter().map(|(gid, removed)| (*gid, removed));
+            groups.filter(|(gid, _)| !self.is_lost(*gid))
+        };
         let mut draining: BTreeSet<Gid> = removed()
             .filter(|(gid, group)| is_needed_directly(gid, group.needed_until))
             .map(|(gid, _)| gid)

@@ -92,10 +92,14 @@ impl StateMachine for ShardMaster {
                     |map| QueryResult::Map(map.clone()),
                 )
             }
-            Query::NextConfig { gid, current, identity } => QueryResult::NextConfig(
-                self.next_config(gid, current).filter(|_| self.is_listed(gid, identity)).cloned(),
-                self.clients.expired(),
-            ),
+            Query::NextConfig { gid, current, identity } => {
+                let is_listed = self.is_listed(gid, identity);
+                if let Some(num) = self.outdated_by(gid, current).filter(|_| is_listed) {
+                    return QueryResult::Outdated(num);
+                }
+                let next = self.next_config(gid, current).filter(|_| is_listed);
+                QueryResult::NextConfig(next.cloned(), self.clients.expired())
+            }
             Query::Installed(groups) => QueryResult::Installed(
                 groups.into_iter().map(|(gid, num)| self.has_installed(gid, num)).collect(),
             ),
@@ -179,6 +183,22 @@ impl ShardMaster {
         self.maps.get(usize::try_from(index).ok()?)
     }
 
+    /// Takes back a configuration that a group has adopted and that this old copy lacks. Call it
+    /// before any replica runs the state, with the configurations in ascending order.
+    ///
+    /// If configurations in between are missing, the earlier ones are discarded.
+    pub fn restore_config(&mut self, map: ShardMap) {
+        if map.num <= self.latest().num {
+            return;
+        }
+        if map.num != self.latest().num.next() {
+            self.maps.clear();
+        }
+        self.installed.retain(|gid, num| map.since(*gid).is_some_and(|since| since <= *num));
+        self.lost_config.take_if(|(_, num)| *num <= map.num);
+        self.maps.push_back(map);
+    }
+
     /// Appends the configuration that results from `change`, or refuses and changes nothing.
     fn apply_change(&mut self, change: Change) -> Result<ConfigNum, Refusal> {
         self.check_can_append(&change)?;
@@ -228,6 +248,7 @@ impl ShardMaster {
                 self.maps.push_back(ShardMap { num, ..ShardMap::initial(scheme, shards) });
                 return Ok(num);
             }
+            Change::DeclareLost(gid) => return self.declare_lost(gid, owners, groups),
             Change::Rebalance => {
                 let moves = self.balancer.plan(latest, self.ticks).map_err(Refusal::NoRebalance)?;
                 moves.iter().for_each(|(shard, to)| owners[usize::from(shard.0)] = *to);
@@ -238,6 +259,28 @@ impl ShardMaster {
         self.append_config(&owners, groups)
     }
 
+    /// Appends a configuration in which `gid` has left and has no replicas.
+    fn declare_lost(
+        &mut self,
+        gid: Gid,
+        mut owners: Vec<Gid>,
+        mut groups: BTreeMap<Gid, GroupInfo>,
+    ) -> Result<ConfigNum, Refusal> {
+        let latest = self.latest();
+        if latest.is_lost(gid) {
+            return Err(Refusal::GroupLost(gid));
+        }
+        if groups.remove(&gid).is_some() {
+            if groups.is_empty() {
+                return Err(Refusal::LastGroup);
+            }
+            balance(&mut owners, &groups.keys().copied().collect());
+        }
+        let mut next = latest.next(&owners, groups, &self.installed);
+        next.removed.get_mut(&gid).ok_or(Refusal::NoSuchGroup(gid))?.info.members.clear();
+        self.append(next)
+    }
+
     /// Refuses a change if this state is an old copy, or if the history is full.
     fn check_can_append(&self, change: &Change) -> Result<(), Refusal> {
         if let Some((gid, num)) = self.lost_config {
@@ -245,7 +288,7 @@ impl ShardMaster {
         }
         // A full history must not keep the lagging group itself from leaving.
         if self.maps.len() >= MAX_CONFIGS
-            && !matches!(change, Change::Leave { .. })
+            && !matches!(change, Change::Leave { .. } | Change::DeclareLost(_))
             && let Some((_, gid)) = self.slowest_group()
         {
             return Err(Refusal::HistoryFull(gid));
@@ -274,6 +317,9 @@ impl ShardMaster {
                 && members.values().all(|addr| (1..=MAX_ADDRESS_LEN).contains(&addr.len()));
             if !is_valid {
                 return Err(Refusal::InvalidGroup(gid));
+            }
+            if latest.is_lost(gid) {
+                return Err(Refusal::GroupLost(gid));
             }
             let has_conflict = |(node, addr): &(&NodeId, &String)| {
                 let mut in_use = groups.values().chain(still_draining.iter().copied());
@@ -368,7 +414,7 @@ impl ShardMaster {
             self.lost_config = Some((*gid, highest));
             return;
         }
-        if !self.is_listed(*gid, members.identity) {
+        if !self.is_listed(*gid, members.identity) || self.latest().is_lost(*gid) {
             return;
         }
         let map = self.maps.back().expect("the history is never empty");
@@ -408,13 +454,20 @@ impl ShardMaster {
     /// A new group starts with the configuration in which it joined. An unknown group gets none.
     fn next_config(&self, gid: Gid, current: ConfigNum) -> Option<&ShardMap> {
         let since = self.latest().since(gid)?;
+        self.map(current.next().max(since))
+    }
+
+    /// Returns a configuration that shows a group at `current` to be an old copy, if there is one.
+    fn outdated_by(&self, gid: Gid, current: ConfigNum) -> Option<ConfigNum> {
+        let latest = self.latest();
+        if latest.is_lost(gid) {
+            return Some(latest.num);
+        }
         // A group that is at an earlier configuration than it has reported has lost its state. If
         // it started over, it would serve its shards as empty.
-        let installed = self.installed.get(&gid);
-        if installed.is_some_and(|installed| *installed >= since && *installed > current) {
-            return None;
-        }
-        self.map(current.next().max(since))
+        let (since, installed) = (latest.since(gid)?, self.installed.get(&gid));
+        let is_behind = installed.is_some_and(|installed| *installed >= since && *installed > current);
+        installed.copied().filter(|_| is_behind)
     }
 
     /// Returns whether a group has installed configuration `num`, or no longer needs to.
@@ -424,7 +477,7 @@ impl ShardMaster {
         let is_retired = gid.is_some() && self.latest().since(gid).is_none_or(|since| since > num);
         // An old copy of this state lacks the groups that joined later. They have not retired.
         let is_known = num <= self.latest().num && self.lost_config.is_none();
-        is_known && (is_installed || is_retired)
+        is_known && (is_installed || is_retired || self.latest().is_lost(gid))
     }
 
     fn overview(&self) -> Overview {

@@ -99,6 +99,7 @@ impl Harness {
         let query_master = |query| match self.master.query(query) {
             QueryResult::NextConfig(map, expired) => MigratorReply::NextConfig(map, expired),
             QueryResult::Installed(installed) => MigratorReply::Installed(installed),
+            QueryResult::Outdated(config) => MigratorReply::Outdated(config),
             other => panic!("unexpected answer: {other:?}"),
         };
         match request {

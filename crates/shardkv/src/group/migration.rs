@@ -37,6 +37,8 @@ impl Group {
             MigratorCommand::FreeDropped { shard, config } => self.free_dropped(shard, config),
             MigratorCommand::Abandon { shard, config } => self.abandon(shard, config),
             MigratorCommand::ExpireClients(expired) => self.expire_clients(expired),
+            MigratorCommand::StartEmpty { shard, config } => self.start_empty(shard, config),
+            MigratorCommand::StopIfBehind(config) => self.stop_if_behind(config),
         }
     }
 
@@ -212,7 +214,7 @@ impl Group {
         self.retired.remove(&key)
     }
 
-    fn retire(&mut self, shard: ShardId, to: Gid, config: ConfigNum, is_dropped: bool) {
+    pub(super) fn retire(&mut self, shard: ShardId, to: Gid, config: ConfigNum, is_dropped: bool) {
         if let Some(owned) = self.owned.remove(&shard) {
             self.retired
                 .insert((shard, config), RetiredShard { to, shard: owned.shard, is_dropped });

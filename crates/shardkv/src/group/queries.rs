@@ -143,14 +143,17 @@ impl Group {
         let mut incoming = Vec::new();
         for (shard, owned) in self.owned() {
             let Phase::Incoming { config, cursor, .. } = owned.phase else { continue };
-            for from in self.map.sources(shard) {
-                // Limit per old owner, so that one unreachable group cannot stall the other pulls.
+            // Limit per old owner, so that one unreachable group cannot stall the other pulls.
+            let counts = self.map.sources(shard).map(|from| {
                 let count = listed.entry(from).or_default();
                 *count += 1;
-                if *count <= MAX_LISTED {
+                *count
+            });
+            if counts.min() <= Some(MAX_LISTED) {
+                incoming.extend(self.map.sources(shard).map(|from| {
                     let members = self.map.members(from).cloned().unwrap_or_default();
-                    incoming.push(IncomingShard { shard, config, from, members, cursor });
-                }
+                    IncomingShard { shard, config, from, members, cursor }
+                }));
             }
         }
         let dropped = self.retired.iter().filter(|(_, copy)| copy.is_dropped);

@@ -157,6 +157,8 @@ fn commands() -> Vec<Command> {
         Command::Migrator(MigratorCommand::Drop { shard, config }),
         Command::Migrator(MigratorCommand::FreeDropped { shard, config }),
         Command::Migrator(MigratorCommand::Abandon { shard, config }),
+        Command::Migrator(MigratorCommand::StartEmpty { shard, config }),
+        Command::Migrator(MigratorCommand::StopIfBehind(ConfigNum(1))),
     ]
 }
 
@@ -199,6 +201,7 @@ fn all_queries() -> Vec<Query> {
         Query::OrphanedTxns(Some((shard, id(300, 5)))),
         Query::SetClock(StartTimestamp(300)),
         Query::PreparedTxns,
+        Query::LocalMap,
     ]
 }
 
@@ -245,6 +248,7 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::OrphanedTxns(vec![decision]),
         QueryResult::ClockBehind(start_ts),
         QueryResult::PreparedTxns(vec![pending]),
+        QueryResult::Map(Box::default()),
     ]
 }
 
@@ -261,6 +265,8 @@ fn check_commands(golden: &mut Golden) {
         "freeze" => Command::Migrator(MigratorCommand::Freeze { .. }),
         "install" => Command::Migrator(MigratorCommand::Install { .. }),
         "abandon" => Command::Migrator(MigratorCommand::Abandon { .. }),
+        "start empty" => Command::Migrator(MigratorCommand::StartEmpty { .. }),
+        "stop if behind" => Command::Migrator(MigratorCommand::StopIfBehind(_)),
         "drop" => Command::Migrator(MigratorCommand::Drop { .. }),
         "free dropped" => Command::Migrator(MigratorCommand::FreeDropped { .. }),
     );
@@ -298,6 +304,7 @@ fn check_queries(golden: &mut Golden) {
         "query participants" => Query::Participants(_),
         "query orphaned txns" => Query::OrphanedTxns(_),
         "query set clock" => Query::SetClock(_),
+        "query local map" => Query::LocalMap,
         "query prepared txns" => Query::PreparedTxns,
     );
     golden.add_messages(&all_queries(), variants);
@@ -319,6 +326,7 @@ fn check_queries(golden: &mut Golden) {
         "result participants" => QueryResult::Participants(_),
         "result orphaned txns" => QueryResult::OrphanedTxns(_),
         "result clock behind" => QueryResult::ClockBehind(_),
+        "result map" => QueryResult::Map(_),
         "result prepared txns" => QueryResult::PreparedTxns(_),
     );
     golden.add_messages(&query_results(), variants);

@@ -23,6 +23,7 @@ mod model_check;
 
 // Real servers
 mod end_to_end;
+mod lost_groups;
 mod master_calls;
 
 // Simulated scenarios

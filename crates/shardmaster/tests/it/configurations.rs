@@ -107,10 +107,11 @@ fn configuration_records_previous_owners() {
 fn next_config(master: &ShardMaster, gid: u32, current: u64) -> Option<u64> {
     let query =
         Query::NextConfig { gid: Gid(gid), current: ConfigNum(current), identity: IDENTITY };
-    let QueryResult::NextConfig(map, _) = master.query(query) else {
-        panic!("expected NextConfig")
-    };
-    map.map(|map| map.num.0)
+    match master.query(query) {
+        QueryResult::NextConfig(map, _) => map.map(|map| map.num.0),
+        QueryResult::Outdated(_) => None,
+        other => panic!("expected NextConfig: {other:?}"),
+    }
 }
 
 fn is_installed(master: &ShardMaster, num: u64) -> bool {

@@ -21,6 +21,7 @@ fn commands() -> Vec<Command> {
         change(Change::SetSharding(Scheme::HashTag, 256)),
         change(Change::SetSharding(Scheme::FirstByte, 10)),
         change(Change::Rebalance),
+        change(Change::DeclareLost(gid)),
         Command::SetAutoRebalance(true),
         Command::Report(GroupReport {
             gid,
@@ -43,6 +44,7 @@ fn responses() -> Vec<Response> {
         Refusal::NoSuchShard(ShardId(300)),
         Refusal::AlreadyOwned(ShardId(300), gid),
         Refusal::ShardingFixed,
+        Refusal::GroupLost(gid),
         Refusal::InvalidShardCount,
         Refusal::ConfigTooLarge,
         Refusal::InvalidGroup(gid),
@@ -113,6 +115,7 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::NextConfig(None, expired),
         QueryResult::NextConfig(Some(map), expired),
         QueryResult::Installed(vec![true, false]),
+        QueryResult::Outdated(ConfigNum(300)),
         QueryResult::Overview(Overview { rebalance_plan, ..overview.clone() }),
         QueryResult::Overview(Overview { rebalance_plan: Err(NoRebalance::Balanced), ..overview }),
     ]
@@ -128,6 +131,7 @@ fn encodings_match_golden_bytes() {
         "move" => Command::Change(Change::Move(..)),
         "set sharding" => Command::Change(Change::SetSharding(..)),
         "rebalance" => Command::Change(Change::Rebalance),
+        "declare lost" => Command::Change(Change::DeclareLost(_)),
         "set auto rebalance" => Command::SetAutoRebalance(_),
         "report" => Command::Report(_),
         "register" => Command::Register { .. },
@@ -157,6 +161,7 @@ fn encodings_match_golden_bytes() {
         "no recent report" =>
             Response::Refused(Refusal::NoRebalance(NoRebalance::NoRecentReport(_))),
         "duplicate node id" => Response::Refused(Refusal::DuplicateNodeId(_)),
+        "group lost" => Response::Refused(Refusal::GroupLost(_)),
         "last group" => Response::Refused(Refusal::LastGroup),
         "old copy" => Response::Refused(Refusal::OldCopy(..)),
         // `ConfigDiscarded` is created by the client and never encoded, so it has no sample.
@@ -179,6 +184,7 @@ fn encodings_match_golden_bytes() {
         "config discarded" => QueryResult::ConfigDiscarded(_),
         "next config result" => QueryResult::NextConfig(..),
         "installed result" => QueryResult::Installed(_),
+        "outdated" => QueryResult::Outdated(_),
         "overview result" => QueryResult::Overview(_),
     );
     golden.add_messages(&query_results(), variants);

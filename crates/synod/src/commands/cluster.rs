@@ -77,6 +77,9 @@ pub(crate) enum ClusterCommand {
         /// Wait until the group's shards have migrated, so that its nodes can be shut down.
         #[arg(long, env = "SYNOD_DRAIN", value_parser = FalseyValueParser::new())]
         drain: bool,
+        /// Give up a group of which no directory is left. ALL ITS KEYS ARE LOST. Implies --drain.
+        #[arg(long, conflicts_with = "allow_empty")]
+        lost: bool,
     },
     /// Move a shard to another group.
     #[command(after_help = MOVE_HELP)]
@@ -156,7 +159,8 @@ pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliEr
             let joining = admin.prepare_join(group, peers).await?;
             admin.reconfigure(Change::Join(joining), wait).await
         }
-        ClusterCommand::Leave { group, allow_empty, drain } => {
+        ClusterCommand::Leave { group, lost: true, .. } => admin.declare_lost(&group).await,
+        ClusterCommand::Leave { group, allow_empty, drain, lost: false } => {
             let gids = group.into_iter().map(Gid).collect();
             admin.reconfigure(Change::Leave { gids, allow_empty }, drain).await
         }
@@ -231,6 +235,34 @@ impl Admin {
             }
         }
         self.print_changed(num, wait)
+    }
+
+    /// Declares groups lost, and waits until the others serve their shards.
+    async fn declare_lost(&mut self, groups: &[u32]) -> Result<(), CliError> {
+        for gid in groups.iter().copied().map(Gid) {
+            let map = self.master.map(None).await?;
+            if map.is_lost(gid) {
+                continue;
+            }
+            if map.members(gid).is_some() {
+                let nodes = status::replica_statuses(&self.store.group(gid, &map), PROBE_TIMEOUT).await;
+                if let Some((node, _)) = nodes.iter().find(|(_, status)| status.is_ok()) {
+                    let hint = "keep its keys with `synod member recover`, or stop it first";
+                    let message = format!("not applied: node {} of {gid} is up: {hint}", node.0);
+                    return Err(CliError::new(Exit::Refused, message));
+                }
+            }
+            match self.master.change(Change::DeclareLost(gid)).await {
+                Err(shardmaster::Error::Refused(Refusal::LastGroup)) => {
+                    let message = "not applied: no group would be left: join a new one first";
+                    return Err(CliError::new(Exit::Refused, message));
+                }
+                result => result?,
+            };
+        }
+        let num = self.master.map(None).await?.num;
+        self.wait_until_installed(num).await?;
+        self.print_changed(num, true)
     }
 
     /// Rebalances, and prints the moves that were made. A plan read earlier could differ from them.
@@ -513,12 +545,17 @@ if that is longer. Repeat the command to keep waiting.
 After a group has restarted on other addresses, repeat its join with the new --peers.";
 
 const LEAVE_HELP: &str = "\
-Example:
+Examples:
   synod cluster leave --group 1 --drain
+  synod cluster leave --group 1 --lost
 
 Without --drain the command returns immediately, and the group's nodes must keep running until
 its shards have migrated. An interrupted --drain can be repeated. If it then reports that the
-group does not exist, the nodes are no longer needed.";
+group does not exist, the nodes are no longer needed.
+
+With --lost, the group's shards start again without keys, and its id cannot be used again. A
+transaction that it took part in may stay half applied. If any directory of the group is left, use
+`synod member recover` instead.";
 
 const MOVE_HELP: &str = "\
 Examples:

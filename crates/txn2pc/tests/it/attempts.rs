@@ -130,3 +130,19 @@ fn blocked_multi_key_read_reports_contention() {
     read.on_result(request_id, result, &|shards| harness.group_by_owner(shards));
     assert_eq!(read.result(), Some(&txn2pc::SnapshotReadResult::Contended));
 }
+
+#[test]
+fn commit_is_finished_although_a_participant_has_lost_its_vote() {
+    let mut harness = Harness::new(4, &[1, 2]);
+    let old_copy = harness.group(2).clone();
+    attempt(&mut harness, 1, append("x"), &[]);
+    *harness.group(2) = old_copy;
+    let mut resolver = txn2pc::Resolver::new(id(1, 1), vec![ShardId(0), ShardId(1)], true);
+    let mut requests = resolver.start(&|shards| harness.group_by_owner(shards));
+    for _ in 0..10 {
+        let Some(OutgoingRequest { request_id, request, .. }) = requests.pop() else { break };
+        let result = harness.route(request);
+        requests.extend(resolver.on_result(request_id, result, &|it| harness.group_by_owner(it)));
+    }
+    assert!(resolver.is_finished());
+}
