@@ -1,5 +1,6 @@
 //! The async client of a replicated state machine: shared connections and the retry loop.
 
+mod admin;
 mod directory;
 
 use std::{collections::BTreeMap, marker::PhantomData, sync::Arc, time::Duration};
@@ -205,7 +206,8 @@ impl<V: RequestValidator> Connections<V> {
 
 impl<V> Connections<V> {
     /// Erases the type of the service.
-    fn untyped(self) -> Connections<()> {
+    #[must_use]
+    pub fn untyped(self) -> Connections<()> {
         let Self { peers, group, servers, directory, .. } = self;
         Connections { peers, group, servers, directory, service: PhantomData }
     }

@@ -86,11 +86,12 @@ impl ClientService {
         }
         // `NotLeader(None)` makes the client try another server.
         let Some(handle) = handle else { return Reply::Error(RequestError::NotLeader(None)) };
+        let has_effect = is_command || matches!(request, Request::ChangeMembership { .. });
         match handle.request(None, request).await {
             Ok(Reply::Status(status)) => Reply::Status(Box::new(self.status(status.replica))),
             Ok(reply) => reply,
             // The replica has stopped, possibly after proposing the command.
-            Err(_) if is_command => Reply::Error(RequestError::OutcomeUnknown),
+            Err(_) if has_effect => Reply::Error(RequestError::OutcomeUnknown),
             Err(_) => Reply::Error(RequestError::NotLeader(None)),
         }
     }

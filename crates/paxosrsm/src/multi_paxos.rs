@@ -1,6 +1,6 @@
 //! Multi-Paxos as a [`Consensus`]. No other file of the replica knows the protocol.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::ConnectionClass;
@@ -147,6 +147,15 @@ impl ConsensusEngine for paxos::Config {
         records: RecoveredRecords<Self>,
     ) -> Result<Paxos, String> {
         Paxos::recover(self.clone(), seed, applied, records).map_err(|error| error.to_string())
+    }
+
+    fn prepare(&mut self, addresses: BTreeMap<NodeId, String>, origin: &str) {
+        self.addresses.extend(addresses);
+        self.origin = format!("{} from {origin}", self.origin).trim_start().to_owned();
+    }
+
+    fn is_joining(&self) -> bool {
+        self.members.is_empty()
     }
 
     fn connection_class(request: &Request) -> ConnectionClass {

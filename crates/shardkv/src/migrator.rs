@@ -499,6 +499,10 @@ impl Migrator {
             (PullStep::Freeze, MigratorReply::Response(Response::Ok)) => {
                 self.fetch(source, requests)
             }
+            (PullStep::Fetch, MigratorReply::QueryResult(QueryResult::NoSuchShard)) => {
+                self.pulls.swap_remove(&source);
+                self.without_copy.insert(source, ());
+            }
             // A step failed. End the pull; a later poll restarts it.
             _ => drop(self.pulls.swap_remove(&source)),
         }

@@ -12,6 +12,7 @@ mod scenarios;
 
 // The interface: `Node` and `RawNode`
 mod node;
+mod replace;
 
 // Every order of messages
 mod interleavings;
@@ -25,7 +26,6 @@ mod slow_hardware;
 mod testing;
 
 // Real files, sockets and processes
-#[cfg(feature = "wal")]
 mod conformance;
 mod examples;
 mod instances;

@@ -11,7 +11,8 @@ use std::{
 };
 
 use paxos::{
-    Config, Error, Event, MemoryStorage, NodeId, RequestError, Storage, StoredRecord, WalStorage,
+    ChangeError, Config, Error, Event, FileStorage, MembershipChange, MemoryStorage, NodeId,
+    RequestError, Storage, StoredRecord,
     server::{self, Events, Handle, MAX_PENDING_REQUESTS, Refused, StartError},
 };
 use tempfile::TempDir;
@@ -87,7 +88,9 @@ impl Server {
         let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             match timeout_at(deadline, self.events.recv()).await.expect("an event in time") {
-                Ok(Some(Event::LeaderChanged { .. })) => {}
+                Ok(Some(
+                    Event::LeaderChanged { .. } | Event::MembershipChanged { client: None, .. },
+                )) => {}
                 other => return other,
             }
         }
@@ -152,6 +155,33 @@ fn requests_are_answered_and_emptied_storage_is_refused() {
 }
 
 #[test]
+fn stopping_leader_hands_over_and_a_removed_member_stops() {
+    run(async {
+        let [mut leader, second, third] = start_group(&free_addrs(), &memory).await;
+        leader.stop().await;
+        let successor = leader.handle.leader().expect("the node has waited for its successor");
+        let [mut new, mut other] =
+            if second.id == successor { [second, third] } else { [third, second] };
+        assert_eq!(new.id, successor);
+
+        for (expected, node) in [(0, leader.id), (1, other.id)] {
+            let membership = loop {
+                new.handle.change_membership(expected, MembershipChange::Remove(node), 1).unwrap();
+                match new.next().await {
+                    Event::MembershipChanged { membership, .. } => break membership,
+                    Event::Failed {
+                        error: RequestError::Refused(ChangeError::Pending), ..
+                    } => {}
+                    other => panic!("{other:?}"),
+                }
+            };
+            assert!(membership.is_retired(node));
+        }
+        assert!(matches!(other.recv().await, Err(Error::Removed)));
+    });
+}
+
+#[test]
 fn slow_reader_costs_busy_and_not_the_leadership() {
     run(async {
         let [mut leader, mut second, _third] = start_group(&free_addrs(), &memory).await;
@@ -193,7 +223,7 @@ fn snapshot_arrives_no_faster_than_it_is_read() {
             if !dir.exists() {
                 wal::NodeStorage::init(&dir, id, &config).unwrap();
             }
-            Box::new(WalStorage::from(wal::NodeStorage::open(&dir, id, config).unwrap()))
+            Box::new(FileStorage::from(wal::NodeStorage::open(&dir, id, config).unwrap()))
         };
         let [mut leader, mut second, mut third] = start_group(&addrs, &storage).await;
         third.stop().await;
@@ -216,7 +246,9 @@ fn snapshot_arrives_no_faster_than_it_is_read() {
             leader.handle.propose("later", client).unwrap();
             leader.committed(b"later", Some(client)).await;
         }
-        assert!(sent.load(SeqCst) <= 2 << 20, "{sent:?} bytes were sent, and none was read");
+        // One chunk waits in the channel and a window in the node. The sender reads one byte ahead.
+        let limit = (1 + paxos::snapshot::MAX_WINDOW) * (256 << 10) + 1;
+        assert!(sent.load(SeqCst) <= limit, "{sent:?} bytes were sent, and none was read");
 
         loop {
             let chunk = match third.next().await {

@@ -50,7 +50,8 @@ pub fn run_seeds(count: u64, run: fn(u64) -> CodeProbes, required_probes: &[&str
     let served = Vec::from_iter(runs.iter().map(|run| run.count(SERVED_PROBE)));
     println!("{served:?}: {SERVED_PROBE}");
     assert!(2 * runs_reaching(SERVED_PROBE, 3) > runs.len(), "too few replacements");
-    let common = ["leader lost its disk", "all founders replaced", "snapshot installed from a peer"];
+    let common =
+        ["leader lost its disk", "all founders replaced", "snapshot installed from a peer"];
     for label in common.iter().chain(required_probes) {
         println!("{:>6} runs: {label}", runs_reaching(label, 1));
         assert!(runs_reaching(label, 1) > 0, "never reached: {label}");

@@ -39,9 +39,7 @@ impl ShardedStore {
         // The clock stops after the fault phase, so that the store can reach quiescence.
         if io.now >= self.next_tick && io.now < self.fault_phase_end {
             self.next_tick = io.now.plus(self.params.tick_interval);
-            self.call_master(io, command(idempotent(Command::Tick)),
-                |_, _, _| {},
-            );
+            self.call_master(io, command(idempotent(Command::Tick)), |_, _, _| {});
             // Renew client ids after half their lifetime, on average.
             if self.params.expiring_client_rate > 0
                 && io.rng.below((LIFETIME_TICKS / 2).into()) == 0

@@ -3,7 +3,11 @@
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
 use histcheck::Invocation;
-use paxosrsm::{ClientRequest, Codec, clerk::{Attempt, AttemptResult}, sessions};
+use paxosrsm::{
+    ClientRequest, Codec,
+    clerk::{Attempt, AttemptResult},
+    sessions,
+};
 use protocol::NodeId;
 use shardkv::{
     AbortReason, Clerk, Compare, MAX_MAP_WAIT, MiniTransaction, Op, OpResult, PendingRequest,
@@ -150,17 +154,15 @@ impl ShardedStore {
         }
         let client_request = query(Query::Map(None).to_bytes());
         self.schedule(io, pause, move |store, io| {
-            store.call_master(io, client_request,
-                move |store, io, reply| {
-                    let state = &mut store.clients[client];
-                    state.is_fetching_map = false;
-                    if let Some(QueryResult::Map(map)) = reply.as_ref().and_then(Codec::decode) {
-                        state.clerk.update_map(map);
-                    }
-                    let parked = std::mem::take(&mut state.parked);
-                    store.resume(io, parked);
-                },
-            );
+            store.call_master(io, client_request, move |store, io, reply| {
+                let state = &mut store.clients[client];
+                state.is_fetching_map = false;
+                if let Some(QueryResult::Map(map)) = reply.as_ref().and_then(Codec::decode) {
+                    state.clerk.update_map(map);
+                }
+                let parked = std::mem::take(&mut state.parked);
+                store.resume(io, parked);
+            });
         });
     }
 
@@ -170,20 +172,17 @@ impl ShardedStore {
             return;
         }
         let client_request = command(idempotent(Command::Register { nonce: 0 }));
-        self.call_master(io, client_request,
-            move |store, io, reply| {
-                let state = &mut store.clients[client];
-                state.is_registering = false;
-                let response = reply.as_ref().and_then(Codec::decode);
-                if let Some(sessions::Response::Done(shardmaster::Response::Registered(id))) =
-                    response
-                {
-                    state.clerk.set_client_id(id);
-                }
-                let parked = std::mem::take(&mut state.parked);
-                store.resume(io, parked);
-            },
-        );
+        self.call_master(io, client_request, move |store, io, reply| {
+            let state = &mut store.clients[client];
+            state.is_registering = false;
+            let response = reply.as_ref().and_then(Codec::decode);
+            if let Some(sessions::Response::Done(shardmaster::Response::Registered(id))) = response
+            {
+                state.clerk.set_client_id(id);
+            }
+            let parked = std::mem::take(&mut state.parked);
+            store.resume(io, parked);
+        });
     }
 
     /// Returns whether `client` can begin a transaction. If not, requests the missing shard map or
