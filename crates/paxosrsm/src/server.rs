@@ -1,6 +1,7 @@
 //! Starts a node: recovers its replicas, serves their peers, and runs their drivers.
 
 pub(crate) mod engine;
+mod handover;
 mod members;
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
@@ -242,6 +243,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     let peer_service = peer_service::<E>(handles.clone()).for_peers();
     let server = Server::new(identity).mount_per_class(SERVICE, peer_service);
     let mut node = mount_services(server, &handles).start(listener);
+    node.tasks.set_handover(|| Box::pin(handover::run::<E>(handles.into_values().collect())));
     let startup = Startup { network, book, file, parent, replicas: starting };
     node.tasks.spawn_fallible(Box::pin(startup.run()));
     node.tasks.spawn_main(Box::pin(async move { Ok(all_stopped.recv().await.unwrap_or(())) }));

@@ -7,7 +7,9 @@ use paxosrsm::state_machine::{LazySnapshot, SnapshotReader, StateMachine, read_s
 
 use crate::{
     Group, TxnId,
-    command::{Command, MigratorCommand, ParticipantCommand, Query, QueryKind, QueryResult, Response},
+    command::{
+        Command, MigratorCommand, ParticipantCommand, Query, QueryKind, QueryResult, Response,
+    },
     participant::TxnScheduler,
     transfer::TransferCursor,
 };

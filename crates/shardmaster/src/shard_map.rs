@@ -243,10 +243,10 @@ impl ShardMap {
             (*gid, RemovedGroup { info: info.clone(), left_at: num, needed_until: num })
         });
         let draining = self.draining_groups(installed);
-        let kept = self.removed.iter().filter(|(gid, _)| draining.contains(gid) || self.is_lost(**gid));
+        let kept =
+            self.removed.iter().filter(|(gid, _)| draining.contains(gid) || self.is_lost(**gid));
         let kept = kept.map(|(gid, removed)| (*gid, removed.clone()));
-        let removed =
-            leaving.chain(kept).filter(|(gid, _)| !groups.contains_key(gid)).collect();
+        let removed = leaving.chain(kept).filter(|(gid, _)| !groups.contains_key(gid)).collect();
         let mut next =
             Self { num, scheme: self.scheme, assignments, earlier_owners, groups, removed };
         let reassigned = next.shards().filter(|(_, assignment)| assignment.since == num);

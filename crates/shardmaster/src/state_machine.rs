@@ -466,7 +466,8 @@ impl ShardMaster {
         // A group that is at an earlier configuration than it has reported has lost its state. If
         // it started over, it would serve its shards as empty.
         let (since, installed) = (latest.since(gid)?, self.installed.get(&gid));
-        let is_behind = installed.is_some_and(|installed| *installed >= since && *installed > current);
+        let is_behind =
+            installed.is_some_and(|installed| *installed >= since && *installed > current);
         installed.copied().filter(|_| is_behind)
     }
 

@@ -30,14 +30,16 @@ impl Migrator {
         for sources in migrations.incoming.chunk_by(|a, b| a.shard == b.shard) {
             let IncomingShard { shard, config, .. } = sources[0];
             let purpose = Purpose::GiveUp(MigrationId { shard, config });
-            let is_ruled_out = |from| self.is_lost(from) || self.without_copy.contains_key(&source(from));
+            let is_ruled_out =
+                |from| self.is_lost(from) || self.without_copy.contains_key(&source(from));
             if !sources.iter().any(|from| self.is_lost(from))
                 || !sources.iter().all(is_ruled_out)
                 || self.is_in_flight(&purpose)
             {
                 continue;
             }
-            let is_reassigned = self.latest_map.assignment(shard).is_some_and(|it| it.since > config);
+            let is_reassigned =
+                self.latest_map.assignment(shard).is_some_and(|it| it.since > config);
             let command = match is_reassigned {
                 true => MigratorCommand::Abandon { shard, config },
                 false => MigratorCommand::StartEmpty { shard, config },

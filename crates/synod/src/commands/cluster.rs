@@ -245,7 +245,8 @@ impl Admin {
                 continue;
             }
             if map.members(gid).is_some() {
-                let nodes = status::replica_statuses(&self.store.group(gid, &map), PROBE_TIMEOUT).await;
+                let nodes =
+                    status::replica_statuses(&self.store.group(gid, &map), PROBE_TIMEOUT).await;
                 if let Some((node, _)) = nodes.iter().find(|(_, status)| status.is_ok()) {
                     let hint = "keep its keys with `synod member recover`, or stop it first";
                     let message = format!("not applied: node {} of {gid} is up: {hint}", node.0);
@@ -518,7 +519,7 @@ fn wait_failed(num: ConfigNum, reason: impl std::fmt::Display) -> CliError {
 }
 
 /// Asks a group for its configuration and the shards that it serves.
-async fn group_overview(
+pub(crate) async fn group_overview(
     group: paxosrsm::Connections<shardkv::Group>,
     timeout: Duration,
 ) -> Option<shardkv::GroupOverview> {

@@ -3,6 +3,7 @@
 //! This file has the flags, selects the group and prints the result. `changes.rs` does the work.
 
 mod changes;
+mod recover;
 
 use std::{str::FromStr, sync::Arc, time::Duration};
 
@@ -94,6 +95,9 @@ enum MemberCommand {
         #[arg(value_name = "ID=ADDR,...")]
         nodes: Addresses,
     },
+    /// Let a stopped node go on alone after a majority is lost for good. This can lose writes.
+    #[command(after_help = recover::HELP)]
+    Recover(recover::RecoverFlags),
 }
 
 /// One node and its address: `4=10.0.0.4:7001`.
@@ -119,6 +123,11 @@ pub(crate) async fn run(
     store: StoreKind,
     format: Format,
 ) -> Result<(), CliError> {
+    if let MemberCommand::Recover(recover) = &flags.command {
+        let (master, timeout) = (flags.store_flags.master.as_ref(), flags.store_flags.timeout());
+        let options = recover::Options { group: flags.group.map(Gid), master, timeout, format };
+        return recover::run(recover, options).await;
+    }
     let mut group = flags.select_group(typed, store).await?;
     let membership = match &flags.command {
         MemberCommand::List => return print_members(&group.survey().await?, format),
@@ -129,6 +138,7 @@ pub(crate) async fn run(
             group.replace(NodeId(*old), *new, addr, *wait).await?
         }
         MemberCommand::Move { nodes } => group.move_members(nodes).await?,
+        MemberCommand::Recover(_) => unreachable!("it needs no running group"),
     };
     print_membership(&membership, format)
 }

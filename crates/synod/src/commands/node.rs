@@ -249,7 +249,7 @@ impl StartingNode<'_> {
         // The server's tasks have not run yet, because the runtime has only this thread.
         let previous = settings::read(&self.dir.path).unwrap_or_default();
         if let Err(error) = settings::write(&self.dir, &self.settings) {
-            let _ = server.shutdown().await;
+            let _ = server.stop().await;
             return Err(error);
         }
         self.dir.keep();

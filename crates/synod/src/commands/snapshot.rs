@@ -42,7 +42,7 @@ use crate::{
 };
 
 /// The number of versions that a restored store skips: four months of 100,000 writes a second.
-const SKIPPED_VERSIONS: u64 = 1_000_000_000_000;
+pub(crate) const SKIPPED_VERSIONS: u64 = 1_000_000_000_000;
 /// The delay before polling a node again for a snapshot or a chunk.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The limit on download attempts. A download restarts when the node replaces its snapshot.

@@ -9,8 +9,8 @@ use testbed::Topology;
 
 use crate::{
     harness::{
-        BackgroundProcess, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, TestCluster, assert_fails, exit_code,
-        json_lines, stderr, stdout, wait_until,
+        BackgroundProcess, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, TestCluster, assert_fails,
+        exit_code, json_lines, stderr, stdout, wait_until,
     },
     manual::Manual,
     sharded::join_flags,

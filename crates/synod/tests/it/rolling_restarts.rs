@@ -88,7 +88,10 @@ async fn run_transactions(load: &Load, NodeAddrs(master): NodeAddrs, seed: u64) 
     for count in (1..).take_while(|_| load.goes_on()) {
         load.time(client.txn(MiniTransaction { compares: Vec::new(), ops: ops.clone() })).await;
         let reads = load.time(client.get_many(keys.clone())).await;
-        assert!(reads.iter().all(|read| read.value == Some(format!("{count}").into())), "{reads:?}");
+        assert!(
+            reads.iter().all(|read| read.value == Some(format!("{count}").into())),
+            "{reads:?}"
+        );
     }
 }
 
@@ -150,7 +153,9 @@ fn restart_all(
     assert!(handovers > 0, "no leader was stopped");
     let slowest = Duration::from_micros(load.slowest_micros.load(Relaxed));
     let requests = load.requests.load(Relaxed);
-    println!("leases {leader_lease}: {handovers} handovers, {requests} requests, slowest {slowest:?}");
+    println!(
+        "leases {leader_lease}: {handovers} handovers, {requests} requests, slowest {slowest:?}"
+    );
 }
 
 #[test]

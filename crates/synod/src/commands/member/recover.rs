@@ -6,18 +6,15 @@
 
 mod sharded;
 
-use std::{
-    collections::BTreeSet,
-    io,
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc, time::Duration};
 
 use clap::Args;
 use futures_util::future::join_all;
 use lockmgr::LockStateMachine;
-use net::{Addr, Identity, TcpNetwork, handshake::{INFO_SERVICE, fetch_info}};
+use net::{
+    Addr, Identity, TcpNetwork,
+    handshake::{INFO_SERVICE, fetch_info},
+};
 use paxos::{
     Ballot, Membership,
     agreement::{self, Record},
@@ -85,13 +82,15 @@ pub(super) async fn run(flags: &RecoverFlags, options: Options<'_>) -> Result<()
     }
     let groups: BTreeSet<Gid> =
         setting("groups").split(',').map(|gid| gid.parse().map_or(Gid::NONE, Gid)).collect();
-    let mut storages = NodeStorage::open_shared_on(dir.disk.clone(), node, <_>::default(), &groups)?;
+    let mut storages =
+        NodeStorage::open_shared_on(dir.disk.clone(), node, <_>::default(), &groups)?;
     storages.retain(|storage| {
         let is_selected = options.group.is_none_or(|gid| gid == storage.group);
         is_selected && !storage.cluster.is_removed(storage.group)
     });
     if storages.is_empty() {
-        let message = format!("node {} is no member of such a group: use another directory", node.0);
+        let message =
+            format!("node {} is no member of such a group: use another directory", node.0);
         return Err(CliError::new(Exit::NotFound, message));
     }
     let recovery = Recovery { flags, options, node, service: &service };
@@ -190,7 +189,9 @@ impl<M: StateMachine> Survivor<M> {
         let newest = storage.snapshots.newest(StreamId(storage.group.0), Restored::read)?;
         newest.skipped.iter().for_each(|error| eprintln!("skipped a snapshot: {error}"));
         let mut state = match newest.snapshot {
-            Some((_, state)) => state.ok_or_else(|| refusal("another version wrote the snapshot"))?,
+            Some((_, state)) => {
+                state.ok_or_else(|| refusal("another version wrote the snapshot"))?
+            }
             None => Restored::initial(initial),
         };
         let (mut membership, mut is_older_copy) = (None, false);
@@ -256,7 +257,8 @@ impl<M: StateMachine> Survivor<M> {
     /// never gets a replica with the changed state.
     fn save(mut self) -> io::Result<()> {
         let forced = self.membership.forced(self.node);
-        self.state.applied_hash = fingerprint(self.state.applied_hash, &forced.number.to_le_bytes());
+        self.state.applied_hash =
+            fingerprint(self.state.applied_hash, &forced.number.to_le_bytes());
         self.append(&NodeRecord::Membership(Arc::new(forced)))?;
         let (stream, floor) = (StreamId(self.storage.group.0), self.log_end.next());
         let id = SnapshotId { stream, index: floor.0 };

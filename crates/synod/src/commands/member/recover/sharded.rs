@@ -62,11 +62,11 @@ pub(super) async fn prepare_master(master: &mut ShardMaster) -> Result<String, C
 /// Returns the configuration of each replica of a group that answers.
 async fn adopted_maps(store: &Connections, gid: Gid, map: &ShardMap) -> Vec<ShardMap> {
     let group = store.group(gid, map);
-    let ask = async |node| {
-        match QueryResult::decode(&group.query_once(node, Query::LocalMap.to_bytes()).await.ok()?)? {
-            QueryResult::Map(map) => Some(*map),
-            _ => None,
-        }
+    let ask = async |node| match QueryResult::decode(
+        &group.query_once(node, Query::LocalMap.to_bytes()).await.ok()?,
+    )? {
+        QueryResult::Map(map) => Some(*map),
+        _ => None,
     };
     join_all(group.servers().iter().copied().map(ask)).await.into_iter().flatten().collect()
 }
@@ -94,7 +94,9 @@ pub(super) async fn prepare_group(
     let is_listed = overview.map.group_info(gid).is_some_and(|info| info.identity == identity);
     if group.map().num > overview.map.num {
         let num = group.map().num;
-        return Err(refusal(format!("the shardmaster lacks {num}: recover it while this node runs")));
+        return Err(refusal(format!(
+            "the shardmaster lacks {num}: recover it while this node runs"
+        )));
     }
     if !is_listed || overview.map.is_lost(gid) {
         return Err(refusal(format!("{gid} is not part of the store: create a new group instead")));
