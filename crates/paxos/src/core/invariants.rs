@@ -2,20 +2,33 @@
 //!
 //! Each error starts with the name of an invariant that `docs/testing.md` defines.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod memberships;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use protocol::{Lsn, NodeId};
 
+pub use memberships::Memberships;
+
 use crate::{
-    Ballot, Slot, Value,
-    agreement::{Chosen, Record},
+    Ballot, Membership, Slot, Value,
+    agreement::{Chosen, Leader, Record},
     core::{NodeRecord, Paxos, PeerRequest, Reply, Request, Role},
 };
 
 /// Derives the chosen values from all durable votes, and checks each node against them.
-#[derive(Debug, Default)]
+///
+/// It must see each node once before the node's first vote, and each durable vote before any peer does.
+#[derive(Clone, Debug, Default)]
 pub struct InvariantChecker {
-    majority: usize,
+    memberships: Memberships,
+    /// The highest `committed` in each node's durable records.
+    durably_committed: BTreeMap<NodeId, Slot>,
+    /// The highest ballot that has won an election.
+    elected: Ballot,
     /// The last durable record checked on each node.
     last_checked: BTreeMap<NodeId, Lsn>,
     /// The value and the voters of each proposal.
@@ -38,13 +51,20 @@ struct NodeState {
     committed: Slot,
     floor: Slot,
     delivered: Slot,
+    lease_reads: u64,
 }
 
 impl InvariantChecker {
-    /// Returns a checker for a group with `members` voters.
+    /// Returns the chosen memberships.
     #[must_use]
-    pub fn new(members: usize) -> Self {
-        Self { majority: members / 2 + 1, ..Self::default() }
+    pub fn memberships(&self) -> &Memberships {
+        &self.memberships
+    }
+
+    /// Returns the number of ballots at which `slot` has a vote.
+    #[must_use]
+    pub fn ballots_in(&self, slot: Slot) -> usize {
+        self.votes.range((slot, Ballot::NONE)..(slot.next(), Ballot::NONE)).count()
     }
 
     /// Returns the number of chosen slots.
@@ -127,12 +147,21 @@ impl InvariantChecker {
         paxos: &Paxos,
         durable: &[(Lsn, NodeRecord)],
     ) -> Result<(), String> {
+        // A simulation may start with a membership that is in no record.
+        if let Some(founded) = paxos.membership().filter(|membership| membership.number == 0) {
+            self.memberships.check_used(node, founded)?;
+        }
         self.check_new_records(node, durable)?;
+        if let Some(membership) = paxos.membership() {
+            self.check_membership(node, membership, paxos.learner().committed())?;
+        }
+        self.check_disk(node, paxos)?;
         let current = NodeState {
             promised: paxos.acceptor().promised(),
             committed: paxos.learner().committed(),
             floor: paxos.learner().floor(),
             delivered: paxos.delivered(),
+            lease_reads: paxos.reads.lease_reads,
         };
         let previous = self.nodes.entry(node).or_insert_with(|| current.clone());
         if current.promised < previous.promised {
@@ -148,26 +177,74 @@ impl InvariantChecker {
             return Err(format!("order: {node} has {current:?}"));
         }
         let delivered = previous.delivered.0..current.delivered.0;
+        let has_used_lease = current.lease_reads > previous.lease_reads;
         *previous = current;
         for slot in delivered.map(Slot) {
             if let Some(value) = paxos.learner().value(slot) {
                 self.check_decision(node, slot, value)?;
             }
         }
-        // This check runs after every step, so it only looks at the last slot of the watermark.
-        if let Role::Leader(leader) = paxos.role()
-            && let Chosen { ballot, slots } = leader.watermark()
-            && !slots.is_empty()
-        {
-            let last = Slot(slots.end.0 - 1);
-            let votes = self.votes.get(&(last, ballot)).map_or(0, |(_, voters)| voters.len());
-            if votes < self.majority {
-                return Err(format!(
-                    "scoped watermark: {node} claims slot {last} at {ballot} with {votes} votes"
-                ));
-            }
+        let Role::Leader(leader) = paxos.role() else { return Ok(()) };
+        let (ballot, elected) = (leader.ballot(), self.elected);
+        if has_used_lease && ballot < elected {
+            return Err(format!("exclusive lease: {ballot} read after {elected} won"));
         }
-        Ok(())
+        self.elected = elected.max(ballot);
+        self.check_watermark(leader)
+    }
+
+    /// Checks the last slot that `leader` calls chosen. A caller checks after every step, so the
+    /// earlier ones had their turn.
+    ///
+    /// # Errors
+    ///
+    /// If no majority has voted for it at the leader's ballot.
+    pub fn check_watermark(&self, leader: &Leader) -> Result<(), String> {
+        let Chosen { ballot, slots } = leader.watermark();
+        if slots.is_empty() {
+            return Ok(());
+        }
+        let last = Slot(slots.end.0 - 1);
+        let voters = self.votes.get(&(last, ballot)).map(|(_, voters)| voters);
+        let has_voted = |node| voters.is_some_and(|voters| voters.contains(&node));
+        // A leader that recovers a membership which it already has counts with that one.
+        let mut counted = [last, slots.end].into_iter().flat_map(|slot| self.memberships.at(slot));
+        match counted.any(|membership| membership.is_quorum(has_voted)) {
+            true => Ok(()),
+            false => Err(format!(
+                "scoped watermark: {ballot} claims slot {last} with the votes of {voters:?}"
+            )),
+        }
+    }
+
+    /// Checks the membership of a node that has `committed` these slots.
+    ///
+    /// # Errors
+    ///
+    /// If it is not chosen, or a committed slot holds a newer one.
+    pub fn check_membership(
+        &mut self,
+        node: NodeId,
+        membership: &Arc<Membership>,
+        committed: Slot,
+    ) -> Result<(), String> {
+        self.memberships.check_used(node, membership)?;
+        match self.memberships.at(committed).filter(|it| it.number > membership.number) {
+            Some(newer) => Err(format!(
+                "current membership: {node} has {membership}, but has committed {newer}"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a node which has promised anything has the disk that its group knows.
+    fn check_disk(&self, node: NodeId, paxos: &Paxos) -> Result<(), String> {
+        let listed = self.memberships.newest().and_then(|newest| newest.member(node));
+        let is_other = listed.is_some_and(|it| it.disk != paxos.founding.roster().member.disk);
+        match is_other && paxos.acceptor().promised() > Ballot::NONE {
+            true => Err(format!("one disk: {node} votes with another disk")),
+            false => Ok(()),
+        }
     }
 
     /// Checks the records that became durable on `node` since the previous call.
@@ -181,15 +258,43 @@ impl InvariantChecker {
             durable.iter().rposition(|(lsn, _)| *lsn <= last_checked).map_or(0, |index| index + 1);
         for (lsn, record) in &durable[first_new..] {
             self.last_checked.insert(node, *lsn);
-            if let NodeRecord::Agreement(Record::Accepted { ballot, slot, value, .. }) = record {
-                self.check_vote(node, *slot, *ballot, value)?;
-            }
+            self.check_record(node, record)?;
         }
         // If the log has lost its last records, their LSNs will be reused and need a new check.
         if let Some((last, _)) = durable.last() {
             self.last_checked.insert(node, *last);
         }
         Ok(())
+    }
+
+    /// Checks a record that has just become durable on `node`. [`check_node`](Self::check_node) does
+    /// this for the records that it is given.
+    ///
+    /// # Errors
+    ///
+    /// Describes the violated invariant.
+    pub fn check_record(&mut self, node: NodeId, record: &NodeRecord) -> Result<(), String> {
+        match record {
+            NodeRecord::Membership(membership) => {
+                self.memberships.on_durable(node, membership);
+                self.memberships.check_used(node, membership)
+            }
+            NodeRecord::Agreement(Record::Checkpoint { committed, .. }) => {
+                self.durably_committed.insert(node, *committed);
+                Ok(())
+            }
+            NodeRecord::Agreement(Record::Accepted { ballot, slot, value, committed }) => {
+                if value.is_membership() && committed < slot {
+                    return Err(format!(
+                        "no gap below: {node} lacks slot {committed}, and votes for {value:?} in \
+                         slot {slot}"
+                    ));
+                }
+                self.durably_committed.insert(node, *committed);
+                self.check_vote(node, *slot, *ballot, value)
+            }
+            _ => Ok(()),
+        }
     }
 
     fn check_vote(
@@ -208,7 +313,8 @@ impl InvariantChecker {
             ));
         }
         voters.insert(node);
-        let has_quorum = voters.len() >= self.majority;
+        let membership = self.memberships.at(slot).ok_or("one disk: a vote before founding")?;
+        let has_quorum = membership.is_quorum(|voter| voters.contains(&voter));
         match self.chosen.get(&slot) {
             Some((chosen_ballot, chosen))
                 if chosen != value && (ballot > *chosen_ballot || has_quorum) =>
@@ -233,10 +339,31 @@ impl InvariantChecker {
                     ));
                 }
                 self.chosen.insert(slot, (ballot, value.clone()));
-                Ok(())
+                let Value::Membership(membership) = value else { return Ok(()) };
+                self.check_change(slot, membership)
             }
             _ => Ok(()),
         }
+    }
+
+    /// Checks the membership that was just chosen in `slot`.
+    fn check_change(&mut self, slot: Slot, next: &Arc<Membership>) -> Result<(), String> {
+        if let Some((later, _)) = self.chosen.range(slot.next()..).next() {
+            return Err(format!("one sequence: slot {later} was chosen before {next} in {slot}"));
+        }
+        self.memberships.on_chosen(slot, next)?;
+        // Votes are never withdrawn, so only new voters can endanger a chosen value.
+        for (slot, (ballot, _)) in &self.chosen {
+            let votes = || self.votes.range((*slot, *ballot)..(slot.next(), Ballot::NONE));
+            let lacks = |node| {
+                self.durably_committed.get(&node) <= Some(slot)
+                    && !votes().any(|(_, (_, voters))| voters.contains(&node))
+            };
+            if next.is_quorum(lacks) {
+                return Err(format!("survival: a majority of {next} has no trace of slot {slot}"));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -74,7 +74,7 @@ impl SimCluster {
         Self {
             nodes: (1..=count).map(NodeId).collect(),
             mode,
-            checker: InvariantChecker::new(usize::from(count)),
+            checker: InvariantChecker::default(),
             logs: BTreeMap::new(),
             started: BTreeSet::new(),
             proposed: BTreeSet::new(),
@@ -257,14 +257,8 @@ impl SystemUnderTest for SimCluster {
         if let Some(core) = view.core(node) {
             self.checker.check_node(node, core, view.durable(node))?;
             if self.has_random_leases && core.is_leader() {
-                let paxos::Status { ballot, lease_reads, .. } = core.status();
-                let before = self.lease_reads.insert((node, self.incarnations[&node]), lease_reads);
-                if lease_reads > before.unwrap_or(0) && ballot < self.elected {
-                    return Err(format!(
-                        "exclusive lease: {ballot} read after {} won",
-                        self.elected
-                    ));
-                }
+                let lease_reads = core.status().lease_reads;
+                self.lease_reads.insert((node, self.incarnations[&node]), lease_reads);
             }
         }
         for (node, slot, value) in self.unchecked_decisions.drain(..) {

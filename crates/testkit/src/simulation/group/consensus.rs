@@ -81,7 +81,7 @@ pub struct CheckedPaxos {
 
 impl CheckedPaxos {
     pub fn boxed(params: &GroupParams) -> Box<Self> {
-        let checker = InvariantChecker::new(params.replicas.into());
+        let checker = InvariantChecker::default();
         Box::new(Self { params: params.clone(), checker, pending_read: None })
     }
 }
