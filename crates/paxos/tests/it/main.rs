@@ -16,6 +16,7 @@ mod node;
 // Every order of messages
 mod interleavings;
 mod model_check;
+mod model_check_changes;
 
 // Random faults and slow hardware
 mod leadership;
