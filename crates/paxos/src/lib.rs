@@ -257,6 +257,7 @@ mod instances;
 mod message;
 mod node;
 mod raw_node;
+pub mod replace;
 #[cfg(feature = "net")]
 pub mod server;
 pub mod snapshot;
