@@ -23,6 +23,8 @@ use bytes::Bytes;
 use protocol::{NodeId, Rng, SyncMonitor, Time};
 
 pub use log::{DiskDone, DiskJob};
+#[cfg(feature = "testing")]
+pub(crate) use {delivery::slot_of as slot_of_index, log::core_record};
 
 use crate::{
     Config, ConfigError, Error, Event, GroupIdentity, MembershipChange, Message, Mode, NodeStatus,

@@ -24,6 +24,10 @@
 //!
 //! Then the faults end, and all replicas must catch up.
 //!
+//! With [`simulate_with_replacements`] the faults last for twenty seconds. Meanwhile an operator
+//! replaces nodes, most of them after the loss of their disk, and lets the group grow and shrink. So
+//! nodes join with an empty state, and catch up from the log or from a snapshot.
+//!
 //! # What it finds
 //!
 //! - A panic in `apply` or `check`.
@@ -50,6 +54,7 @@
 
 mod cluster;
 mod history;
+mod operator;
 mod replica;
 mod world;
 
@@ -89,6 +94,27 @@ pub struct Coverage {
     pub snapshots: u64,
     /// The nodes that were refused because they started with empty storage.
     pub refused_nodes: u64,
+    /// The nodes that were lost for good and replaced. Like the next three, a replacement counts only
+    /// once the group has acknowledged 50 operations after it.
+    pub replaced_lost_nodes: u64,
+    /// The nodes that were replaced while they ran.
+    pub replaced_running_nodes: u64,
+    /// The voters that were added without replacing one.
+    pub added_voters: u64,
+    /// The voters that were removed without a replacement.
+    pub removed_voters: u64,
+    /// The nodes that were lost for good while they led.
+    pub lost_leaders: u64,
+    /// The nodes that learned of their removal and stopped.
+    pub stopped_nodes: u64,
+    /// The memberships that a later leader proposed again.
+    pub recovered_memberships: u64,
+    /// The learners that were promoted two or more elections after they were added.
+    pub promotions_after_two_elections: u64,
+    /// The installed snapshots that covered a change of the membership.
+    pub snapshots_across_changes: u64,
+    /// The restarts with a state from after a change that the node's log lacked.
+    pub restarts_ahead_of_membership: u64,
 }
 
 /// Simulates a group that replicates the state machine `M`, once for each seed.
@@ -108,9 +134,36 @@ pub fn simulate<M: Default + Clone + PartialEq + 'static>(
     check: fn(&M),
 ) -> Coverage {
     let new_state = || Box::new(UserState { machine: M::default(), apply, check }) as _;
+    run_seeds(seeds, false, command, &new_state)
+}
+
+/// Like [`simulate`], while nodes are [replaced, added and removed](self#what-a-run-does). A seed
+/// takes about four times as long.
+///
+/// # Panics
+///
+/// Like [`simulate`].
+#[track_caller]
+pub fn simulate_with_replacements<M: Default + Clone + PartialEq + 'static>(
+    seeds: impl IntoIterator<Item = u64>,
+    command: fn(&mut Rng) -> Vec<u8>,
+    apply: fn(&mut M, &[u8]),
+    check: fn(&M),
+) -> Coverage {
+    let new_state = || Box::new(UserState { machine: M::default(), apply, check }) as _;
+    run_seeds(seeds, true, command, &new_state)
+}
+
+#[track_caller]
+fn run_seeds(
+    seeds: impl IntoIterator<Item = u64>,
+    has_operator: bool,
+    command: fn(&mut Rng) -> Vec<u8>,
+    new_state: &dyn Fn() -> Box<dyn State>,
+) -> Coverage {
     let mut report = Coverage::default();
     for seed in seeds {
-        let run = || cluster::run(seed, command, &new_state, &mut report);
+        let run = || cluster::run(seed, has_operator, command, new_state, &mut report);
         if let Err(panic) = panic::catch_unwind(AssertUnwindSafe(run)) {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let reason = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");

@@ -61,10 +61,11 @@ impl InvariantChecker {
         &self.memberships
     }
 
-    /// Returns the number of ballots at which `slot` has a vote.
+    /// Returns the number of ballots at which the chosen value of `slot` has a vote.
     #[must_use]
-    pub fn ballots_in(&self, slot: Slot) -> usize {
-        self.votes.range((slot, Ballot::NONE)..(slot.next(), Ballot::NONE)).count()
+    pub fn ballots_of_chosen(&self, slot: Slot) -> usize {
+        let votes = self.votes.range((slot, Ballot::NONE)..(slot.next(), Ballot::NONE));
+        votes.filter(|(_, (value, _))| Some(value) == self.value(slot)).count()
     }
 
     /// Returns the number of chosen slots.

@@ -21,7 +21,7 @@ use crate::{
 const PLACE_BITS: u32 = 16;
 
 /// Returns the slot of the command at `index`.
-pub(super) fn slot_of(index: u64) -> Slot {
+pub(crate) fn slot_of(index: u64) -> Slot {
     Slot(index >> PLACE_BITS)
 }
 

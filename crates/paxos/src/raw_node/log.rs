@@ -18,6 +18,13 @@ enum Content {
     Mark { storage: u64, first_needed: u64 },
 }
 
+/// Returns the core's record in `stored`, if it holds one.
+#[cfg(feature = "testing")]
+pub(crate) fn core_record(stored: &StoredRecord) -> Option<core::NodeRecord> {
+    let Content::Core(record) = record::decode(&stored.data).ok()? else { return None };
+    Some(record)
+}
+
 /// One write to the storage of a [`RawNode`].
 #[derive(Debug)]
 #[must_use = "the node cannot vote until the job has run"]

@@ -7,13 +7,16 @@ use protocol::{NodeId, Rng, Time};
 use super::{
     Coverage, State,
     history::History,
+    operator::{Operator, index},
     replica::{Input, Replica},
     world::{FaultRates, Schedule, Step, World, pick},
 };
-use crate::Config;
+use crate::{Config, core::invariants::InvariantChecker};
 
 /// The time during which faults occur.
 const FAULT_PHASE: Duration = Duration::from_secs(5);
+/// The same in a run with an operator.
+const FAULT_PHASE_WITH_OPERATOR: Duration = Duration::from_secs(20);
 /// The time after the fault phase within which the group must have recovered.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
@@ -21,6 +24,8 @@ struct Cluster<'a> {
     world: World<'a>,
     /// The replicas of the nodes 1, 2, and so on.
     replicas: Vec<Replica>,
+    operator: Operator,
+    fault_phase: Duration,
     command: fn(&mut Rng) -> Vec<u8>,
     /// Once the faults have ended, the last index and the number of answered reads at that time.
     progress_at_healing: Option<(u64, u64)>,
@@ -29,6 +34,7 @@ struct Cluster<'a> {
 /// Runs one seed and adds its counts to `report`. Panics if an invariant is violated.
 pub(super) fn run(
     seed: u64,
+    has_operator: bool,
     command: fn(&mut Rng) -> Vec<u8>,
     new_state: &dyn Fn() -> Box<dyn State>,
     report: &mut Coverage,
@@ -43,10 +49,14 @@ pub(super) fn run(
             long_delay: pick(&mut rng, &[0, 10, 100]),
             disk_stall: pick(&mut rng, &[0, 5]),
             crash: pick(&mut rng, &[0, 1, 3]),
+            crash_at_change: if has_operator { pick(&mut rng, &[0, 100, 200]) } else { 0 },
         },
         latency_millis: pick(&mut rng, &[1, 3, 15]),
         rng,
         history: History::default(),
+        checker: InvariantChecker::default(),
+        operations: 0,
+        elections: 0,
         report,
         new_state,
         to_repeat: Vec::new(),
@@ -56,17 +66,28 @@ pub(super) fn run(
     world.steps.insert(Time::ZERO, Step::SendRequests);
     let first_fault = world.within(1000);
     world.steps.insert(first_fault, Step::InjectFault);
-    let mut cluster = Cluster { world, replicas, command, progress_at_healing: None };
+    if has_operator {
+        world.steps.insert(Time::ZERO, Step::Operate);
+    }
+    let fault_phase = if has_operator { FAULT_PHASE_WITH_OPERATOR } else { FAULT_PHASE };
+    let operator = Operator::default();
+    let mut cluster =
+        Cluster { world, replicas, operator, fault_phase, command, progress_at_healing: None };
     while !cluster.is_quiescent() {
         cluster.step();
     }
-    cluster.world.report.commands += cluster.world.history.committed_count();
+    let World { report, history, checker, .. } = cluster.world;
+    report.commands += history.committed_count();
+    for (slot, _) in checker.decisions().filter(|(_, value)| value.is_membership()) {
+        report.recovered_memberships += u64::from(checker.ballots_of_chosen(slot) > 1);
+    }
 }
 
 /// Returns the configuration of each member. Small limits make rare paths common.
 fn random_configs(rng: &mut Rng) -> Vec<Config> {
     let members = (1..=pick(rng, &[1, 2, 3, 3, 3, 3, 3, 4, 5, 5])).map(NodeId);
-    let mut config = Config::new(NodeId(1), members.clone());
+    let mut config = Config::new(NodeId(1), members.clone())
+        .with_addresses(members.clone().map(|node| (node, node)));
     if rng.chance(500) {
         config.heartbeat_interval /= 3;
         config.election_timeout /= 4;
@@ -95,16 +116,26 @@ impl Cluster<'_> {
         let now = self.world.now.max(next.expect("the clients' next step is always scheduled"));
         self.world.now = now;
         assert!(
-            now.since(Time::ZERO) < FAULT_PHASE + RECOVERY_LIMIT,
-            "progress: the group has not recovered {RECOVERY_LIMIT:?} after the last fault\n{}",
-            self.replicas.iter().map(Replica::describe).collect::<Vec<_>>().join("\n"),
+            now.since(Time::ZERO) < self.fault_phase + RECOVERY_LIMIT,
+            "progress: the group has not recovered {RECOVERY_LIMIT:?} after the last fault\n{:?}\n{}",
+            self.operator,
+            self.running()
+                .map(|i| &self.replicas[i])
+                .map(Replica::describe)
+                .collect::<Vec<_>>()
+                .join("\n"),
         );
+        let has_faults = now.since(Time::ZERO) < self.fault_phase;
         match self.world.steps.pop_due(now) {
             Some(Step::Deliver(message)) => {
-                self.replicas[usize::from(message.to().0) - 1].push(now, Input::Message(message));
+                self.replicas[index(message.to())].push(now, Input::Message(message));
             }
             Some(Step::SendRequests) => self.send_requests(),
-            Some(Step::InjectFault) if now.since(Time::ZERO) < FAULT_PHASE => self.inject_fault(),
+            Some(Step::Operate) => self.operate(has_faults),
+            Some(Step::RestoreDisk(node)) => {
+                self.replicas[index(node)].restore_disk(&mut self.world)
+            }
+            Some(Step::InjectFault) if has_faults => self.inject_fault(),
             Some(Step::InjectFault) => {
                 let world = &mut self.world;
                 world.rates = FaultRates::default();
@@ -120,28 +151,43 @@ impl Cluster<'_> {
         }
     }
 
-    /// Returns whether the group has committed a command and answered a read since the faults ended.
+    /// Lets the operator go on with a task. New ones begin only during the faults.
+    fn operate(&mut self, has_faults: bool) {
+        let (next, target) = (self.world.within(100), self.pick_replica(950));
+        self.world.steps.insert(next, Step::Operate);
+        self.operator.advance(target, &mut self.replicas, &mut self.world);
+        if has_faults {
+            self.operator.start_task(&mut self.replicas, &mut self.world);
+        }
+    }
+
+    /// Returns whether the group has committed a command and answered a read since the faults ended,
+    /// and the operator's last task is done.
     fn has_recovered(&self) -> bool {
-        self.progress_at_healing.is_some_and(|(index, reads)| {
-            self.world.history.last_index() > index && self.world.report.reads > reads
-        })
+        self.operator.is_idle()
+            && self.progress_at_healing.is_some_and(|(index, reads)| {
+                self.world.history.last_index() > index && self.world.report.reads > reads
+            })
     }
 
     fn is_quiescent(&self) -> bool {
-        let is_idle = |replica: &Replica| replica.is_idle_at(self.world.history.last_index());
-        self.has_recovered() && self.replicas.iter().all(is_idle)
+        self.has_recovered() && self.running().all(|i| self.replicas[i].is_settled(&self.world))
+    }
+
+    /// Returns the positions of the replicas that are neither lost nor stopped for good.
+    fn running(&self) -> impl Iterator<Item = usize> {
+        (0..self.replicas.len()).filter(|i| !self.replicas[*i].is_gone())
     }
 
     /// Returns the position of a random replica. Prefers those that consider themselves the leader,
     /// which includes deposed leaders.
     fn pick_replica(&mut self, leader_per_mille: u64) -> usize {
-        let rng = &mut self.world.rng;
+        let running = Vec::from_iter(self.running());
         let leaders: Vec<_> =
-            (0..self.replicas.len()).filter(|i| self.replicas[*i].is_leader()).collect();
-        if !leaders.is_empty() && rng.chance(leader_per_mille) {
-            return pick(rng, &leaders);
-        }
-        rng.below(self.replicas.len() as u64) as usize
+            running.iter().copied().filter(|i| self.replicas[*i].is_leader()).collect();
+        let rng = &mut self.world.rng;
+        let is_leader = !leaders.is_empty() && rng.chance(leader_per_mille);
+        pick(rng, if is_leader { &leaders } else { &running })
     }
 
     /// Sends a few commands and reads to one node.
@@ -172,9 +218,11 @@ impl Cluster<'_> {
         let world = &mut self.world;
         let next = world.within(600);
         world.steps.insert(next, Step::InjectFault);
-        // A peer can refuse an empty disk only if the group was founded, and it has its own disk.
+        // A peer can refuse an empty disk only if the group was founded, and it has its own disk. The
+        // only founder would found a new group, and a node that is not added yet is simply new.
         let can_empty_disk = world.history.last_index() > 0
-            && self.replicas.len() > 1
+            && self.replicas[target].config().members.len() != 1
+            && world.checker.memberships().newest().is_some_and(|it| it.member(node).is_some())
             && self.replicas.iter().all(Replica::has_own_disk);
         match world.rng.below(18) {
             0 => self.replicas.iter_mut().for_each(|replica| replica.crash(world)),

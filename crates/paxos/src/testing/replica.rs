@@ -14,15 +14,20 @@ use protocol::{NodeId, Rng, Time};
 use super::{
     State,
     history::ProposalId,
-    world::{Schedule, World, pick},
+    world::{Schedule, Step, World, pick},
 };
 use crate::{
-    Ballot, Config, DiskJob, Error, Event, Message, RawNode, RequestError, SnapshotChunk, Storage,
-    StoredRecord, Work, core::MAX_CLOCK_DRIFT_PERCENT,
+    Ballot, Config, DiskDone, DiskJob, Error, Event, Membership, MembershipChange, Message,
+    RawNode, RequestError, SnapshotChunk, Status, Storage, StoredRecord, Work,
+    core::MAX_CLOCK_DRIFT_PERCENT, raw_node::core_record,
 };
 
 /// The size of a snapshot that takes several chunks, in bytes.
 const LARGE_SNAPSHOT_BYTES: usize = 600 << 10;
+/// The time at which a node resumes that is lost or removed.
+const NEVER: Time = Time(u64::MAX);
+/// The longest time for which a node runs on an empty disk.
+const MAX_EMPTY_DISK: Duration = Duration::from_secs(3);
 
 /// Something for the program to do.
 pub(super) enum Input {
@@ -32,6 +37,8 @@ pub(super) enum Input {
     Read {
         must_see: u64,
     },
+    /// A change, with the number of the membership that it expects.
+    Change(u64, MembershipChange),
     TransferLeadership(NodeId),
     FinishWrite,
     Compact,
@@ -44,12 +51,15 @@ pub(super) enum Input {
 enum Request {
     Propose(ProposalId),
     Read { must_see: u64 },
+    Change { expected: u64 },
 }
 
 /// What survives a crash.
 #[derive(Default)]
 struct Disk {
     records: Vec<StoredRecord>,
+    /// The records that the latest write has made durable.
+    written: Vec<StoredRecord>,
     /// The index of the saved state. The state itself is in the history.
     saved_index: u64,
     /// Whether some records that are no longer needed stay, which [`Storage`] allows.
@@ -69,9 +79,11 @@ impl Storage for Disk {
         assert!(is_consecutive, "write order: the records do not continue at number {next}");
         if let Some(seed) = self.tear.take() {
             let count = Rng::new(seed).below(records.len() as u64 + 1) as usize;
+            self.written = records[..count].to_vec();
             self.records.extend_from_slice(&records[..count]);
             return Err(io::Error::other("power loss"));
         }
+        self.written = records.to_vec();
         self.records.extend_from_slice(records);
         let is_left_over = |number: u64| self.is_lazy && !number.is_multiple_of(3);
         self.records.retain(|record| record.number >= first_needed || is_left_over(record.number));
@@ -79,14 +91,25 @@ impl Storage for Disk {
     }
 }
 
-/// One member of the group, running or crashed.
+impl Disk {
+    /// Runs a job of node `id`, and shows the checker what it has made durable.
+    fn run(&mut self, id: NodeId, job: DiskJob, world: &mut World) -> io::Result<DiskDone> {
+        let result = job.run(self);
+        for record in self.written.drain(..).filter_map(|stored| core_record(&stored)) {
+            require(world.checker.check_record(id, &record));
+        }
+        result
+    }
+}
+
+/// One node, running or crashed.
 pub(super) struct Replica {
     config: Config,
     disk: Disk,
     /// The node's own disk, while it runs on an empty one. Restored once the node is refused.
     removed_disk: Option<Disk>,
     process: Option<Process>,
-    /// The time until which the node is crashed or paused.
+    /// The time until which the node is crashed or paused, or [`NEVER`].
     resume_at: Time,
 }
 
@@ -109,10 +132,30 @@ impl Replica {
         self.removed_disk.is_none()
     }
 
-    /// Returns whether the node has applied the log up to `index` and returned all its clients.
-    pub(super) fn is_idle_at(&self, index: u64) -> bool {
-        let is_idle = |process: &Process| process.applied == index && process.clients.is_empty();
-        self.process.as_ref().is_some_and(is_idle)
+    pub(super) fn config(&self) -> &Config {
+        &self.config
+    }
+
+    pub(super) fn status(&self) -> Option<Status> {
+        self.process.as_ref().map(|process| process.node.status().consensus)
+    }
+
+    pub(super) fn is_gone(&self) -> bool {
+        self.resume_at == NEVER
+    }
+
+    /// Returns whether a member has applied the whole log and returned all its clients. A removed
+    /// node must stop instead, unless all voters that it knows have left too.
+    pub(super) fn is_settled(&self, world: &World) -> bool {
+        let (Some(process), Some(newest)) = (&self.process, world.checker.memberships().newest())
+        else {
+            return false;
+        };
+        if newest.is_retired(self.id()) {
+            let have_left = |own: &Membership| own.voters.keys().all(|it| newest.is_retired(*it));
+            return process.node.core().membership().is_none_or(|own| have_left(own));
+        }
+        process.applied == world.history.last_index() && process.clients.is_empty()
     }
 
     pub(super) fn describe(&self) -> String {
@@ -136,7 +179,8 @@ impl Replica {
         if let Some(job) = process.job {
             let length = self.disk.records.len();
             self.disk.tear = Some(world.rng.next_u64());
-            assert!(job.run(&mut self.disk).is_err(), "write order: a failed write succeeded");
+            let result = self.disk.run(process.id, job, world);
+            assert!(result.is_err(), "write order: a failed write succeeded");
             world.report.torn_writes += u64::from(self.disk.records.len() > length);
         }
         for (request, _) in process.clients.into_values() {
@@ -151,6 +195,19 @@ impl Replica {
     pub(super) fn restart_on_empty_disk(&mut self, world: &mut World) {
         self.crash(world);
         self.removed_disk = Some(std::mem::take(&mut self.disk));
+        world.steps.insert(world.now.plus(MAX_EMPTY_DISK), Step::RestoreDisk(self.id()));
+    }
+
+    pub(super) fn restore_disk(&mut self, world: &mut World) {
+        if let Some(disk) = self.removed_disk.take() {
+            self.crash(world);
+            self.disk = disk;
+        }
+    }
+
+    /// Ends the node with its disk and its unfinished write. Its clients give up.
+    pub(super) fn lose_for_good(&mut self) {
+        (self.process, self.removed_disk, self.resume_at) = (None, None, NEVER);
     }
 
     pub(super) fn wake_time(&self) -> Time {
@@ -174,8 +231,16 @@ impl Replica {
             Err(Stop::Crash) => self.crash(world),
             Err(Stop::Error(Error::StorageLost)) if !has_own_disk => {
                 world.report.refused_nodes += 1;
-                self.crash(world);
-                self.disk = self.removed_disk.take().expect("the disk was removed");
+                self.restore_disk(world);
+            }
+            Err(Stop::Error(Error::Removed)) if has_own_disk => {
+                let own = process.node.core().membership().expect("it was a member");
+                assert!(
+                    own.is_retired(id) && world.checker.memberships().is_complete(own),
+                    "complete change: {id} stops before a majority has {own}"
+                );
+                world.report.stopped_nodes += 1;
+                self.lose_for_good();
             }
             Err(Stop::Error(error)) => panic!("progress: {id} stops with an intact disk: {error}"),
         }
@@ -222,6 +287,9 @@ impl Process {
         let node = RawNode::open(config, disk.records.clone(), applied)
             .unwrap_or_else(|error| panic!("progress: {id} cannot restart: {error}"));
         world.report.restarts_within_batch += u64::from(world.history.is_within_batch(applied));
+        let own = node.core().membership().map_or(0, |membership| membership.number);
+        world.report.restarts_ahead_of_membership += u64::from(own < world.membership_at(applied));
+        world.checker.on_start(id);
         disk.is_lazy = world.rng.chance(200);
         Self {
             id,
@@ -253,7 +321,10 @@ impl Process {
                 self.on_input(now, input, disk, world);
             }
             let action = self.node.poll(now).map_err(Stop::Error)?;
-            if action.is_some() && world.rng.chance(world.rates.crash) {
+            require(world.checker.check_node(id, self.node.core(), &[]));
+            let is_change = matches!(action, Some(Work::Event(Event::MembershipChanged { .. })));
+            let rate = world.rates.crash + if is_change { world.rates.crash_at_change } else { 0 };
+            if action.is_some() && world.rng.chance(rate) {
                 return Err(Stop::Crash);
             }
             match action {
@@ -299,10 +370,15 @@ impl Process {
                 let client = self.add_client(now, Request::Read { must_see });
                 self.node.read(client);
             }
+            Input::Change(expected, change) => {
+                let client = self.add_client(now, Request::Change { expected });
+                self.node.change_membership(expected, change, client);
+            }
             Input::TransferLeadership(to) => self.node.transfer_leadership(to),
             Input::FinishWrite => {
                 let job = self.job.take().expect("a write is in progress");
-                self.node.disk_done(job.run(disk).expect("only a crash fails a write"));
+                let done = disk.run(self.id, job, world).expect("only a crash fails a write");
+                self.node.disk_done(done);
             }
             Input::Compact => {
                 disk.saved_index = self.applied;
@@ -315,6 +391,8 @@ impl Process {
             }
             Input::InstallSnapshot(index) => {
                 self.state = world.history.state_at(index).expect("the sender had this state");
+                let is_across = world.membership_at(self.applied) < world.membership_at(index);
+                world.report.snapshots_across_changes += u64::from(is_across);
                 (self.applied, disk.saved_index, self.is_installing) = (index, index, false);
                 world.report.snapshots += 1;
                 self.node.snapshot_installed(index);
@@ -325,7 +403,16 @@ impl Process {
     fn on_event(&mut self, event: Event<u64>, disk: &mut Disk, world: &mut World) {
         let (id, applied) = (self.id, self.applied);
         match event {
-            Event::MembershipChanged { .. } => {}
+            Event::MembershipChanged { membership, client: Some(client) } => {
+                let request = self.remove_client(client);
+                assert!(
+                    request == Request::Change { expected: membership.number - 1 }
+                        && world.checker.memberships().is_complete(&membership),
+                    "complete change: {id} answers {request:?} before a majority has {membership}"
+                );
+            }
+            Event::MembershipChanged { client: None, .. } => {}
+            Event::Send(message) if self.node.address(message.to()).is_none() => {}
             Event::Send(message) => world.send(&message),
             Event::Committed { index, command, client } => {
                 assert!(!self.is_installing, "snapshot order: {id} commits during an installation");
@@ -333,6 +420,7 @@ impl Process {
                     world.history.on_committed(id, (applied, index), &command, &mut *self.state);
                 self.applied = index;
                 let request = client.map(|client| self.remove_client(client));
+                world.operations += u64::from(request.is_some());
                 let is_own = request.is_none_or(|request| request == Request::Propose(proposal));
                 assert!(is_own, "one answer: {id} returns another client with index {index}");
                 // A program may save its state after any command, and need not compact then.
@@ -349,13 +437,17 @@ impl Process {
                     "linearizability: {id} answers {request:?} at index {applied}"
                 );
                 world.report.reads += 1;
+                world.operations += 1;
             }
             Event::Failed { client, error } => match (self.remove_client(client), error) {
                 (Request::Propose(id), RequestError::OutcomeUnknown) => world.to_repeat.push(id),
                 (Request::Propose(id), _) => world.history.on_not_applied(id),
-                (Request::Read { .. }, _) => {}
+                (Request::Read { .. } | Request::Change { .. }, _) => {}
             },
-            Event::LeaderChanged { leader } => self.leader = leader,
+            Event::LeaderChanged { leader } => {
+                world.elections += u64::from(leader == Some(id));
+                self.leader = leader;
+            }
             Event::CompactionDue => self.now_or_later(Input::Compact, world),
             Event::SnapshotRequested { by } => {
                 let index = pick(&mut world.rng, &[disk.saved_index, applied]);
@@ -396,6 +488,10 @@ impl Process {
     fn remove_client(&mut self, client: u64) -> Request {
         self.clients.remove(&client).expect("one answer: a client came back twice").0
     }
+}
+
+fn require(invariant: Result<(), String>) {
+    invariant.unwrap_or_else(|violation| panic!("{violation}"));
 }
 
 /// Returns the bytes that stand for the state at `index` in a transfer.

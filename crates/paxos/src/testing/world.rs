@@ -11,7 +11,7 @@ use super::{
     Coverage, State,
     history::{History, ProposalId},
 };
-use crate::Message;
+use crate::{Message, core::invariants::InvariantChecker, raw_node::slot_of_index};
 
 /// The longest delay of a message. It exceeds most timeouts, and often spans a restart.
 const MAX_DELAY_MILLIS: u64 = 4000;
@@ -49,12 +49,17 @@ pub(super) struct FaultRates {
     pub(super) long_delay: u64,
     pub(super) disk_stall: u64,
     pub(super) crash: u64,
+    /// The rate of crashes right after a node has learned of a membership.
+    pub(super) crash_at_change: u64,
 }
 
 pub(super) enum Step {
     Deliver(Message),
     SendRequests,
     InjectFault,
+    Operate,
+    /// Gives a node its own disk back, in case no peer is left that could refuse the empty one.
+    RestoreDisk(NodeId),
 }
 
 /// Everything outside the nodes.
@@ -63,6 +68,11 @@ pub(super) struct World<'a> {
     pub(super) rng: Rng,
     pub(super) rates: FaultRates,
     pub(super) history: History,
+    pub(super) checker: InvariantChecker,
+    /// The number of commands and reads that were acknowledged to their clients.
+    pub(super) operations: u64,
+    /// How often a node has reported itself as the new leader.
+    pub(super) elections: u64,
     pub(super) report: &'a mut Coverage,
     pub(super) new_state: &'a dyn Fn() -> Box<dyn State>,
     /// The proposals with an unknown outcome that their clients have yet to repeat.
@@ -78,6 +88,11 @@ impl World<'_> {
     /// Returns a random time within the next `millis` milliseconds.
     pub(super) fn within(&mut self, millis: u64) -> Time {
         self.now.plus(self.rng.between(Duration::from_micros(10), Duration::from_millis(millis)))
+    }
+
+    /// Returns the number of the membership that follows from the commands up to `index`.
+    pub(super) fn membership_at(&self, index: u64) -> u64 {
+        self.checker.memberships().at(slot_of_index(index)).map_or(0, |it| it.number)
     }
 
     pub(super) fn send(&mut self, message: &Message) {

@@ -2,19 +2,24 @@
 //!
 //! A script lists commands above each `---` and their expected output below it.
 
-use std::{collections::BTreeMap, error::Error, fmt::Write as _, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    fmt::Write as _,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use goldenscript::{Command, Context, Runner};
 use paxos::testing::{founded, stamped};
 use paxos::{
-    Ballot, Config, Mode, Slot, Value,
+    Ballot, Config, Member, MembershipChange, Mode, Slot, Status, Value,
     agreement::{Accepted, Prepare, Promise},
     core::{
         Accept, Forward, Heartbeat, Ignored, LocalRequest, Paxos, PeerRequest, Reply, Watermark,
     },
 };
-use protocol::{CallId, NodeId};
+use protocol::{CallId, Lsn, NodeId};
 use sim::ScriptRunner;
 
 /// Returns whether a message is routine traffic, which is hidden until a script runs
@@ -27,8 +32,10 @@ fn is_hidden(text: &str) -> bool {
 /// Shortens `Debug` output for the scripts.
 fn abbreviate(text: &str) -> String {
     let mut text = hide_responders(text.replace("Watermark ", "").replace("Proposal ", ""));
-    if let Some((start, _)) = text.split_once(", addresses: {") {
-        text = format!("{start} }}");
+    while let Some(start) = text.find(", addresses: {")
+        && let Some(length) = text[start..].find('}')
+    {
+        text.replace_range(start..=start + length, "");
     }
     for (long, short) in [
         ("Prepare(Prepare {", "Prepare {"),
@@ -95,6 +102,14 @@ struct PaxosScript {
     mode: Mode,
     trailing_slots: Option<u64>,
     leader_lease: bool,
+    /// Whether the nodes start as if they had founded their group.
+    is_founded: bool,
+    /// The end of each node's snapshot.
+    applied: BTreeMap<NodeId, Slot>,
+    /// The last record that each wiped node has lost.
+    wiped: BTreeMap<NodeId, Lsn>,
+    /// All nodes that were ever started. Those above `nodes` join.
+    started: BTreeSet<NodeId>,
     /// The number of node starts so far, which gives each start its own seed.
     incarnations: u64,
 }
@@ -108,12 +123,21 @@ impl PaxosScript {
             mode: Mode::Explicit,
             trailing_slots: None,
             leader_lease: false,
+            is_founded: true,
+            applied: BTreeMap::new(),
+            wiped: BTreeMap::new(),
+            started: BTreeSet::new(),
             incarnations: 0,
         }
     }
 
     fn start_node(&mut self, node: NodeId) {
-        let members = (1..=self.nodes).map(NodeId);
+        self.start_with_disk(node, false);
+    }
+
+    fn start_with_disk(&mut self, node: NodeId, is_empty: bool) {
+        self.started.insert(node);
+        let members = (1..=self.nodes).map(NodeId).filter(|_| node.0 <= self.nodes);
         let mut config = match self.mode {
             Mode::Append => Config::new(node, members),
             Mode::Explicit => Config::explicit(node, members),
@@ -124,9 +148,16 @@ impl PaxosScript {
         config.leader_lease = self.leader_lease;
         self.incarnations += 1;
         let seed = self.incarnations;
-        self.runner.start_node(node, |records| {
-            let records = founded(&config).chain(records);
-            Paxos::recover(config, seed, Slot(0), records).expect("valid configuration")
+        let applied = self.applied.get(&node).copied().unwrap_or_default();
+        self.runner.start_node(node, |mut records| {
+            if is_empty {
+                self.wiped.insert(node, records.last().map_or(Lsn(0), |(lsn, _)| *lsn));
+            }
+            let lost = self.wiped.get(&node);
+            records.retain(|(lsn, _)| Some(lsn) > lost);
+            let first = founded(&config).filter(|_| self.is_founded && lost.is_none());
+            Paxos::recover(config, seed, applied, first.chain(records))
+                .expect("valid configuration")
         });
     }
 
@@ -150,7 +181,11 @@ impl PaxosScript {
     fn run_command(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         match command.name.as_str() {
             "cluster" => self.cluster(command),
-            "start" | "propose" | "read" | "compact" | "done" | "transfer" => self.submit(command),
+            "start" | "propose" | "read" | "compact" | "install" | "done" | "transfer" => {
+                self.submit(command)
+            }
+            "change" => self.change(command),
+            "run" => self.run_for(command),
             "deliver" | "drop" => self.deliver_or_drop(command),
             "send" | "reply" => self.inject(command),
             _ => self.control_node(command),
@@ -158,6 +193,7 @@ impl PaxosScript {
     }
 
     /// Starts the nodes: `cluster [nodes=N] [mode=append] [trailing=SLOTS] [lease=on] [leader=NODE]`.
+    /// With `founded=no`, they have yet to found their group, and no message is delivered.
     fn cluster(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         self.nodes = args.take_key("nodes").map_or(Ok(3), str::parse)?;
@@ -168,11 +204,14 @@ impl PaxosScript {
             self.trailing_slots = Some(trailing.parse()?);
         }
         self.leader_lease = args.take_key("lease") == Some("on");
+        self.is_founded = args.take_key("founded") != Some("no");
         let leader: Option<u16> = args.take_key("leader").map(str::parse).transpose()?;
         for node in (1..=self.nodes).map(NodeId) {
             self.start_node(node);
         }
-        self.runner.deliver_all(); // The probes with which each node starts.
+        if self.is_founded {
+            self.runner.deliver_all(); // The probes with which each node starts.
+        }
         if let Some(leader) = leader.map(NodeId) {
             self.campaign(leader, None);
             self.runner.deliver_all();
@@ -181,7 +220,7 @@ impl PaxosScript {
     }
 
     /// Submits a local request: `start NODE SLOT VALUE`, `propose NODE VALUE`, `read NODE`,
-    /// `compact NODE SLOT`, `done NODE SLOT` or `transfer NODE SUCCESSOR`.
+    /// `compact NODE SLOT`, `install NODE SLOT`, `done NODE SLOT` or `transfer NODE SUCCESSOR`.
     fn submit(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();
         let node = NodeId(next_number(&mut args)? as u16);
@@ -194,6 +233,7 @@ impl PaxosScript {
             "start" => LocalRequest::Start(slot, value),
             "propose" => LocalRequest::Propose(value),
             "compact" => LocalRequest::Compact(slot),
+            "install" => LocalRequest::Install(slot),
             "done" => LocalRequest::Done(slot),
             "transfer" => LocalRequest::Transfer(NodeId(str::from_utf8(&value)?.parse()?)),
             _ => LocalRequest::ReadIndex(Bytes::new()),
@@ -201,6 +241,44 @@ impl PaxosScript {
         self.runner.submit(node, request.into());
         if matches!(command.name.as_str(), "start" | "propose" | "read" | "transfer") {
             self.runner.wake(node, Duration::ZERO);
+        }
+        args.reject_next()
+    }
+
+    /// Asks a node for a change: `change NODE add|promote|remove|move ID [ADDRESS] [expected=NUMBER]`.
+    fn change(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
+        let mut args = command.consume_args();
+        let node = NodeId(next_number(&mut args)? as u16);
+        let (kind, id) = (args.next_pos(), NodeId(next_number(&mut args)? as u16));
+        let address = args.next_pos().unwrap_or_default().to_owned();
+        let member = self.runner.core(id).and_then(|core| core.status().member).unwrap_or_default();
+        let change = match kind {
+            Some("add") => MembershipChange::AddLearner(id, Member::new(member.disk, address)),
+            Some("promote") => MembershipChange::Promote(id),
+            Some("remove") => MembershipChange::Remove(id),
+            Some("move") => MembershipChange::Move(id, address),
+            _ => return Err("unknown change".into()),
+        };
+        let own = self.runner.core(node).and_then(Paxos::membership).ok_or("not a member")?.number;
+        let expected = args.take_key("expected").map_or(Ok(own), str::parse)?;
+        self.runner.submit(node, LocalRequest::ChangeMembership { expected, change }.into());
+        self.runner.wake(node, Duration::ZERO);
+        args.reject_next()
+    }
+
+    /// Lets all nodes work, and delivers their messages: `run MILLIS [without=NODE]`. The messages of
+    /// that one node are lost, and it is not woken.
+    fn run_for(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
+        let mut args = command.consume_args();
+        let without = args.take_key("without").map(str::parse).transpose()?.map(NodeId);
+        let is_cut = |from, to, _: &str| without.is_some_and(|node| node == from || node == to);
+        for _ in 0..next_number(&mut args)? {
+            let mut step = Duration::from_millis(1);
+            for node in self.started.iter().filter(|node| Some(**node) != without) {
+                self.runner.wake(*node, std::mem::take(&mut step));
+            }
+            while self.runner.deliver(|from, to, text| !is_cut(from, to, text)) {}
+            self.runner.drop_messages(true, is_cut);
         }
         args.reject_next()
     }
@@ -230,6 +308,17 @@ impl PaxosScript {
                 self.start_node(node);
                 self.runner.wake(node, Duration::ZERO);
                 while self.runner.deliver(|_, _, text| text.starts_with("Probe")) {}
+            }
+            "join" | "wipe" => {
+                self.start_with_disk(node, true);
+                self.runner.wake(node, Duration::ZERO);
+            }
+            "snapshot" => _ = self.applied.insert(node, Slot(next_number(&mut args)?)),
+            "members" => {
+                let core = self.runner.core(node).ok_or("the node is down")?;
+                let Status { role, membership, .. } = core.status();
+                let membership = membership.map_or("no membership".to_owned(), |it| it.to_string());
+                self.runner.print(&format!("{node} is a {role} with {membership}"));
             }
             "manual-sync" => self.runner.set_auto_sync(node, false),
             "auto-sync" => self.runner.set_auto_sync(node, true),
@@ -274,7 +363,7 @@ impl PaxosScript {
             _ => self.runner.drop_messages(notify_caller, filter),
         }
         // A leader proposes as soon as its inbox is empty. Other nodes wait for a `wait` command.
-        for node in (1..=self.nodes).map(NodeId) {
+        for node in self.started.iter().copied() {
             if self.runner.core(node).is_some_and(Paxos::is_leader) {
                 self.runner.wake(node, Duration::ZERO);
             }
@@ -344,4 +433,9 @@ fn golden_scripts_match_and_cover_every_ignore_reason() {
     for reason in Ignored::ALL {
         assert!(scripts.contains(&format!("Ignored({reason:?})")), "no script shows {reason:?}");
     }
+}
+
+#[test]
+fn scripts_of_changes_match() {
+    sim::run_scripts("tests/changes", PaxosScript::new);
 }

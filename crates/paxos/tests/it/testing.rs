@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use paxos::{
     Rng,
-    testing::{Coverage, simulate},
+    testing::{Coverage, simulate, simulate_with_replacements},
 };
 use sim::panic_message;
 
-/// The number of random runs.
+/// The number of random runs with fixed members.
 const SEEDS: u64 = 150;
+/// The number of random runs with replacements.
+const SEEDS_WITH_REPLACEMENTS: u64 = 100;
 
 fn random_command(rng: &mut Rng) -> Vec<u8> {
     rng.next_u64().to_le_bytes().to_vec()
@@ -19,20 +21,33 @@ fn number(command: &[u8]) -> u64 {
     u64::from_le_bytes(command.try_into().expect("eight bytes"))
 }
 
-/// Replicates a hash of all commands.
+/// The replicated state is a hash of all commands.
+fn apply(hash: &mut u64, command: &[u8]) {
+    *hash = hash.rotate_left(7) ^ number(command);
+}
+
 fn run(seed: u64) -> Coverage {
-    let apply = |hash: &mut u64, command: &[u8]| *hash = hash.rotate_left(7) ^ number(command);
     simulate([seed], random_command, apply, |_| {})
 }
+
+fn run_with_replacements(seed: u64) -> Coverage {
+    simulate_with_replacements([seed], random_command, apply, |_| {})
+}
+
+/// Asserts that `situation` occurred in at least `percent` of the runs.
+fn assert_share(reports: &[Coverage], percent: usize, situation: &str, occurs: Occurs) {
+    let runs = reports.iter().filter(|report| occurs(report)).count();
+    println!("{runs} of {} runs had {situation}", reports.len());
+    let is_enough = 100 * runs >= percent * reports.len();
+    assert!(sim::is_replay() || is_enough, "too few runs had {situation}");
+}
+
+type Occurs = fn(&Coverage) -> bool;
 
 #[test]
 fn node_keeps_its_guarantees_under_random_faults() {
     let reports = sim::seeds(SEEDS, run);
-    let assert_common = |situation: &str, occurs: fn(&Coverage) -> bool| {
-        let runs = reports.iter().filter(|report| occurs(report)).count();
-        println!("{runs} of {} runs had {situation}", reports.len());
-        assert!(sim::is_replay() || 4 * runs >= reports.len(), "too few runs had {situation}");
-    };
+    let assert_common = |situation, occurs: Occurs| assert_share(&reports, 25, situation, occurs);
     assert_common("100 commands", |report| report.commands >= 100);
     assert_common("100 reads", |report| report.reads >= 100);
     assert_common("a repeated command", |report| report.repeated_commands > 0);
@@ -43,7 +58,28 @@ fn node_keeps_its_guarantees_under_random_faults() {
 }
 
 #[test]
+fn node_keeps_its_guarantees_while_members_are_replaced() {
+    let reports = sim::seeds(SEEDS_WITH_REPLACEMENTS, run_with_replacements);
+    let situations: [(usize, &str, Occurs); 10] = [
+        (25, "a running node replaced", |it| it.replaced_running_nodes > 0),
+        (25, "a voter added", |it| it.added_voters > 0),
+        (25, "a voter removed", |it| it.removed_voters > 0),
+        (25, "a leader lost for good", |it| it.lost_leaders > 0),
+        (25, "a removed node that stopped", |it| it.stopped_nodes > 0),
+        (25, "a recovered membership", |it| it.recovered_memberships > 0),
+        (25, "a snapshot across a change", |it| it.snapshots_across_changes > 0),
+        (5, "a promotion after two elections", |it| it.promotions_after_two_elections > 0),
+        (5, "a restart ahead of the membership", |it| it.restarts_ahead_of_membership > 0),
+        (50, "three lost nodes replaced", |it| it.replaced_lost_nodes >= 3),
+    ];
+    for (percent, situation, occurs) in situations {
+        assert_share(&reports, percent, situation, occurs);
+    }
+}
+
+#[test]
 fn same_seed_gives_same_report() {
+    sim::seeds(2, |seed| assert_eq!(run_with_replacements(seed), run_with_replacements(seed)));
     sim::seeds(5, |seed| assert_eq!(run(seed), run(seed)));
 }
 
