@@ -31,6 +31,20 @@ impl Gid {
 
 crate::display_newtype!(Gid, "group {}");
 
+/// The random id of a log or a data directory, drawn when it is created.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct DiskId(pub u64);
+
+crate::display_newtype!(DiskId, "{:016x}");
+
+/// The id that all nodes of a cluster share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ClusterId(pub u64);
+
+crate::display_newtype!(ClusterId, "{:016x}");
+
 /// Monotonic time in nanoseconds. The driver chooses the origin, usually its own start.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,

@@ -52,9 +52,8 @@
 //!
 //! # Limits
 //!
-//! Membership is part of each core's own configuration; a [`Roster`] only binds each member to one
-//! disk. There is no effect for reading from disk: a core emits an output and receives the data in
-//! a later local request.
+//! Membership is each core's own concern. There is no effect for reading from disk: a core emits an
+//! output and receives the data in a later local request.
 //!
 //! # Where to start reading
 //!
@@ -70,13 +69,11 @@ mod ids;
 mod log;
 pub mod record;
 mod rng;
-mod roster;
 mod suspend;
 
 pub use core::{Action, Core, Effects, Immediate, Input, MessageMap, PeerReply, Responder};
 pub use durable_core::{DurableCore, Fork, ForkToken};
-pub use ids::{CallId, Gid, Lsn, NodeId, SeqNum, Time};
+pub use ids::{CallId, ClusterId, DiskId, Gid, Lsn, NodeId, SeqNum, Time};
 pub use log::{DISK_STALL_TIMEOUT, Log, SyncMonitor};
 pub use rng::Rng;
-pub use roster::{ClusterId, DiskId, Roster, RosterStore};
 pub use suspend::SuspendedTime;
