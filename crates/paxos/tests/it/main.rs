@@ -17,6 +17,7 @@ mod replace;
 // Every order of messages
 mod interleavings;
 mod model_check;
+mod model_check_changes;
 
 // Random faults and slow hardware
 mod leadership;
