@@ -46,7 +46,7 @@ fn every_flag_has_matching_environment_variable() {
             // An exported variable must not change which keys or files a command affects.
             // `SYNOD_WAIT` is the time to wait for a lock, and nothing else.
             let is_command_line_only = match long {
-                "help" | "version" | "base64" | "to" | "yes" => true,
+                "help" | "version" | "base64" | "to" | "yes" | "lost" => true,
                 "prefix" => path.ends_with("delete"),
                 "wait" => !path.ends_with("lock with"),
                 _ => false,

@@ -54,7 +54,7 @@ fn stop_up_to_date(cluster: &mut TestCluster, node: u16, other: u16, line: &str)
 }
 
 fn version(store: &TestCluster, line: &str) -> u64 {
-    store.run_json(line)["version"].as_u64().unwrap()
+    store.run_json(line)["version"].as_str().unwrap().parse().unwrap()
 }
 
 #[test]

@@ -42,7 +42,7 @@ const SKIPPED_TOKENS: u64 = 1_000_000_000_000;
 #[derive(Args)]
 pub(super) struct RecoverFlags {
     /// Use this directory of a stopped node.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
     data: PathBuf,
     /// Change the directory, and accept the loss. Without this flag, only show what it has.
     #[arg(long)]
