@@ -157,6 +157,7 @@ impl RequestValidator for Group {
             | Query::TxnStatus(..)
             | Query::Chunk { .. }
             | Query::Overview
+            | Query::LocalMap
             | Query::ReadForUpdate(..)
             | Query::Validate(_)
             | Query::Participants(_)
