@@ -60,8 +60,9 @@ pub enum MigratorRequest {
     RemoteQuery(Gid, GroupMembers, Query),
     /// A command to another group.
     RemoteCommand(Gid, GroupMembers, Command),
-    /// Asks the shardmaster for this group's next configuration after the given one.
-    NextConfig(Gid, ConfigNum, GroupIdentity),
+    /// Asks the shardmaster for this group's next configuration after the given one. The last field is
+    /// the number of the group's membership.
+    NextConfig(Gid, ConfigNum, GroupIdentity, u64),
     /// Asks the shardmaster whether each group has installed the given configuration.
     Installed(Vec<(Gid, ConfigNum)>),
     /// Asks the shardmaster for the latest configuration, to refresh addresses.
@@ -401,7 +402,7 @@ impl Migrator {
             let current = migrations.config;
             self.send(
                 Purpose::NextConfig(migrations.expired, migrations.can_reconfigure),
-                MigratorRequest::NextConfig(self.gid, current, self.members.identity),
+                MigratorRequest::NextConfig(self.gid, current, self.members.identity, self.members.number),
                 requests,
             );
         }

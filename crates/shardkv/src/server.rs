@@ -313,8 +313,8 @@ impl<E: ConsensusEngine> MigratorTransport<E> {
                     RetryingClient::new(self.other_groups.to_group(gid, &addrs(&members)), seed);
                 client.submit_without_session(command.to_bytes(), REQUEST_TIMEOUT).await.ok()
             }
-            MigratorRequest::NextConfig(gid, current, identity) => {
-                let query = shardmaster::Query::NextConfig { gid, current, identity };
+            MigratorRequest::NextConfig(gid, current, identity, membership) => {
+                let query = shardmaster::Query::NextConfig { gid, current, identity, membership };
                 self.query_master(&query, seed).await
             }
             MigratorRequest::Installed(groups) => {

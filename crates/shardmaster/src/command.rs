@@ -196,6 +196,8 @@ pub enum Query {
         current: ConfigNum,
         /// The group's identity.
         identity: GroupIdentity,
+        /// The number of the group's membership.
+        membership: u64,
     },
     /// Returns for each pair whether the group has installed the configuration.
     Installed(Vec<(Gid, ConfigNum)>),

@@ -92,12 +92,13 @@ impl StateMachine for ShardMaster {
                     |map| QueryResult::Map(map.clone()),
                 )
             }
-            Query::NextConfig { gid, current, identity } => {
+            Query::NextConfig { gid, current, identity, membership } => {
                 let is_listed = self.is_listed(gid, identity);
                 if let Some(num) = self.outdated_by(gid, current).filter(|_| is_listed) {
                     return QueryResult::Outdated(num);
                 }
-                let next = self.next_config(gid, current).filter(|_| is_listed);
+                let is_current = is_listed && !self.is_superseded(gid, membership);
+                let next = self.next_config(gid, current).filter(|_| is_current);
                 QueryResult::NextConfig(next.cloned(), self.clients.expired())
             }
             Query::Installed(groups) => QueryResult::Installed(
@@ -360,6 +361,12 @@ impl ShardMaster {
         self.latest().group_info(gid).is_some_and(|group| group.identity == identity)
     }
 
+    /// Returns whether `gid` has reported a newer membership. Replicas with an older one must not get
+    /// ahead of it: they may be the old majority of a group that one survivor has continued.
+    fn is_superseded(&self, gid: Gid, membership: u64) -> bool {
+        self.latest().group_info(gid).is_some_and(|group| group.membership > membership)
+    }
+
     /// Appends the configuration with these owners and groups.
     fn append_config(
         &mut self,
@@ -414,7 +421,7 @@ impl ShardMaster {
             self.lost_config = Some((*gid, highest));
             return;
         }
-        if !self.is_listed(*gid, members.identity) || self.latest().is_lost(*gid) {
+        if !self.is_listed(*gid, members.identity) || self.is_superseded(*gid, members.number) || self.latest().is_lost(*gid) {
             return;
         }
         let map = self.maps.back().expect("the history is never empty");

@@ -115,8 +115,8 @@ impl Harness {
             MigratorRequest::RemoteCommand(gid, _, command) => {
                 MigratorReply::Response(self.group(gid.0).apply(command))
             }
-            MigratorRequest::NextConfig(gid, current, identity) => {
-                query_master(Query::NextConfig { gid, current, identity })
+            MigratorRequest::NextConfig(gid, current, identity, membership) => {
+                query_master(Query::NextConfig { gid, current, identity, membership })
             }
             MigratorRequest::Installed(groups) => query_master(Query::Installed(groups)),
             MigratorRequest::LatestConfig => {

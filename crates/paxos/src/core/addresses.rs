@@ -23,10 +23,11 @@ impl Addresses {
         membership: &Membership,
         fx: &mut Fx,
     ) -> BTreeMap<NodeId, String> {
-        let mut has_changed = false;
+        // A new node's configuration may be older than any `Move`.
+        let (number, mut has_changed) = (if self.0.is_empty() { 0 } else { membership.number }, false);
         for (node, address) in &config.addresses {
             if self.0.get(node).is_none_or(|(noted, _)| noted != address) {
-                self.0.insert(*node, (address.clone(), membership.number));
+                self.0.insert(*node, (address.clone(), number));
                 has_changed = true;
             }
         }

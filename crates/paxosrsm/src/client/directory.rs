@@ -7,7 +7,7 @@
 //! member's own address may be out of reach.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -50,6 +50,13 @@ impl Directory {
             let poller = Handle::try_current().ok().map(|runtime| spawn(runtime).abort_handle());
             Self { peers, given, newest, poller }
         })
+    }
+
+    /// Returns the newest members and the given servers. The members may be out of date themselves, if
+    /// they came from a node that does not know of its removal.
+    fn nodes(&self) -> Vec<NodeId> {
+        let newest = self.newest.borrow();
+        Vec::from_iter(BTreeSet::from_iter(newest.addrs.keys().chain(self.given.keys()).copied()))
     }
 
     /// Adopts `members` if they are newer.
@@ -100,7 +107,7 @@ async fn poll(directory: Weak<Directory>, interval: Duration) -> Option<()> {
     let mut last = None;
     loop {
         sleep(interval).await;
-        let mut nodes = Vec::from_iter(directory.upgrade()?.newest.borrow().addrs.keys().copied());
+        let mut nodes = directory.upgrade()?.nodes();
         nodes.sort_by_key(|node| Some(*node) <= last);
         for node in nodes {
             last = Some(node);

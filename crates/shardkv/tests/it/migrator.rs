@@ -134,7 +134,7 @@ fn migrator_polls_group_then_requests_next_configuration() {
     assert_eq!(
         requests,
         [
-            MigratorRequest::NextConfig(Gid(2), ConfigNum(3), IDENTITY),
+            MigratorRequest::NextConfig(Gid(2), ConfigNum(3), IDENTITY, 0),
             MigratorRequest::Report(report)
         ]
     );
@@ -157,7 +157,7 @@ fn migrator_polls_group_then_requests_next_configuration() {
     // During a migration the group cannot advance.
     let migrations = PendingMigrations { can_reconfigure: false, ..migrations };
     let (id, request) = only(poll(&mut migrator, &migrations));
-    assert_eq!(request, MigratorRequest::NextConfig(Gid(2), ConfigNum(3), IDENTITY));
+    assert_eq!(request, MigratorRequest::NextConfig(Gid(2), ConfigNum(3), IDENTITY, 0));
     let reply = MigratorReply::NextConfig(Some(map), migrations.expired);
     let (_, request) = only(migrator.on_reply(NOW, id, reply));
     assert_eq!(request, MigratorRequest::LatestConfig, "no command for the group's log");

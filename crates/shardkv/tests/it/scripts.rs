@@ -43,12 +43,12 @@ impl ScriptRunner {
             // Idle: the poll led only to a request for the next configuration, and there is none.
             if let (
                 MigratorRequest::LocalQuery(_),
-                &[(_, MigratorRequest::NextConfig(gid, current, identity))],
+                &[(_, MigratorRequest::NextConfig(gid, current, identity, membership))],
             ) = (request, &pending[..])
                 && let shardmaster::QueryResult::NextConfig(None, _) = self
                     .harness
                     .master
-                    .query(shardmaster::Query::NextConfig { gid, current, identity })
+                    .query(shardmaster::Query::NextConfig { gid, current, identity, membership })
             {
                 break;
             }

@@ -15,6 +15,7 @@ fn advance_clock(master: &mut ShardMaster, ticks: u32) -> ExpiredClients {
         gid: Gid(1),
         current: ConfigNum(0),
         identity: Default::default(),
+        membership: 0,
     }) {
         QueryResult::NextConfig(_, expired) => expired,
         other => panic!("{other:?}"),

@@ -271,6 +271,11 @@ impl Group {
                         format!("not applied: {addr} is a member of another group: {hint}");
                     return Err(CliError::new(Exit::Refused, message));
                 }
+                // It has a log of this group, which a recovery has left behind.
+                Ok(status) if status.membership.is_some() && membership.member(node).is_none() => {
+                    let message = format!("not applied: {addr} has been a member before: {hint}");
+                    return Err(CliError::new(Exit::Refused, message));
+                }
                 Ok(status) => match status.member {
                     Some(member) => return Ok(Member::new(member.disk, addr.to_string())),
                     None => "it has not saved its disk id".to_owned(),

@@ -6,7 +6,7 @@
 
 mod sharded;
 
-use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::{BTreeMap, BTreeSet}, io, path::PathBuf, sync::Arc, time::Duration};
 
 use clap::Args;
 use futures_util::future::join_all;
@@ -65,6 +65,8 @@ struct Survivor<M> {
     storage: NodeStorage,
     state: Restored<M>,
     membership: Arc<Membership>,
+    /// The addresses with which the node was started, which may be newer than the membership's.
+    addresses: BTreeMap<NodeId, (String, u64)>,
     promised: Ballot,
     /// The end of all slots that the log mentions.
     log_end: Slot,
@@ -180,6 +182,13 @@ fn refusal(reason: impl std::fmt::Display) -> CliError {
     CliError::new(Exit::Refused, format!("nothing was changed: {reason}"))
 }
 
+fn node_is_up(NodeId(id): NodeId) -> CliError {
+    refusal(format!(
+        "node {id} is up: if the group has a majority, use `synod member replace`; otherwise stop \
+         that node and compare the directories"
+    ))
+}
+
 impl<M: StateMachine> Survivor<M> {
     /// Applies the log to the newest snapshot, up to the first slot without a value.
     ///
@@ -194,13 +203,14 @@ impl<M: StateMachine> Survivor<M> {
             }
             None => Restored::initial(initial),
         };
-        let (mut membership, mut is_older_copy) = (None, false);
+        let (mut membership, mut addresses, mut is_older_copy) = (None, BTreeMap::new(), false);
         let records = (storage.recovered.0, std::mem::take(&mut storage.recovered.1));
         let replayed = record::replay(records, |records| {
             agreement::recover(records.filter_map(|(_, record)| {
                 match record {
                     NodeRecord::Agreement(record) => return Some(record),
                     NodeRecord::Membership(saved) => membership = Some(saved),
+                    NodeRecord::Addresses(saved) => addresses = saved,
                     NodeRecord::VotesLost => is_older_copy = true,
                     _ => {}
                 }
@@ -223,7 +233,7 @@ impl<M: StateMachine> Survivor<M> {
         let slots = votes.chain(learner.values_from(state.applied).map(|(slot, _)| slot));
         let log_end = slots.map(Slot::next).fold(state.applied.max(learner.committed()), Slot::max);
         let promised = acceptor.promised();
-        Ok(Self { node, storage, state, membership, promised, log_end, last_record })
+        Ok(Self { node, storage, state, membership, addresses, promised, log_end, last_record })
     }
 
     fn print(&self, format: Format) -> Result<(), CliError> {
@@ -237,18 +247,17 @@ impl<M: StateMachine> Survivor<M> {
 
     /// Fails if another member runs. It may have more data, a majority, or be recovered already.
     async fn check_others_are_down(&self) -> Result<(), CliError> {
-        let others = self.membership.members().filter(|(node, _)| *node != self.node);
-        let is_up = async |(node, member): (NodeId, &paxos::Member)| {
-            let addr = Addr::from(member.address.as_str());
+        let members = self.membership.members().map(|(node, member)| (node, &member.address));
+        let noted = self.addresses.iter().map(|(node, (address, _))| (*node, address));
+        let others = members.chain(noted).filter(|(node, _)| *node != self.node);
+        let is_up = async |(node, address): (NodeId, &String)| {
+            let addr = Addr::from(address.as_str());
             let hello = Identity::client().hello(INFO_SERVICE);
             let info = fetch_info(&TcpNetwork, &addr, &hello, PROBE_TIMEOUT).await.ok()?;
             (info.node == node && info.cluster == self.storage.cluster.id()).then_some(node)
         };
         match join_all(others.map(is_up)).await.into_iter().flatten().next() {
-            Some(NodeId(id)) => Err(refusal(format!(
-                "node {id} is up: if the group has a majority, use `synod member replace`; \
-                 otherwise stop that node and compare the directories"
-            ))),
+            Some(node) => Err(node_is_up(node)),
             None => Ok(()),
         }
     }

@@ -110,8 +110,8 @@ impl ShardedStore {
                 MigratorRequest::RemoteCommand(gid, members, inner) => {
                     (nodes_of(gid, members), command(inner.to_bytes()))
                 }
-                MigratorRequest::NextConfig(gid, current, identity) => {
-                    query_master(Query::NextConfig { gid, current, identity })
+                MigratorRequest::NextConfig(gid, current, identity, membership) => {
+                    query_master(Query::NextConfig { gid, current, identity, membership })
                 }
                 MigratorRequest::Installed(inner) => query_master(Query::Installed(inner)),
                 MigratorRequest::LatestConfig => query_master(Query::Map(None)),

@@ -9,13 +9,14 @@ use std::{
 use futures_util::future::join_all;
 use net::TcpNetwork;
 use paxosrsm::{Codec, StateMachine};
+use protocol::NodeId;
 use shardkv::{
     Command, ConfigNum, Connections, Gid, Group, MigratorCommand, Phase, Query, QueryResult,
     ShardId, ShardMap,
 };
 use shardmaster::{GroupIdentity, Overview, ShardMaster};
 
-use super::refusal;
+use super::{node_is_up, refusal};
 use crate::{commands::cluster::group_overview, endpoints::Endpoints, error::CliError, output};
 
 /// The time for which the other groups must serve the same shards. A shard that moves between two of
@@ -100,6 +101,12 @@ pub(super) async fn prepare_group(
     }
     if !is_listed || overview.map.is_lost(gid) {
         return Err(refusal(format!("{gid} is not part of the store: create a new group instead")));
+    }
+    // The group may have gone on with members of which this directory has never heard.
+    let listed = store.group(gid, &overview.map);
+    let is_up = async |node: &NodeId| listed.status(*node).await.ok().map(|_| *node);
+    if let Some(node) = join_all(listed.servers().iter().map(is_up)).await.into_iter().flatten().next() {
+        return Err(node_is_up(node));
     }
     let installed = overview.installed.get(&gid).copied().unwrap_or_default();
     let maps = missed_maps(group, &overview, installed, &mut master).await?;
