@@ -38,6 +38,8 @@ pub(crate) fn main() {
     let replica = Replica::new(config, single_node, Restored::initial(CommandRecorder::default()));
     let mut durable_core = DurableCore::new(me, replica, Lsn(0));
     durable_core.wake(Time::ZERO);
+    // The first outputs announce the membership.
+    while durable_core.next_action().is_some() {}
     let mut snapshot = None;
     for (request_id, item) in (1..).zip(["bread", "milk", "apples", "honey"]) {
         durable_core.on_request(Time::ZERO, request_id, None, Request::command(Bytes::from(item)));

@@ -28,6 +28,7 @@ fn start<M: StateMachine>(machine: M, snapshot_bytes: u64) -> Node<M> {
     let replica = Replica::new(config, single_node, Restored::initial(machine));
     let mut node = Driver::new(DurableCore::new(ME, replica, Lsn(0)));
     node.run_until(Time::ZERO);
+    node.outputs.retain(|output| !matches!(output, Output::Membership { .. } | Output::Notice(..)));
     node
 }
 

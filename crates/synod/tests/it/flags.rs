@@ -55,6 +55,8 @@ fn every_flag_has_matching_environment_variable() {
                 assert_eq!(flag.get_env(), None, "{path} --{long}");
                 continue;
             }
+            // `SYNOD_JOIN=1` means yes, and must not select group 1.
+            let long = if long == "join" && path.ends_with("shard") { "join-groups" } else { long };
             let expected = format!("SYNOD_{}", long.to_uppercase().replace('-', "_"));
             let found = flag.get_env().and_then(|name| name.to_str());
             assert_eq!(found, Some(&expected[..]), "{path} --{long}");
