@@ -402,7 +402,12 @@ impl Migrator {
             let current = migrations.config;
             self.send(
                 Purpose::NextConfig(migrations.expired, migrations.can_reconfigure),
-                MigratorRequest::NextConfig(self.gid, current, self.members.identity, self.members.number),
+                MigratorRequest::NextConfig(
+                    self.gid,
+                    current,
+                    self.members.identity,
+                    self.members.number,
+                ),
                 requests,
             );
         }

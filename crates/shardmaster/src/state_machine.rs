@@ -421,7 +421,10 @@ impl ShardMaster {
             self.lost_config = Some((*gid, highest));
             return;
         }
-        if !self.is_listed(*gid, members.identity) || self.is_superseded(*gid, members.number) || self.latest().is_lost(*gid) {
+        if !self.is_listed(*gid, members.identity)
+            || self.is_superseded(*gid, members.number)
+            || self.latest().is_lost(*gid)
+        {
             return;
         }
         let map = self.maps.back().expect("the history is never empty");

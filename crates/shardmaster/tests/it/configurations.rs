@@ -105,8 +105,12 @@ fn configuration_records_previous_owners() {
 
 /// Returns the number of the configuration that group `gid` must adopt after `current`.
 fn next_config(master: &ShardMaster, gid: u32, current: u64) -> Option<u64> {
-    let query =
-        Query::NextConfig { gid: Gid(gid), current: ConfigNum(current), identity: IDENTITY, membership: 0 };
+    let query = Query::NextConfig {
+        gid: Gid(gid),
+        current: ConfigNum(current),
+        identity: IDENTITY,
+        membership: 0,
+    };
     match master.query(query) {
         QueryResult::NextConfig(map, _) => map.map(|map| map.num.0),
         QueryResult::Outdated(_) => None,

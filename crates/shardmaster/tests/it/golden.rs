@@ -70,7 +70,12 @@ fn queries() -> Vec<Query> {
     vec![
         Query::Map(None),
         Query::Map(Some(ConfigNum(300))),
-        Query::NextConfig { gid: Gid(1), current: ConfigNum(300), identity: GroupIdentity(300), membership: 2 },
+        Query::NextConfig {
+            gid: Gid(1),
+            current: ConfigNum(300),
+            identity: GroupIdentity(300),
+            membership: 2,
+        },
         Query::Installed(vec![(Gid(1), ConfigNum(300)), (Gid(2), ConfigNum(3))]),
         Query::Overview,
         Query::LocalMap,

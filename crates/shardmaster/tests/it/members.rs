@@ -2,8 +2,8 @@
 
 use paxosrsm::StateMachine;
 use shardmaster::{
-    Change, Command, ConfigNum, Gid, GroupIdentity, GroupReport, MAX_CONFIGS, Members, Refusal,
-    Scheme, ShardId, ShardMaster,
+    Change, Command, ConfigNum, Gid, GroupIdentity, GroupReport, MAX_CONFIGS, Members, Query,
+    QueryResult, Refusal, Scheme, ShardId, ShardMaster,
 };
 
 use crate::fixture::{IDENTITY, assert_applied, assert_refused, join, leave, members, report};
@@ -53,6 +53,19 @@ fn other_members_make_no_configuration() {
     // Older, as old, and a promotion, which changes no address.
     for members in [membership(4, 9), membership(5, 9), membership(6, 8), foreign, empty] {
         assert!(!report_members(&mut master, members.clone()), "{members:?}");
+    }
+}
+
+/// Otherwise the old majority of a recovered group could get ahead of it, and so stop it.
+#[test]
+fn superseded_replicas_get_no_configuration_and_report_no_progress() {
+    let mut master = two_groups();
+    assert!(report_members(&mut master, membership(5, 8)));
+    report(&mut master, 1, 2, &[]);
+    for (membership, gets_one) in [(0, false), (5, true)] {
+        let (gid, current, identity) = (Gid(1), ConfigNum(1), IDENTITY);
+        let result = master.query(Query::NextConfig { gid, current, identity, membership });
+        assert!(matches!(result, QueryResult::NextConfig(map, _) if map.is_some() == gets_one));
     }
 }
 

@@ -41,7 +41,12 @@ impl Harness {
         let group = self.groups.get_mut(&gid).expect("the group exists");
         let PendingMigrations { config: current, can_reconfigure, .. } = pending_migrations(group);
         let identity = self.members.get(&gid).map_or(IDENTITY, |members| members.identity);
-        let next = self.master.query(shardmaster::Query::NextConfig { gid, current, identity, membership: 0 });
+        let next = self.master.query(shardmaster::Query::NextConfig {
+            gid,
+            current,
+            identity,
+            membership: 0,
+        });
         let shardmaster::QueryResult::NextConfig(map, _) = next else {
             panic!("expected NextConfig")
         };

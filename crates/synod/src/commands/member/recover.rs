@@ -6,7 +6,13 @@
 
 mod sharded;
 
-use std::{collections::{BTreeMap, BTreeSet}, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use clap::Args;
 use futures_util::future::join_all;

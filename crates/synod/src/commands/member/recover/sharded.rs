@@ -105,7 +105,9 @@ pub(super) async fn prepare_group(
     // The group may have gone on with members of which this directory has never heard.
     let listed = store.group(gid, &overview.map);
     let is_up = async |node: &NodeId| listed.status(*node).await.ok().map(|_| *node);
-    if let Some(node) = join_all(listed.servers().iter().map(is_up)).await.into_iter().flatten().next() {
+    if let Some(node) =
+        join_all(listed.servers().iter().map(is_up)).await.into_iter().flatten().next()
+    {
         return Err(node_is_up(node));
     }
     let installed = overview.installed.get(&gid).copied().unwrap_or_default();
