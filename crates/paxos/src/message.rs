@@ -29,6 +29,9 @@ pub struct Message {
     to: NodeId,
     /// The sender's group, once it has a membership.
     pub(crate) group: Option<GroupIdentity>,
+    /// In a probe, the sender's address. A removed node learns of its removal from the reply, and no
+    /// membership lists it any longer.
+    pub(crate) reply_to: Option<String>,
     pub(crate) body: Body,
 }
 
@@ -110,7 +113,7 @@ impl Message {
     pub const MAX_BYTES: usize = 2 << 20;
 
     pub(crate) fn new(from: NodeId, to: NodeId, group: Option<GroupIdentity>, body: Body) -> Self {
-        Self { version: Version(VERSION), from, to, group, body }
+        Self { version: Version(VERSION), from, to, group, reply_to: None, body }
     }
 
     /// Returns the sender.

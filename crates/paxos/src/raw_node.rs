@@ -27,9 +27,9 @@ pub use log::{DiskDone, DiskJob};
 pub(crate) use {delivery::slot_of as slot_of_index, log::core_record};
 
 use crate::{
-    Config, ConfigError, Error, Event, GroupIdentity, MembershipChange, Message, Mode, NodeStatus,
-    Slot, StoredRecord,
-    core::{LocalRequest, Output, Paxos, Reply},
+    Config, ConfigError, Error, Event, GroupIdentity, MAX_ADDRESS_BYTES, MembershipChange, Message,
+    Mode, NodeStatus, Slot, StoredRecord,
+    core::{LocalRequest, Output, Paxos, PeerRequest, Reply, Request},
     founding::Refusal,
     message::{Body, UniqueId},
 };
@@ -346,7 +346,10 @@ impl<C> RawNode<C> {
     }
 
     fn send(&mut self, to: NodeId, body: Body) {
-        self.outbox.push_back(Message::new(self.config().me, to, self.group(), body));
+        let is_probe = matches!(body, Body::Request(_, Request::Peer(_, PeerRequest::Probe(_))));
+        let mut message = Message::new(self.config().me, to, self.group(), body);
+        message.reply_to = self.address(message.from()).filter(|_| is_probe).map(str::to_owned);
+        self.outbox.push_back(message);
     }
 
     fn group(&self) -> Option<GroupIdentity> {
@@ -371,6 +374,11 @@ impl<C> RawNode<C> {
         let (from, me) = (message.from(), self.config().me);
         if message.to() != me || from == me || !self.is_started {
             return;
+        }
+        if let Some(address) = message.reply_to.filter(|it| it.len() <= MAX_ADDRESS_BYTES)
+            && message.group == self.group()
+        {
+            self.addresses.entry(from).or_insert(address);
         }
         match message.body {
             Body::Request(call, request) => self.on_peer_request(now, from, call, request),

@@ -107,12 +107,6 @@ impl<C> RawNode<C> {
         id: UniqueId,
         request: Request,
     ) {
-        // The reply must also reach a removed node, or one of which this node has not heard yet.
-        if let Request::Peer(Stamp::Full(membership), _) = &request
-            && let Some(sender) = membership.member(from)
-        {
-            self.addresses.entry(from).or_insert_with(|| sender.address.clone());
-        }
         if self.calls.incoming.len() >= MAX_INCOMING_CALLS {
             self.calls.incoming.pop_first();
         }

@@ -79,6 +79,23 @@ fn new_node_takes_the_place_of_a_dead_one_and_the_leader_can_then_fail() {
     assert!(group.is_removed(dead), "and again after a restart");
 }
 
+#[test]
+fn voter_that_has_restarted_since_a_removal_can_answer_the_removed_node() {
+    let (mut group, [leader, ..]) = Group::elect(|config| {
+        with_addresses(config);
+        config.addresses.retain(|node, _| *node == config.me || config.members.contains(node));
+    });
+    let (new, add) = group.join();
+    assert_eq!(group.change(leader, add), Ok(1));
+    group.isolate(new);
+    assert_eq!(group.change(leader, MembershipChange::Remove(id(new))), Ok(2));
+    group.restart(leader, 0);
+    assert_eq!(group.node(leader).address(id(new)), None);
+    group.heal();
+    group.run(1000);
+    assert_eq!(group.node(leader).address(id(new)), Some("old:3"));
+}
+
 /// The lagging voter would refuse the membership, and no command may be proposed beside it.
 #[test]
 fn change_that_needs_the_vote_of_a_lagging_node_is_refused() {

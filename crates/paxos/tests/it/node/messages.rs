@@ -121,7 +121,7 @@ fn same_seeds_give_the_same_messages() {
 fn envelopes_match_golden_bytes() {
     let mut golden = Golden::new(env!("CARGO_MANIFEST_DIR"), "tests/golden/node.txt");
     let (mut group, _) = Group::elect(|_| {});
-    golden.section("messages: version, sender, recipient, group, body");
+    golden.section("messages: version, sender, recipient, group, reply address, body");
     for kind in ["Roster", "Probe", "ProbeReply"] {
         let message = group.delivered.iter().find(|m| format!("{m:?}").contains(kind));
         golden.add(&kind.to_lowercase(), &message.unwrap().to_bytes());
