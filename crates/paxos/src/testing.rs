@@ -24,9 +24,9 @@
 //!
 //! Then the faults end, and all replicas must catch up.
 //!
-//! With [`simulate_with_replacements`] the faults last for twenty seconds. Meanwhile an operator
-//! replaces nodes, most of them after the loss of their disk, and lets the group grow and shrink. So
-//! nodes join with an empty state, and catch up from the log or from a snapshot.
+//! With [`simulate_with_replacements`] an operator meanwhile replaces nodes, and lets the group
+//! grow and shrink. The faults last until three nodes were lost for good and replaced. So new nodes
+//! join with an empty state, and catch up from the log or from a snapshot.
 //!
 //! # What it finds
 //!
@@ -138,7 +138,7 @@ pub fn simulate<M: Default + Clone + PartialEq + 'static>(
 }
 
 /// Like [`simulate`], while nodes are [replaced, added and removed](self#what-a-run-does). A seed
-/// takes about four times as long.
+/// takes several times as long.
 ///
 /// # Panics
 ///

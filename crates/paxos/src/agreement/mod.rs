@@ -127,7 +127,8 @@
 //!
 //! `ballot.rs`, `membership.rs` and `message.rs` define the terms. `acceptor.rs`, `proposer.rs` and
 //! `learner.rs` hold the three roles, and `recovery.rs` the restart. A model checker runs
-//! these very types under every order of messages and crashes.
+//! these very types under every order of messages and crashes. `model_check_changes.rs` does
+//! so with changing voters, but only to a bounded depth.
 
 #![deny(clippy::disallowed_methods)]
 

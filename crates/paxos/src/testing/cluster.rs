@@ -15,8 +15,10 @@ use crate::{Config, core::invariants::InvariantChecker};
 
 /// The time during which faults occur.
 const FAULT_PHASE: Duration = Duration::from_secs(5);
-/// The same in a run with an operator.
-const FAULT_PHASE_WITH_OPERATOR: Duration = Duration::from_secs(20);
+/// With an operator, the faults go on until this many lost nodes are replaced, or for at most
+/// [`MAX_FAULT_PHASE`].
+const REPLACEMENTS: u64 = 3;
+const MAX_FAULT_PHASE: Duration = Duration::from_secs(90);
 /// The time after the fault phase within which the group must have recovered.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
@@ -49,7 +51,7 @@ pub(super) fn run(
             long_delay: pick(&mut rng, &[0, 10, 100]),
             disk_stall: pick(&mut rng, &[0, 5]),
             crash: pick(&mut rng, &[0, 1, 3]),
-            crash_at_change: if has_operator { pick(&mut rng, &[0, 100, 200]) } else { 0 },
+            crash_at_change: if has_operator { pick(&mut rng, &[0, 70, 150]) } else { 0 },
         },
         latency_millis: pick(&mut rng, &[1, 3, 15]),
         rng,
@@ -69,7 +71,7 @@ pub(super) fn run(
     if has_operator {
         world.steps.insert(Time::ZERO, Step::Operate);
     }
-    let fault_phase = if has_operator { FAULT_PHASE_WITH_OPERATOR } else { FAULT_PHASE };
+    let fault_phase = if has_operator { MAX_FAULT_PHASE } else { FAULT_PHASE };
     let operator = Operator::default();
     let mut cluster =
         Cluster { world, replicas, operator, fault_phase, command, progress_at_healing: None };
@@ -156,7 +158,9 @@ impl Cluster<'_> {
         let (next, target) = (self.world.within(100), self.pick_replica(950));
         self.world.steps.insert(next, Step::Operate);
         self.operator.advance(target, &mut self.replicas, &mut self.world);
-        if has_faults {
+        if self.operator.replaced_lost_nodes >= REPLACEMENTS {
+            self.fault_phase = self.fault_phase.min(self.world.now.since(Time::ZERO));
+        } else if has_faults {
             self.operator.start_task(&mut self.replicas, &mut self.world);
         }
     }

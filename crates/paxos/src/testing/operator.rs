@@ -36,6 +36,7 @@ pub(super) struct Operator {
     /// The number of acknowledged operations when the task's last change was complete.
     operations_at_end: Option<u64>,
     next_task_at: Time,
+    pub(super) replaced_lost_nodes: u64,
 }
 
 impl Operator {
@@ -55,13 +56,13 @@ impl Operator {
         let follower = pick(&mut world.rng, &voters);
         let old = leader.filter(|_| world.rng.chance(200)).unwrap_or(follower);
         let new = NodeId(replicas.len() as u16 + 1);
-        let task = match (world.rng.below(10), voters.len()) {
+        let task = match (world.rng.below(8), voters.len()) {
             (0, 2..) | (1, MAX_VOTERS..) => Task::Remove(old),
             (2, _) => Task::Replace { old, new, is_lost: false },
-            (1, ..MAX_VOTERS) | (_, ..3) => Task::Add(new),
+            (1, ..MAX_VOTERS) | (_, 1 | 2) => Task::Add(new),
             _ => Task::Replace { old, new, is_lost: true },
         };
-        *self = Self { task: Some(task), ..Self::default() };
+        self.task = Some(task);
         let mut address = new.to_string();
         match task {
             Task::Remove(_) => return,
@@ -113,7 +114,9 @@ impl Operator {
             Task::Add(_) => &mut world.report.added_voters,
             Task::Remove(_) => &mut world.report.removed_voters,
         } += 1;
-        *self = Self { next_task_at: world.within(MAX_PAUSE_MILLIS), ..Self::default() };
+        self.replaced_lost_nodes += u64::from(matches!(task, Task::Replace { is_lost: true, .. }));
+        (self.task, self.operations_at_end) = (None, None);
+        self.next_task_at = world.within(MAX_PAUSE_MILLIS);
     }
 }
 

@@ -41,6 +41,7 @@ pub(super) enum Input {
     Change(u64, MembershipChange),
     TransferLeadership(NodeId),
     FinishWrite,
+    Crash,
     Compact,
     SendSnapshot(NodeId, u64),
     InstallSnapshot(u64),
@@ -267,6 +268,8 @@ struct Process {
     /// The node's time at the start of an unfinished turn.
     turn_start: Option<Time>,
     job: Option<DiskJob>,
+    /// Whether the node has reported a membership since its last job began.
+    has_new_membership: bool,
     state: Box<dyn State>,
     applied: u64,
     leader: Option<NodeId>,
@@ -300,6 +303,7 @@ impl Process {
             deadline: world.now,
             turn_start: None,
             job: None,
+            has_new_membership: false,
             state: world.history.state_at(applied).unwrap_or_else(world.new_state),
             applied,
             leader: None,
@@ -318,6 +322,9 @@ impl Process {
         let turn_start = self.turn_start.take().unwrap_or(now);
         loop {
             while let Some(input) = self.inbox.pop_due(world.now) {
+                if matches!(input, Input::Crash) {
+                    return Err(Stop::Crash);
+                }
                 self.on_input(now, input, disk, world);
             }
             let action = self.node.poll(now).map_err(Stop::Error)?;
@@ -336,7 +343,12 @@ impl Process {
                         return Err(Stop::Crash);
                     }
                     let millis = if world.rng.chance(world.rates.disk_stall) { 2000 } else { 4 };
-                    self.inbox.insert(world.within(millis), Input::FinishWrite);
+                    // A write of a membership may hang until a crash, while the state moves on.
+                    let has_change = std::mem::take(&mut self.has_new_membership);
+                    match has_change && world.rng.chance(world.rates.crash_at_change) {
+                        true => self.inbox.insert(world.within(800), Input::Crash),
+                        false => self.inbox.insert(world.within(millis), Input::FinishWrite),
+                    }
                 }
                 None => break,
             }
@@ -375,6 +387,7 @@ impl Process {
                 self.node.change_membership(expected, change, client);
             }
             Input::TransferLeadership(to) => self.node.transfer_leadership(to),
+            Input::Crash => unreachable!("the turn has ended"),
             Input::FinishWrite => {
                 let job = self.job.take().expect("a write is in progress");
                 let done = disk.run(self.id, job, world).expect("only a crash fails a write");
@@ -411,7 +424,7 @@ impl Process {
                     "complete change: {id} answers {request:?} before a majority has {membership}"
                 );
             }
-            Event::MembershipChanged { client: None, .. } => {}
+            Event::MembershipChanged { client: None, .. } => self.has_new_membership = true,
             Event::Send(message) if self.node.address(message.to()).is_none() => {}
             Event::Send(message) => world.send(&message),
             Event::Committed { index, command, client } => {

@@ -11,7 +11,7 @@ use sim::panic_message;
 /// The number of random runs with fixed members.
 const SEEDS: u64 = 150;
 /// The number of random runs with replacements.
-const SEEDS_WITH_REPLACEMENTS: u64 = 100;
+const SEEDS_WITH_REPLACEMENTS: u64 = 80;
 
 fn random_command(rng: &mut Rng) -> Vec<u8> {
     rng.next_u64().to_le_bytes().to_vec()
