@@ -92,7 +92,7 @@ struct Shared {
     decode: Decode,
     /// The [control](ConnectionClass::Control) connections to the same peers, if these are of
     /// another class.
-    control: OnceLock<Arc<Shared>>,
+    control: OnceLock<Arc<Self>>,
     table: Mutex<PeerTable>,
 }
 
@@ -387,9 +387,10 @@ impl Shared {
             peer.on_disconnected(&connection, rng);
         }
         let has_refused = peer.last_error.as_ref().is_some_and(|error| error.is_port_closed());
-        let should_wait = peer.failures == 0 || has_refused;
         // A peer that is back must get replication as soon as it gets heartbeats.
-        let is_back = has_refused && self.control.get().is_some_and(|control| control.is_up(to));
+        let may_have_restarted = has_refused || peer.last_error.is_none();
+        let is_back = may_have_restarted && self.control.get().is_some_and(|it| it.is_up(to));
+        let should_wait = peer.failures == 0 || has_refused || is_back;
         if matches!(peer.state, PeerState::Down { retry_at } if is_back || retry_at <= Instant::now())
         {
             let connect = Arc::clone(self).connect(to, peer.addr.clone());

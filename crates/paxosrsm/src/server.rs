@@ -246,7 +246,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     node.tasks.set_handover(|| Box::pin(handover::run::<E>(handles.into_values().collect())));
     let startup = Startup { network, book, file, parent, replicas: starting };
     node.tasks.spawn_fallible(Box::pin(startup.run()));
-    node.tasks.spawn_main(Box::pin(async move { Ok(all_stopped.recv().await.unwrap_or(())) }));
+    node.tasks.spawn_main(Box::pin(async move { all_stopped.recv().await.map_or(Ok(()), Ok) }));
     for (driver, worker) in tasks {
         node.tasks.spawn_fallible(driver);
         // Shutdown waits for the worker, which uses the data directory until its write ends.

@@ -222,7 +222,7 @@ impl PaxosScript {
         args.reject_next()
     }
 
-    /// Submits a local request: `start NODE SLOT VALUE`, `propose NODE VALUE`, `read NODE`,
+    /// Submits a local request. It is `start NODE SLOT VALUE`, `propose NODE VALUE`, `read NODE`,
     /// `compact NODE SLOT`, `install NODE SLOT`, `done NODE SLOT` or `transfer NODE SUCCESSOR`.
     fn submit(&mut self, command: &Command) -> Result<(), Box<dyn Error>> {
         let mut args = command.consume_args();

@@ -1,4 +1,4 @@
-//! What a node does with the memberships of its groups: it takes its peers' addresses and its
+//! What a node does with the memberships of its groups. It takes its peers' addresses and its
 //! cluster id from them, and says whom it waits for until it has them.
 
 use std::{

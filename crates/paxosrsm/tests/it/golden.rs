@@ -162,6 +162,11 @@ fn replica_messages_match_golden_bytes() {
     );
     // The last variant is local and has no encoding.
     golden.add_messages(&requests, (name_of, &names[..names.len() - 1]));
+    add_replies(&mut golden, upto, bytes);
+    golden.finish();
+}
+
+fn add_replies(golden: &mut Golden, upto: Slot, bytes: Bytes) {
     golden.section("replies");
     let replies = [
         Reply::Consensus(7),
@@ -202,7 +207,6 @@ fn replica_messages_match_golden_bytes() {
         "members reply" => Reply::Members(_),
     );
     golden.add_messages(&replies, variants);
-    golden.finish();
 }
 
 /// The hash is stored in snapshots and compared across program versions, so it must not change.

@@ -265,7 +265,7 @@ fn failed_pull_restarts_at_next_poll() {
     }
 }
 
-/// Answers the poll of a group that waits for shards: a later configuration exists, and in the latest
+/// Answers the poll of a group that waits for shards. A later configuration exists, and in the latest
 /// one, `num`, group 1 has the replicas `addrs`. Returns the chunk requests.
 fn poll_behind(
     migrator: &mut Migrator,

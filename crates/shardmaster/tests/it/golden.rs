@@ -174,6 +174,27 @@ fn encodings_match_golden_bytes() {
             Response::Refused(Refusal::MembersChanged(_) | Refusal::ConfigDiscarded(_)),
     );
     golden.add_messages(&responses(), variants);
+    add_queries(&mut golden);
+    golden.section("snapshot of a shardmaster, without the session table");
+    let master = master();
+    let snapshot = master.snapshot().into_bytes();
+    assert_eq!(ShardMaster::restore(&Bytes::from(snapshot.clone())), Some(master));
+    for corrupted in [&snapshot[1..], &snapshot[..snapshot.len() - 1], &[]] {
+        assert_eq!(ShardMaster::restore(&Bytes::copy_from_slice(corrupted)), None);
+    }
+    golden.add("snapshot", &snapshot);
+    golden.finish();
+}
+
+#[test]
+fn shardmaster_passes_state_machine_suite() {
+    let mut all = vec![Command::Change(join(&[3])), Command::Change(leave(&[1]))];
+    all.extend(commands());
+    all.extend(vec![Command::Tick; shardmaster::LIFETIME_TICKS as usize]);
+    conformance::state_machine(master, &all, &queries());
+}
+
+fn add_queries(golden: &mut Golden) {
     golden.section("queries");
     let variants = sim::variants!(Query:
         "map" => Query::Map(_),
@@ -193,21 +214,4 @@ fn encodings_match_golden_bytes() {
         "overview result" => QueryResult::Overview(_),
     );
     golden.add_messages(&query_results(), variants);
-    golden.section("snapshot of a shardmaster, without the session table");
-    let master = master();
-    let snapshot = master.snapshot().into_bytes();
-    assert_eq!(ShardMaster::restore(&Bytes::from(snapshot.clone())), Some(master));
-    for corrupted in [&snapshot[1..], &snapshot[..snapshot.len() - 1], &[]] {
-        assert_eq!(ShardMaster::restore(&Bytes::copy_from_slice(corrupted)), None);
-    }
-    golden.add("snapshot", &snapshot);
-    golden.finish();
-}
-
-#[test]
-fn shardmaster_passes_state_machine_suite() {
-    let mut all = vec![Command::Change(join(&[3])), Command::Change(leave(&[1]))];
-    all.extend(commands());
-    all.extend(vec![Command::Tick; shardmaster::LIFETIME_TICKS as usize]);
-    conformance::state_machine(master, &all, &queries());
 }

@@ -77,7 +77,7 @@ pub(crate) enum ClusterCommand {
         /// Wait until the group's shards have migrated, so that its nodes can be shut down.
         #[arg(long, env = "SYNOD_DRAIN", value_parser = FalseyValueParser::new())]
         drain: bool,
-        /// Give up a group of which no directory is left. ALL ITS KEYS ARE LOST. Implies --drain.
+        /// Remove a group of which no directory is left. ALL ITS KEYS ARE LOST. Implies --drain.
         #[arg(long, conflicts_with = "allow_empty")]
         lost: bool,
     },

@@ -88,14 +88,14 @@ enum MemberCommand {
         #[arg(long, default_value = "10m", value_parser = parse_duration)]
         wait: Duration,
     },
-    /// Tell the group the new addresses of members that have kept their data.
+    /// Set the new addresses of members that have kept their data.
     #[command(after_help = MOVE_HELP)]
     Move {
         /// Use these addresses, at which the members already run.
         #[arg(value_name = "ID=ADDR,...")]
         nodes: Addresses,
     },
-    /// Let a stopped node go on alone after a majority is lost for good. This can lose writes.
+    /// Continue with one stopped node after a majority is lost for good. This can lose writes.
     #[command(after_help = recover::HELP)]
     Recover(recover::RecoverFlags),
 }

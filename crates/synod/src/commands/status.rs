@@ -379,7 +379,7 @@ pub(crate) async fn replica_statuses<M>(
     group: &paxosrsm::Connections<M>,
     time_limit: Duration,
 ) -> Replies<NodeStatus> {
-    ask_replicas(group, &group.servers().to_vec(), time_limit).await
+    ask_replicas(group, group.servers(), time_limit).await
 }
 
 async fn ask_replicas<M>(

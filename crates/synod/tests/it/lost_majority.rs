@@ -33,7 +33,7 @@ fn recover(cluster: &mut TestCluster, node: u16) -> String {
     stderr(&output)
 }
 
-/// Stops `node` at a moment when it has all that its group has acknowledged: it is needed for the
+/// Stops `node` at a moment when it has all that its group has acknowledged. It is needed for the
 /// write `line`, because `other` is down meanwhile.
 fn stop_up_to_date(cluster: &mut TestCluster, node: u16, other: u16, line: &str) {
     kill(cluster, &[other]);

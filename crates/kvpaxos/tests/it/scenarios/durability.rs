@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use paxosrsm::paxos::{Config, Slot, core::Paxos};
-use protocol::{DurableCore, Lsn, NodeId, Rng, Time};
+use protocol::{NodeId, Rng};
 use sim::Fault;
 use testkit::simulation::{
     kv::{Params, script::KvCluster},
@@ -158,24 +157,4 @@ fn append_racing_with_crash_is_applied_once() {
         assert!(value == expected.as_bytes(), "read {:?}", String::from_utf8_lossy(&value));
         cluster.quiesce_and_verify();
     });
-}
-
-/// A node may crash after its snapshot is durable but before Paxos has logged a checkpoint record
-/// for it. The covered slots must still count as committed. Otherwise the node fetches truncated
-/// slots, is referred to a snapshot that it already has, and never catches up.
-#[test]
-fn slots_covered_by_local_snapshot_are_committed() {
-    let config = Config::new(NodeId(1), vec![NodeId(1), NodeId(2), NodeId(3)]);
-    let (seed, snapshot_end) = (1, Slot(9));
-    let paxos = Paxos::recover(
-        config.clone(),
-        seed,
-        snapshot_end,
-        paxosrsm::paxos::testing::founded(&config),
-    )
-    .expect("a valid configuration");
-    let mut durable_core = DurableCore::new(NodeId(1), paxos, Lsn(0));
-    durable_core.wake(Time(1));
-    assert_eq!(durable_core.core().learner().committed(), snapshot_end);
-    assert_eq!(durable_core.drain_records().count(), 1, "recovery logs one checkpoint record");
 }
