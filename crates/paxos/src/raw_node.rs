@@ -119,6 +119,8 @@ impl<C> RawNode<C> {
         let seed = config.seed.unwrap_or_else(|| RandomState::new().hash_one(()));
         let mut rng = Rng::new(seed).fork(me.0.into());
         let (log, records) = Log::recover(rng.next_u64(), records)?;
+        // A node may get its first commands from its peers before its first membership is durable.
+        let could_be_new_member = !records.is_empty() && config.members.len() != 1;
         let slot = if records.is_empty() { Slot(0) } else { slot_of(applied) };
         let core = match Paxos::recover(config, rng.next_u64(), slot, records) {
             Err(ConfigError::LogTruncated { .. }) => return Err(Error::StateTooOld),
@@ -129,7 +131,7 @@ impl<C> RawNode<C> {
             return Err(Error::StateTooOld);
         }
         // Only a member gets commands, and the only voter votes for each of them.
-        let could_have_applied = core.membership().is_some()
+        let could_have_applied = (core.membership().is_some() || could_be_new_member)
             && (!core.is_only_voter()
                 || core.acceptor().vote(slot).is_some()
                 || slot <= core.learner().committed());

@@ -79,6 +79,19 @@ fn new_node_takes_the_place_of_a_dead_one_and_the_leader_can_then_fail() {
     assert!(group.is_removed(dead), "and again after a restart");
 }
 
+/// The program may save a command while the node's first membership still waits for the disk.
+#[test]
+fn new_node_whose_state_is_ahead_of_its_first_membership_can_join() {
+    let (mut group, [leader, ..]) = Group::elect(|_| {});
+    let applied = group.commit(leader, &["a"]);
+    let (new, add) = group.join();
+    group.restart(new, applied);
+    assert_eq!(group.change(leader, add), Ok(1));
+    group.commit(leader, &["b"]);
+    group.run(300);
+    assert_eq!(group.members[new].commands(), ["b"]);
+}
+
 #[test]
 fn voter_that_has_restarted_since_a_removal_can_answer_the_removed_node() {
     let (mut group, [leader, ..]) = Group::elect(|config| {
