@@ -18,7 +18,7 @@ const FAULT_PHASE: Duration = Duration::from_secs(5);
 /// With an operator, the faults go on until this many lost nodes are replaced, or for at most
 /// [`MAX_FAULT_PHASE`].
 const REPLACEMENTS: u64 = 3;
-const MAX_FAULT_PHASE: Duration = Duration::from_secs(90);
+const MAX_FAULT_PHASE: Duration = Duration::from_secs(180);
 /// The time after the fault phase within which the group must have recovered.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
