@@ -15,6 +15,7 @@ mod node;
 mod replace;
 
 // Every order of messages
+mod founding;
 mod interleavings;
 mod model_check;
 mod model_check_changes;

@@ -1,0 +1,129 @@
+//! A model check of founding, on the real core.
+
+use std::hash::Hash;
+
+use paxos::{
+    Config, NodeId, Slot, Time,
+    core::{NodeRecord, Output, Paxos},
+    founding::{Answer, Roster},
+};
+use protocol::{CallId, DurableCore, Lsn};
+use sim::{Driver, Model, explore};
+
+const FOUNDERS: usize = 3;
+
+/// The records of each disk. Disks with the same node id run side by side, and a node may get the
+/// answer for any earlier record. This covers lost disks, restarts and delayed replies.
+#[derive(Clone)]
+struct Disks(Vec<Vec<NodeRecord>>);
+
+fn node(disk: usize) -> NodeId {
+    NodeId((disk % FOUNDERS) as u16)
+}
+
+fn answer(record: &NodeRecord) -> Answer {
+    match record {
+        NodeRecord::Roster(roster) => Answer::Roster(roster.clone()),
+        NodeRecord::Membership(membership) => Answer::Founded(membership.clone()),
+        other => unreachable!("founding does not save {other:?}"),
+    }
+}
+
+/// Starts a node on `records`, and gives it `answers`. Returns its next record, and whether it was
+/// refused.
+fn run(
+    disk: usize,
+    records: &[NodeRecord],
+    answers: &[(NodeId, Answer)],
+) -> (Option<NodeRecord>, bool) {
+    let config = Config::new(node(disk), (0..FOUNDERS).map(node));
+    let core = Paxos::recover(config, disk as u64, Slot(0), (1..).map(Lsn).zip(records.to_vec()));
+    let saved = Lsn(records.len() as u64);
+    let mut driver = Driver::new(DurableCore::new(node(disk), core.unwrap(), saved));
+    driver.durable_core.wake(Time::ZERO);
+    for (from, answer) in answers {
+        driver.durable_core.on_reply(Time::ZERO, *from, CallId(0), answer.clone().into());
+    }
+    driver.sync();
+    let is_refused = driver.outputs.iter().any(|output| matches!(output, Output::Refused(_)));
+    (driver.records.first().cloned(), is_refused)
+}
+
+impl Disks {
+    fn roster(&self, disk: usize) -> &Roster {
+        let NodeRecord::Roster(roster) = &self.0[disk][0] else { unreachable!("it comes first") };
+        roster
+    }
+
+    fn founded(&self, disk: usize) -> Option<&paxos::Membership> {
+        match self.0[disk].last() {
+            Some(NodeRecord::Membership(membership)) => Some(membership),
+            _ => None,
+        }
+    }
+
+    /// Checks that the founded disk `voter` lets `other` found the same group if it lists that disk,
+    /// and refuses it otherwise.
+    fn check(&self, voter: usize, other: usize) -> Result<(), String> {
+        let Some(membership) = self.founded(voter) else { return Ok(()) };
+        let is_member = membership.voters[&node(other)].disk == self.roster(other).member.disk;
+        let record = self.0[voter].last().unwrap();
+        let is_right = match self.founded(other) {
+            Some(own) => is_member == (own == membership),
+            None if node(voter) == node(other) => !is_member,
+            None => {
+                let outcome = run(other, &self.0[other], &[(node(voter), answer(record))]);
+                outcome == (is_member.then(|| record.clone()), !is_member)
+            }
+        };
+        is_right
+            .then_some(())
+            .ok_or(format!("disk {voter} wrongly accepts or refuses disk {other}"))
+    }
+}
+
+impl Model for Disks {
+    type Action = (usize, NodeRecord);
+
+    fn actions(&self) -> Vec<Self::Action> {
+        let mut steps = Vec::new();
+        for disk in (0..self.0.len()).filter(|disk| self.founded(*disk).is_none()) {
+            let others = self.0.iter().enumerate().filter(|(other, _)| node(*other) != node(disk));
+            let answers = Vec::from_iter(others.flat_map(|(other, records)| {
+                records.iter().map(move |record| (node(other), answer(record)))
+            }));
+            for first in &answers {
+                for second in answers.iter().filter(|second| second.0 > first.0 || *second == first)
+                {
+                    let step = run(disk, &self.0[disk], &[first.clone(), second.clone()]).0;
+                    steps.extend(step.map(|record| (disk, record)));
+                }
+            }
+        }
+        steps
+    }
+
+    fn successor(&self, (disk, record): &Self::Action) -> Self {
+        let mut next = self.clone();
+        next.0[*disk].push(record.clone());
+        next
+    }
+
+    fn key(&self) -> impl Hash {
+        protocol::codec::encode(&self.0, u64::MAX).unwrap()
+    }
+}
+
+#[test]
+fn no_order_of_events_lets_two_disks_share_an_id() {
+    // Disks 3 and above are second disks for the node ids 0, 1 and 2.
+    let disks = if sim::is_soak() { 6 } else { 5 };
+    let start = Disks((0..disks).map(|disk| Vec::from_iter(run(disk, &[], &[]).0)).collect());
+    let mut most_founded = 0;
+    let checked = explore(start, 2 * disks, |state| {
+        most_founded = most_founded.max((0..disks).filter_map(|disk| state.founded(disk)).count());
+        (0..disks).try_for_each(|voter| (0..disks).try_for_each(|other| state.check(voter, other)))
+    });
+    checked.unwrap_or_else(|error| panic!("{error}"));
+    assert_eq!(most_founded, disks / FOUNDERS * FOUNDERS, "each group needs disks of its own");
+}
