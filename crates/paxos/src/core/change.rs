@@ -143,19 +143,24 @@ impl Paxos {
         if membership.is_quorum(|node| Some(node) != without && is_healthy(node)) {
             return Ok(());
         }
+        // A new leader has not heard from its peers yet.
+        let may_yet_reply = |node| {
+            self.replication.peers.get(&node).is_some_and(|peer| {
+                peer.lag.is_none() && now < peer.last_reply_at.plus(self.config.election_timeout)
+            })
+        };
+        if membership.is_quorum(|it| Some(it) != without && (is_healthy(it) || may_yet_reply(it))) {
+            return Err(ChangeError::Pending);
+        }
         Err(match (membership.voters.keys().find(|voter| !is_healthy(**voter)), without) {
             (Some(&unhealthy), _) => ChangeError::NoMajority { unhealthy },
             (None, needed) => ChangeError::Needed(needed.expect("all voters are a quorum")),
         })
     }
 
-    /// Returns whether this leader has all that earlier leaders may have chosen, and has heard from
-    /// the voters since its election.
+    /// Returns whether this leader has all that earlier leaders may have chosen.
     fn has_recovered(&self) -> bool {
-        let has_replied =
-            |node| self.replication.peers.get(&node).is_none_or(|it| it.lag.is_some());
         matches!(&self.role, Role::Leader(leader) if self.next_needed() >= leader.adopted_end())
-            && self.membership.is_quorum(has_replied)
     }
 
     /// A voter that lags would stall the group if a majority needed it.

@@ -56,6 +56,7 @@ impl Harness {
                     self.snapshot = to_file(upto, payload);
                     format!("writes a snapshot of the entries below {}", upto.0)
                 }
+                Output::Membership { .. } | Output::Notice(..) => continue,
                 other => format!("outputs {other:?}"),
             });
         }
