@@ -187,7 +187,8 @@ fn identity_error(error: &IdentityError, service: &str) -> CliError {
              `synod wal export --help`"
         }
         (IdentityError::Foreign(_), _) => {
-            "correct the addresses or --data; a new node needs --join to enter a running group"
+            "correct the addresses or --data; to enter a running group, a new node needs --join \
+             (and no --bootstrap, now that its directory exists)"
         }
         (IdentityError::AddressInUse, _) => {
             "use the original --data or, if it is lost, stop these servers, run `synod wal export` on \

@@ -239,7 +239,7 @@ impl Group {
         let peers = membership.voters.iter().filter(|(_, member)| member.address != addr.as_str());
         let peers = peers.map(|(node, member)| format!(",{}={}", node.0, member.address));
         let hint = format!(
-            "start it with `synod {} --bootstrap --join --id {id} --data DIR --peers {id}={addr}{}`",
+            "check the address and any --group, or start it with `synod {} --bootstrap --join --id {id} --data DIR --peers {id}={addr}{}`",
             self.command,
             String::from_iter(peers),
             id = node.0
@@ -408,8 +408,16 @@ fn valid(membership: &Membership, change: MembershipChange) -> Result<Step, Chan
 /// Most reasons name the next step themselves. The others get one.
 fn refusal(error: ChangeError) -> CliError {
     let (exit, hint) = match error {
-        ChangeError::NoSuchMember(_) => (Exit::NotFound, "; see `synod member list`"),
-        ChangeError::Lagging { .. } => (Exit::Refused, ": check that it runs, and pass --wait"),
+        ChangeError::NoSuchMember(_) => {
+            (Exit::NotFound, "; see `synod member list`, and for a shard group pass --group")
+        }
+        ChangeError::Lagging { learner: NodeId(id), slots } => {
+            let message = format!(
+                "not applied: node {id} is down or has not caught up (last seen {slots} slots behind): \
+                 see `synod member list`, or allow a longer --wait"
+            );
+            return CliError::new(Exit::Refused, message);
+        }
         _ => (Exit::Refused, ""),
     };
     CliError::new(exit, format!("not applied: {error}{hint}"))

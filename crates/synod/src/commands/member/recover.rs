@@ -97,8 +97,10 @@ pub(super) async fn run(flags: &RecoverFlags, options: Options<'_>) -> Result<()
         is_selected && !storage.cluster.is_removed(storage.group)
     });
     if storages.is_empty() {
-        let message =
-            format!("node {} is no member of such a group: use another directory", node.0);
+        let message = format!(
+            "node {} was removed, or does not host that group: use another directory",
+            node.0
+        );
         return Err(CliError::new(Exit::NotFound, message));
     }
     let recovery = Recovery { flags, options, node, service: &service };
