@@ -14,8 +14,9 @@
 //! | [`Output::NeedSnapshot`] | a `MsgSnapshot` without data |
 //!
 //! Raft starts once the group is founded (`raft/founding.rs`). Members are fixed and trusted:
-//! raft-rs may panic on a well-formed message that lies. A leader does not step down for a stalled disk. A member that finds its log to be an older copy exits, but
-//! would vote again after a restart.
+//! raft-rs may panic on a well-formed message that lies. A leader does not step down for a stalled
+//! disk. A member that finds its log to be an older copy exits, but would vote again after a
+//! restart.
 
 mod founding;
 mod message;

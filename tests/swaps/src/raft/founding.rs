@@ -9,7 +9,7 @@ use paxosrsm::{
     },
     paxos::GroupIdentity,
 };
-use protocol::{DiskId, Effects, Input, NodeId, Responder, Rng, Time};
+use protocol::{Core, DiskId, Effects, Input, NodeId, Responder, Rng, Time};
 
 use super::{RaftCore, RaftEngine, RaftRecord, RaftReply, message::Received};
 
@@ -33,7 +33,8 @@ impl RaftCore {
         match input {
             Input::Wake => {
                 if let Some(membership) = recovered {
-                    return self.start(membership, fx);
+                    self.start(membership, fx);
+                    return self.step(now, Input::Wake, fx);
                 }
                 founding.tick(now, fx);
                 self.has_work = false;
