@@ -81,7 +81,7 @@ fn store_goes_on_from_one_directory_and_old_majority_is_retired() {
         assert_eq!(store.wait_for_exit(node), Some(0), "{}", store.log(node));
     }
     kill(&mut store, &[3]);
-    assert_fails(&store.run("member recover --data node-1 --yes"), EXIT_NOT_FOUND, "no member");
+    assert_fails(&store.run("member recover --data node-1 --yes"), EXIT_NOT_FOUND, "was removed");
     start(&mut store, &[3]);
     assert_eq!(store.run_ok("scan --sorted"), "kept\tv\nnew\tv");
 }
