@@ -48,6 +48,8 @@ struct Shared {
     addrs: Mutex<BTreeMap<NodeId, Addr>>,
     /// What a new node waits for, and whether that is logged.
     missing: Mutex<Option<(String, bool)>>,
+    /// The time at which each node has last connected to this one.
+    callers: Mutex<BTreeMap<NodeId, Instant>>,
     /// Notified when a node of another cluster is refused.
     foreign_node: Notify,
 }
@@ -146,6 +148,11 @@ impl Identity {
         NodeInfo { node, cluster: self.cluster(), addrs: lock(&self.0.addrs).clone() }
     }
 
+    /// Returns the time at which `node` has last connected to this node.
+    pub(crate) fn last_call_from(&self, node: NodeId) -> Option<Instant> {
+        lock(&self.0.callers).get(&node).copied()
+    }
+
     /// Waits until this node or client may make calls.
     pub(crate) async fn wait_until_ready(&self) {
         if self.0.kind == Kind::Server {
@@ -185,6 +192,7 @@ impl Identity {
         hello: &Hello,
         is_for_peers: bool,
     ) -> Result<(), ConnectionRefusal> {
+        lock(&self.0.callers).extend(hello.node.map(|node| (node, Instant::now())));
         if is_for_peers && self.0.kind == Kind::Founder && self.cluster().is_none() {
             return Ok(());
         }

@@ -90,9 +90,6 @@ pub const MIN_BACKOFF: Duration = Duration::from_millis(20);
 /// The maximum backoff between connection attempts.
 pub const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The uptime below which a lost connection counts as a failed connection attempt.
-pub const MIN_STABLE_UPTIME: Duration = Duration::from_secs(1);
-
 /// The longest time for which a node that shuts down waits for another one to take over.
 pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 

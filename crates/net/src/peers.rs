@@ -11,7 +11,8 @@
 //! for the first attempt, which is likely to succeed. Once an attempt has failed, they fail
 //! immediately while the peer is down, so that the caller can try another node. The exception is
 //! a peer that has refused the connection: it may have restarted, and otherwise refuses again at
-//! once, so calls wait for the next attempt too.
+//! once, so calls wait for the next attempt too. If such a peer calls this node, it has restarted,
+//! and its backoff ends.
 //!
 //! An attempt that exceeds [`CONNECT_TIMEOUT`] counts as failed, so that a new one starts soon
 //! after a partition heals. But one such overdue attempt per peer keeps running, because a slow
@@ -21,8 +22,8 @@ use std::{
     collections::{BTreeMap, VecDeque},
     marker::PhantomData,
     sync::{
-        Arc, Mutex, OnceLock,
-        atomic::{AtomicU32, Ordering::Relaxed},
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -46,8 +47,7 @@ use crate::{
     handshake::HandshakeError,
     limits::{
         CONNECT_TIMEOUT, FLUSH_THRESHOLD, LONG_CALL_THRESHOLD, MAX_BACKOFF,
-        MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF, MIN_STABLE_UPTIME, OVERDUE_CONNECT_TIMEOUT,
-        READ_BUFFER_SIZE,
+        MAX_CONSECUTIVE_TIMEOUTS, MIN_BACKOFF, OVERDUE_CONNECT_TIMEOUT, READ_BUFFER_SIZE,
     },
     mutex::lock,
     rpc::attempt_timeout,
@@ -90,9 +90,6 @@ struct Shared {
     service: String,
     limits: ConnectionLimits,
     decode: Decode,
-    /// The [control](ConnectionClass::Control) connections to the same peers, if these are of
-    /// another class.
-    control: OnceLock<Arc<Self>>,
     table: Mutex<PeerTable>,
 }
 
@@ -126,9 +123,7 @@ impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
         let PeersConfig { identity, service, addrs, limits, call_timeout, seed } = config;
         let table = Mutex::new(PeerTable::new(addrs, seed));
         let decode = Incoming::decode::<R>;
-        let control = OnceLock::new();
-        let shared =
-            Arc::new(Shared { network, identity, service, limits, decode, control, table });
+        let shared = Arc::new(Shared { network, identity, service, limits, decode, table });
         Self { pool: Arc::new(ConnectionPool { shared }), call_timeout, reply: PhantomData }
     }
 }
@@ -309,12 +304,6 @@ impl Shared {
         lock(&self.table).peers.get(&node)?.last_error.clone()
     }
 
-    fn is_up(&self, node: NodeId) -> bool {
-        lock(&self.table).peers.get(&node).is_some_and(
-            |peer| matches!(&peer.state, PeerState::Up(connection) if !connection.is_closed()),
-        )
-    }
-
     /// Logs a problem with a connection: as a warning in a node, and at debug level in a client.
     fn log_problem(&self, peer: NodeId, problem: std::fmt::Arguments<'_>) {
         let service = &self.service;
@@ -335,6 +324,7 @@ impl Shared {
     ) -> Result<Incoming, CallError> {
         let error = match result {
             Ok(reply) => {
+                connection.has_replied.store(true, Relaxed);
                 if connection.consecutive_timeouts.load(Relaxed) != 0 {
                     connection.consecutive_timeouts.store(0, Relaxed);
                 }
@@ -387,10 +377,8 @@ impl Shared {
             peer.on_disconnected(&connection, rng);
         }
         let has_refused = peer.last_error.as_ref().is_some_and(|error| error.is_port_closed());
-        // A peer that is back must get replication as soon as it gets heartbeats.
-        let may_have_restarted = has_refused || peer.last_error.is_none();
-        let is_back = may_have_restarted && self.control.get().is_some_and(|it| it.is_up(to));
-        let should_wait = peer.failures == 0 || has_refused || is_back;
+        let is_back = has_refused && self.identity.last_call_from(to) > Some(peer.failed_at);
+        let should_wait = peer.failures == 0 || has_refused;
         if matches!(peer.state, PeerState::Down { retry_at } if is_back || retry_at <= Instant::now())
         {
             let connect = Arc::clone(self).connect(to, peer.addr.clone());
@@ -509,6 +497,8 @@ struct Peer {
     addr: Addr,
     state: PeerState,
     failures: u32,
+    /// The time of the last failure, if there was one.
+    failed_at: Instant,
     last_error: Option<Arc<ConnectError>>,
     /// A connection attempt that exceeded [`CONNECT_TIMEOUT`] but may still succeed.
     overdue_attempt: Option<AbortOnDropHandle<()>>,
@@ -523,7 +513,7 @@ enum PeerState {
 /// An established connection to a peer.
 struct ClientConnection {
     client: client::Channel<Outgoing, Incoming>,
-    connected_at: Instant,
+    has_replied: AtomicBool,
     consecutive_timeouts: AtomicU32,
     /// The start time of the first call that `consecutive_timeouts` counts.
     silent_since: Mutex<Instant>,
@@ -561,7 +551,7 @@ impl ClientConnection {
         let dispatch = AbortOnDropHandle::new(tokio::spawn(async { drop(dispatch.await) }));
         Self {
             client,
-            connected_at: Instant::now(),
+            has_replied: AtomicBool::new(false),
             consecutive_timeouts: AtomicU32::new(0),
             silent_since: Mutex::new(Instant::now()),
             long_calls: Mutex::default(),
@@ -609,8 +599,9 @@ impl ClientConnection {
 
 impl Peer {
     fn new(addr: Addr) -> Self {
-        let state = PeerState::Down { retry_at: Instant::now() };
-        Self { addr, state, failures: 0, last_error: None, overdue_attempt: None }
+        let now = Instant::now();
+        let state = PeerState::Down { retry_at: now };
+        Self { addr, state, failures: 0, failed_at: now, last_error: None, overdue_attempt: None }
     }
 
     fn needs_connection(&self, addr: &Addr) -> bool {
@@ -630,10 +621,10 @@ impl Peer {
         self.state = PeerState::Up(connection);
     }
 
-    /// Handles a lost connection. A short-lived one counts as a failed attempt, to avoid a busy
-    /// loop against a server that closes every connection.
+    /// Handles a lost connection. One that has carried no reply counts as a failed attempt, to avoid
+    /// a busy loop against a server that closes every connection.
     fn on_disconnected(&mut self, connection: &ClientConnection, rng: &mut Rng) {
-        if connection.connected_at.elapsed() >= MIN_STABLE_UPTIME {
+        if connection.has_replied.load(Relaxed) {
             self.failures = 0;
             self.state = PeerState::Down { retry_at: Instant::now() };
         } else {
@@ -650,8 +641,9 @@ impl Peer {
     fn back_off(&mut self, rng: &mut Rng) {
         let backoff = MIN_BACKOFF.saturating_mul(1 << self.failures.min(16)).min(MAX_BACKOFF);
         self.failures = self.failures.saturating_add(1);
+        self.failed_at = Instant::now();
         self.state =
-            PeerState::Down { retry_at: Instant::now() + rng.between(backoff / 2, backoff) };
+            PeerState::Down { retry_at: self.failed_at + rng.between(backoff / 2, backoff) };
     }
 
     fn close(self) {
@@ -716,9 +708,6 @@ impl<Q, R: DeserializeOwned + Send + 'static> PerClassTransport<Q, R> {
         // Each class gets its own seed, so that their backoff jitter differs.
         let control = peers(control_service_name(&service), seed);
         let [slow, bulk] = [seed ^ 2, seed ^ 1].map(|seed| peers(service.clone(), seed));
-        for class in [&slow, &bulk] {
-            class.pool.shared.control.get_or_init(|| Arc::clone(&control.pool.shared));
-        }
         Self { control, slow, bulk, classify }
     }
 }

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use net::{
-    Addr, CallError, ConnectionClass, ConnectionLimits, Identity, MemoryNetwork, Network,
-    PeerStatus, PeerTransport, PeersConfig, PerClassTransport, Retries, Server, TcpNetwork,
+    Addr, CallError, ConnectionLimits, Identity, MemoryNetwork, Network, PeerStatus, PeerTransport,
+    Peers, PeersConfig, Retries, Server, TcpNetwork,
 };
 use tokio::time::Instant;
 
@@ -259,31 +259,51 @@ async fn overdue_attempt_does_not_delay_the_next_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restarted_server_is_reached_by_every_class_once_control_has_reached_it() {
+async fn connection_that_has_carried_a_reply_is_reopened_without_backoff() {
+    let network = Arc::new(MemoryNetwork::new());
+    let mut server = echo_service::serve(&*network).await;
+    let addr = server.addr.clone();
+    let peers = echo_service::peers(network.clone(), &addr);
+    for _ in 0..5 {
+        echo_service::echo(&peers, "the first call after a restart").await;
+        server.shutdown().await.unwrap();
+        server = echo_service::serve_at(&*network, &addr).await;
+        // Virtual time advances only once the client has seen the close.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_from_a_restarted_node_ends_the_backoff_to_it() {
     let network: Arc<dyn Network> = Arc::new(MemoryNetwork::new());
-    let addr = network.listen(&Addr::any()).await.unwrap().addr();
-    let identity = |node| Identity::fixed(protocol::ClusterId(CLUSTER), node);
-    let config = PeersConfig {
-        identity: identity(CLIENT),
-        service: "echo".into(),
-        addrs: [(SERVER, addr.clone())].into(),
-        limits: ConnectionLimits::PEER,
-        call_timeout: |_| Duration::from_secs(1),
-        seed: 1,
+    let [own, other] = [CLIENT, SERVER].map(|id| Identity::fixed(protocol::ClusterId(CLUSTER), id));
+    let serve = async |identity: &Identity, addr: &Addr| {
+        let service = echo_service::service(ConnectionLimits::PEER);
+        let server = Server::new(identity.clone()).mount("echo", service);
+        echo_service::serve_with(&*network, addr, server).await
     };
-    let peers = PerClassTransport::<_, Reply>::new(&network, config, |request| match request {
-        Request::WhoAmI => ConnectionClass::Control,
-        _ => ConnectionClass::Bulk,
-    });
-    // Each call makes an attempt, so that the backoff of bulk traffic reaches its maximum.
-    peers.call(SERVER, Request::WhoAmI).await.unwrap_err();
+    let connect = |identity: &Identity, to, addr: &Addr| {
+        let config = PeersConfig {
+            identity: identity.clone(),
+            service: "echo".into(),
+            addrs: [(to, addr.clone())].into(),
+            limits: ConnectionLimits::PEER,
+            call_timeout: |_| Duration::from_secs(1),
+            seed: 1,
+        };
+        Peers::<Request, Reply>::new(Arc::clone(&network), config)
+    };
+    let own_server = serve(&own, &Addr::any()).await;
+    let addr = network.listen(&Addr::any()).await.unwrap().addr();
+    let peers = connect(&own, SERVER, &addr);
+    // Each call makes an attempt, so that the backoff reaches its maximum.
     for _ in 0..10 {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        peers.call(SERVER, Request::Zeros(1)).await.unwrap_err();
+        peers.call(SERVER, Request::WhoAmI).await.unwrap_err();
     }
-    let service = echo_service::service(ConnectionLimits::PEER);
-    let server = Server::new(identity(SERVER)).mount_per_class("echo", service);
-    let _server = echo_service::serve_with(&*network, &addr, server).await;
-    peers.call(SERVER, Request::WhoAmI).await.expect("the call waits for its attempt");
-    peers.call(SERVER, Request::Zeros(1)).await.expect("the backoff has ended");
+    let _server = serve(&other, &addr).await;
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    peers.call(SERVER, Request::WhoAmI).await.expect_err("the backoff still lasts");
+    connect(&other, CLIENT, &own_server.addr).call(CLIENT, Request::WhoAmI).await.unwrap();
+    peers.call(SERVER, Request::WhoAmI).await.expect("the backoff has ended");
 }
