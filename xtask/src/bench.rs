@@ -124,7 +124,7 @@ impl<'a> Plan<'a> {
                 (_, Some(values)) if is_grid_flag => overrides.push((flag, values)),
                 _ => bail!("the flags are: --write --rounds N --only SIDE {}", topic.grids[0]),
             }
-            let keeps_whole_table = rounds >= ROUNDS && matches!(flag, "--rounds" | "--seconds");
+            let keeps_whole_table = rounds >= ROUNDS && matches!(flag, "--rounds" | "--duration");
             ensure!(
                 keeps_whole_table || !writes_page,
                 "--write needs the whole table and {ROUNDS} rounds"
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn flags_select_rows_and_only_whole_tables_are_written() -> Result<()> {
-        assert_eq!(plan("core --write --seconds 1")?.cases.len(), 8);
+        assert_eq!(plan("core --write --duration 1s")?.cases.len(), 8);
         assert_eq!(plan("txn --clients 8 --cross 5")?.cases.len(), 2);
         for flags in ["--writers 3", "--size", "--only x", "--rounds 0"] {
             assert!(plan(&format!("peers {flags}")).is_err(), "{flags}");
@@ -212,13 +212,13 @@ mod tests {
 
     #[test]
     fn sides_take_turns_and_the_table_shows_medians() -> Result<()> {
-        let plan = plan("core --replicas 3 --window 1 --batch 1 --size 8,64")?;
+        let plan = plan("core --replicas 3 --window 1 --batch 1 --size 8B,64B")?;
         let mut rates = [2e6, 1e3, 4e3, 1e6, 3e6, 2e3].into_iter().cycle();
         let mut run =
             |_: &[&str]| Ok(json!({ "per_second": rates.next(), "messages_per_entry": 0.04 }));
         let mut rows = plan.measure(&mut run)?;
         let table = report::table(&plan, &rows)?;
-        let last = "| 64 | 2.00 M / 2.00 k | 0.0400 / 0.0400 | 1000.00 (250.00-2000.00) |";
+        let last = "| 64B | 2.00 M / 2.00 k | 0.0400 / 0.0400 | 1000.00 (250.00-2000.00) |";
         assert_eq!(table.lines().last(), Some(last), "{table}");
         rows[1]["synod"][2]["messages_per_entry"].take();
         assert!(report::table(&plan, &rows).is_err());

@@ -71,7 +71,7 @@ enum Command {
     Virtual(Arguments),
     /// Measure a table of docs/performance.md, such as `peers`, or run `synod bench`.
     Bench(Arguments),
-    /// Kill real processes at random under load: `--seconds N`, `--seed N`.
+    /// Kill real processes at random under load: `--duration 60s`, `--seed N`.
     Chaos(Arguments),
 }
 

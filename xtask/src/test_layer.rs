@@ -58,9 +58,9 @@ pub(crate) struct Options {
     /// Run no tests of the layers above.
     #[arg(long)]
     only: bool,
-    /// Kill a test after this many seconds.
-    #[arg(long, default_value_t = 120, value_name = "SECONDS")]
-    timeout: u64,
+    /// Kill a test after this long.
+    #[arg(long, default_value = "2m", value_parser = humantime::parse_duration)]
+    timeout: Duration,
 }
 
 /// One test of a program.
@@ -166,7 +166,7 @@ impl Run<'_> {
         tests: &'a [Test<'a>],
         is_verbose: bool,
     ) -> Result<Option<&'a Test<'a>>> {
-        let timeout = Duration::from_secs(self.options.timeout);
+        let timeout = self.options.timeout;
         let (next, has_ended) = (AtomicUsize::new(0), AtomicBool::new(false));
         let (senders, receivers): (Vec<_>, Vec<_>) = tests.iter().map(|_| mpsc::channel()).unzip();
         let work = || {

@@ -1,7 +1,7 @@
 //! The global flags and the list of commands.
 //!
-//! Each flag has an environment variable named after it: `--snapshot-bytes` is
-//! `SYNOD_SNAPSHOT_BYTES`. `tests/it/flags.rs` enforces this and lists the exceptions.
+//! Each flag has an environment variable named after it: `--snapshot-size` is
+//! `SYNOD_SNAPSHOT_SIZE`. `tests/it/flags.rs` enforces this and lists the exceptions.
 
 use clap::{Args, Command, CommandFactory, Parser, Subcommand, builder::FalseyValueParser};
 use serde_json::json;
@@ -17,7 +17,7 @@ use crate::{
         load::{self, LoadFlags},
         lock::{self, LockFlags},
         member::{self, MemberArgs},
-        node::{self, InitFlags, PbFlags, ReplicaFlags, ShardFlags, ViewFlags},
+        node::Layer,
         shell::{self, ShellFlags},
         snapshot::SnapshotFlags,
         status::{self, StatusFlags},
@@ -25,8 +25,8 @@ use crate::{
         wal::WalFlags,
     },
     error::CliError,
-    flags::{Format, StoreFlags, StoreKind},
-    output,
+    flags::{ClientFlags, Format},
+    help, output,
 };
 
 /// Builds the definition of the whole command line.
@@ -35,11 +35,13 @@ use crate::{
 /// definitions without those flags.
 #[must_use]
 pub fn command() -> Command {
-    let store_flags = StoreFlags::augment_args(Command::default());
-    Cli::command().mut_subcommands(|command| match KvCommand::has_subcommand(command.get_name()) {
-        true => command.args(store_flags.get_arguments()),
-        false => command,
-    })
+    let client_flags = ClientFlags::augment_args(Command::default());
+    help::lay_out(Cli::command().mut_subcommands(|command| {
+        match KvCommand::has_subcommand(command.get_name()) {
+            true => command.args(client_flags.get_arguments()),
+            false => command,
+        }
+    }))
 }
 
 /// Run, query and test a durable, linearizable key/value store on Multi-Paxos.
@@ -49,51 +51,36 @@ pub fn command() -> Command {
 pub(crate) struct Cli {
     /// Set the output format [default: table on a terminal, otherwise plain].
     #[arg(short, long, global = true, env = "SYNOD_OUTPUT", value_name = "FORMAT")]
+    #[arg(help_heading = "General")]
     pub(crate) output: Option<Format>,
-    /// Select the kind of store that client commands connect to. An address flag on the command
-    /// line implies it.
-    #[arg(long, global = true, env = "SYNOD_STORE", value_name = "KIND", default_value = "kv")]
-    pub(crate) store: StoreKind,
     /// Read settings from this TOML file. Flags and environment variables override it.
     #[arg(long, global = true, env = "SYNOD_CONFIG", value_name = "FILE")]
+    #[arg(help_heading = "General")]
     pub(crate) config: Option<std::path::PathBuf>,
     #[command(subcommand)]
     pub(crate) command: CliCommand,
 }
 
-/// The top-level commands.
+/// The top-level commands. `help.rs` sorts them into groups, with one short line for each.
 #[derive(Subcommand)]
 pub(crate) enum CliCommand {
-    /// Run a local cluster through a fixed sequence of faults, then check its history.
+    /// Run a local cluster through a fixed series of faults.
     #[command(after_help = demo::HELP)]
     Demo(DemoFlags),
-    /// Create the data directory of a new node.
-    #[command(after_help = node::INIT_HELP)]
-    Init(InitFlags),
-    /// Run a replica of a key/value store with one group.
-    #[command(after_help = node::KV_HELP)]
-    Kv(ReplicaFlags),
-    /// Run the view service, which assigns the primary and the backup.
-    #[command(after_help = node::VIEW_HELP)]
-    View(ViewFlags),
-    /// Run one server of a primary/backup store.
-    #[command(after_help = node::PB_HELP)]
-    Pb(PbFlags),
-    /// Run a replica of a sharded store's shardmaster.
-    #[command(after_help = node::MASTER_HELP)]
-    Master(ReplicaFlags),
-    /// Run a node of a sharded store, with a replica of one or more groups.
-    #[command(after_help = node::SHARD_HELP)]
-    Shard(ShardFlags),
-    /// Show or change the groups and the shard assignment of a sharded store.
+    /// Run one layer alone, to study it.
+    Serve {
+        #[command(subcommand)]
+        layer: Layer,
+    },
+    /// Show or change the groups and shards of a sharded store.
     Cluster(ClusterFlags),
     /// List, replace, add or remove the replicas of a group.
     #[command(after_help = member::HELP)]
     Member(MemberArgs),
-    /// Run a lock service, hold one of its locks, list them, or show its health.
+    /// Hold a lock while a command runs, or list the locks.
     #[command(after_help = lock::HELP)]
     Lock(LockFlags),
-    /// Read or write keys. [`command`] adds [`StoreFlags`] to these commands.
+    /// Read or write keys. [`command`] adds [`ClientFlags`] to these commands.
     #[command(flatten)]
     KeyValue(KvCommand),
     /// Run, inspect or resolve transactions in a sharded store.
@@ -109,7 +96,7 @@ pub(crate) enum CliCommand {
     Status(StatusFlags),
     /// Inspect a node's write-ahead log.
     Wal(WalFlags),
-    /// Save a store to a file, or restore a new cluster from one.
+    /// Save a store to a file, or restore a new one from it.
     Snapshot(SnapshotFlags),
     /// Check a recorded history.
     #[command(after_help = check::HELP)]
@@ -117,7 +104,7 @@ pub(crate) enum CliCommand {
     /// Measure throughput and latency.
     #[command(after_help = bench::HELP)]
     Bench(BenchFlags),
-    /// Kill random nodes of a local cluster under load, then check its history.
+    /// Kill random nodes under load, then check the history.
     #[command(after_help = chaos::HELP)]
     Chaos(ChaosFlags),
     /// Print a shell completion script.
@@ -137,9 +124,10 @@ pub(crate) enum CliCommand {
 
 const HELP: &str = "\
 Getting started:
-  synod demo                           run a sharded store through crashes and partitions
-  synod demo --layer pb                do the same with a primary/backup store
-  synod help COMMAND                   show a command's flags and examples
+  synod demo                  watch a store survive crashes and partitions
+  synod start                 run a store on this machine
+  synod put greeting hello    write to it; --addr selects another one
+  synod help COMMAND          show a command's flags and examples
 
 Results go to standard output; progress and errors go to standard error. NO_COLOR disables colors,
 and SYNOD_LOG sets the log filter.

@@ -7,10 +7,10 @@ use std::{
 };
 
 use anyhow::Context;
-use clap::{Arg, ArgMatches, Command, Id, error::ErrorKind, parser::ValueSource};
+use clap::{Arg, ArgMatches, Command, error::ErrorKind, parser::ValueSource};
 use toml::{Table, Value};
 
-use crate::{data_dir, error::CliError, settings};
+use crate::{data_dir, error::CliError, help, settings};
 
 /// Parses a command line, or exits with a usage error.
 ///
@@ -18,20 +18,16 @@ use crate::{data_dir, error::CliError, settings};
 /// the command has that flag and neither the flag nor its variable is set. So clap checks all
 /// three sources alike, and one file can serve a node and its clients.
 ///
-/// Also returns the ids of the arguments that the user typed, and the settings that a data
-/// directory has supplied.
+/// Also returns the settings that a data directory has supplied.
 pub(crate) fn parse(
     mut root: Command,
     mut args: Vec<OsString>,
-) -> Result<(ArgMatches, Vec<Id>, NotedSettings), CliError> {
+) -> Result<(ArgMatches, NotedSettings), CliError> {
     // A first pass finds `--config`. It ignores errors, because the file may supply required flags.
     let mut lenient = root.clone().ignore_errors(true);
     let mut parse_leniently =
         |args: &[OsString]| lenient.try_get_matches_from_mut(args).unwrap_or_default();
     let mut matches = parse_leniently(&args);
-    let (_, flags) = leaf_subcommand(&root, &matches);
-    let is_typed = |id: &&Id| flags.value_source(id.as_str()) == Some(ValueSource::CommandLine);
-    let typed = flags.ids().filter(is_typed).cloned().collect();
     if let Ok(Some(path)) = matches.try_get_one::<PathBuf>("config") {
         let name = path.display();
         let text = std::fs::read_to_string(path).context(format!("cannot read {name}"))?;
@@ -46,14 +42,17 @@ pub(crate) fn parse(
         let given = flags.ids().filter_map(|id| flags.try_get_raw(id.as_str()).ok()?).flatten();
         noted.given = given.map(ToOwned::to_owned).collect();
         noted.file = dir.join(data_dir::SETTINGS_FILE);
-        let file = settings::noted_flags(dir, &service)?;
+        let file = settings::noted_flags(dir, service)?;
         noted.used =
             insert_settings(&mut root, &mut parse_leniently, &mut args, &file, &noted.file)?;
     }
     let error = match root.try_get_matches_from_mut(args) {
-        Ok(matches) => return Ok((matches, typed, noted)),
+        Ok(matches) => return Ok((matches, noted)),
         Err(error) => error,
     };
+    if let Some(pointer) = help::pointer(leaf_subcommand(&root, &matches).0, &error) {
+        return Err(CliError::usage(pointer));
+    }
     // The flags may be missing because the directory that should supply them cannot be read.
     if error.kind() == ErrorKind::MissingRequiredArgument
         && let Some((_, dir)) = node_directory(&matches)
@@ -106,15 +105,11 @@ impl NotedSettings {
     }
 }
 
-/// Returns the command and its `--data`, if the command runs a node.
-fn node_directory(mut matches: &ArgMatches) -> Option<(String, &PathBuf)> {
-    let mut names = Vec::new();
-    while let Some((name, flags)) = matches.subcommand() {
-        names.push(name);
-        matches = flags;
-    }
-    let service = Some(names.join(" ")).filter(|name| settings::SERVICES.contains(&&name[..]))?;
-    Some((service, matches.try_get_one("data").ok()??))
+/// Returns the layer and its `--data`, if the command runs a node.
+fn node_directory(matches: &ArgMatches) -> Option<(&str, &PathBuf)> {
+    let ("serve", serve) = matches.subcommand()? else { return None };
+    let (service, flags) = serve.subcommand()?;
+    Some((service, flags.try_get_one("data").ok()??))
 }
 
 /// Adds each setting in `file` to `args`, unless `args` or the environment already sets it. `path`
@@ -167,7 +162,7 @@ fn leaf_subcommand<'a>(
     leaf_subcommand(command.find_subcommand(name).unwrap_or(command), flags)
 }
 
-/// Finds the flag for a config key. Flags without an environment variable, such as `bench --peers`,
+/// Finds the flag for a config key. Flags without an environment variable, such as `bench --addr`,
 /// cannot be set from the file.
 fn find_setting<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
     command.get_arguments().find(|flag| flag.get_long() == Some(key) && flag.get_env().is_some())

@@ -125,7 +125,7 @@ pub(crate) fn exists(path: &Path) -> Result<bool, CliError> {
 pub(crate) fn check_usable(path: &Path) -> Result<(), CliError> {
     if !exists(path)? {
         let message = format!(
-            "{} holds no node, because it does not exist: correct --data, or run `synod init` \
+            "{} holds no node, because it does not exist: correct --data, or add --bootstrap \
                  once if this is a new node; if it had data, its disk is lost and it must not \
                  vote: see `synod member replace`",
             path.display()

@@ -5,7 +5,7 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{ArgMatches, FromArgMatches, Id};
+use clap::{ArgMatches, FromArgMatches};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
@@ -18,8 +18,10 @@ use crate::{
     },
     config,
     error::{CliError, Exit},
-    flags::{StoreFlags, StoreKind, typed_store},
-    logging, output, supervisor,
+    flags::ClientFlags,
+    logging, output,
+    store::Need,
+    supervisor,
 };
 
 /// The soft limit of open files is raised to this number, if the hard limit allows it.
@@ -48,55 +50,46 @@ fn run() -> Result<(), CliError> {
         net::set_open_file_limit(usize::try_from(limit).unwrap_or(usize::MAX));
     }
 
-    let (matches, typed, noted) = config::parse(cli::command(), std::env::args_os().collect())?;
+    let (matches, noted) = config::parse(cli::command(), std::env::args_os().collect())?;
     // These commands serve requests or renew a lease, so they must never block on standard error.
-    if let Some("kv" | "master" | "shard" | "view" | "pb" | "lock") = matches.subcommand_name() {
+    if let Some("serve" | "lock") = matches.subcommand_name() {
         logging::write_in_background()?;
     }
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let result = dispatch(&matches, &typed, &runtime);
+    let result = dispatch(&matches, &runtime);
     // A thread may still be blocked on standard input.
     runtime.shutdown_background();
     result.map_err(|error| noted.explain(error))
 }
 
-fn dispatch(matches: &ArgMatches, typed: &[Id], runtime: &Runtime) -> Result<(), CliError> {
+fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
     // Each command gets its own future: an async `dispatch` would be slower to compile.
     let block_on = |command: Pin<&mut dyn Future<Output = _>>| runtime.block_on(command);
     let cli = Cli::from_arg_matches(matches).map_err(CliError::usage)?;
     let format = output::resolve_format(cli.output);
-    let store = || typed_store(typed, cli.store).map(|kind| kind.unwrap_or(cli.store));
     match cli.command {
-        CliCommand::Init(flags) => node::init(&flags, format),
-        CliCommand::Kv(flags) => block_on(pin!(node::run_kv(&flags, format))),
-        CliCommand::View(flags) => block_on(pin!(node::run_view(&flags, format))),
-        CliCommand::Pb(flags) => block_on(pin!(node::run_pb(&flags, format))),
-        CliCommand::Master(flags) => block_on(pin!(node::run_master(&flags, format))),
-        CliCommand::Shard(flags) => block_on(pin!(node::run_shard(&flags, format))),
+        CliCommand::Serve { layer } => block_on(pin!(node::run(&layer, format))),
         CliCommand::Cluster(flags) => block_on(pin!(cluster::run(flags, format))),
-        CliCommand::Member(flags) => block_on(pin!(member::run(&flags, typed, cli.store, format))),
+        CliCommand::Member(flags) => block_on(pin!(member::run(&flags, format))),
         CliCommand::Lock(flags) => block_on(pin!(lock::run(&flags, format))),
         CliCommand::KeyValue(command) => {
             let (_, flags) = matches.subcommand().expect("a command was parsed");
-            let store_flags = StoreFlags::from_arg_matches(flags).map_err(CliError::usage)?;
-            block_on(pin!(kv::run(command, &store_flags, store()?, format)))
+            let client_flags = ClientFlags::from_arg_matches(flags).map_err(CliError::usage)?;
+            block_on(pin!(kv::run(command, &client_flags, format)))
         }
-        CliCommand::Txn(flags) => match typed_store(typed, cli.store)? {
-            None | Some(StoreKind::Shard) => block_on(pin!(txn::run(&flags, format))),
-            _ => Err(CliError::usage("only a sharded store has transactions: use --master")),
-        },
-        CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, store()?, format))),
-        CliCommand::Load(flags) => block_on(pin!(load::run(&flags, store()?, format))),
-        CliCommand::Status(flags) => block_on(pin!(status::run(&flags, store()?, format))),
+        CliCommand::Txn(flags) => block_on(pin!(txn::run(&flags, format))),
+        CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, format))),
+        CliCommand::Load(flags) => block_on(pin!(load::run(&flags, format))),
+        CliCommand::Status(flags) => block_on(pin!(status::run(&flags, Need::Any, format))),
         CliCommand::Wal(flags) => wal::run(&flags, format),
-        CliCommand::Snapshot(flags) => block_on(pin!(snapshot::run(&flags, store()?, format))),
+        CliCommand::Snapshot(flags) => block_on(pin!(snapshot::run(&flags, format))),
         CliCommand::Check(flags) => {
             let CheckCommand::History { file, html } = flags.command;
             check::check_history(&file, html.as_deref(), format)
         }
-        CliCommand::Bench(flags) => block_on(pin!(bench::run(&flags, cli.store, format))),
+        CliCommand::Bench(flags) => block_on(pin!(bench::run(&flags, format))),
         CliCommand::Demo(flags) => block_on(pin!(demo::run(&flags, format))),
-        CliCommand::Chaos(flags) => block_on(pin!(chaos::run(&flags, cli.store, format))),
+        CliCommand::Chaos(flags) => block_on(pin!(chaos::run(&flags, format))),
         CliCommand::Completions { shell } => cli::print_completions(shell),
         CliCommand::Version { verbose } => cli::print_version(verbose, format),
     }

@@ -1,4 +1,4 @@
-//! The addresses that a client is given, and how it learns the rest of a group from them.
+//! The addresses that a client is given, and how it learns from them what runs there.
 
 use std::{collections::BTreeSet, io, str::FromStr, time::Duration};
 
@@ -7,6 +7,8 @@ use net::{
     Addr, Identity, TcpNetwork,
     handshake::{HandshakeError, INFO_SERVICE, NodeInfo, fetch_info},
 };
+use paxosrsm::client_service::RequestValidator;
+use protocol::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -14,6 +16,8 @@ use crate::{
     error::{CliError, Exit},
 };
 
+/// The address of a node and of its clients if none is given.
+pub(crate) const DEFAULT_ADDR: &str = "127.0.0.1:7001";
 /// The time limit for a node to report its cluster id. A hung node delays each command this long.
 const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_millis(100);
 /// The delay before asking a node again that may be starting.
@@ -40,19 +44,81 @@ impl FromStr for Endpoints {
     }
 }
 
+impl Default for Endpoints {
+    fn default() -> Self {
+        Self::Seeds(vec![Addr::from(DEFAULT_ADDR)])
+    }
+}
+
+/// What a node runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NodeKind {
+    Kv,
+    Shardmaster,
+    ShardNode,
+    Locks,
+    ViewService,
+    PbServer,
+}
+
+impl NodeKind {
+    /// Each kind, with the service that reveals it and its name in messages. The first match counts.
+    const ALL: &[(Self, &str, &str)] = &[
+        (Self::Kv, kvpaxos::Store::SERVICE, "a store with one group"),
+        (Self::Shardmaster, shardmaster::ShardMaster::SERVICE, "a shardmaster"),
+        (Self::ShardNode, shardkv::Group::SERVICE, "a shard node"),
+        (Self::Locks, lockmgr::LockStateMachine::SERVICE, "a lock service"),
+        (Self::ViewService, viewservice::server::SERVICE, "a view service"),
+        (Self::PbServer, pbservice::server::SERVICE, "a pb server"),
+    ];
+
+    fn of(info: &NodeInfo) -> Option<Self> {
+        let is_mounted = |service| info.services.iter().any(|mounted| mounted == service);
+        Self::ALL.iter().find(|(_, service, _)| is_mounted(service)).map(|(kind, ..)| *kind)
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        Self::ALL.iter().find(|(kind, ..)| *kind == self).expect("all kinds are listed").2
+    }
+}
+
+/// The first node that has replied.
+pub(crate) struct Contact {
+    pub(crate) addr: Addr,
+    pub(crate) node: NodeId,
+    pub(crate) kind: NodeKind,
+    /// The nodes of its group: the given ones if they have ids, otherwise those that it names.
+    pub(crate) nodes: Addresses,
+}
+
 impl Endpoints {
-    /// Returns the nodes to use. Waits up to `time_limit` for a seed to reply.
-    pub(crate) async fn resolve(&self, time_limit: Duration) -> Result<Addresses, CliError> {
-        let (nodes, seeds) = match self {
-            Self::Nodes(nodes) => (nodes.clone(), &[][..]),
-            Self::Seeds(seeds) => (discover(seeds, time_limit).await?, &seeds[..]),
+    /// Asks the nodes what they run, and waits up to `time_limit` for the first reply. With
+    /// `should_retry`, a node that refuses connections is asked again, since it may be starting.
+    pub(crate) async fn contact(
+        &self,
+        time_limit: Duration,
+        should_retry: bool,
+    ) -> Result<Contact, CliError> {
+        let given = match self {
+            Self::Nodes(nodes) => Vec::from_iter(nodes.0.values().cloned()),
+            Self::Seeds(seeds) => seeds.clone(),
         };
-        let addrs = BTreeSet::from_iter(nodes.0.values().chain(seeds));
-        if addrs.len() > 1 {
-            let calls = addrs.into_iter().map(|addr| ask(addr, CLUSTER_CHECK_TIMEOUT));
-            check_one_cluster(join_all(calls).await.into_iter())?;
-        }
-        Ok(nodes)
+        let (addr, mut info) = first_reply(&given, time_limit, should_retry).await?;
+        let Some(kind) = NodeKind::of(&info) else {
+            let message = format!("not applied: {addr} runs no store and no locks: correct --addr");
+            return Err(CliError::new(Exit::Environment, message));
+        };
+        info.addrs.insert(info.node, addr.clone());
+        let nodes = match self {
+            Self::Nodes(nodes) => nodes.clone(),
+            Self::Seeds(_) => Addresses(info.addrs.clone()),
+        };
+        let others = BTreeSet::from_iter(nodes.0.values().chain(&given).filter(|it| **it != addr));
+        let replies = join_all(others.into_iter().map(|addr| ask(addr, CLUSTER_CHECK_TIMEOUT)));
+        let replies = replies.await.into_iter().filter_map(|(addr, info)| Some((addr, info.ok()?)));
+        let node = info.node;
+        check_one_service(&Vec::from_iter([(&addr, info)].into_iter().chain(replies)))?;
+        Ok(Contact { addr, node, kind, nodes })
     }
 }
 
@@ -63,13 +129,15 @@ async fn ask(addr: &Addr, time_limit: Duration) -> Reply<'_> {
 }
 
 /// Asks `addr` until it replies, turns out to be wrong, or `deadline` has passed.
-async fn ask_until(addr: &Addr, deadline: Instant) -> Reply<'_> {
+async fn ask_until(addr: &Addr, deadline: Instant, should_retry: bool) -> Reply<'_> {
     loop {
         let time_left = deadline.saturating_duration_since(Instant::now());
         match ask(addr, time_left.max(CLUSTER_CHECK_TIMEOUT)).await {
             // `NotFound` is an unknown host.
             (_, Err(HandshakeError::Io(error)))
-                if error.kind() != io::ErrorKind::NotFound && Instant::now() < deadline =>
+                if should_retry
+                    && error.kind() != io::ErrorKind::NotFound
+                    && Instant::now() < deadline =>
             {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -78,36 +146,49 @@ async fn ask_until(addr: &Addr, deadline: Instant) -> Reply<'_> {
     }
 }
 
-/// Returns the group of the first seed that replies.
-async fn discover(seeds: &[Addr], time_limit: Duration) -> Result<Addresses, CliError> {
+async fn first_reply(
+    addrs: &[Addr],
+    time_limit: Duration,
+    should_retry: bool,
+) -> Result<(Addr, NodeInfo), CliError> {
     let deadline = net::deadline_after(time_limit);
     let mut replies: FuturesUnordered<_> =
-        seeds.iter().map(|addr| ask_until(addr, deadline)).collect();
+        addrs.iter().map(|addr| ask_until(addr, deadline, should_retry)).collect();
     let mut causes = Vec::new();
     while let Some((addr, reply)) = replies.next().await {
         match reply {
-            Ok(NodeInfo { node, mut addrs, .. }) => {
-                addrs.insert(node, addr.clone());
-                return Ok(Addresses(addrs));
-            }
+            Ok(info) => return Ok((addr.clone(), info)),
             Err(error) => causes.push(format!("{addr} ({error})")),
         }
     }
-    let message = format!("not applied: cannot reach {}: is it running?", causes.join(", "));
+    let hint = match addrs {
+        [addr] if addr.as_str() == DEFAULT_ADDR => "run `synod start`, or pass --addr",
+        _ => "is it running?",
+    };
+    let message = format!("not applied: cannot reach {}: {hint}", causes.join(", "));
     Err(CliError::new(Exit::Environment, message))
 }
 
-/// Fails if the replies come from two clusters, because a client would use either one at random.
-fn check_one_cluster<'a>(replies: impl Iterator<Item = Reply<'a>>) -> Result<(), CliError> {
-    let mut clusters = replies.filter_map(|(addr, info)| Some((addr, info.ok()?.cluster?)));
-    if let Some((first, cluster)) = clusters.next()
-        && let Some((second, _)) = clusters.find(|(_, other)| *other != cluster)
-    {
-        let reason = format!("{first} and {second} belong to different clusters");
-        return Err(CliError::new(
-            Exit::Environment,
-            format!("not applied: {reason}: list the nodes of only one"),
-        ));
-    }
-    Ok(())
+/// Fails if the nodes differ in their kind or cluster, because a client would use either at random.
+fn check_one_service(replies: &[(&Addr, NodeInfo)]) -> Result<(), CliError> {
+    let kinds = replies.iter().filter_map(|(addr, info)| Some((*addr, NodeKind::of(info)?.name())));
+    let clusters = replies.iter().filter_map(|(addr, info)| Some((*addr, info.cluster?)));
+    let reason = if let Some([(first, kind), (second, other)]) = first_difference(kinds) {
+        format!("{first} is {kind}, but {second} is {other}")
+    } else if let Some([(first, _), (second, _)]) = first_difference(clusters) {
+        format!("{first} and {second} belong to different clusters")
+    } else {
+        return Ok(());
+    };
+    let message = format!("not applied: {reason}: list the nodes of only one");
+    Err(CliError::new(Exit::Environment, message))
+}
+
+/// Returns the first node, and the first one with another value.
+fn first_difference<'a, T: PartialEq>(
+    mut nodes: impl Iterator<Item = (&'a Addr, T)>,
+) -> Option<[(&'a Addr, T); 2]> {
+    let first = nodes.next()?;
+    let second = nodes.find(|(_, value)| *value != first.1)?;
+    Some([first, second])
 }

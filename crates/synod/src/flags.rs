@@ -1,13 +1,14 @@
-//! Flags that several commands share.
+//! Flags that several commands share, and the parsers of durations and sizes.
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{Args, Id, ValueEnum, value_parser};
+use bytesize::ByteSize;
+use clap::{Args, ValueEnum, value_parser};
 
-use crate::{addresses::HostPort, endpoints::Endpoints, error::CliError};
+use crate::endpoints::Endpoints;
 
-/// The longest run of `bench` or `chaos`, in seconds.
-const MAX_SECONDS: f64 = 86_400.0;
+/// The longest duration in a flag: a century, which can be added to any point in time.
+const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// The output format of results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -20,64 +21,34 @@ pub enum Format {
     Plain,
 }
 
-/// The kind of a store.
+/// The kind of store that `demo`, `chaos` or `bench` starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum StoreKind {
-    /// Use a single Paxos group (`synod kv`).
+    /// Start a single Paxos group.
     Kv,
-    /// Use a primary and a backup (`synod pb`). Supports put, append, get, delete, load, shell
-    /// and status.
+    /// Start a primary and a backup.
     Pb,
-    /// Use a sharded store (`synod master` and `synod shard`).
+    /// Start a sharded store.
     Shard,
 }
 
-/// Returns the kind of store that the flags `typed` on the command line imply, if any. `store` is
-/// the value of `--store`.
-///
-/// A typed address must win over exported settings, which may describe a different store.
-pub(crate) fn typed_store(typed: &[Id], store: StoreKind) -> Result<Option<StoreKind>, CliError> {
-    use StoreKind::{Kv, Pb, Shard};
-    let flags = [("store", store), ("peers", Kv), ("view", Pb), ("master", Shard)];
-    let mut named = flags.into_iter().filter(|(flag, _)| typed.iter().any(|id| id == flag));
-    let Some((first, kind)) = named.next() else { return Ok(None) };
-    match named.find(|(_, other)| *other != kind) {
-        Some((second, _)) => Err(CliError::usage(format!(
-            "--{first} and --{second} name different kinds of store: omit one"
-        ))),
-        None => Ok(Some(kind)),
-    }
-}
-
-/// The flags for connecting to a store.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct StoreFlags {
-    /// Connect to these replicas (for --store kv): HOST:PORT,... or 1=HOST:PORT,2=...
-    #[arg(long, global = true, env = "SYNOD_PEERS")]
-    pub(crate) peers: Option<Endpoints>,
-    /// Connect to this view service (for --store pb): HOST:PORT.
-    #[arg(long, global = true, env = "SYNOD_VIEW", value_name = "ADDR")]
-    pub(crate) view: Option<HostPort>,
-    /// Connect to this shardmaster (for --store shard): HOST:PORT,... or 1=HOST:PORT,2=...
-    #[arg(long, global = true, env = "SYNOD_MASTER")]
-    pub(crate) master: Option<Endpoints>,
-    #[command(flatten)]
-    pub(crate) client: ClientFlags,
-}
-
-/// The flags that every client of a store has.
+/// The flags that every client command has.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ClientFlags {
-    /// Retry a request for this many milliseconds.
-    #[arg(long, global = true, env = "SYNOD_TIMEOUT", default_value_t = 5000, value_name = "MS")]
-    pub(crate) timeout: u64,
+    /// Connect to one of these nodes, which names the others [default: 127.0.0.1:7001].
+    #[arg(long, global = true, env = "SYNOD_ADDR", value_name = "HOST:PORT,...")]
+    #[arg(help_heading = "Connection")]
+    pub(crate) addr: Option<Endpoints>,
+    /// Retry a request for this long.
+    #[arg(long, global = true, env = "SYNOD_TIMEOUT", default_value = "5s")]
+    #[arg(value_name = "DURATION", value_parser = parse_duration, help_heading = "Connection")]
+    pub(crate) timeout: Duration,
 }
 
-impl StoreFlags {
-    /// Returns the time limit for a request, including retries.
-    #[must_use]
-    pub(crate) fn timeout(&self) -> Duration {
-        Duration::from_millis(self.client.timeout)
+impl ClientFlags {
+    /// Returns `--addr`, or its default.
+    pub(crate) fn endpoints(&self) -> Endpoints {
+        self.addr.clone().unwrap_or_default()
     }
 }
 
@@ -86,9 +57,24 @@ pub(crate) fn value_name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
-pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse().ok().filter(|seconds| (0.0..=MAX_SECONDS).contains(seconds));
-    seconds.map(Duration::from_secs_f64).ok_or(format!("expected 0 to {MAX_SECONDS} seconds"))
+/// Parses a duration, which must have a unit.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
+    match humantime::parse_duration(text) {
+        Ok(duration) if duration <= MAX_DURATION => Ok(duration),
+        Ok(_) => Err("a duration must be less than 100 years"),
+        Err(_) => Err("a duration is a number with a unit, such as 500ms, 5s or 10m"),
+    }
+}
+
+/// Parses a size, which must have a unit, and returns it in bytes.
+pub(crate) fn parse_size(text: &str) -> Result<u64, &'static str> {
+    let size = text.parse::<ByteSize>().ok().filter(|_| text.ends_with(char::is_alphabetic));
+    size.map(|size| size.0).ok_or("a size is a number with a unit, such as 256B, 64MiB or 8GiB")
+}
+
+/// Formats a number of bytes so that [`parse_size`] returns exactly that number.
+pub(crate) fn format_size(bytes: u64) -> String {
+    format!("{bytes}B")
 }
 
 /// The flags that `demo` and `chaos` share.
@@ -104,7 +90,7 @@ pub(crate) struct TestbedFlags {
     pub(crate) seed: Option<u64>,
     /// Allow a key to be unavailable for this long while its group has a majority.
     #[arg(long, env = "SYNOD_MAX_OUTAGE", default_value = "5s")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) max_outage: Duration,
     /// Keep the nodes' data and logs here. By default they are kept only after a failure.
     #[arg(long, env = "SYNOD_DIR")]

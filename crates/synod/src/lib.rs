@@ -1,8 +1,8 @@
 //! The `synod` binary: runs nodes, sends client requests, and tests local clusters under faults.
 //!
 //! ```text
-//! synod kv --id 1 --peers 1=127.0.0.1:7001 --data data/1 --bootstrap &
-//! synod put greeting hello --peers 1=127.0.0.1:7001
+//! synod serve kvpaxos --id 1 --peers 1=127.0.0.1:7001 --data data/1 --bootstrap &
+//! synod put greeting hello --addr 127.0.0.1:7001
 //! ```
 //!
 //! # Guarantees
@@ -28,9 +28,9 @@
 //! # Where to start reading
 //!
 //! `cli.rs` lists the commands, and `dispatch.rs` calls their modules in `commands/`.
-//! `commands/node.rs` runs servers, and `store.rs` is the client for all kinds of store. The crate
-//! [`testbed`] runs the local clusters of `demo`, `chaos` and `bench`. This crate contains no
-//! protocol logic.
+//! `commands/node.rs` runs servers, and `store.rs` finds what runs at `--addr` and is its client.
+//! The crate [`testbed`] runs the local clusters of `demo`, `chaos` and `bench`. This crate
+//! contains no protocol logic.
 
 /// Replaces `std::eprintln!`, which panics if standard error is closed, and blocks if nothing
 /// reads standard error.
@@ -50,6 +50,7 @@ mod dispatch;
 mod endpoints;
 mod error;
 mod flags;
+mod help;
 mod line_editor;
 mod local_cluster;
 mod logging;

@@ -23,15 +23,13 @@ const SERVICE_KEY: &str = "service";
 /// The shardmaster's replicas as a shard node has last seen them. No flag has this name.
 pub(crate) const MASTER_MEMBERS_KEY: &str = "master-members";
 
-// The service names, which are the commands that run them. Part of the disk format.
-pub(crate) const KV_SERVICE: &str = "kv";
-pub(crate) const SHARDMASTER_SERVICE: &str = "master";
-pub(crate) const SHARD_SERVICE: &str = "shard";
-pub(crate) const LOCKS_SERVICE: &str = "lock serve";
-pub(crate) const VIEW_SERVICE: &str = "view";
-pub(crate) const PB_SERVICE: &str = "pb";
-pub(crate) const SERVICES: [&str; 6] =
-    [KV_SERVICE, SHARDMASTER_SERVICE, SHARD_SERVICE, LOCKS_SERVICE, VIEW_SERVICE, PB_SERVICE];
+// The service names, which are the layers of `synod serve`. Part of the disk format.
+pub(crate) const KV_SERVICE: &str = "kvpaxos";
+pub(crate) const SHARDMASTER_SERVICE: &str = "shardmaster";
+pub(crate) const SHARD_SERVICE: &str = "shardkv";
+pub(crate) const LOCKS_SERVICE: &str = "lockmgr";
+pub(crate) const VIEW_SERVICE: &str = "viewservice";
+pub(crate) const PB_SERVICE: &str = "pbservice";
 /// The services whose logs hold Paxos records.
 pub(crate) const PAXOS_SERVICES: [&str; 4] =
     [KV_SERVICE, SHARDMASTER_SERVICE, SHARD_SERVICE, LOCKS_SERVICE];
@@ -65,7 +63,7 @@ pub(crate) fn noted_flags(dir: &Path, service: &str) -> Result<Table, CliError> 
     match noted.remove(SERVICE_KEY).as_ref().and_then(|owner| owner.as_str()) {
         Some(owner) if owner != service => {
             let hint = "a node cannot change its service; use that command, or another --data";
-            let message = format!("{} belongs to `synod {owner}`: {hint}", dir.display());
+            let message = format!("{} belongs to `synod serve {owner}`: {hint}", dir.display());
             Err(CliError::new(Exit::Environment, message))
         }
         _ => Ok(noted),

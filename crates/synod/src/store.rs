@@ -6,26 +6,43 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use kvpaxos::{Cursor, Expect, Projection, ScanEntry, Version};
 use net::{Addr, TcpNetwork};
+use paxosrsm::Codec;
+use protocol::NodeId;
 use shardkv::ShardId;
 use txn2pc::{MiniTransaction, Op, OpResult};
 
 use crate::{
     addresses::Addresses,
-    endpoints::Endpoints,
+    endpoints::{Contact, NodeKind},
     error::{CliError, Exit},
-    flags::{StoreFlags, StoreKind},
+    flags::ClientFlags,
 };
 
-const MISSING_PEERS: &str = "--peers is missing: give 1=HOST:PORT,2=..., or choose another --store";
-const MISSING_VIEW: &str = "--view is missing: give the view service as HOST:PORT";
-pub(crate) const MISSING_MASTER: &str = "--master is missing: give 1=HOST:PORT,2=...";
+const HAS_NO_KEYS: &str = "use `synod lock`, or give the address of a store";
 
+/// The time limit for the shardmaster to confirm that it has no group. It covers an election.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of keys that a deletion by prefix collects before it deletes them.
 const DELETE_BATCH_KEYS: usize = 100_000;
 /// The number of clients that delete a batch concurrently.
 const DELETE_CLIENTS: usize = 32;
 
-/// The kind and address of a store.
+/// What a command needs at `--addr`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// Any store or lock service, even one that cannot serve keys yet.
+    Any,
+    /// A store of any kind.
+    Keys,
+    /// A sharded store.
+    Transactions,
+    /// A sharded store, which need not have a group yet.
+    Shardmaster,
+    /// A lock service.
+    Locks,
+}
+
+/// The kind and address of a store or lock service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StoreAddr {
     /// A single Paxos group.
@@ -43,46 +60,105 @@ pub(crate) enum StoreAddr {
         /// The shardmaster's replicas.
         master: Addresses,
     },
+    /// A lock service.
+    Locks {
+        /// The replicas.
+        peers: Addresses,
+    },
 }
 
 impl StoreAddr {
-    /// Reads the address from the flags. Fails if the flag for this kind of store is missing.
-    pub(crate) async fn from_flags(kind: StoreKind, flags: &StoreFlags) -> Result<Self, CliError> {
-        let resolve = async |endpoints: &Option<Endpoints>, missing: &str| {
-            endpoints.as_ref().ok_or(CliError::usage(missing))?.resolve(flags.timeout()).await
-        };
-        Ok(match kind {
-            StoreKind::Kv => Self::Kv { peers: resolve(&flags.peers, MISSING_PEERS).await? },
-            StoreKind::Pb => {
-                Self::Pb { view: flags.view.clone().ok_or(CliError::usage(MISSING_VIEW))?.0 }
-            }
-            StoreKind::Shard => {
-                Self::Shard { master: resolve(&flags.master, MISSING_MASTER).await? }
-            }
-        })
+    /// Finds out what runs at `--addr`. Waits up to `--timeout` for a node that is starting.
+    pub(crate) async fn find(flags: &ClientFlags, need: Need) -> Result<Self, CliError> {
+        let should_retry = true;
+        let contact = flags.endpoints().contact(flags.timeout, should_retry).await?;
+        Self::resolve(contact, need, flags.timeout).await
     }
 
-    /// Creates connections to the store. `seed` should be different for each client.
-    #[must_use]
-    pub(crate) fn connect(&self, seed: u64) -> Connections {
+    /// Returns the service of a node that meets `need`, or says why the node has none.
+    pub(crate) async fn resolve(
+        contact: Contact,
+        need: Need,
+        timeout: Duration,
+    ) -> Result<Self, CliError> {
+        let Contact { addr, node, kind, nodes } = contact;
+        let hint = match (kind, need) {
+            (NodeKind::Kv, Need::Any | Need::Keys) => return Ok(Self::Kv { peers: nodes }),
+            (NodeKind::ViewService, Need::Any | Need::Keys) => return Ok(Self::Pb { view: addr }),
+            (NodeKind::Locks, Need::Any | Need::Locks) => return Ok(Self::Locks { peers: nodes }),
+            (NodeKind::Shardmaster, Need::Any | Need::Shardmaster) => {
+                return Ok(Self::Shard { master: nodes });
+            }
+            (NodeKind::Shardmaster, Need::Keys | Need::Transactions) => {
+                check_has_group(&nodes, node, timeout).await?;
+                return Ok(Self::Shard { master: nodes });
+            }
+            (_, Need::Locks) => "give the address of a lock service",
+            (NodeKind::ShardNode, _) => "give the shardmaster's address",
+            (_, Need::Transactions) => "only a sharded store has transactions",
+            (_, Need::Shardmaster) => "only a sharded store has groups and shards",
+            (NodeKind::PbServer, _) => "give the view service's address",
+            (NodeKind::Locks, _) => HAS_NO_KEYS,
+        };
+        Err(CliError::usage(format!("{addr}: this is {}: {hint}", kind.name())))
+    }
+
+    /// Creates connections to the store. `seed` should be different for each client. Fails for a
+    /// lock service.
+    pub(crate) fn connect(&self, seed: u64) -> Result<Connections, CliError> {
         let tcp = Arc::new(TcpNetwork);
-        match self.clone() {
+        Ok(match self.clone() {
             Self::Kv { peers } => Connections::Kv(kvpaxos::Connections::new(tcp, peers.0, seed)),
             Self::Pb { view } => Connections::Pb(pbservice::Connections::new(tcp, view, seed)),
             Self::Shard { master } => {
                 Connections::Shard(shardkv::Connections::new(tcp, master.0, seed))
             }
-        }
+            Self::Locks { .. } => {
+                return Err(CliError::usage(format!("this is a lock service: {HAS_NO_KEYS}")));
+            }
+        })
     }
 
-    /// Creates a client that retries each request for up to `timeout`.
-    #[must_use]
-    pub(crate) fn client(&self, timeout: Duration) -> Client {
+    /// Creates a client that retries each request for up to `timeout`. Fails for a lock service.
+    pub(crate) fn client(&self, timeout: Duration) -> Result<Client, CliError> {
         // Seed with the process id, so that repeated commands do not always try the same node
         // first.
         let seed = u64::from(std::process::id());
-        Client::new(&self.connect(seed), seed, timeout)
+        Ok(Client::new(&self.connect(seed)?, seed, timeout))
     }
+
+    /// Returns the nodes that a client calls first.
+    pub(crate) fn nodes(&self) -> Addresses {
+        match self.clone() {
+            Self::Kv { peers } | Self::Locks { peers } | Self::Shard { master: peers } => peers,
+            Self::Pb { view } => Addresses([(viewservice::SERVICE_NODE, view)].into()),
+        }
+    }
+}
+
+/// Fails if the shardmaster has no group, for which a request would wait until its timeout.
+///
+/// The local state of `node` is asked first, because the groups also serve while the shardmaster
+/// has no majority.
+async fn check_has_group(
+    master: &Addresses,
+    node: NodeId,
+    timeout: Duration,
+) -> Result<(), CliError> {
+    let seed = std::process::id().into();
+    let master = shardmaster::Connections::new(Arc::new(TcpNetwork), master.0.clone(), seed);
+    let local = master.query_once(node, shardmaster::Query::LocalMap.to_bytes()).await;
+    let local = local.ok().as_ref().and_then(Codec::decode);
+    if !matches!(local, Some(shardmaster::QueryResult::Map(map)) if map.groups.is_empty()) {
+        return Ok(());
+    }
+    let mut client = shardmaster::Client::new(master, seed);
+    client.timeout = timeout.min(CONFIRM_TIMEOUT);
+    if client.map(None).await.is_ok_and(|map| map.groups.is_empty()) {
+        let message = "not applied: no group has joined: add one with `synod cluster join`";
+        return Err(CliError::new(Exit::Environment, message));
+    }
+    Ok(())
 }
 
 impl fmt::Display for StoreAddr {
@@ -91,6 +167,7 @@ impl fmt::Display for StoreAddr {
             Self::Kv { peers, .. } => write!(f, "{peers}"),
             Self::Pb { view, .. } => write!(f, "the view service at {view}"),
             Self::Shard { master, .. } => write!(f, "the shardmaster at {master}"),
+            Self::Locks { peers } => write!(f, "the lock service at {peers}"),
         }
     }
 }
@@ -98,7 +175,8 @@ impl fmt::Display for StoreAddr {
 /// Returns the usage error for a feature that requires a single-group store.
 #[must_use]
 pub(crate) fn unsupported_by_sharded(feature: &str) -> CliError {
-    let message = format!("a sharded store does not support {feature}: only --store kv does");
+    let message =
+        format!("a sharded store does not support {feature}: only a store with one group does");
     CliError::new(Exit::Usage, message)
 }
 
@@ -297,7 +375,7 @@ impl Client {
     pub(crate) fn txn_client(&self) -> Result<&txn2pc::Client, CliError> {
         match self {
             Self::Shard(client) => Ok(client),
-            _ => Err(CliError::usage("only a sharded store has transactions: use --store shard")),
+            _ => Err(CliError::usage("only a sharded store has transactions")),
         }
     }
 

@@ -142,6 +142,15 @@ impl Processes {
         self.advertised(&|node| self.set_of(node) == 0)
     }
 
+    /// Returns the value of a client's `--addr`.
+    #[must_use]
+    pub fn client_addr(&self) -> String {
+        match self.topology {
+            Topology::PrimaryBackup { .. } => self.endpoints().0[&SERVICE_NODE].to_string(),
+            _ => self.endpoints().to_string(),
+        }
+    }
+
     /// Returns the replicas of a group. [`Gid::NONE`] stands for the [endpoints](Self::endpoints).
     #[must_use]
     pub fn members(&self, gid: Gid) -> NodeAddrs {
@@ -164,7 +173,7 @@ impl Processes {
         }
     }
 
-    /// Returns the subcommand and flags that run a node in its role.
+    /// Returns the layer and the flags with which `synod serve` runs a node.
     fn role_arguments(&self, node: NodeId) -> String {
         let id = node.0;
         let listen = self.addr(node);
@@ -174,24 +183,24 @@ impl Processes {
         let lease = if self.leader_lease { "--leader-lease" } else { "" };
         let replica = format!("--id {id} --peers {peers} {own} {lease}");
         match self.topology {
-            Topology::Kv => format!("kv {replica}"),
-            Topology::Locks => format!("lock serve {replica}"),
+            Topology::Kv => format!("kvpaxos {replica}"),
+            Topology::Locks => format!("lockmgr {replica}"),
             Topology::PrimaryBackup { .. } if node == SERVICE_NODE => {
-                format!("view --listen {listen}")
+                format!("viewservice --listen {listen}")
             }
             Topology::PrimaryBackup { durable } => {
                 let advertised = &endpoints.0[&node];
                 let view = &endpoints.0[&SERVICE_NODE];
                 let durable = if durable { "--durable" } else { "" };
                 format!(
-                    "pb --id {id} --listen {listen} --advertise {advertised} --view {view} \
-                     {durable}"
+                    "pbservice --id {id} --listen {listen} --advertise {advertised} \
+                     --view {view} {durable}"
                 )
             }
-            Topology::Sharded(_) if self.set_of(node) == 0 => format!("master {replica}"),
+            Topology::Sharded(_) if self.set_of(node) == 0 => format!("shardmaster {replica}"),
             Topology::Sharded(_) => {
                 let groups: Vec<_> = self.groups_of(node).iter().map(u32::to_string).collect();
-                format!("shard {replica} --groups {} --master {endpoints}", groups.join(","))
+                format!("shardkv {replica} --groups {} --master {endpoints}", groups.join(","))
             }
         }
     }
@@ -200,7 +209,7 @@ impl Processes {
     pub fn start(&mut self, node: NodeId) -> io::Result<()> {
         let data = self.data_dir(node);
         let mut command = Command::new(&self.program);
-        command.args(self.role_arguments(node).split_whitespace());
+        command.arg("serve").args(self.role_arguments(node).split_whitespace());
         if node == SERVICE_NODE || self.topology != (Topology::PrimaryBackup { durable: false }) {
             command.arg("--data").arg(&data).args((!data.exists()).then_some("--bootstrap"));
             command.args((!data.exists() && self.joiners.contains_key(&node)).then_some("--join"));

@@ -15,9 +15,14 @@ pub fn flag<T: FromStr>(name: &str) -> Result<T> {
         .with_context(|| format!("{name} needs a valid value"))
 }
 
-/// Parses a flag whose value is in seconds.
-pub fn seconds(name: &str) -> Result<Duration> {
-    Ok(Duration::try_from_secs_f64(flag(name)?)?)
+/// Parses a duration with a unit, such as `1.5s`.
+pub fn duration(name: &str) -> Result<Duration> {
+    flag::<humantime::Duration>(name).map(Into::into)
+}
+
+/// Parses `--size`, such as `256B`, and returns it in bytes.
+pub fn size() -> Result<usize> {
+    Ok(flag::<bytesize::ByteSize>("--size")?.0.try_into()?)
 }
 
 /// Runs a measurement with a temporary directory, and prints its report. A signal cancels it.

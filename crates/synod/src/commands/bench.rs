@@ -14,12 +14,12 @@ use tokio::task::JoinSet;
 use txn2pc::{AckAt, MiniTransaction, Op};
 
 use crate::{
-    addresses::Addresses,
+    endpoints::Endpoints,
     error::{CliError, Exit},
-    flags::{Format, StoreKind, parse_seconds, value_name},
+    flags::{ClientFlags, Format, StoreKind, parse_duration, parse_size, value_name},
     local_cluster::{pass_or_fail, supervise},
     output,
-    store::{Client, Connections},
+    store::{Client, Connections, Need, StoreAddr, unsupported_by_pb},
 };
 
 /// The default number of clients that share a connection. A server allows this many requests in
@@ -78,11 +78,15 @@ pub(crate) struct BenchFlags {
     /// Run this workload.
     #[arg(value_enum, default_value_t = WorkloadKind::Put, value_name = "WORKLOAD")]
     workload: WorkloadKind,
-    /// Measure a running store, given by its replicas or, with --store shard, its shardmaster.
-    /// Writes keys with the prefix `synod-bench/`, even for the workload `get`, and deletes them
-    /// after the run.
-    #[arg(long, conflicts_with_all = ["groups", "shards", "colocated", "round_trip"])]
-    peers: Option<Addresses>,
+    /// Start this kind of store [default: kv, or shard if the workload or a flag needs it].
+    #[arg(long, env = "SYNOD_STORE", value_name = "KIND")]
+    store: Option<StoreKind>,
+    /// Measure the running store at these nodes instead. Writes keys with the prefix
+    /// `synod-bench/`, even for the workload `get`, and deletes them after the run.
+    // No environment variable: a benchmark must not write to a real store by accident.
+    #[arg(long, value_name = "HOST:PORT,...")]
+    #[arg(conflicts_with_all = ["store", "groups", "shards", "colocated", "round_trip"])]
+    addr: Option<Endpoints>,
     /// Start a sharded store with this many groups of three replicas [default: 3].
     // No environment variable: `SYNOD_GROUPS` lists a node's group ids, and this is a count.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
@@ -104,13 +108,13 @@ pub(crate) struct BenchFlags {
     commit: Option<CommitProtocol>,
     /// Add this round-trip time, such as 2ms, to all peer and client connections.
     #[arg(long, env = "SYNOD_ROUND_TRIP", default_value = "0ms")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_name = "DURATION", value_parser = parse_duration)]
     round_trip: Duration,
     /// Run primary and backup without a log.
     #[arg(long, env = "SYNOD_IN_MEMORY", value_parser = FalseyValueParser::new())]
     in_memory: bool,
     /// Start the replicas with --leader-lease.
-    // No environment variable: the setting of a running store's nodes would conflict with `--peers`.
+    // No environment variable: the setting of a running store's nodes would conflict with `--addr`.
     #[arg(long)]
     leader_lease: bool,
     /// Run this many clients, each with one request in flight.
@@ -120,18 +124,19 @@ pub(crate) struct BenchFlags {
     /// Use this many connections [default: one per 64 clients].
     #[arg(long, env = "SYNOD_CONNECTIONS")]
     connections: Option<u16>,
-    /// Write values of this many bytes.
-    #[arg(long, env = "SYNOD_SIZE", default_value_t = 256)]
-    size: usize,
+    /// Write values of this size.
+    #[arg(long, env = "SYNOD_SIZE", default_value = "256B", value_parser = parse_size)]
+    size: u64,
     /// Use this many keys or locks.
     #[arg(long, env = "SYNOD_KEYS", default_value_t = 10_000)]
     #[arg(value_parser = value_parser!(u64).range(1..))]
     keys: u64,
-    /// Measure for this many seconds.
-    #[arg(long, env = "SYNOD_SECONDS", default_value = "5", value_parser = parse_seconds)]
-    seconds: Duration,
-    /// Run for this many seconds before measuring.
-    #[arg(long, env = "SYNOD_WARMUP", default_value = "1", value_parser = parse_seconds)]
+    /// Measure for this long.
+    #[arg(long, env = "SYNOD_DURATION", default_value = "5s", value_parser = parse_duration)]
+    duration: Duration,
+    /// Run for this long before measuring.
+    #[arg(long, env = "SYNOD_WARMUP", default_value = "1s", value_parser = parse_duration)]
+    #[arg(value_name = "DURATION")]
     warmup: Duration,
     /// Use this seed for all random choices.
     #[arg(long, env = "SYNOD_SEED", default_value_t = 1)]
@@ -139,15 +144,20 @@ pub(crate) struct BenchFlags {
 }
 
 /// Runs the benchmark. Fails if any request does.
-pub(crate) async fn run(
-    flags: &BenchFlags,
-    store: StoreKind,
-    format: Format,
-) -> Result<(), CliError> {
+pub(crate) async fn run(flags: &BenchFlags, format: Format) -> Result<(), CliError> {
+    let running = find_running(flags).await?;
+    let store = match &running {
+        Some(StoreAddr::Pb { .. }) => return Err(unsupported_by_pb("bench --addr")),
+        Some(StoreAddr::Shard { .. }) => Some(StoreKind::Shard),
+        _ => flags.store,
+    };
     let topology = topology(flags, store)?;
     supervise(None, async |dir| {
-        let is_sharded = matches!(topology, Topology::Sharded(_));
-        let mut report = run_workload(flags, topology, dir).await?;
+        let store = match topology {
+            Topology::Sharded(_) => StoreKind::Shard,
+            _ => store.unwrap_or(StoreKind::Kv),
+        };
+        let mut report = run_workload(flags, topology, running, dir).await?;
         // The first four keys are shared with the reports of `demo`, `chaos` and `check`; the rest
         // repeat the flags.
         let fields = json!({
@@ -158,12 +168,12 @@ pub(crate) async fn run(
             "mix": value_name(&flags.workload),
             "clients": flags.clients,
             "size": flags.size,
-            "store": value_name(if is_sharded { &StoreKind::Shard } else { &store }),
+            "store": value_name(&store),
             "keys": flags.keys,
             "colocated": flags.colocated,
             "in_memory": flags.in_memory,
             // The setting of a running store is not known.
-            "leader_lease": flags.peers.is_none().then_some(flags.leader_lease),
+            "leader_lease": flags.addr.is_none().then_some(flags.leader_lease),
             "cross": flags.cross,
             "commit": value_name(&flags.commit.unwrap_or(CommitProtocol::Votes)),
             "round_trip_ms": flags.round_trip.as_secs_f64() * 1e3,
@@ -184,22 +194,38 @@ pub(crate) async fn run(
     .await
 }
 
+/// Returns the service at `--addr`, if that is set.
+async fn find_running(flags: &BenchFlags) -> Result<Option<StoreAddr>, CliError> {
+    let need = match flags.workload {
+        _ if flags.addr.is_none() => return Ok(None),
+        WorkloadKind::Lock => Need::Locks,
+        workload if workload.is_transactional() => Need::Transactions,
+        _ => Need::Keys,
+    };
+    let client = ClientFlags { addr: flags.addr.clone(), timeout: REQUEST_TIMEOUT };
+    StoreAddr::find(&client, need).await.map(Some)
+}
+
 /// Returns the topology that the flags describe. Rejects flags that would have no effect.
-fn topology(flags: &BenchFlags, store: StoreKind) -> Result<Topology, CliError> {
+fn topology(flags: &BenchFlags, store: Option<StoreKind>) -> Result<Topology, CliError> {
     let is_txn = flags.workload.is_transactional();
     let is_sharded =
-        store == StoreKind::Shard || is_txn || flags.groups.is_some() || flags.colocated;
-    let is_pb = store == StoreKind::Pb;
+        store == Some(StoreKind::Shard) || is_txn || flags.groups.is_some() || flags.colocated;
+    let is_pb = store == Some(StoreKind::Pb);
     let is_lock = flags.workload == WorkloadKind::Lock;
     let can_cross = matches!(flags.workload, WorkloadKind::Txn | WorkloadKind::Bank);
     let conflicts = [
         (is_pb && is_sharded, "a primary/backup store has no groups and no transactions"),
-        (is_pb && flags.peers.is_some(), "--store pb starts its own nodes: omit --peers"),
+        (
+            store == Some(StoreKind::Kv) && is_sharded,
+            "--store kv has one group, and no transactions",
+        ),
+        (flags.size > kvpaxos::MAX_VALUE as u64, "--size exceeds the largest value, 1MiB"),
         (is_lock && (is_pb || is_sharded), "the lock workload takes no --store and no groups"),
         (flags.leader_lease && is_pb, "a primary/backup store has no leader lease"),
         (
-            flags.leader_lease && flags.peers.is_some(),
-            "with --peers, set --leader-lease on the nodes",
+            flags.leader_lease && flags.addr.is_some(),
+            "with --addr, set --leader-lease on the nodes",
         ),
         (flags.in_memory && !is_pb, "--in-memory needs --store pb"),
         (flags.commit.is_some() && !is_txn, "--commit needs a workload of transactions"),
@@ -211,7 +237,7 @@ fn topology(flags: &BenchFlags, store: StoreKind) -> Result<Topology, CliError> 
     }
     let groups = 1..=flags.groups.unwrap_or(DEFAULT_GROUPS);
     Ok(match store {
-        StoreKind::Pb => Topology::PrimaryBackup { durable: !flags.in_memory },
+        Some(StoreKind::Pb) => Topology::PrimaryBackup { durable: !flags.in_memory },
         _ if is_lock => Topology::Locks,
         _ if flags.colocated => Topology::Sharded(vec![groups.collect()]),
         _ if is_sharded => Topology::Sharded(groups.map(|gid| vec![gid]).collect()),
@@ -219,10 +245,11 @@ fn topology(flags: &BenchFlags, store: StoreKind) -> Result<Topology, CliError> 
     })
 }
 
-/// Starts a cluster unless `--peers` is set, runs the clients, and returns their measurements.
+/// Starts a cluster unless `--addr` is set, runs the clients, and returns their measurements.
 async fn run_workload(
     flags: &BenchFlags,
     topology: Topology,
+    running: Option<StoreAddr>,
     dir: &Path,
 ) -> Result<Value, CliError> {
     let mut nodes = Processes::with_topology(topology, dir, REPLICAS)?;
@@ -230,16 +257,15 @@ async fn run_workload(
     if !flags.round_trip.is_zero() {
         nodes.use_proxy(flags.round_trip)?;
     }
-    if flags.peers.is_none() {
+    if flags.addr.is_none() {
         cluster::start(&mut nodes, flags.groups.unwrap_or(DEFAULT_GROUPS), flags.shards).await?;
     }
-    let endpoints =
-        flags.peers.clone().map_or_else(|| nodes.endpoints(), |peers| NodeAddrs(peers.0));
+    let endpoints = running.map_or_else(|| nodes.endpoints(), |store| NodeAddrs(store.nodes().0));
     let connection_count =
         flags.connections.unwrap_or(flags.clients.div_ceil(CLIENTS_PER_CONNECTION));
     let seeds = (0..connection_count.max(1)).map(|number| flags.seed ^ u64::from(number));
     let client_numbers = 0..u64::from(flags.clients);
-    let durations = (flags.warmup, flags.seconds);
+    let durations = (flags.warmup, flags.duration);
     if flags.workload == WorkloadKind::Lock {
         let mut clients = Vec::new();
         let connect =
@@ -281,7 +307,7 @@ async fn run_workload(
     }
     let clients = setup_tasks.join_all().await.into_iter().collect::<Result<_, CliError>>()?;
     let report = measure(clients, durations, &nodes.pids()).await;
-    if flags.peers.is_some() {
+    if flags.addr.is_some() {
         delete_keys(&connections[0], flags.workload).await;
     }
     let mut report = report?;
@@ -334,7 +360,7 @@ impl Workload {
                 );
             }
         }
-        let value = vec![b'v'; flags.size].into();
+        let value = vec![b'v'; flags.size as usize].into();
         let keys_by_group = by_group.into_values().collect();
         Ok(Self { flags: flags.clone(), value, map, keys_by_group, cumulative_weights })
     }
@@ -448,4 +474,4 @@ Examples:
   synod bench put --store pb --clients 1         a primary and its backup
   synod bench lock --keys 1                      all clients compete for one lock
   synod bench txn --groups 4 --cross 10 --round-trip 2ms --commit classic -o json
-  synod bench mixed --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003";
+  synod bench mixed --addr 127.0.0.1:7001 --size 4KiB --duration 30s";

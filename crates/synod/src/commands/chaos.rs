@@ -14,7 +14,7 @@ use crate::{
     addresses::Addresses,
     commands::member,
     error::CliError,
-    flags::{Format, StoreKind, TestbedFlags, parse_seconds, value_name},
+    flags::{Format, StoreKind, TestbedFlags, parse_duration, value_name},
     local_cluster::{Reporter, new_testbed, supervise},
     store::{self, StoreAddr},
 };
@@ -42,9 +42,12 @@ const MOVE_SALT: u64 = 0x407E;
 /// The flags of `synod chaos`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ChaosFlags {
-    /// Inject faults for this many seconds.
-    #[arg(long, env = "SYNOD_SECONDS", default_value = "60", value_parser = parse_seconds)]
-    seconds: Duration,
+    /// Run the test on this kind of store.
+    #[arg(long, env = "SYNOD_STORE", value_name = "KIND", default_value = "kv")]
+    store: StoreKind,
+    /// Inject faults for this long.
+    #[arg(long, env = "SYNOD_DURATION", default_value = "60s", value_parser = parse_duration)]
+    duration: Duration,
     /// Start the replicas with --leader-lease.
     #[arg(long, env = "SYNOD_LEADER_LEASE", value_parser = FalseyValueParser::new())]
     leader_lease: bool,
@@ -56,11 +59,8 @@ pub(crate) struct ChaosFlags {
 }
 
 /// Runs the chaos test. Fails if it is interrupted or a check fails.
-pub(crate) async fn run(
-    flags: &ChaosFlags,
-    store: StoreKind,
-    format: Format,
-) -> Result<(), CliError> {
+pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliError> {
+    let store = flags.store;
     if store == StoreKind::Pb {
         return Err(store::unsupported_by_pb("chaos"));
     }
@@ -76,7 +76,7 @@ pub(crate) async fn run(
         if let (Connections::Shard(store), false) = (&connections, flags.replace) {
             kill_new_group(&mut testbed, store).await?;
         }
-        let end = Instant::now() + flags.seconds;
+        let end = Instant::now() + flags.duration;
         let moves = move_shards(&connections, &recorder, testbed.seed, end);
         let faults = async {
             match flags.replace {
@@ -85,11 +85,11 @@ pub(crate) async fn run(
             }
         };
         testbed.moves = tokio::try_join!(moves, faults)?.0;
-        let seconds = flags.seconds.as_secs_f64();
+        let seconds = flags.duration.as_secs_f64();
         let lease = if flags.leader_lease { " --leader-lease" } else { "" };
         let replace = if flags.replace { " --replace" } else { "" };
         let command =
-            format!("chaos --store {} --seconds {seconds}{lease}{replace}", value_name(&store));
+            format!("chaos --store {} --duration {seconds}s{lease}{replace}", value_name(&store));
         reporter.finish(&mut testbed, workload, &command).await
     })
     .await
@@ -237,4 +237,4 @@ Examples:
   synod chaos                                    kill nodes of one group for a minute
   synod chaos --store shard                      also kill a new group and move shards
   synod chaos --replace                          lose a disk every 5 s and replace its replica
-  synod chaos --seconds 10 --seed 7 --history run.jsonl";
+  synod chaos --duration 10s --seed 7 --history run.jsonl";

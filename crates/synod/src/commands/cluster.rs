@@ -13,7 +13,10 @@ use clap::{
     Args, Subcommand, ValueEnum,
     builder::{BoolishValueParser, FalseyValueParser},
 };
+use futures_util::future::join_all;
+use net::CallError;
 use paxosrsm::{Codec, RetryingClient};
+use protocol::NodeId;
 use serde_json::json;
 use shardkv::{ConfigNum, Gid, Query, QueryResult, ShardId};
 use shardmaster::{Change, Client, JoiningGroup, Refusal};
@@ -22,10 +25,10 @@ use tokio::time::{Instant, sleep};
 use crate::{
     addresses::Addresses,
     commands::status::{self, PROBE_TIMEOUT, RETRY_INTERVAL},
-    endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{ClientFlags, Format},
     output::{self, row},
+    store::{Need, StoreAddr},
 };
 
 /// The time limit for `--wait` and `--drain`, unless `--timeout` is longer.
@@ -39,9 +42,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct ClusterFlags {
     #[command(subcommand)]
     command: ClusterCommand,
-    /// Connect to these shardmaster replicas: 1=127.0.0.1:7001,2=...
-    #[arg(long, global = true, env = "SYNOD_MASTER")]
-    master: Option<Endpoints>,
     #[command(flatten)]
     client: ClientFlags,
 }
@@ -144,11 +144,10 @@ pub(crate) enum Scheme {
 
 pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliError> {
     let seed = u64::from(std::process::id());
-    let master = flags.master.ok_or_else(|| CliError::usage(crate::store::MISSING_MASTER))?;
-    let master = master.resolve(Duration::from_millis(flags.client.timeout)).await?;
+    let master = StoreAddr::find(&flags.client, Need::Shardmaster).await?.nodes();
     let store = shardkv::Connections::new(Arc::new(net::TcpNetwork), master.0, seed);
     let mut master = Client::new(store.master().clone(), seed);
-    master.timeout = Duration::from_millis(flags.client.timeout);
+    master.timeout = flags.client.timeout;
     let mut admin = Admin { store, master, format };
     match flags.command {
         ClusterCommand::Members => admin.print_members().await,
@@ -416,6 +415,7 @@ impl Admin {
         let timeout = self.master.timeout;
         let deadline = Instant::now() + timeout;
         let leader = loop {
+            check_group_id(&group).await?;
             let nodes = status::replica_statuses(&group, PROBE_TIMEOUT).await;
             match status::check_quorum(&nodes) {
                 Ok((leader, _)) => break leader.replica.clone(),
@@ -425,7 +425,7 @@ impl Admin {
                 Err(problem) => {
                     let error = nodes.iter().find_map(|(_, status)| status.as_ref().err());
                     let error = error.map_or(String::new(), |error| format!(" ({error})"));
-                    let hint = "start its nodes with synod shard and this --master";
+                    let hint = "start its nodes with `synod serve shardkv`, and this shardmaster as --master";
                     let message = format!("it has {problem}{error}; {hint}");
                     return Err(CliError::new(Exit::Environment, message));
                 }
@@ -518,6 +518,21 @@ fn wait_failed(num: ConfigNum, reason: impl std::fmt::Display) -> CliError {
     CliError::new(Exit::Unknown, message)
 }
 
+/// Fails if nodes of `group` answer, but none of them hosts a group with its id.
+pub(crate) async fn check_group_id(
+    group: &paxosrsm::Connections<shardkv::Group>,
+) -> Result<(), CliError> {
+    let ask = |node: &NodeId| tokio::time::timeout(PROBE_TIMEOUT, group.status(*node));
+    let replies =
+        Vec::from_iter(join_all(group.servers().iter().map(ask)).await.into_iter().flatten());
+    let is_foreign = replies.iter().any(|reply| matches!(reply, Err(CallError::UnexpectedReply)));
+    if is_foreign && !replies.iter().any(Result::is_ok) {
+        let message = "that group has another id: give --group one of its nodes' --groups";
+        return Err(CliError::new(Exit::NotFound, message));
+    }
+    Ok(())
+}
+
 /// Asks a group for its configuration and the shards that it serves.
 pub(crate) async fn group_overview(
     group: paxosrsm::Connections<shardkv::Group>,
@@ -532,15 +547,16 @@ pub(crate) async fn group_overview(
 
 const MEMBERS_HELP: &str = "\
 Examples:
-  synod cluster members --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
-  SYNOD_MASTER=1=127.0.0.1:7001 synod cluster members -o json
+  synod cluster members
+  synod cluster members --addr db1:7301 -o json
 
 INSTALLED is the latest configuration for which the group has received all its shards. A group
 that has left is listed until its shards have migrated.";
 
 const JOIN_HELP: &str = "\
 Example:
-  synod cluster join --group 1 --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 --wait
+  synod cluster join --group 1 --wait \\
+      --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013
 
 The group must be running and have a leader. --wait gives up after a minute, or after --timeout
 if that is longer. Repeat the command to keep waiting.

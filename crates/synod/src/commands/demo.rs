@@ -18,7 +18,7 @@ use viewservice::SERVICE_NODE;
 use crate::{
     commands::shell::{self, ShellFlags},
     error::CliError,
-    flags::{Format, StoreKind, TestbedFlags, value_name},
+    flags::{Format, StoreKind, TestbedFlags, parse_duration, value_name},
     local_cluster::{Reporter, new_testbed, supervise},
 };
 
@@ -29,14 +29,14 @@ const ACCOUNTS: u64 = 1_000;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DemoFlags {
     /// Run the demo on this kind of store.
-    #[arg(long, env = "SYNOD_LAYER", default_value = "shard")]
-    layer: StoreKind,
+    #[arg(long, env = "SYNOD_STORE", value_name = "KIND", default_value = "shard")]
+    store: StoreKind,
     /// Exit after the verdict instead of opening a shell.
     #[arg(long, env = "SYNOD_NO_SHELL", value_parser = FalseyValueParser::new())]
     no_shell: bool,
     /// Wait this long between two events.
     #[arg(long, env = "SYNOD_PAUSE", default_value = "1500ms")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_name = "DURATION", value_parser = parse_duration)]
     pause: Duration,
     #[command(flatten)]
     testbed: TestbedFlags,
@@ -47,7 +47,7 @@ pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliErro
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let can_partition = true;
         let reporter = Reporter::new(&flags.testbed, format)?;
-        let mut testbed = new_testbed(flags.layer, &flags.testbed, dir, can_partition)?;
+        let mut testbed = new_testbed(flags.store, &flags.testbed, dir, can_partition)?;
         // The last group joins during the demo.
         let workload = testbed.start(GROUPS - 1, ACCOUNTS).await?;
         let connections = testbed.connections.clone();
@@ -59,12 +59,12 @@ pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliErro
             Connections::Shard(store) => demo.run_shard_faults(store).await?,
         }
         demo.pause().await;
-        let layer = value_name(&flags.layer);
+        let store = value_name(&flags.store);
         let pause = flags.pause.as_millis();
-        let command = format!("demo --no-shell --layer {layer} --pause {pause}ms");
+        let command = format!("demo --no-shell --store {store} --pause {pause}ms");
         reporter.finish(&mut testbed, workload, &command).await?;
         if !flags.no_shell && std::io::stdin().is_terminal() {
-            open_shell(&testbed.nodes, flags.layer, format).await?;
+            open_shell(&testbed.nodes, format).await?;
         }
         Ok(())
     })
@@ -72,20 +72,14 @@ pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliErro
 }
 
 /// Opens `synod shell` on the demo's cluster.
-async fn open_shell(nodes: &Processes, layer: StoreKind, format: Format) -> Result<(), CliError> {
-    let endpoints = nodes.endpoints();
-    let address = match layer {
-        StoreKind::Kv => format!("--peers {endpoints}"),
-        StoreKind::Pb => format!("--view {}", endpoints.0[&SERVICE_NODE]),
-        StoreKind::Shard => format!("--master {endpoints}"),
-    };
+async fn open_shell(nodes: &Processes, format: Format) -> Result<(), CliError> {
     let pids = nodes.running().into_iter().zip(nodes.pids());
     let pids: Vec<_> = pids.map(|(node, pid)| format!("{}={pid}", node.0)).collect();
     eprintln!("\nThe nodes run until you quit. Their process ids, for kill -9: {}", pids.join(" "));
-    let command = format!("shell {address}");
-    eprintln!("$ synod {command} --store {}", value_name(&layer));
+    let command = format!("shell --addr {}", nodes.client_addr());
+    eprintln!("$ synod {command}");
     let flags = ShellFlags::try_parse_from(command.split(' ')).map_err(check_failed)?;
-    shell::run(&flags, layer, format).await
+    shell::run(&flags, format).await
 }
 
 /// The fault sequences, one for each kind of store. Unsharded stores use `Gid::NONE` as their group
@@ -237,6 +231,6 @@ pub(crate) const HELP: &str = "\
 Examples:
   synod demo                           faults, a verdict, then a shell on the cluster
   synod demo --no-shell --seed 1       exit with the verdict
-  synod demo --layer kv                one group, whose leader is killed and cut off
-  synod demo --layer pb                a primary and a backup
+  synod demo --store kv                one group, whose leader is killed and cut off
+  synod demo --store pb                a primary and a backup
   synod demo --history run.jsonl       then: synod check history run.jsonl";

@@ -14,17 +14,17 @@ use serde_json::{Value, json};
 
 use crate::{
     error::{CliError, Exit},
-    flags::{Format, StoreFlags, StoreKind},
+    flags::{ClientFlags, Format},
     output,
     output_file::OutputFile,
-    store::{Client, StoreAddr},
+    store::{Client, Need, StoreAddr},
 };
 
 /// The commands that read and write keys.
 #[derive(Subcommand)]
 pub(crate) enum KvCommand {
     /// Set a key.
-    #[command(after_help = PUT_HELP)]
+    #[command(visible_alias = "set", after_help = PUT_HELP)]
     Put(KeyValue),
     /// Append to a key's value.
     #[command(after_help = APPEND_HELP)]
@@ -33,7 +33,7 @@ pub(crate) enum KvCommand {
     #[command(after_help = GET_HELP)]
     Get(GetFlags),
     /// Delete a key, or all keys with a prefix.
-    #[command(after_help = DELETE_HELP)]
+    #[command(visible_alias = "del", after_help = DELETE_HELP)]
     Delete {
         /// Delete this key.
         #[arg(value_parser = raw_bytes())]
@@ -45,7 +45,7 @@ pub(crate) enum KvCommand {
         #[arg(long)]
         base64: bool,
     },
-    /// Set a key if its current value or version matches (compare-and-set).
+    /// Set a key if its value or version matches (compare-and-set).
     #[command(after_help = CAS_HELP)]
     Cas {
         #[command(flatten)]
@@ -143,13 +143,11 @@ pub(crate) struct CasCondition {
 /// Runs a command from the command line, where the value `-` means standard input.
 pub(crate) async fn run(
     mut command: KvCommand,
-    store_flags: &StoreFlags,
-    store: StoreKind,
+    flags: &ClientFlags,
     format: Format,
 ) -> Result<(), CliError> {
-    let store_addr = StoreAddr::from_flags(store, store_flags).await?;
-    let timeout = store_flags.timeout();
-    let mut client = store_addr.client(timeout);
+    let store_addr = StoreAddr::find(flags, Need::Keys).await?;
+    let mut client = store_addr.client(flags.timeout)?;
     if let KvCommand::Put(pair) | KvCommand::Append(pair) | KvCommand::Cas { pair, .. } =
         &mut command
         && pair.value == "-"
@@ -160,7 +158,7 @@ pub(crate) async fn run(
         std::io::stdin().take(limit).read_to_end(&mut value)?;
         pair.value = value.into();
     }
-    let result = execute(command, &mut client, &store_addr, timeout, format).await;
+    let result = execute(command, &mut client, &store_addr, flags.timeout, format).await;
     client.drain().await;
     result
 }
@@ -192,7 +190,7 @@ pub(crate) async fn execute(
             Err(CliError::usage("an empty prefix would delete every key: give at least one byte"))
         }
         KvCommand::Delete { key, base64, .. } => {
-            let connections = store_addr.connect(std::process::id().into());
+            let connections = store_addr.connect(std::process::id().into())?;
             let count = connections.delete_prefix(decode_key(&key, base64)?, timeout).await?;
             let table = format!("ok, keys deleted: {count}");
             output::print_result(format, &json!({"count": count}), &count.to_string(), &table)
@@ -361,7 +359,7 @@ Examples:
   synod get greeting
   synod get greeting -o json           with its version, for cas --if-version
   synod get picture --to picture.png   the exact bytes, without a newline
-  synod get greeting --view 127.0.0.1:7100
+  synod get greeting --addr 127.0.0.1:7100
 
 Prints the value and a newline. Control characters are escaped only on a terminal.";
 

@@ -19,9 +19,9 @@ use tokio::{sync::mpsc, task::JoinSet};
 
 use crate::{
     error::{CliError, Exit},
-    flags::{Format, StoreFlags, StoreKind},
+    flags::{ClientFlags, Format},
     output,
-    store::{Client, StoreAddr},
+    store::{Client, Need, StoreAddr},
 };
 
 const MAX_BATCH_LINES: usize = 256;
@@ -55,26 +55,21 @@ pub(crate) struct LoadFlags {
     #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
     clients: u16,
     #[command(flatten)]
-    store_flags: StoreFlags,
+    client: ClientFlags,
 }
 
 type Batch = Vec<(Bytes, Bytes)>;
 
-pub(crate) async fn run(
-    flags: &LoadFlags,
-    kind: StoreKind,
-    format: Format,
-) -> Result<(), CliError> {
+pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliError> {
     let start = Instant::now();
     // The low bits are left free for each client's number.
     let seed = u64::from(std::process::id()) << 16;
-    let connections = StoreAddr::from_flags(kind, &flags.store_flags).await?.connect(seed);
+    let connections = StoreAddr::find(&flags.client, Need::Keys).await?.connect(seed)?;
     let mut writers = JoinSet::new();
     let mut queues = Vec::new();
     for number in 0..flags.clients {
         let (queue, batches) = mpsc::channel(MAX_QUEUED_BATCHES);
-        let client =
-            Client::new(&connections, seed + u64::from(number), flags.store_flags.timeout());
+        let client = Client::new(&connections, seed + u64::from(number), flags.client.timeout);
         writers.spawn(write_batches(client, batches));
         queues.push(queue);
     }

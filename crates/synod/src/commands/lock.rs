@@ -1,28 +1,24 @@
-//! `synod lock`: runs a lock service, holds one of its locks, lists them, or shows its health.
+//! `synod lock`: holds a lock, lists the locks, or shows the health of their service.
 
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use futures_util::FutureExt;
-use humantime::parse_duration;
 use lockmgr::{
-    Connections, Error, LockMode, LockSpec, LockStateMachine, LockView, OwnerOptions, Policy,
-    Query, Session, TableView, Token,
+    Connections, Error, LockMode, LockSpec, LockView, OwnerOptions, Session, TableView, Token,
 };
 use net::TcpNetwork;
-use paxosrsm::Codec;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
-    commands::{node::ReplicaFlags, status},
-    endpoints::Endpoints,
+    commands::status::{self, StatusFlags},
     error::{CliError, Exit},
-    flags::Format,
+    flags::{ClientFlags, Format, parse_duration},
     output::{self, row},
-    settings,
+    store::{Need, StoreAddr},
     supervisor::{Signals, SupervisedCommand, exit_code_for},
 };
 
@@ -41,45 +37,15 @@ pub(crate) struct LockFlags {
 /// The subcommands of `synod lock`.
 #[derive(Subcommand)]
 pub(crate) enum LockCommand {
-    /// Run a replica of a lock service.
-    #[command(after_help = SERVE_HELP)]
-    Serve(ServeFlags),
     /// Run a command while holding a lock.
     #[command(after_help = WITH_HELP)]
     With(WithFlags),
     /// List the first 256 locks with their holders and waiters.
-    #[command(after_help = "Example:\n  synod lock list --locks 1=127.0.0.1:7200")]
-    List(LockEndpoints),
+    #[command(after_help = "Example:\n  synod lock list --addr 127.0.0.1:7200")]
+    List(ClientFlags),
     /// Show the health of a lock service and the state of each replica, like `synod status`.
-    #[command(after_help = "Example:\n  synod lock status --wait 30s --locks 127.0.0.1:7201")]
-    Status {
-        /// Wait up to this long, such as 30s, for the service to serve.
-        #[arg(long, default_value = "0s", value_parser = parse_duration)]
-        wait: Duration,
-        #[command(flatten)]
-        endpoints: LockEndpoints,
-    },
-}
-
-/// The flags of `synod lock serve`.
-#[derive(Args)]
-pub(crate) struct ServeFlags {
-    #[command(flatten)]
-    replica: ReplicaFlags,
-    /// Set the deadlock policy of a new service: detect, wound-wait or wait-die.
-    #[arg(long, env = "SYNOD_POLICY", default_value = "detect")]
-    policy: Policy,
-}
-
-/// The flags for connecting to a lock service.
-#[derive(Args)]
-pub(crate) struct LockEndpoints {
-    /// Connect to these replicas of the lock service: HOST:PORT,... or 1=HOST:PORT,2=...
-    #[arg(long, env = "SYNOD_LOCKS")]
-    locks: Endpoints,
-    /// Retry for this many milliseconds. When acquiring a lock, --wait is added to this limit.
-    #[arg(long, env = "SYNOD_TIMEOUT", default_value_t = 5000, value_name = "MS")]
-    timeout: u64,
+    #[command(after_help = "Example:\n  synod lock status --wait 30s")]
+    Status(StatusFlags),
 }
 
 /// The flags of `synod lock with`.
@@ -92,15 +58,18 @@ pub(crate) struct WithFlags {
     mode: LockMode,
     /// Set the lease: how long the service keeps the lock without a renewal.
     #[arg(long, env = "SYNOD_LEASE", default_value = "30s", value_parser = parse_duration)]
+    #[arg(value_name = "DURATION")]
     lease: Duration,
     /// Keep the lock blocked for this long if its lease expires.
     #[arg(long, env = "SYNOD_LOCK_DELAY", default_value = "0s", value_parser = parse_duration)]
+    #[arg(value_name = "DURATION")]
     lock_delay: Duration,
-    /// Wait this long for the lock; 0s fails immediately if it is held.
+    /// Wait this long for the lock, on top of --timeout; 0s fails immediately if it is held.
     #[arg(long, env = "SYNOD_WAIT", default_value = "10s", value_parser = parse_duration)]
+    #[arg(value_name = "DURATION")]
     wait: Duration,
     #[command(flatten)]
-    endpoints: LockEndpoints,
+    client: ClientFlags,
     /// Run this command with these arguments.
     #[arg(last = true, required = true)]
     command: Vec<String>,
@@ -109,14 +78,6 @@ pub(crate) struct WithFlags {
 /// Runs a subcommand of `synod lock`.
 pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliError> {
     match &flags.command {
-        LockCommand::Serve(ServeFlags { replica, policy }) => {
-            let (node, paxos_config, config, storage, network) = replica
-                .open(settings::LOCKS_SERVICE, vec![("policy", Some(policy.to_string()))])
-                .await?;
-            let server =
-                lockmgr::server::open(paxos_config, config, storage, network, *policy).await?;
-            node.run(server.with_handle(()), format).await
-        }
         LockCommand::With(with) => match run_with(with, format).await {
             Ok(()) => Ok(()),
             Err(Failure::Error(error)) => Err(error),
@@ -125,28 +86,16 @@ pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliErro
                 std::process::exit(code)
             }
         },
-        LockCommand::Status { wait, endpoints } => {
-            status::print_when_serving(async || inspect(endpoints).await, *wait, format).await
+        LockCommand::Status(flags) => status::run(flags, Need::Locks, format).await,
+        LockCommand::List(flags) => {
+            print_locks(&connect(flags).await?.view(flags.timeout).await?, format)
         }
-        LockCommand::List(endpoints) => print_locks(
-            &connect(endpoints).await?.view(Duration::from_millis(endpoints.timeout)).await?,
-            format,
-        ),
     }
 }
 
-async fn connect(endpoints: &LockEndpoints) -> Result<Connections, CliError> {
-    let nodes = endpoints.locks.resolve(Duration::from_millis(endpoints.timeout)).await?;
+async fn connect(flags: &ClientFlags) -> Result<Connections, CliError> {
+    let nodes = StoreAddr::find(flags, Need::Locks).await?.nodes();
     Ok(Connections::new(Arc::new(TcpNetwork), nodes.0, std::process::id().into()))
-}
-
-async fn inspect(endpoints: &LockEndpoints) -> Result<status::Report, CliError> {
-    let timeout = Duration::from_millis(endpoints.timeout);
-    let nodes = endpoints.locks.resolve(timeout).await?;
-    let (network, seed) = (Arc::new(TcpNetwork), std::process::id().into());
-    let group = paxosrsm::Connections::<LockStateMachine>::new(network, nodes.0.clone(), seed);
-    let query = Query::Inspect("status".into()).to_bytes();
-    Ok(status::inspect_single_group(&nodes, group, query, timeout).await)
 }
 
 fn print_locks(
@@ -238,14 +187,13 @@ async fn interruptible<T>(
 
 /// Runs `synod lock with`: opens a session, runs the command under the lock, and cleans up.
 async fn run_with(flags: &WithFlags, format: Format) -> Result<(), Failure> {
-    let connections = connect(&flags.endpoints).await?;
+    let connections = connect(&flags.client).await?;
     // Without handlers, a signal would leave the lock requested until its lease expires.
     let mut signals = Signals::new()?;
     let options =
         OwnerOptions { lock_delay: flags.lock_delay, ..OwnerOptions::session(flags.lease) };
-    let timeout = Duration::from_millis(flags.endpoints.timeout);
     let seed = std::process::id().into();
-    let open = Session::open(connections, options, timeout, seed);
+    let open = Session::open(connections, options, flags.client.timeout, seed);
     let session = interruptible(signals.next(), open).await?;
     let name = &flags.name;
     let outcome = run_locked(&session, flags, &mut signals).await;
@@ -352,21 +300,12 @@ async fn wait_until_lease_ends(session: &Session, margin: Duration) -> String {
 }
 
 pub(crate) const HELP: &str = "\
-Examples:
-  synod lock serve --id 1 --peers 1=127.0.0.1:7200 --data data/locks --bootstrap
-  synod lock with nightly-backup --locks 1=127.0.0.1:7200 -- ./backup.sh";
-
-const SERVE_HELP: &str = "\
 Example:
-  synod lock serve --id 1 --data data/locks-1 \\
-      --peers 1=127.0.0.1:7201,2=127.0.0.1:7202,3=127.0.0.1:7203
-
-Locks, sessions and tokens survive restarts. A service of three replicas stays available while
-one is down. A replica runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+  synod lock with nightly-backup -- ./backup.sh";
 
 const WITH_HELP: &str = "\
 Example:
-  synod lock with printer --mode S --wait 5m --locks 1=127.0.0.1:7200 -- lp letter.ps
+  synod lock with printer --mode S --wait 5m -- lp letter.ps
 
 The command gets SYNOD_LOCK_NAME, SYNOD_LOCK_SESSION and the fencing token SYNOD_LOCK_TOKEN. Its
 exit code is passed on, as 128 plus the number if a signal ends it. Signals are passed on too, and

@@ -7,8 +7,7 @@ mod recover;
 
 use std::{str::FromStr, sync::Arc, time::Duration};
 
-use clap::{Args, Id, Subcommand};
-use humantime::parse_duration;
+use clap::{Args, Subcommand};
 use net::{Addr, TcpNetwork};
 use paxos::Membership;
 use protocol::{Gid, NodeId};
@@ -18,12 +17,16 @@ pub(crate) use changes::Group;
 
 use crate::{
     addresses::Addresses,
-    commands::status::{self, health::GroupStatus},
-    endpoints::Endpoints,
+    commands::{
+        cluster,
+        status::{self, health::GroupStatus},
+    },
+    endpoints::NodeKind,
     error::{CliError, Exit},
-    flags::{Format, StoreFlags, StoreKind, typed_store},
+    flags::{ClientFlags, Format, parse_duration},
     output::{self, row},
-    store::{self, Connections, StoreAddr},
+    settings,
+    store::{self, Connections, Need, StoreAddr},
 };
 
 const COLUMNS: [&str; 7] = ["NODE", "ROLE", "STATE", "COMMITTED", "BEHIND", "CONTACT", "ADDRESS"];
@@ -34,15 +37,12 @@ const COLUMNS: [&str; 7] = ["NODE", "ROLE", "STATE", "COMMITTED", "BEHIND", "CON
 pub(crate) struct MemberArgs {
     #[command(subcommand)]
     command: MemberCommand,
-    /// Select this group of a sharded store instead of its shardmaster. With --peers, call the
-    /// group there and not at the addresses that the shardmaster has.
+    /// Select this group of a sharded store instead of its shardmaster. If --addr is a node of
+    /// the group, call it there and not at the addresses that the shardmaster has.
     #[arg(long, global = true, env = "SYNOD_GROUP")]
     group: Option<u32>,
-    /// Connect to these replicas of a lock service: HOST:PORT,... or 1=HOST:PORT,2=...
-    #[arg(long, global = true, env = "SYNOD_LOCKS")]
-    locks: Option<Endpoints>,
     #[command(flatten)]
-    store_flags: StoreFlags,
+    client: ClientFlags,
 }
 
 /// The subcommands of `synod member`.
@@ -65,6 +65,7 @@ enum MemberCommand {
         node: u16,
         /// Wait up to this long, such as 10m, for the learner to catch up.
         #[arg(long, default_value = "0s", value_parser = parse_duration)]
+        #[arg(value_name = "DURATION")]
         wait: Duration,
     },
     /// Remove a member for good.
@@ -86,6 +87,7 @@ enum MemberCommand {
         new: NewNode,
         /// Wait up to this long for the new node to catch up.
         #[arg(long, default_value = "10m", value_parser = parse_duration)]
+        #[arg(value_name = "DURATION")]
         wait: Duration,
     },
     /// Set the new addresses of members that have kept their data.
@@ -116,19 +118,14 @@ impl FromStr for NewNode {
     }
 }
 
-/// Runs a subcommand. `typed` are the flags on the command line, and `store` is `--store`.
-pub(crate) async fn run(
-    flags: &MemberArgs,
-    typed: &[Id],
-    store: StoreKind,
-    format: Format,
-) -> Result<(), CliError> {
+/// Runs a subcommand of `synod member`.
+pub(crate) async fn run(flags: &MemberArgs, format: Format) -> Result<(), CliError> {
     if let MemberCommand::Recover(recover) = &flags.command {
-        let (master, timeout) = (flags.store_flags.master.as_ref(), flags.store_flags.timeout());
+        let (master, timeout) = (flags.client.addr.as_ref(), flags.client.timeout);
         let options = recover::Options { group: flags.group.map(Gid), master, timeout, format };
         return recover::run(recover, options).await;
     }
-    let mut group = flags.select_group(typed, store).await?;
+    let mut group = flags.select_group().await?;
     let membership = match &flags.command {
         MemberCommand::List => return print_members(&group.survey().await?, format),
         MemberCommand::Add { node: NewNode(node, addr) } => group.add(*node, addr).await?,
@@ -144,56 +141,48 @@ pub(crate) async fn run(
 }
 
 impl MemberArgs {
-    /// Connects to the group that the flags name. Typed flags win over exported settings.
-    async fn select_group(&self, typed: &[Id], store: StoreKind) -> Result<Group, CliError> {
-        let flags = &self.store_flags;
-        let (timeout, seed) = (flags.timeout(), std::process::id().into());
-        let is_typed = |flag| typed.iter().any(|id| id == flag);
-        let is_store_typed =
-            ["store", "peers", "view", "master", "group"].into_iter().any(is_typed);
-        if let Some(locks) = self.locks.as_ref().filter(|_| is_typed("locks") || !is_store_typed) {
-            let is_store_set = flags.peers.is_some() || flags.master.is_some();
-            if is_store_typed || (is_store_set && !is_typed("locks")) {
-                return Err(CliError::usage(
-                    "both a store and a lock service are given: pass one of --peers, --master and \
-                     --locks",
-                ));
+    /// Connects to the group that the flags name.
+    async fn select_group(&self) -> Result<Group, CliError> {
+        let (timeout, should_retry) = (self.client.timeout, true);
+        let contact = self.client.endpoints().contact(timeout, should_retry).await?;
+        match (contact.kind, self.group) {
+            (NodeKind::ShardNode, Some(gid)) => {
+                let seed = std::process::id().into();
+                let store = shardkv::Connections::new(Arc::new(TcpNetwork), [].into(), seed);
+                let group = store.group_at(Gid(gid), contact.nodes.0);
+                cluster::check_group_id(&group).await?;
+                let command = format!("{} --groups {gid} --master ...", settings::SHARD_SERVICE);
+                Ok(Group::new(group, command, timeout))
             }
-            let nodes = locks.resolve(timeout).await?.0;
-            let locks = paxosrsm::Connections::<lockmgr::LockStateMachine>::new(
-                Arc::new(TcpNetwork),
-                nodes,
-                seed,
-            );
-            return Ok(Group::new(locks, "lock serve".to_owned(), timeout));
+            (NodeKind::ShardNode, None) => Err(CliError::usage(format!(
+                "{}: this is a shard node: add --group, or give the shardmaster's address",
+                contact.addr
+            ))),
+            (_, gid) => {
+                let need = if gid.is_some() { Need::Shardmaster } else { Need::Any };
+                let store_addr = StoreAddr::resolve(contact, need, timeout).await?;
+                connect(&store_addr, gid.map_or(Gid::NONE, Gid), timeout).await
+            }
         }
-        if let (Some(gid), Some(peers)) = (self.group, &flags.peers)
-            && is_typed("group")
-            && is_typed("peers")
-        {
-            let store = shardkv::Connections::new(Arc::new(TcpNetwork), [].into(), seed);
-            let group = store.group_at(Gid(gid), peers.resolve(timeout).await?.0);
-            return Ok(Group::new(group, format!("shard --groups {gid} --master ..."), timeout));
-        }
-        let kind = match (typed_store(typed, store)?, is_typed("group")) {
-            (None | Some(StoreKind::Shard), true) => StoreKind::Shard,
-            (_, true) => return Err(CliError::usage("only a sharded store has a --group")),
-            (kind, false) => kind.unwrap_or(store),
-        };
-        let store_addr = StoreAddr::from_flags(kind, flags).await?;
-        connect(&store_addr, self.group.map_or(Gid::NONE, Gid), timeout).await
     }
 }
 
-/// Connects to a group of a store. [`Gid::NONE`] selects the shardmaster of a sharded store.
+/// Connects to a group of a service. [`Gid::NONE`] selects the shardmaster of a sharded store.
 pub(crate) async fn connect(
     store_addr: &StoreAddr,
     gid: Gid,
     timeout: Duration,
 ) -> Result<Group, CliError> {
     let seed = std::process::id().into();
-    match (store_addr.connect(seed), store_addr) {
-        (Connections::Kv(group), _) => Ok(Group::new(group, "kv".to_owned(), timeout)),
+    if let StoreAddr::Locks { peers } = store_addr {
+        let (network, nodes) = (Arc::new(TcpNetwork), peers.0.clone());
+        let locks = paxosrsm::Connections::<lockmgr::LockStateMachine>::new(network, nodes, seed);
+        return Ok(Group::new(locks, settings::LOCKS_SERVICE.to_owned(), timeout));
+    }
+    match (store_addr.connect(seed)?, store_addr) {
+        (Connections::Kv(group), _) => {
+            Ok(Group::new(group, settings::KV_SERVICE.to_owned(), timeout))
+        }
         (Connections::Shard(store), StoreAddr::Shard { master }) if gid.is_some() => {
             let mut client = shardmaster::Client::new(store.master().clone(), seed);
             client.timeout = timeout;
@@ -203,19 +192,22 @@ pub(crate) async fn connect(
                 Err(error) => client.newest_known_map().await.ok_or(error)?,
             };
             if map.members(gid).is_none() {
-                let hint = "if it has not joined yet, add --peers with its addresses";
+                let hint = "if it has not joined yet, give one of its nodes as --addr";
                 return Err(CliError::new(Exit::NotFound, format!("there is no {gid}: {hint}")));
             }
-            let command = format!("shard --groups {} --master {master}", gid.0);
+            let command =
+                format!("{} --groups {} --master {master}", settings::SHARD_SERVICE, gid.0);
             let mut group = Group::new(store.group(gid, &map), command, timeout);
             let others = map.groups.keys().chain(map.removed.keys()).filter(|other| **other != gid);
             group.neighbors =
                 others.filter_map(|other| map.members(*other).cloned()).flatten().collect();
             Ok(group)
         }
-        (Connections::Shard(store), _) => {
-            Ok(Group::new(store.master().clone(), "master".to_owned(), timeout))
-        }
+        (Connections::Shard(store), _) => Ok(Group::new(
+            store.master().clone(),
+            settings::SHARDMASTER_SERVICE.to_owned(),
+            timeout,
+        )),
         (Connections::Pb(_), _) => Err(store::unsupported_by_pb("member")),
     }
 }
@@ -259,8 +251,8 @@ fn print_membership(membership: &Membership, format: Format) -> Result<(), CliEr
 }
 
 pub(crate) const HELP: &str = "\
---peers selects a single group, --master a shardmaster, --master with --group N a group of a sharded
-store, and --locks a lock service. One address of the group is enough.
+--addr selects the group: one of its nodes is enough. In a sharded store, it selects the shardmaster,
+and --group N one of the groups.
 
 Each command can be repeated, and continues where it was interrupted. It prints its steps on
 standard error, and then the voters as --peers takes them.
@@ -270,29 +262,30 @@ command), 6 no leader or the new node is unreachable.";
 
 const LIST_HELP: &str = "\
 Examples:
-  synod member list --peers 127.0.0.1:7001
-  synod member list --master 127.0.0.1:7301 --group 2 -o json
+  synod member list --addr 127.0.0.1:7001
+  synod member list --addr 127.0.0.1:7301 --group 2 -o json
 
 COMMITTED is what the member reports itself. BEHIND is the number of slots that it lacks, and
 CONTACT the time since its last reply, both as the leader sees them.";
 
 const ADD_HELP: &str = "\
 Example:
-  synod kv --bootstrap --join --id 4 --data data/4 --peers 4=db4:7001,1=db1:7001 &
-  synod member add 4=db4:7001 --peers db1:7001
-  synod member promote 4 --wait 10m --peers db1:7001
+  synod serve kvpaxos --bootstrap --join --id 4 --data data/4 \\
+      --peers 4=db4:7001,1=db1:7001 &
+  synod member add 4=db4:7001 --addr db1:7001
+  synod member promote 4 --wait 10m --addr db1:7001
 
 The id must be new to the group, and in a sharded store to the whole store.";
 
 const PROMOTE_HELP: &str = "\
 Example:
-  synod member promote 4 --wait 10m --peers db1:7001
+  synod member promote 4 --wait 10m --addr db1:7001
 
 A learner is refused until it has caught up, because a voter that lags can stall the group.";
 
 const REMOVE_HELP: &str = "\
 Example:
-  synod member remove 3 --peers db1:7001
+  synod member remove 3 --addr db1:7001
 
 A leader hands the leadership over first. The removed node exits with 0 once it has no group left.
 Its id can never be used again. A removal is refused unless a majority of the remaining voters is
@@ -300,9 +293,10 @@ healthy.";
 
 const REPLACE_HELP: &str = "\
 Examples:
-  synod kv --bootstrap --join --id 4 --data data/4 --peers 4=db4:7001,1=db1:7001 &
-  synod member replace 3 4=db4:7001 --peers db1:7001
-  synod member replace 13 14=db4:7311 --master db1:7301 --group 1
+  synod serve kvpaxos --bootstrap --join --id 4 --data data/4 \\
+      --peers 4=db4:7001,1=db1:7001 &
+  synod member replace 3 4=db4:7001 --addr db1:7001
+  synod member replace 13 14=db4:7311 --addr db1:7301 --group 1
 
 The new node is added as a learner and catches up. It is then promoted and the old one is removed,
 in the order that needs the fewest nodes to stay up. The new node may have the old one's address,
@@ -310,7 +304,8 @@ but never its id.";
 
 const MOVE_HELP: &str = "\
 Examples:
-  synod kv --data data/2 --peers 1=db1:7001,2=db9:7001,3=db3:7001 &
-  synod member move 2=db9:7001 --peers db1:7001
+  synod serve kvpaxos --data data/2 \\
+      --peers 1=db1:7001,2=db9:7001,3=db3:7001 &
+  synod member move 2=db9:7001 --addr db1:7001
 
 Start each member at its new address first. An address at which it does not answer is refused.";

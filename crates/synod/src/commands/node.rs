@@ -1,6 +1,4 @@
-//! The commands that create and run a node: `init`, `kv`, `master`, `shard`, `view` and `pb`.
-//!
-//! `view` runs the view service of a primary/backup store, and `pb` one of its servers.
+//! `synod serve`: runs a node of one layer.
 //!
 //! A start that fails changes nothing. It checks the flags, the directory and the address before it
 //! opens the log, and notes its settings only once the server listens.
@@ -16,7 +14,7 @@ use std::{
 };
 
 use clap::{
-    Args,
+    Args, Subcommand,
     builder::{BoolishValueParser, FalseyValueParser},
 };
 use net::{Addr, IdentityError, Network, RunningNode, TcpNetwork};
@@ -36,12 +34,12 @@ use crate::{
     addresses::{Addresses, HostPort},
     data_dir::DataDir,
     error::{CliError, Exit},
-    flags::Format,
+    flags::{Format, format_size, parse_size},
     output,
     settings::{self, Settings},
 };
 
-/// The default of `--snapshot-bytes` for each group of a sharded store.
+/// The default of `--snapshot-size` for each group of a sharded store.
 const SHARD_SNAPSHOT_BYTES: u64 = 64 << 20;
 /// The interval at which a primary/backup server's role is polled for changes.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -49,21 +47,33 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// its id is briefly still held by the dead process.
 const REGISTRATION_GRACE: Duration = Duration::from_secs(1);
 
-/// The flags of `synod init`.
-#[derive(Args)]
-pub(crate) struct InitFlags {
-    /// Set the node id; 0 for a view service.
-    #[arg(long, env = "SYNOD_ID")]
-    id: u16,
-    /// Create this data directory. Fails if it already holds a node.
-    #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
-    data: PathBuf,
+/// The layers that can run alone, each under the name of its crate.
+#[derive(Subcommand)]
+pub(crate) enum Layer {
+    /// Run a replica of a key/value store with one group.
+    #[command(after_help = KV_HELP)]
+    Kvpaxos(ReplicaFlags),
+    /// Run a replica of a sharded store's shardmaster.
+    #[command(after_help = MASTER_HELP)]
+    Shardmaster(ReplicaFlags),
+    /// Run a node of a sharded store, with a replica of one or more groups.
+    #[command(after_help = SHARD_HELP)]
+    Shardkv(ShardFlags),
+    /// Run the view service, which assigns the primary and the backup.
+    #[command(after_help = VIEW_HELP)]
+    Viewservice(ViewFlags),
+    /// Run one server of a primary/backup store.
+    #[command(after_help = PB_HELP)]
+    Pbservice(PbFlags),
+    /// Run a replica of a lock service.
+    #[command(after_help = LOCKS_HELP)]
+    Lockmgr(LocksFlags),
 }
 
 /// The flags that all node roles share.
 #[derive(Args)]
 pub struct NodeFlags {
-    /// Use this data directory, created by `synod init` or --bootstrap. After the first start,
+    /// Use this data directory, created by --bootstrap. After the first start,
     /// the directory supplies the id, the addresses and the size limits.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
@@ -98,12 +108,12 @@ struct MemberFlags {
     listen: Option<HostPort>,
     #[command(flatten)]
     node: NodeFlags,
-    /// Take a snapshot after this many bytes of commands.
-    #[arg(long, env = "SYNOD_SNAPSHOT_BYTES", value_name = "BYTES")]
-    snapshot_bytes: Option<u64>,
-    /// Set the size of a group's data beyond which writes are refused [default: 8 GiB].
-    #[arg(long, env = "SYNOD_QUOTA_BYTES", value_name = "BYTES")]
-    quota_bytes: Option<u64>,
+    /// Take a snapshot whenever the commands since the last one reach this size, such as 64MiB.
+    #[arg(long, env = "SYNOD_SNAPSHOT_SIZE", value_name = "SIZE", value_parser = parse_size)]
+    snapshot_size: Option<u64>,
+    /// Set the size of a group's data beyond which writes are refused [default: 8GiB].
+    #[arg(long, env = "SYNOD_QUOTA", value_name = "SIZE", value_parser = parse_size)]
+    quota: Option<u64>,
     /// Use a leader lease to read without asking a majority. This relies on clocks and
     /// slows down failover. Turn it off again with --leader-lease=false.
     #[arg(long, env = "SYNOD_LEADER_LEASE", value_name = "BOOL", hide_possible_values = true)]
@@ -112,7 +122,7 @@ struct MemberFlags {
     leader_lease: Option<bool>,
 }
 
-/// The flags of `synod shard`.
+/// The flags of `synod serve shardkv`.
 #[derive(Args)]
 pub(crate) struct ShardFlags {
     #[command(flatten)]
@@ -131,7 +141,7 @@ pub(crate) struct ShardFlags {
     master: Addresses,
 }
 
-/// The flags of `synod view`.
+/// The flags of `synod serve viewservice`.
 #[derive(Args)]
 pub(crate) struct ViewFlags {
     /// Listen on this address: HOST:PORT.
@@ -141,7 +151,7 @@ pub(crate) struct ViewFlags {
     node: NodeFlags,
 }
 
-/// The flags of `synod pb`.
+/// The flags of `synod serve pbservice`.
 #[derive(Args)]
 pub(crate) struct PbFlags {
     /// Set the node id, 1 or higher.
@@ -161,6 +171,28 @@ pub(crate) struct PbFlags {
     durable: bool,
     #[command(flatten)]
     node: NodeFlags,
+}
+
+/// The flags of `synod serve lockmgr`.
+#[derive(Args)]
+pub(crate) struct LocksFlags {
+    #[command(flatten)]
+    replica: ReplicaFlags,
+    /// Set the deadlock policy of a new service: detect, wound-wait or wait-die.
+    #[arg(long, env = "SYNOD_POLICY", default_value = "detect")]
+    policy: lockmgr::Policy,
+}
+
+/// Runs a node until it fails, is removed, or receives a signal.
+pub(crate) async fn run(layer: &Layer, format: Format) -> Result<(), CliError> {
+    match layer {
+        Layer::Kvpaxos(flags) => run_kv(flags, format).await,
+        Layer::Shardmaster(flags) => run_master(flags, format).await,
+        Layer::Shardkv(flags) => run_shard(flags, format).await,
+        Layer::Viewservice(flags) => run_view(flags, format).await,
+        Layer::Pbservice(flags) => run_pb(flags, format).await,
+        Layer::Lockmgr(flags) => run_locks(flags, format).await,
+    }
 }
 
 /// Fails if `own` is a loopback address while one of `others` is on another machine.
@@ -208,17 +240,6 @@ fn identity_error(error: &IdentityError, service: &str) -> CliError {
         }
     };
     CliError::new(Exit::Environment, format!("{error}: {hint}"))
-}
-
-pub(crate) fn init(flags: &InitFlags, format: Format) -> Result<(), CliError> {
-    let id = flags.id;
-    let data = flags.data.display().to_string();
-    let mut dir = DataDir::create(&flags.data)?;
-    dir.init(NodeId(id))?;
-    dir.keep();
-    eprintln!("created node {id}; start it with --data {data}");
-    let object = json!({"node": id, "data": data});
-    output::print_result(format, &object, &data, "")
 }
 
 /// What a node is started as.
@@ -382,7 +403,7 @@ impl MemberFlags {
             false => paxos::Config::new(NodeId(id), self.peers.0.keys().copied()),
         };
         // Only nodes with the same origin found a group, so this keeps different services apart.
-        paxos_config.origin = format!("synod {service}");
+        paxos_config.origin = format!("synod serve {service}");
         paxos_config.leader_lease = self.leader_lease.unwrap_or_default();
         paxos_config.validate().map_err(CliError::usage)?;
         Ok(paxos_config)
@@ -401,8 +422,8 @@ impl MemberFlags {
             ("id", Some(self.id.to_string())),
             ("peers", Some(self.peers.to_string())),
             ("listen", self.listen.as_ref().map(|listen| listen.0.to_string())),
-            ("snapshot-bytes", self.snapshot_bytes.map(|bytes| bytes.to_string())),
-            ("quota-bytes", self.quota_bytes.map(|bytes| bytes.to_string())),
+            ("snapshot-size", self.snapshot_size.map(format_size)),
+            ("quota", self.quota.map(format_size)),
             ("leader-lease", self.leader_lease.map(|is_enabled| is_enabled.to_string())),
         ]);
         let listen = self.listen.as_ref().map_or(&self.peers.0[&id], |listen| &listen.0);
@@ -410,14 +431,14 @@ impl MemberFlags {
     }
 
     fn with_quota(&self, storage: NodeStorage) -> NodeStorage {
-        NodeStorage { quota_bytes: self.quota_bytes.unwrap_or(storage.quota_bytes), ..storage }
+        NodeStorage { quota_bytes: self.quota.unwrap_or(storage.quota_bytes), ..storage }
     }
 }
 
 impl ReplicaFlags {
     /// Opens the data directory of a single-group node and returns the arguments for starting its
     /// server. `settings` are the service's own flags, which the directory notes too.
-    pub(crate) async fn open(
+    async fn open(
         &self,
         service: &str,
         mut settings: Settings,
@@ -433,19 +454,19 @@ impl ReplicaFlags {
         let storage = storages.remove(0);
         let mut config = Config::new(NodeId(member.id));
         let network = member.network_config(storage.seed);
-        config.snapshot_bytes = member.snapshot_bytes.unwrap_or(config.snapshot_bytes);
+        config.snapshot_bytes = member.snapshot_size.unwrap_or(config.snapshot_bytes);
         Ok((node, paxos_config, config, member.with_quota(storage), network))
     }
 }
 
-pub(crate) async fn run_kv(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
+async fn run_kv(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
     let (node, paxos_config, config, storage, network) =
         flags.open(settings::KV_SERVICE, Vec::new()).await?;
     let server = kvpaxos::server::open(paxos_config, config, storage, network).await?;
     node.run(server.with_handle(()), format).await
 }
 
-pub(crate) async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
+async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
     let (node, paxos_config, config, storage, network) =
         flags.open(settings::SHARDMASTER_SERVICE, Vec::new()).await?;
     let initial_state =
@@ -455,7 +476,7 @@ pub(crate) async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(
     node.run(server, format).await
 }
 
-pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
+async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
     let ShardFlags { replica, groups, join, master } = flags;
     let id = NodeId(replica.id);
     let join = join.as_ref().map_or(&[][..], |join| if join.is_empty() { groups } else { join });
@@ -489,7 +510,7 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
     let options = shardkv::server::NodeOptions {
         network_config: replica.network_config(seed),
         master: seen.unwrap_or_else(|| master.clone()).0,
-        snapshot_bytes: replica.snapshot_bytes.unwrap_or(SHARD_SNAPSHOT_BYTES),
+        snapshot_bytes: replica.snapshot_size.unwrap_or(SHARD_SNAPSHOT_BYTES),
         resolver: Arc::new(txn2pc::RecoveryRunner),
     };
     let groups = storages
@@ -501,7 +522,15 @@ pub(crate) async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), 
     node.run(server.with_handle(()), format).await
 }
 
-pub(crate) async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {
+async fn run_locks(flags: &LocksFlags, format: Format) -> Result<(), CliError> {
+    let LocksFlags { replica, policy } = flags;
+    let (node, paxos_config, config, storage, network) =
+        replica.open(settings::LOCKS_SERVICE, vec![("policy", Some(policy.to_string()))]).await?;
+    let server = lockmgr::server::open(paxos_config, config, storage, network, *policy).await?;
+    node.run(server.with_handle(()), format).await
+}
+
+async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {
     let me = SERVICE_NODE;
     let addr = flags.listen.0.clone();
     let settings = vec![("listen", Some(addr.to_string()))];
@@ -513,7 +542,7 @@ pub(crate) async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), Cl
     node.run(server.with_handle(()), format).await
 }
 
-pub(crate) async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
+async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
     let id = NodeId(flags.id);
     let node = &flags.node;
     let advertised = flags.advertise.as_ref().unwrap_or(&flags.listen).0.as_str();
@@ -606,16 +635,14 @@ async fn unregistered_reason(id: NodeId, connections: &Connections) -> String {
     }
 }
 
-pub(crate) const INIT_HELP: &str = "\
-Example:
-  synod init --id 1 --data data/1";
-
-pub(crate) const KV_HELP: &str = "\
+const KV_HELP: &str = "\
 Examples:
-  synod kv --id 1 --data data/1 --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
-  synod kv --config node-1.toml
-  synod kv --data data/1               after the first start
-  synod kv --id 4 --data data/4 --bootstrap --join --peers 4=127.0.0.1:7004,1=127.0.0.1:7001
+  synod serve kvpaxos --id 1 --data data/1 --bootstrap \\
+      --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+  synod serve kvpaxos --data data/1          after the first start
+  synod serve kvpaxos --config node-1.toml
+  synod serve kvpaxos --id 4 --data data/4 --bootstrap --join \\
+      --peers 4=127.0.0.1:7004,1=127.0.0.1:7001
 
 A new group serves once all its nodes have been up together. From then on a majority is enough.
 A node that joins waits for `synod member add` or `replace`. A removed node exits with 0.
@@ -630,10 +657,9 @@ A config file:
 
 The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
-pub(crate) const MASTER_HELP: &str = "\
+const MASTER_HELP: &str = "\
 Examples:
-  synod init --id 1 --data data/master-1
-  synod master --id 1 --data data/master-1 \\
+  synod serve shardmaster --id 1 --data data/master-1 --bootstrap \\
       --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
 The shardmaster assigns shards to groups. While it is down, the groups keep serving their
@@ -642,10 +668,9 @@ up. To write, they need a majority.
 
 The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
-pub(crate) const SHARD_HELP: &str = "\
+const SHARD_HELP: &str = "\
 Examples:
-  synod init --id 11 --data data/11
-  synod shard --id 11 --groups 1 --data data/11 \\
+  synod serve shardkv --id 11 --groups 1 --data data/11 --bootstrap \\
       --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 \\
       --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
@@ -656,24 +681,23 @@ member add`. A node drops a group that removes it, and exits with 0 once it has 
 
 The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
-pub(crate) const VIEW_HELP: &str = "\
+const VIEW_HELP: &str = "\
 Examples:
-  synod init --id 0 --data data/view
-  synod view --listen 127.0.0.1:7100 --data data/view
-  synod --store pb status --view 127.0.0.1:7100
+  synod serve viewservice --listen 127.0.0.1:7100 --data data/view --bootstrap
+  synod status --addr 127.0.0.1:7100
 
 The view service is node 0 of its cluster. It stores each view durably, so it can be restarted
 at any time. While it is down, there is no failover.
 
 The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 
-pub(crate) const PB_HELP: &str = "\
+const PB_HELP: &str = "\
 Examples:
-  synod pb --id 1 --view 127.0.0.1:7100
-  synod init --id 2 --data data/2
-  synod pb --id 2 --view 127.0.0.1:7100 --durable --data data/2
-  synod --store pb status --view 127.0.0.1:7100
-  synod --store pb put greeting hello --view 127.0.0.1:7100
+  synod serve pbservice --id 1 --view 127.0.0.1:7100
+  synod serve pbservice --id 2 --view 127.0.0.1:7100 --durable \\
+      --data data/2 --bootstrap
+  synod status --addr 127.0.0.1:7100
+  synod put greeting hello --addr 127.0.0.1:7100
 
 The first server to register becomes the primary, and the second the backup; the rest are
 spares. Without --durable, data is kept in memory and survives as long as the primary or the
@@ -683,3 +707,11 @@ A server waits to register while another server with its id is alive. It exits w
 server with its id replaces it.
 
 The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+
+const LOCKS_HELP: &str = "\
+Example:
+  synod serve lockmgr --id 1 --data data/locks-1 --bootstrap \\
+      --peers 1=127.0.0.1:7201,2=127.0.0.1:7202,3=127.0.0.1:7203
+
+Locks, sessions and tokens survive restarts. A service of three replicas stays available while
+one is down. A replica runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";

@@ -18,9 +18,9 @@ use crate::{
         status, txn,
     },
     error::{CliError, Exit},
-    flags::{Format, StoreFlags, StoreKind},
+    flags::{ClientFlags, Format},
     line_editor::{LineEditor, add_line, split_commands},
-    store::{Client, StoreAddr},
+    store::{Client, Need, StoreAddr},
 };
 
 /// The size limit for a command in a script: enough for the largest value, quoted.
@@ -37,7 +37,7 @@ pub(crate) struct ShellFlags {
     #[arg(long, env = "SYNOD_KEEP_GOING", value_parser = FalseyValueParser::new())]
     keep_going: bool,
     #[command(flatten)]
-    store_flags: StoreFlags,
+    client: ClientFlags,
 }
 
 // The commands at the prompt. A doc comment here would become help text.
@@ -63,11 +63,11 @@ enum ShellCommand {
 }
 
 /// Builds the commands, and hides those that `store` lacks from help and completion.
-fn commands_of(store: StoreKind) -> Command {
+fn commands_of(store: &StoreAddr) -> Command {
     let lacking: &[_] = match store {
-        StoreKind::Kv => &["txn"],
-        StoreKind::Pb => &["txn", "cas", "mget", "mset", "scan"],
-        StoreKind::Shard => &[],
+        StoreAddr::Kv { .. } => &["txn"],
+        StoreAddr::Pb { .. } => &["txn", "cas", "mget", "mset", "scan"],
+        StoreAddr::Shard { .. } | StoreAddr::Locks { .. } => &[],
     };
     ShellCommand::command().mut_subcommands(|command| {
         let is_lacking = lacking.contains(&command.get_name());
@@ -77,18 +77,14 @@ fn commands_of(store: StoreKind) -> Command {
 
 /// Runs the shell. A script fails at its first failed command; an interactive session fails only on
 /// terminal errors.
-pub(crate) async fn run(
-    flags: &ShellFlags,
-    store: StoreKind,
-    format: Format,
-) -> Result<(), CliError> {
+pub(crate) async fn run(flags: &ShellFlags, format: Format) -> Result<(), CliError> {
     if flags.history_file.as_ref().is_some_and(|path| path.as_os_str() == "-") {
         return Err(CliError::usage("--history-file is read too: name a file, or /dev/null"));
     }
-    let store_addr = StoreAddr::from_flags(store, &flags.store_flags).await?;
-    let timeout = flags.store_flags.timeout();
-    let client = store_addr.client(timeout);
-    let commands = commands_of(store);
+    let store_addr = StoreAddr::find(&flags.client, Need::Any).await?;
+    let timeout = flags.client.timeout;
+    let client = store_addr.client(timeout)?;
+    let commands = commands_of(&store_addr);
     let mut shell = Shell { commands, client, store_addr, timeout, format, is_timing: false };
     let result = match std::io::stdin().is_terminal() {
         true => shell.run_interactive(flags).await,
@@ -173,7 +169,7 @@ impl Shell {
                 },
                 _ = ctrl_c() => {
                     // The old session may still have a request in flight.
-                    self.client = self.store_addr.client(self.timeout);
+                    self.client = self.store_addr.client(self.timeout)?;
                     interrupted().report();
                 }
             }
@@ -217,7 +213,7 @@ impl Shell {
                 Ok(ShellCommand::Timing) => self.is_timing = !self.is_timing,
                 Ok(ShellCommand::Output { format }) => self.format = format,
                 Ok(ShellCommand::Status) => {
-                    status::inspect(&self.store_addr, self.timeout).await.print(self.format)?
+                    status::inspect(&self.store_addr, self.timeout).await?.print(self.format)?
                 }
                 Ok(ShellCommand::KeyValue(command)) => {
                     let Self { client, store_addr, timeout, format, .. } = self;

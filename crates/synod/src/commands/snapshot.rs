@@ -33,12 +33,12 @@ use wal::{
 use crate::{
     commands::wal::inspect_error,
     data_dir::DataDir,
-    endpoints::Endpoints,
     error::{CliError, Exit},
-    flags::{Format, StoreKind},
+    flags::{ClientFlags, Format},
     output,
     output_file::OutputFile,
-    settings, store,
+    settings,
+    store::{self, Need, StoreAddr},
 };
 
 /// The number of versions that a restored store skips: four months of 100,000 writes a second.
@@ -75,15 +75,14 @@ pub(crate) enum SnapshotCommand {
 
 /// The flags of `synod snapshot save`.
 #[derive(Args, Clone, Debug)]
+#[command(mut_arg("timeout", |flag| {
+    flag.default_value("30s").help("Wait this long for the nodes, and for each step of the transfer")
+}))]
 pub(crate) struct SaveFlags {
     /// Write the snapshot to this file or pipe; `-` is standard output.
     file: PathBuf,
-    /// Connect to these replicas: HOST:PORT,... or 1=HOST:PORT,2=...
-    #[arg(long, env = "SYNOD_PEERS")]
-    peers: Option<Endpoints>,
-    /// Wait this many milliseconds for the nodes, and for each step of the transfer.
-    #[arg(long, env = "SYNOD_TIMEOUT", default_value_t = 30_000)]
-    timeout: u64,
+    #[command(flatten)]
+    client: ClientFlags,
     /// Take the snapshot from this node instead of the leader.
     #[arg(long, env = "SYNOD_NODE")]
     node: Option<u16>,
@@ -110,18 +109,8 @@ pub(crate) struct RestoreFlags {
 }
 
 /// Runs a subcommand of `synod snapshot`.
-pub(crate) async fn run(
-    flags: &SnapshotFlags,
-    store: StoreKind,
-    format: Format,
-) -> Result<(), CliError> {
+pub(crate) async fn run(flags: &SnapshotFlags, format: Format) -> Result<(), CliError> {
     match &flags.command {
-        SnapshotCommand::Save(_) if store == StoreKind::Pb => {
-            Err(store::unsupported_by_pb("snapshots"))
-        }
-        SnapshotCommand::Save(_) if store == StoreKind::Shard => {
-            Err(store::unsupported_by_sharded("snapshots"))
-        }
         SnapshotCommand::Save(save) => self::save(save, format).await,
         SnapshotCommand::Restore(restore) => self::restore(restore, format),
         SnapshotCommand::Info { file } => SnapshotExport::load(file)?.print_summary(file, format),
@@ -207,14 +196,9 @@ async fn save(flags: &SaveFlags, format: Format) -> Result<(), CliError> {
     if file.is_stdout() && io::stdout().is_terminal() {
         return Err(CliError::usage("a snapshot is binary: redirect the output, or name a file"));
     }
-    let (cluster, state) = match (&flags.from, &flags.peers) {
-        (Some(dir), _) => read_directory(dir)?,
-        (None, Some(peers)) => download(flags, peers, &file.scratch_dir()).await?,
-        (None, None) => {
-            let message = "no source given: pass --peers for a running store, or --from for a data \
-                 directory";
-            return Err(CliError::new(Exit::Usage, message));
-        }
+    let (cluster, state) = match &flags.from {
+        Some(dir) => read_directory(dir)?,
+        None => download(flags, &file.scratch_dir()).await?,
     };
     let header = SnapshotHeader { index: state.applied.0, origin: Origin::Export(cluster) };
     file.write(|output| header.write(output, state.to_payload().into_payload()))?;
@@ -241,14 +225,15 @@ fn read_directory(dir: &Path) -> Result<(ClusterId, State), CliError> {
         Some((_, state)) => state.ok_or_else(|| corruption_error(dir.display(), NOT_A_KV_STORE))?,
         None => State::initial(Sessions::new(Store::default())),
     };
-    // The log of a `synod kv` node has a single stream.
+    // The log of a `synod serve kvpaxos` node has a single stream.
     if let Some(stream) = log.unwrap_or_default().pop()
         && settings::read_service(dir) == settings::KV_SERVICE
     {
         apply_chosen(&mut state, stream, identity.node)?;
     }
     if state.applied.0 == 0 {
-        let message = format!("{} holds no data of `synod kv`: nothing was saved", dir.display());
+        let message =
+            format!("{} holds no data of `synod serve kvpaxos`: nothing was saved", dir.display());
         return Err(CliError::new(Exit::NotFound, message));
     }
     Ok((cluster, state))
@@ -279,13 +264,13 @@ fn apply_chosen(state: &mut State, log: wal::RecoveredStream, id: NodeId) -> Res
 }
 
 /// Asks a running node for a snapshot that covers all acknowledged writes, and downloads it.
-async fn download(
-    flags: &SaveFlags,
-    peers: &Endpoints,
-    scratch_dir: &Path,
-) -> Result<(ClusterId, State), CliError> {
-    let timeout = Duration::from_millis(flags.timeout);
-    let peers = peers.resolve(timeout).await?;
+async fn download(flags: &SaveFlags, scratch_dir: &Path) -> Result<(ClusterId, State), CliError> {
+    let timeout = flags.client.timeout;
+    let peers = match StoreAddr::find(&flags.client, Need::Keys).await? {
+        StoreAddr::Pb { .. } => return Err(store::unsupported_by_pb("snapshots")),
+        StoreAddr::Shard { .. } => return Err(store::unsupported_by_sharded("snapshots")),
+        store_addr => store_addr.nodes(),
+    };
     let connections =
         Connections::new(Arc::new(TcpNetwork), peers.0, u64::from(std::process::id()));
     let mut client = Client::new(connections.clone(), u64::from(std::process::id()));
@@ -345,7 +330,10 @@ async fn choose_source(
     let is_unlisted = |node: &NodeId| !connections.servers().contains(node);
     let requested = flags.node.map(NodeId);
     if let Some(NodeId(id)) = requested.filter(is_unlisted) {
-        return Err(CliError::new(Exit::Usage, format!("--peers does not list node {id}")));
+        return Err(CliError::new(
+            Exit::Usage,
+            format!("node {id} is not among the nodes at --addr"),
+        ));
     }
     let bytes = Query::Get(Bytes::new()).to_bytes();
     let read = ClientRequest { bytes, ..ClientRequest::default() };
@@ -359,7 +347,7 @@ async fn choose_source(
         if let AttemptResult::Done(_, hint) = result {
             let leader = hint.unwrap_or(server);
             if is_unlisted(&leader) {
-                return Err(download_error(leader, "is the leader; add it to --peers"));
+                return Err(download_error(leader, "is the leader; add it to --addr"));
             }
             if let Ok(status) = connections.status(leader).await
                 && status.replica.consensus.leader == Some(leader)
@@ -436,7 +424,7 @@ fn restore(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
         .map_err(io_error("create", dir))?;
     new_dir.keep();
     export.print_summary(dir, format)?;
-    let start = format!("synod kv --id {id} --data {data} --peers ...");
+    let start = format!("synod serve kvpaxos --id {id} --data {data} --peers ...");
     eprintln!("restore the other nodes from the same file, then start this one with: {start}");
     Ok(())
 }

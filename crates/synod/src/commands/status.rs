@@ -2,7 +2,7 @@
 
 pub mod health;
 
-use std::{collections::BTreeSet, fmt::Display, time::Duration};
+use std::{collections::BTreeSet, fmt::Display, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use clap::Args;
@@ -22,9 +22,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::{
     color::{Color, colorize},
     error::{CliError, Exit},
-    flags::{Format, StoreFlags, StoreKind},
+    flags::{ClientFlags, Format, parse_duration},
     output::{self, row},
-    store::{Connections, StoreAddr},
+    store::{Connections, Need, StoreAddr},
 };
 
 /// The delay before retrying a node that may still be starting.
@@ -58,10 +58,11 @@ type NodeReport = (Value, Vec<String>);
 #[derive(Args, Clone, Debug)]
 pub(crate) struct StatusFlags {
     /// Wait up to this long, such as 30s, for the store to serve.
-    #[arg(long, default_value = "0s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "0s", value_parser = parse_duration)]
+    #[arg(value_name = "DURATION")]
     wait: Duration,
     #[command(flatten)]
-    store_flags: StoreFlags,
+    client: ClientFlags,
 }
 
 /// The result of inspecting a store once.
@@ -73,20 +74,18 @@ pub(crate) struct Report {
     nodes: Vec<NodeReport>,
 }
 
-pub(crate) async fn run(
-    flags: &StatusFlags,
-    store: StoreKind,
-    format: Format,
-) -> Result<(), CliError> {
+pub(crate) async fn run(flags: &StatusFlags, need: Need, format: Format) -> Result<(), CliError> {
     let inspect_once = async || {
-        let store_addr = StoreAddr::from_flags(store, &flags.store_flags).await?;
-        Ok(inspect(&store_addr, flags.store_flags.timeout()).await)
+        // A store that is down is a result, which only `--wait` delays.
+        let (timeout, should_retry) = (flags.client.timeout, false);
+        let contact = flags.client.endpoints().contact(timeout, should_retry).await?;
+        inspect(&StoreAddr::resolve(contact, need, timeout).await?, timeout).await
     };
     print_when_serving(inspect_once, flags.wait, format).await
 }
 
 /// Repeats an inspection until the service serves or `wait` has passed, and prints the last report.
-pub(crate) async fn print_when_serving(
+async fn print_when_serving(
     inspect_once: impl AsyncFn() -> Result<Report, CliError>,
     wait: Duration,
     format: Format,
@@ -109,8 +108,17 @@ pub(crate) async fn print_when_serving(
 }
 
 /// Asks all nodes of a store for their status. Waits up to `time_limit` for each reply.
-pub(crate) async fn inspect(store_addr: &StoreAddr, time_limit: Duration) -> Report {
-    match store_addr.connect(SEED) {
+pub(crate) async fn inspect(
+    store_addr: &StoreAddr,
+    time_limit: Duration,
+) -> Result<Report, CliError> {
+    if let StoreAddr::Locks { peers } = store_addr {
+        let (network, nodes) = (Arc::new(net::TcpNetwork), peers.0.clone());
+        let group = paxosrsm::Connections::<lockmgr::LockStateMachine>::new(network, nodes, SEED);
+        let query = lockmgr::Query::Inspect("status".into()).to_bytes();
+        return Ok(inspect_single_group(store_addr, group, query, time_limit).await);
+    }
+    Ok(match store_addr.connect(SEED)? {
         Connections::Kv(store) => {
             let query = kvpaxos::Query::Get(Bytes::new()).to_bytes();
             inspect_single_group(store_addr, store, query, time_limit).await
@@ -120,11 +128,11 @@ pub(crate) async fn inspect(store_addr: &StoreAddr, time_limit: Duration) -> Rep
             let health = unreachable(store_addr, &reason);
             Report { health, details: json!({}), columns: PB_COLUMNS, nodes: Vec::new() }
         }),
-    }
+    })
 }
 
 /// Inspects a service that consists of one group at `addrs`. `query` is the read that tests it.
-pub(crate) async fn inspect_single_group<M>(
+async fn inspect_single_group<M>(
     addrs: &dyn Display,
     connections: paxosrsm::Connections<M>,
     query: Bytes,
@@ -506,13 +514,12 @@ fn node_report(
 
 pub(crate) const HELP: &str = "\
 Examples:
-  synod status --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
-  SYNOD_PEERS=1=127.0.0.1:7001 synod status -o json
-  synod status --view 127.0.0.1:7100
-  synod status --wait 30s --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+  synod status
+  synod status --addr db1:7001,db2:7001 -o json
+  synod status --wait 30s
 
 Exits with 0 if the store is healthy or degraded (one more failure stops it), and with 1 if it is
-not serving or raises an alarm. For a lock service, use synod lock status.
+not serving or raises an alarm.
 
 BEHIND is the number of slots that a member lacks, and CONTACT the time since its last reply, both
 as the leader sees them. COMMITTED, APPLIED and TRUNCATED are slots of the node's log, and LAG is

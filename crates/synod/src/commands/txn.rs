@@ -12,10 +12,10 @@ use txn2pc::{Client, Compare, Error, GlobalTxnStatus, MiniTransaction, Op, OpRes
 
 use crate::{
     error::{CliError, Exit},
-    flags::{Format, StoreFlags, StoreKind},
+    flags::{ClientFlags, Format},
     line_editor::split_commands,
     output::{self, row},
-    store::StoreAddr,
+    store::{Need, StoreAddr},
 };
 
 /// The arguments of `synod txn`.
@@ -25,7 +25,7 @@ pub(crate) struct TxnFlags {
     #[command(subcommand)]
     command: TxnCommand,
     #[command(flatten)]
-    store_flags: StoreFlags,
+    client: ClientFlags,
 }
 
 /// The subcommands of `synod txn`.
@@ -61,8 +61,8 @@ pub(crate) enum TxnCommand {
 }
 
 pub(crate) async fn run(flags: &TxnFlags, format: Format) -> Result<(), CliError> {
-    let store_addr = StoreAddr::from_flags(StoreKind::Shard, &flags.store_flags).await?;
-    let client = store_addr.client(flags.store_flags.timeout());
+    let store_addr = StoreAddr::find(&flags.client, Need::Transactions).await?;
+    let client = store_addr.client(flags.client.timeout)?;
     let client = client.txn_client()?;
     match &flags.command {
         TxnCommand::Run { steps, file } => {
@@ -376,6 +376,7 @@ Examples:
 
 Steps: get KEY, put KEY VALUE, append KEY VALUE, delete KEY, add KEY NUMBER [MIN [MAX]],
 token KEY TOKEN (store a fencing token; abort if the key holds a larger one).
+
 Conditions: if KEY is VALUE, if KEY version NUMBER, if KEY exists, if KEY absent.
 
 The keys may be in different shards. If a condition fails and there is no else branch, the
@@ -400,7 +401,7 @@ may still arrive: copy the handle exactly.";
 
 const PENDING_HELP: &str = "\
 Example:
-  synod txn pending --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+  synod txn pending
 
 Most transactions are prepared for a few milliseconds. If a group does not answer, the command
 lists the transactions of the others and exits with 6.";

@@ -33,7 +33,7 @@ const MAX_RECORD_CHARS: usize = 400;
 const EXPORT_HELP: &str = "\
 Examples:
   synod wal export data/2 > old.jsonl
-  synod --store pb load old.jsonl --format json --view 127.0.0.1:7100
+  synod load old.jsonl --format json --addr 127.0.0.1:7100
 
 Use this if the view service or the only up-to-date server has lost its disk. Stop all servers,
 export one, start a view service and servers in new directories, and load the file.
@@ -115,7 +115,7 @@ fn export(dir: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Converts an error from read-only access, where the usual advice to run `synod init` would
+/// Converts an error from read-only access, where the usual advice to add --bootstrap would
 /// mislead.
 pub(crate) fn inspect_error(dir: &Path, error: OpenError) -> CliError {
     if let Err(cause) = crate::data_dir::exists(dir) {
@@ -124,8 +124,7 @@ pub(crate) fn inspect_error(dir: &Path, error: OpenError) -> CliError {
     match error {
         OpenError::Empty { .. } => {
             let dir = dir.display();
-            let message =
-                format!("{dir} holds no node: pass a data directory created by `synod init`");
+            let message = format!("{dir} holds no node: pass a node's data directory");
             CliError::new(Exit::Environment, message)
         }
         error @ OpenError::PartiallyInitialized { .. } => CliError::new(Exit::Environment, error),

@@ -60,13 +60,13 @@ impl Deployment {
     }
 
     fn is_pb(&self) -> bool {
-        self.nodes[0].role() == "view"
+        self.nodes[0].role() == "serve viewservice"
     }
 
     #[track_caller]
     fn wait_until_healthy(&self) {
         // A lock service has no status command.
-        if self.nodes[0].role() != "lock serve" {
+        if self.nodes[0].role() != "serve lockmgr" {
             self.wait_for_verdict("healthy");
         }
     }
@@ -97,7 +97,7 @@ impl Deployment {
         self.wait_until_healthy();
         self.nodes[index].kill();
         // A new client needs the view service to find the primary.
-        if self.nodes[index].role() != "view" {
+        if self.nodes[index].role() != "serve viewservice" {
             self.assert_serves();
         }
         self.restart(index, "");

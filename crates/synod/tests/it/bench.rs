@@ -15,7 +15,7 @@ use crate::{
 fn bench(arguments: &str, min_ops: u64) -> Value {
     for seconds in [0.4, 2.0, 10.0] {
         let dir = tempdir();
-        let flags = format!("--seconds {seconds} --warmup 0 --clients 4 --seed 1 -o json");
+        let flags = format!("--duration {seconds}s --warmup 0s --clients 4 --seed 1 -o json");
         let output = run(dir.path(), &format!("bench {arguments} {flags}"));
         if stderr(&output).contains("the run was too short") {
             continue;
@@ -41,7 +41,7 @@ fn single_key_workloads_run_on_existing_store() {
         [("get", &["get"][..]), ("append", &["append"]), ("mixed", &["get", "put"])]
     {
         let report =
-            bench(&format!("{workload} --keys 20 --connections 2 --peers {}", store.peers), 20);
+            bench(&format!("{workload} --keys 20 --connections 2 --addr {}", store.peers), 20);
         assert_eq!(kinds(&report), expected);
         assert_eq!(store.run_ok("scan"), "key-00000000\tmine");
     }
@@ -52,7 +52,7 @@ fn lease_setting_of_nodes_does_not_apply_to_bench() {
     let (store, dir) = (TestCluster::kv(), tempdir());
     let config = dir.path().join("shared.toml");
     std::fs::write(&config, "leader-lease = true").expect("a writable directory");
-    let arguments = format!("put --keys 20 --config {} --peers {}", config.display(), store.peers);
+    let arguments = format!("put --keys 20 --config {} --addr {}", config.display(), store.peers);
     assert_eq!(bench(&arguments, 1)["leader_lease"], Value::Null);
 }
 
@@ -104,8 +104,10 @@ fn flags_without_effect_are_refused() {
         ("put --cross 10", "txn or bank"),
         ("put --commit classic", "of transactions"),
         ("txn --groups 1 --cross 10", "two groups"),
-        ("put --peers 1=host:1 --round-trip 2ms", "cannot be used with"),
-        ("put --seconds NaN", "expected 0 to"),
+        ("put --addr 1=host:1 --round-trip 2ms", "cannot be used with"),
+        ("txn --store kv", "no transactions"),
+        ("put --addr host:1 --store kv", "cannot be used with"),
+        ("put --size 8GiB", "largest value"),
     ] {
         assert_fails(&run(Path::new("/"), &format!("bench {arguments}")), EXIT_USAGE, message);
     }

@@ -74,7 +74,7 @@ fn status_is_colored_only_if_terminal_allows() {
     assert!(json[2]["replica"]["me"] == 3 && json[3]["healthy"] == true, "{json:?}");
     // An empty NO_COLOR counts as unset, so only the first case is colored.
     for variable in [("NO_COLOR", ""), ("NO_COLOR", "1"), ("TERM", "dumb")] {
-        let line = format!("status --peers {}", store.peers);
+        let line = format!("status --addr {}", store.peers);
         let Some(terminal) = BackgroundProcess::start_on_terminal(&line, &[variable]) else {
             return;
         };
@@ -86,7 +86,7 @@ fn status_is_colored_only_if_terminal_allows() {
 #[test]
 fn group_without_leader_is_unhealthy() {
     let mut store = TestCluster::kv();
-    let _nodes = store.isolate("kv", NODES);
+    let _nodes = store.isolate("serve kvpaxos", NODES);
     store.wait_for_status("not serving: no leader, 3 of 3 nodes up");
     assert_eq!(store.status()["healthy"], false);
 }
@@ -104,7 +104,7 @@ fn version_and_completions_need_no_store() {
     assert_eq!(json_lines(&assert_ok(&run("version -o json")))[0]["max_key_bytes"], 1024);
     for shell in ["bash", "zsh", "fish"] {
         let script = assert_ok(&run(&format!("completions {shell}")));
-        assert!(["scan", "snapshot-bytes"].iter().all(|word| script.contains(word)), "{shell}");
+        assert!(["scan", "snapshot-size"].iter().all(|word| script.contains(word)), "{shell}");
     }
     let check = ["-c", r#""$0" completions bash | bash -n"#, crate::harness::SYNOD];
     assert_ok(&program("bash").args(check).output().unwrap());
@@ -114,22 +114,19 @@ fn version_and_completions_need_no_store() {
 fn invalid_command_lines_are_usage_errors() {
     for (line, message) in [
         ("--nonsense", "--nonsense"),
-        ("put k v", "--peers is missing"),
-        ("put k v --store pb", "--view is missing"),
-        ("cluster members", "--master is missing"),
-        ("get k --peers nowhere", "nowhere"),
-        ("kv --id 1", "--peers"),
-        ("kv --id 1 --peers 2=h:1 --data d", "lacks node 1"),
-        ("shard --groups 1,0", "'0'"),
+        ("get k --addr nowhere", "nowhere"),
+        ("serve kvpaxos --id 1", "--peers"),
+        ("serve kvpaxos --id 1 --peers 2=h:1 --data d", "lacks node 1"),
+        ("serve shardkv --groups 1,0", "'0'"),
         ("cluster init --shards 5000", "5000"),
         ("txn status nonsense", "nonsense"),
-        ("view --listen h:1", "--data is missing"),
-        ("pb --view h:1 --id 0", "'0'"),
-        ("pb --view h:1 --id 1 --data d", "need --durable"),
-        ("pb --view h:1 --id 1 --bootstrap", "need --durable"),
-        ("pb --view h:1 --id 1 --durable", "--data is missing"),
-        ("pb --view h:1 --id 1 --listen 0.0.0.0:0", "set --advertise"),
-        ("pb --view h:1 --id 1 --advertise [::]:7101", "set --advertise"),
+        ("serve viewservice --listen h:1", "--data is missing"),
+        ("serve pbservice --view h:1 --id 0", "'0'"),
+        ("serve pbservice --view h:1 --id 1 --data d", "need --durable"),
+        ("serve pbservice --view h:1 --id 1 --bootstrap", "need --durable"),
+        ("serve pbservice --view h:1 --id 1 --durable", "--data is missing"),
+        ("serve pbservice --view h:1 --id 1 --listen 0.0.0.0:0", "set --advertise"),
+        ("serve pbservice --view h:1 --id 1 --advertise [::]:7101", "set --advertise"),
     ] {
         assert_fails(&run(line), EXIT_USAGE, message);
     }

@@ -25,9 +25,10 @@ const OPEN_FILES: usize = 64;
 /// Builds the command for a node that may open [`OPEN_FILES`] files and takes frequent snapshots.
 fn node_command(store: &TestCluster, node: NodeId) -> Command {
     let (mut command, data) = (program("sh"), store.data_dir(node));
-    command.args(["-c", &format!("ulimit -n {OPEN_FILES} && exec \"$0\" \"$@\""), SYNOD, "kv"]);
+    command.args(["-c", &format!("ulimit -n {OPEN_FILES} && exec \"$0\" \"$@\""), SYNOD]);
+    command.args(["serve", "kvpaxos"]);
     command.args(["--id", &node.0.to_string(), "--peers", &store.endpoints().to_string()]);
-    command.args(["--snapshot-bytes", "1000", "--data"]).arg(&data);
+    command.args(["--snapshot-size", "1000B", "--data"]).arg(&data);
     command.args((!data.exists()).then_some("--bootstrap"));
     command
 }
@@ -140,29 +141,17 @@ fn default_log_reports_leaders_peers_and_refusals_with_timestamps() {
 fn failed_connection_names_address_and_cause_and_fails_at_once_if_waiting_cannot_help() {
     let mut store = TestCluster::kv();
     store.run_ok("put k v");
-    let kv_node = store.addr(NODES[0]).to_string();
     store.kill(NODES[1]).unwrap();
     let dead_node = store.addr(NODES[1]);
-    for command in [
-        "put k v --peers 1=",
-        "--store shard put k v --master 1=",
-        "txn run 'put k v' --master 1=",
-        "lock list --locks 1=",
-        "snapshot save never.snap --peers 1=",
-        "--store pb put k v --view ",
-    ] {
-        let fails_at_once = |addr: &str, cause: &str| {
+    for command in ["put k v", "txn run 'put k v'", "lock list", "snapshot save never.snap"] {
+        for id in ["", "1="] {
             let start = Instant::now();
-            let output = run(&format!("{command}{addr}"));
-            assert_fails(&output, EXIT_ENVIRONMENT, &format!("{addr}: {cause}"));
-            assert!(start.elapsed() < TIMEOUT, "{command} waited for {addr}");
-        };
-        // The resolver rejects this name without asking a name server.
-        fails_at_once("no..host:1", "unknown host");
-        if !command.contains("--peers") {
-            fails_at_once(&kv_node, "refused: the server does not provide this service");
+            // The resolver rejects this name without asking a name server.
+            let output = run(&format!("{command} --addr {id}no..host:1"));
+            assert_fails(&output, EXIT_ENVIRONMENT, "no..host:1 (unknown host");
+            assert!(start.elapsed() < TIMEOUT, "{command} waited for an unknown host");
+            let output = run(&format!("{command} --addr {id}{dead_node} --timeout 200ms"));
+            assert_fails(&output, EXIT_ENVIRONMENT, &format!("{dead_node} (Connection refused"));
         }
-        let output = run(&format!("{command}{dead_node} --timeout 500"));
-        assert_fails(&output, EXIT_ENVIRONMENT, &format!("{dead_node}: Connection refused"));
     }
 }

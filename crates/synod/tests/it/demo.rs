@@ -88,7 +88,7 @@ fn assert_demo_matches_docs(dir: &Path, flags: &str, page: &str, session: &str) 
 #[test]
 fn sharded_demo_matches_readme() {
     let dir = tempdir();
-    assert_demo_matches_docs(dir.path(), "--layer shard", "README.md", "demo");
+    assert_demo_matches_docs(dir.path(), "--store shard", "README.md", "demo");
     assert_cleaned_up(dir.path());
 }
 
@@ -97,7 +97,7 @@ fn pb_demo_passes_and_tampered_history_fails() {
     let dir = tempdir();
     let dir = dir.path();
     let check = "check history history -o json";
-    assert_demo_matches_docs(dir, "--layer pb --history history", "docs/operations.md", "demo pb");
+    assert_demo_matches_docs(dir, "--store pb --history history", "docs/operations.md", "demo pb");
     assert_eq!(assert_passed(&run(dir, check))["seed"], 1);
 
     let history = fs::read_to_string(dir.join("history")).expect("a history");
@@ -122,7 +122,7 @@ fn pb_demo_passes_and_tampered_history_fails() {
 fn demo_opens_shell_after_verdict() {
     let dir = tempdir();
     let variables = [("TMPDIR", dir.path().to_str().expect("UTF-8"))];
-    let arguments = "demo --layer kv --clients 2 --pause 100ms";
+    let arguments = "demo --store kv --clients 2 --pause 100ms";
     let Some(mut demo) = BackgroundProcess::start_on_terminal(arguments, &variables) else {
         return;
     };
@@ -143,7 +143,7 @@ fn demo_opens_shell_after_verdict() {
 fn bank_workload_survives_kills_and_shard_moves() {
     let dir = tempdir();
     let (seconds, clients) = if sim::is_soak() { (60, 16) } else { (10, 4) };
-    let chaos = format!("chaos --store shard --seconds {seconds} --clients {clients} --seed 3");
+    let chaos = format!("chaos --store shard --duration {seconds}s --clients {clients} --seed 3");
     let report = assert_passed(&run(dir.path(), &format!("{chaos} --history history -o json")));
     assert_eq!(report["repeat"], format!("synod {chaos}"));
     for check in ["one_owner", "conserved", "serializable", "settled"] {
@@ -186,7 +186,7 @@ async fn replica_check_includes_shardmaster() {
 #[test]
 fn chaos_keeps_data_and_history_on_request() {
     let dir = tempdir();
-    let chaos = "chaos --seconds 3 --clients 4 --seed 3 --dir data --history history -o json";
+    let chaos = "chaos --duration 3s --clients 4 --seed 3 --dir data --history history -o json";
     let report = assert_passed(&run(dir.path(), chaos));
     assert!(report["kills"].as_u64() >= Some(1), "{report}");
     assert!(report["ops"].as_u64() >= Some(4 * MIN_OPS_PER_CLIENT), "{report}");
@@ -201,7 +201,7 @@ fn chaos_keeps_data_and_history_on_request() {
 fn ctrl_c_stops_demo_and_nodes() {
     let dir = tempdir();
     let variables = [("TMPDIR", dir.path().to_str().expect("UTF-8"))];
-    let arguments = "demo --layer kv --pause 1m";
+    let arguments = "demo --store kv --pause 1m";
     let Some(mut demo) = BackgroundProcess::start_on_terminal(arguments, &variables) else {
         return;
     };
@@ -215,7 +215,7 @@ fn ctrl_c_stops_demo_and_nodes() {
 fn signal_leaves_no_process_and_no_file() {
     let dir = tempdir();
     for (arguments, signal, exit) in
-        [("chaos", Signal::TERM, 143), ("bench --seconds 60", Signal::HUP, 129)]
+        [("chaos", Signal::TERM, 143), ("bench --duration 60s", Signal::HUP, 129)]
     {
         let child = command(dir.path(), arguments).stderr(Stdio::piped()).spawn().expect("started");
         wait_until("the nodes run", || processes_in(dir.path()).len() == 3);
@@ -228,7 +228,7 @@ fn signal_leaves_no_process_and_no_file() {
 #[test]
 fn nodes_exit_when_demo_is_killed() {
     let dir = tempdir();
-    let mut demo = BackgroundProcess::start(&mut command(dir.path(), "demo --layer kv --pause 1m"));
+    let mut demo = BackgroundProcess::start(&mut command(dir.path(), "demo --store kv --pause 1m"));
     wait_until("the nodes run", || processes_in(dir.path()).len() == 3);
     demo.child.kill().expect("sent");
     wait_until("the nodes have exited", || processes_in(dir.path()).is_empty());
@@ -318,7 +318,7 @@ fn replies_for_other_keys_do_not_hide_outage() {
 #[test]
 fn outage_beyond_limit_fails_run() {
     let dir = tempdir();
-    let output = run(dir.path(), "chaos --seconds 0 --clients 1 --max-outage 1us -o json");
+    let output = run(dir.path(), "chaos --duration 0s --clients 1 --max-outage 1us -o json");
     let report: Value = serde_json::from_str(&stdout(&output)).expect("one object");
     assert!(report["checks"]["available"] == "fail" && report["kills"] == 1, "{report}");
     assert_eq!(exit_code(&output), 1);

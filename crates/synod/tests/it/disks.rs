@@ -42,7 +42,7 @@ impl Mount {
             return None;
         };
         symlink(&mount.path, store.data_dir(node)).unwrap();
-        store.run_ok(&format!("init --id {0} --data node-{0}", node.0));
+        store.create_node(node);
         Some(mount)
     }
 }
@@ -108,8 +108,8 @@ fn group_at_its_quota_aborts_transactions_and_accepts_deletes() {
     NODES.iter().for_each(|node| store.start(*node).unwrap());
     let peers = store.members(Gid(1));
     let _nodes = [11, 12, 13].map(|id| {
-        let flags = "--groups 1,2 --bootstrap --quota-bytes 100000";
-        let line = format!("shard --id {id} --data node-{id} --peers {peers} {flags}");
+        let flags = "--groups 1,2 --bootstrap --quota 100000B";
+        let line = format!("serve shardkv --id {id} --data node-{id} --peers {peers} {flags}");
         let mut node = BackgroundProcess::start(&mut store.command(&line));
         node.wait_for_output("is listening on");
         node

@@ -17,12 +17,12 @@ use crate::harness::{
 
 /// Each service, up to the address on which it listens.
 const SERVICES: [&str; 6] = [
-    "kv --id 1 --peers 1=",
-    "master --id 1 --peers 1=",
-    "lock serve --id 1 --peers 1=",
-    "shard --groups 1 --master 9=127.0.0.1:1 --id 1 --peers 1=",
-    "view --listen ",
-    "pb --id 1 --view 127.0.0.1:1 --durable --listen ",
+    "serve kvpaxos --id 1 --peers 1=",
+    "serve shardmaster --id 1 --peers 1=",
+    "serve lockmgr --id 1 --peers 1=",
+    "serve shardkv --groups 1 --master 9=127.0.0.1:1 --id 1 --peers 1=",
+    "serve viewservice --listen ",
+    "serve pbservice --id 1 --view 127.0.0.1:1 --durable --listen ",
 ];
 
 /// Returns the checksum of each file in `dir`.
@@ -59,7 +59,10 @@ fn busy_port_leaves_no_directory_and_changes_no_file() {
 fn late_failure_removes_the_new_node_and_claims_no_existing_one() {
     let host = TestCluster::unstarted(Topology::Kv);
     // The server checks this address after its log has been opened.
-    let line = format!("pb --id 1 --view 127.0.0.1:1 --durable --advertise {}:1", "a".repeat(300));
+    let line = format!(
+        "serve pbservice --id 1 --view 127.0.0.1:1 --durable --advertise {}:1",
+        "a".repeat(300)
+    );
     let fail = |flags| assert_fails(&host.run(&format!("{line} {flags}")), EXIT_USAGE, "limit");
     fail("--bootstrap --data new/node");
     assert!(!host.dir.path().join("new").exists());
@@ -68,7 +71,7 @@ fn late_failure_removes_the_new_node_and_claims_no_existing_one() {
     fs::create_dir(host.data_dir(NODES[0])).and_then(|()| fs::write(&unrelated, "text")).unwrap();
     fail("--bootstrap --data node-1");
     assert!(unrelated.exists());
-    host.run_ok("init --id 1 --data node-1");
+    host.create_node(NODES[0]);
     fail("--data node-1");
     let mut store = host;
     store.start_all().unwrap();
@@ -80,8 +83,8 @@ fn failed_write_of_the_first_log_leaves_no_directory() {
     let store = TestCluster::kv();
     store.run_ok("put k v");
     store.run_ok("snapshot save saved");
-    let kv = "kv --id 1 --peers 1=127.0.0.1:0 --bootstrap";
-    for line in ["init --id 1", kv, "snapshot restore saved --id 1"] {
+    let kv = "serve kvpaxos --id 1 --peers 1=127.0.0.1:0 --bootstrap";
+    for line in [kv, "snapshot restore saved --id 1"] {
         let script = format!("trap '' XFSZ; ulimit -f 8; exec \"$0\" {line} --data new/node");
         let output = program("sh").args(["-c", &script, SYNOD]).current_dir(&store.dir).output();
         assert_fails(&output.unwrap(), EXIT_STORAGE, "File too large");
@@ -93,7 +96,10 @@ fn failed_write_of_the_first_log_leaves_no_directory() {
 fn members_can_be_corrected_until_the_group_is_founded() {
     let mut store = TestCluster::unstarted(Topology::Kv);
     let mistaken = format!("{},4=127.0.0.1:1", store.peers);
-    start_and_kill(&store, &format!("kv --id 1 --data node-1 --bootstrap --peers {mistaken}"));
+    start_and_kill(
+        &store,
+        &format!("serve kvpaxos --id 1 --data node-1 --bootstrap --peers {mistaken}"),
+    );
     store.start_all().unwrap();
     store.run_ok("put k v");
 }
@@ -106,7 +112,7 @@ fn addresses_of_another_cluster_are_not_noted() {
     let before = settings();
     let mut peers = other.peers.clone();
     peers.0.insert(NODES[0], store.addr(NODES[0]).clone());
-    let line = format!("kv --data node-1 --peers {peers}");
+    let line = format!("serve kvpaxos --data node-1 --peers {peers}");
     let (code, output) = BackgroundProcess::start(&mut store.command(&line)).wait_for_exit();
     assert!(code == EXIT_ENVIRONMENT && output.contains("another cluster"), "{output}");
     assert_eq!(settings(), before);
@@ -116,13 +122,16 @@ fn addresses_of_another_cluster_are_not_noted() {
 fn error_says_that_a_setting_came_from_the_directory() {
     let host = TestCluster::unstarted(Topology::Kv);
     let addr = host.addr(NODES[0]);
-    start_and_kill(&host, &format!("kv --id 1 --data node-1 --bootstrap --listen {addr}"));
+    start_and_kill(
+        &host,
+        &format!("serve kvpaxos --id 1 --data node-1 --bootstrap --listen {addr}"),
+    );
     let _taken = TcpListener::bind(addr.as_str()).unwrap();
     let origin = format!("`--listen {addr}` comes from node-1/settings.toml");
-    assert_fails(&host.run("kv --data node-1"), EXIT_ENVIRONMENT, &origin);
-    let settings = "service = 'kv'\nid = '1'\nquota-bytes = 'much'";
+    assert_fails(&host.run("serve kvpaxos --data node-1"), EXIT_ENVIRONMENT, &origin);
+    let settings = "service = 'kvpaxos'\nid = '1'\nquota = 'much'";
     fs::write(host.data_dir(NODES[0]).join("settings.toml"), settings).unwrap();
-    assert_fails(&host.run("kv --data node-1"), EXIT_USAGE, "`--quota-bytes much` comes from");
+    assert_fails(&host.run("serve kvpaxos --data node-1"), EXIT_USAGE, "`--quota much` comes from");
 }
 
 #[test]
@@ -132,10 +141,9 @@ fn error_names_what_is_wrong_with_the_directory() {
     fs::write(path("file"), "text").unwrap();
     symlink("unmounted", path("link")).and_then(|()| symlink("loop", path("loop"))).unwrap();
     for line in [
-        "kv --data",
-        "kv --id 1 --data",
-        "kv --id 1 --bootstrap --data",
-        "init --id 1 --data",
+        "serve kvpaxos --data",
+        "serve kvpaxos --id 1 --data",
+        "serve kvpaxos --id 1 --bootstrap --data",
         "wal verify",
         "snapshot save saved --from",
         "chaos --dir",
@@ -149,20 +157,20 @@ fn error_names_what_is_wrong_with_the_directory() {
             assert_fails(&host.run(&format!("{line} {dir}")), EXIT_ENVIRONMENT, cause);
         }
     }
-    for line in ["kv --data absent/node", "kv --id 1 --data absent/node"] {
+    for line in ["serve kvpaxos --data absent/node", "serve kvpaxos --id 1 --data absent/node"] {
         assert_fails(&host.run(line), EXIT_ENVIRONMENT, "does not exist");
     }
-    assert_fails(&host.run("kv --data absent/node --bootstrap"), EXIT_USAGE, "--id");
+    assert_fails(&host.run("serve kvpaxos --data absent/node --bootstrap"), EXIT_USAGE, "--id");
 }
 
 #[test]
 fn error_names_a_read_only_file_system() {
     let host = TestCluster::unstarted(Topology::Kv);
-    host.run_ok("init --id 1 --data node-1");
+    host.create_node(NODES[0]);
     for flags in ["--data node-1", "--data node-1/new --bootstrap"] {
         let script = format!(
             "mount --bind -o ro node-1 node-1 && echo mounted && \
-             exec \"$0\" kv --id 1 --peers 1=127.0.0.1:0 {flags}"
+             exec \"$0\" serve kvpaxos --id 1 --peers 1=127.0.0.1:0 {flags}"
         );
         let mut command = program("unshare");
         let output =

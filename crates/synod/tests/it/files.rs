@@ -15,7 +15,7 @@ fn second_start_is_refused_after_a_search_for_stale_lock_files() {
         for file in files.filter(|file| file.file_name().to_string_lossy().contains("lock")) {
             fs::remove_file(file.path()).unwrap();
         }
-        let second = store.run(&format!("kv --data node-{}", node.0));
+        let second = store.run(&format!("serve kvpaxos --data node-{}", node.0));
         assert_fails(&second, EXIT_ENVIRONMENT, "in use by another process");
     }
     assert_eq!(store.run_ok("get k"), "v");

@@ -1,8 +1,10 @@
 //! Conventions that every command and flag must follow.
 
-use std::collections::BTreeMap;
+use std::{any::TypeId, collections::BTreeMap, time::Duration};
 
 use clap::Command;
+
+use crate::harness::{EXIT_USAGE, assert_fails, assert_ok, command, run};
 
 /// Returns each runnable command at or below `command`, with its path, such as `synod wal dump`.
 fn runnable_commands(command: &Command, path: &str) -> Vec<(String, Command)> {
@@ -37,12 +39,12 @@ fn every_flag_has_matching_environment_variable() {
     for (path, command) in all_commands() {
         for flag in command.get_arguments() {
             let Some(long) = flag.get_long() else { continue };
-            // `bench` writes keys, so it must not pick up a real store from `SYNOD_PEERS`.
+            // `bench` writes keys, so it must not pick up a real store from `SYNOD_ADDR`.
             // `SYNOD_GROUPS` lists group ids, while `bench --groups` is a count.
             // `bench --shards` requires `--groups`, so it has no variable either.
-            // `SYNOD_LEADER_LEASE` may be exported for the nodes that `bench --peers` measures.
+            // `SYNOD_LEADER_LEASE` may be exported for the nodes that `bench --addr` measures.
             let is_bench_exception = path.ends_with("bench")
-                && ["peers", "groups", "shards", "leader-lease"].contains(&long);
+                && ["addr", "groups", "shards", "leader-lease"].contains(&long);
             // An exported variable must not change which keys or files a command affects.
             // `SYNOD_WAIT` is the time to wait for a lock, and nothing else.
             let is_command_line_only = match long {
@@ -56,7 +58,8 @@ fn every_flag_has_matching_environment_variable() {
                 continue;
             }
             // `SYNOD_JOIN=1` means yes, and must not select group 1.
-            let long = if long == "join" && path.ends_with("shard") { "join-groups" } else { long };
+            let long =
+                if long == "join" && path.ends_with("shardkv") { "join-groups" } else { long };
             let expected = format!("SYNOD_{}", long.to_uppercase().replace('-', "_"));
             let found = flag.get_env().and_then(|name| name.to_str());
             assert_eq!(found, Some(&expected[..]), "{path} --{long}");
@@ -95,13 +98,80 @@ fn every_variable_has_one_type() {
     for (path, command) in all_commands() {
         for flag in command.get_arguments() {
             let Some(variable) = flag.get_env() else { continue };
-            let mut found = flag.get_value_parser().type_id();
-            // `Endpoints` parses everything that `Addresses` does, so they count as one type.
-            if found == std::any::TypeId::of::<synod::Endpoints>() {
-                found = clap::builder::ValueParser::new(str::parse::<synod::Addresses>).type_id();
-            }
+            let found = flag.get_value_parser().type_id();
             let first = *types.entry(variable.to_owned()).or_insert(found);
             assert_eq!(found, first, "{variable:?} in {path}");
         }
+    }
+}
+
+#[test]
+fn every_duration_and_size_needs_a_unit() {
+    let mut checked = 0;
+    for (path, command) in all_commands() {
+        for flag in command.get_arguments() {
+            let Some(long) = flag.get_long() else { continue };
+            let example = match long {
+                "size" | "quota" | "snapshot-size" => "64MiB",
+                _ if flag.get_value_parser().type_id() == TypeId::of::<Duration>() => "5s",
+                _ => continue,
+            };
+            let line = format!("{path} --{long} 5");
+            let error = synod::command().try_get_matches_from(line.split(' ')).unwrap_err();
+            let error = error.to_string();
+            assert!(error.contains("with a unit") && error.contains(example), "{line}: {error}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 30, "the traversal missed most flags");
+}
+
+#[test]
+fn help_lists_every_command_in_a_group() {
+    let help = assert_ok(&run("--help"));
+    for heading in ["Run", "Keys", "Operate", "Inspect", "Test"] {
+        assert!(help.contains(&format!("\n{heading}:\n  ")), "{help}");
+    }
+    for command in synod::command().get_subcommands() {
+        assert!(help.contains(&format!("\n  {}  ", command.get_name())), "{command} in {help}");
+    }
+}
+
+#[test]
+fn help_wraps_and_shows_own_flags_first() {
+    for (path, _) in all_commands() {
+        let line = format!("{} -h", path.trim_start_matches("synod"));
+        let help = assert_ok(&command(&line).env("COLUMNS", "80").output().unwrap());
+        // clap does not wrap the usage, or a single word such as a path from the environment.
+        let is_long = |line: &&str| line.chars().count() > 80 && line.trim().contains(' ');
+        let long = help.lines().filter(is_long).find(|line| !line.starts_with("Usage:"));
+        assert_eq!(long, None, "{path}");
+    }
+    let help = assert_ok(&run("scan -h"));
+    let places = ["--sorted", "--addr", "--output"].map(|flag| help.find(flag).expect(flag));
+    assert!(places.is_sorted(), "{help}");
+}
+
+#[test]
+fn wrong_words_lead_to_the_right_ones() {
+    for (line, pointer) in [
+        ("stauts", "'status'"),
+        ("get k --adr h:1", "'--addr'"),
+        ("kv --id 1", "`synod serve kvpaxos`"),
+        ("shardkv", "`synod serve shardkv`"),
+        ("serve master", "`synod serve shardmaster`"),
+        ("lock serve", "`synod serve lockmgr`"),
+        ("init --id 1", "--bootstrap"),
+        ("server", "`synod start`"),
+        ("ls", "`synod scan`"),
+        ("get k --peers h:1", "use --addr"),
+        ("cluster members --master h:1", "use --addr"),
+        ("lock list --locks=h:1", "use --addr"),
+        ("--store pb status", "the node at --addr"),
+        ("serve kvpaxos --addr h:1", "--listen"),
+        ("demo --layer pb", "use --store"),
+        ("chaos --seconds 5", "--duration 60s"),
+    ] {
+        assert_fails(&run(line), EXIT_USAGE, pointer);
     }
 }

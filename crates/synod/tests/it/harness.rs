@@ -59,7 +59,7 @@ pub(crate) fn program(name: &str) -> Command {
         // Other tests can keep a node from running for seconds.
         command.env("SYNOD_MAX_OUTAGE", "20s");
     }
-    command.env("SYNOD_TIMEOUT", TIMEOUT.as_millis().to_string());
+    command.env("SYNOD_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
     command.env("TMPDIR", scratch_dir()).env("SYNOD_HISTORY_FILE", "/dev/null");
     command
 }
@@ -187,17 +187,14 @@ impl TestCluster {
 
     /// Builds a `synod` command that connects to this cluster and runs in its directory.
     pub(crate) fn command(&self, line: &str) -> Command {
-        let endpoints = self.endpoints().to_string();
-        let (store, variable, address) = match self.topology {
-            Topology::Kv => ("kv", "SYNOD_PEERS", endpoints),
-            Topology::Locks => ("kv", "SYNOD_LOCKS", endpoints),
-            Topology::Sharded(_) => ("shard", "SYNOD_MASTER", endpoints),
-            Topology::PrimaryBackup { .. } => {
-                ("pb", "SYNOD_VIEW", self.addr(viewservice::SERVICE_NODE).to_string())
-            }
+        // This variable is for the nodes that a test starts itself.
+        let variable = match self.topology {
+            Topology::Kv | Topology::Locks => "SYNOD_PEERS",
+            Topology::Sharded(_) => "SYNOD_MASTER",
+            Topology::PrimaryBackup { .. } => "SYNOD_VIEW",
         };
-        let mut command = command(line);
-        command.env("SYNOD_STORE", store).env(variable, address).current_dir(&self.dir);
+        let (mut command, addr) = (command(line), self.client_addr());
+        command.env("SYNOD_ADDR", &addr).env(variable, &addr).current_dir(&self.dir);
         command
     }
 
@@ -264,6 +261,11 @@ impl TestCluster {
             let line = format!("{role} --id {0} --data node-{0} --peers {peers}", node.0);
             BackgroundProcess::start(&mut self.command(&line))
         })
+    }
+
+    /// Creates the files of a node that has never run.
+    pub(crate) fn create_node(&self, node: NodeId) {
+        wal::NodeStorage::init(&self.data_dir(node), node, &wal::Config::default()).unwrap();
     }
 
     /// Returns everything that a node has printed.

@@ -60,8 +60,8 @@ fn empty_disk_does_not_take_up_an_id_that_has_voted() {
     replace_disk(&mut store, n2);
     store.start(n3).unwrap();
     assert_refused(&mut store, n2, "synod member replace");
-    assert_ne!(exit_code(&store.run("get x --timeout 300")), 0);
-    let _n1 = restart(&mut store, "kv", n1);
+    assert_ne!(exit_code(&store.run("get x --timeout 300ms")), 0);
+    let _n1 = restart(&mut store, "serve kvpaxos", n1);
     assert_eq!(store.run_ok("get x"), "01");
 }
 
@@ -137,9 +137,9 @@ fn shardmaster_group_and_lock_service_refuse_empty_disks() {
         restart(store, service, NodeId(id + 1))
     };
     let _restarted = [
-        lose_disk(&mut store, "master", 1),
-        lose_disk(&mut store, "shard", 11),
-        lose_disk(&mut locks, "lock serve", 1),
+        lose_disk(&mut store, "serve shardmaster", 1),
+        lose_disk(&mut store, "serve shardkv", 11),
+        lose_disk(&mut locks, "serve lockmgr", 1),
     ];
     store.run_ok("put k v");
     locks.run_ok("lock with a -- true");
@@ -158,11 +158,11 @@ fn pair_refuses_empty_view_service_and_refills_empty_server() {
     store.start(SERVICE_NODE).unwrap();
     assert_refused(&mut store, SERVICE_NODE, "servers of an older cluster");
     fs::remove_dir_all(&dir).and_then(|()| fs::rename(&kept, &dir)).unwrap();
-    let _view = restart(&mut store, "view", SERVICE_NODE);
+    let _view = restart(&mut store, "serve viewservice", SERVICE_NODE);
     store.wait_for_status("either can fail");
     replace_disk(&mut store, NODES[0]);
     assert_eq!(store.run_ok("get k"), "v");
-    restart(&mut store, "pb", NODES[2]).wait_for_output(" in view");
+    restart(&mut store, "serve pbservice", NODES[2]).wait_for_output(" in view");
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn node_of_another_cluster_is_refused() {
     });
     let mixed = format!("1={},2={}", staging.addr(NODES[0]), production.addr(NODES[1]));
     wait_until("a client notices both clusters", || {
-        stderr(&staging.run(&format!("get bank --peers {mixed}"))).contains("of only one")
+        stderr(&staging.run(&format!("get bank --addr {mixed}"))).contains("of only one")
     });
     // Plant a snapshot of staging in a node of production, as that node's newest snapshot.
     for file in fs::read_dir(staging.data_dir(NODES[2])).unwrap().flatten() {
@@ -187,7 +187,7 @@ fn node_of_another_cluster_is_refused() {
         }
     }
     // Start a node of staging with the peer addresses of production.
-    let line = format!("kv --data {:?}", staging.data_dir(NODES[2]));
+    let line = format!("serve kvpaxos --data {:?}", staging.data_dir(NODES[2]));
     let (exit, log) = BackgroundProcess::start(&mut production.command(&line)).wait_for_exit();
     assert!(exit == EXIT_ENVIRONMENT && log.contains("another cluster or group"), "{log}");
     for (store, name) in [(&mut staging, "staging"), (&mut production, "production")] {
@@ -226,24 +226,25 @@ fn directory_pins_id_service_and_voters_and_notes_new_addresses() {
     let mut store = TestCluster::kv();
     store.run_ok("put k v");
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
-    for (line, message) in
-        [("kv --id 2", "belongs to node n1"), ("master", "belongs to `synod kv`")]
-    {
+    for (line, message) in [
+        ("serve kvpaxos --id 2", "belongs to node n1"),
+        ("serve shardmaster", "belongs to `synod serve kvpaxos`"),
+    ] {
         assert_fails(&store.run(&format!("{line} --data node-1")), EXIT_ENVIRONMENT, message);
     }
     // `--peers` does not change the voters, so the node forms no majority of its own.
-    let alone = format!("--peers 1={}", store.addr(NODES[0]));
+    let alone = format!("1={}", store.addr(NODES[0]));
     let mut node = BackgroundProcess::start(&mut command(&format!(
-        "kv --data {:?} {alone}",
+        "serve kvpaxos --data {:?} --peers {alone}",
         store.data_dir(NODES[0])
     )));
     node.wait_for_output("(voters n1 n2 n3)");
-    assert_ne!(exit_code(&store.run(&format!("get k --timeout 300 {alone}"))), 0);
+    assert_ne!(exit_code(&store.run(&format!("get k --timeout 300ms --addr {alone}"))), 0);
     drop(node);
     store.peers = free_addresses(1..=3).unwrap();
     store.start_all().unwrap();
     store.wait_for_status("3 of 3 nodes up");
-    let _nodes = NODES.map(|node| restart(&mut store, "kv", node));
+    let _nodes = NODES.map(|node| restart(&mut store, "serve kvpaxos", node));
     assert_eq!(store.run_ok("get k"), "v");
 }
 
@@ -251,27 +252,29 @@ fn directory_pins_id_service_and_voters_and_notes_new_addresses() {
 fn node_does_not_listen_on_loopback_for_remote_peers() {
     let host = TestCluster::unstarted(Topology::Kv);
     for line in [
-        "kv --id 1 --data a --peers 1=localhost:1,2=192.0.2.2:1",
-        "shard --id 1 --data a --groups 1 --peers 1=localhost:1 --master 2=192.0.2.2:1",
-        "pb --id 1 --view 192.0.2.2:1",
+        "serve kvpaxos --id 1 --data a --peers 1=localhost:1,2=192.0.2.2:1",
+        "serve shardkv --id 1 --data a --groups 1 --peers 1=localhost:1 --master 2=192.0.2.2:1",
+        "serve pbservice --id 1 --view 192.0.2.2:1",
     ] {
         assert_fails(&host.run(line), EXIT_USAGE, "is a loopback address here");
     }
     // Behind address translation, a node cannot bind the address that its peers use.
     let listen = host.addr(NODES[0]);
-    let line = format!("kv --id 1 --data a --bootstrap --peers 1=192.0.2.1:1 --listen {listen}");
+    let line = format!(
+        "serve kvpaxos --id 1 --data a --bootstrap --peers 1=192.0.2.1:1 --listen {listen}"
+    );
     let _node = BackgroundProcess::start(&mut host.command(&line));
-    host.run_ok(&format!("put k v --peers 1={listen}"));
+    host.run_ok(&format!("put k v --addr 1={listen}"));
 }
 
 #[test]
 fn client_learns_the_group_from_one_address() {
     let store = TestCluster::kv();
-    let seeds = format!("--peers 127.0.0.1:1,{}", store.addr(NODES[1]));
+    let seeds = format!("--addr 127.0.0.1:1,{}", store.addr(NODES[1]));
     store.run_ok(&format!("put k v {seeds}"));
     assert!(store.run_ok(&format!("status --wait 60s {seeds}")).contains("of 3 nodes up"));
     assert_fails(
-        &store.run("get k --peers 127.0.0.1:1 --timeout 50"),
+        &store.run("get k --addr 127.0.0.1:1 --timeout 50ms"),
         EXIT_ENVIRONMENT,
         "127.0.0.1:1",
     );
@@ -283,10 +286,10 @@ fn lock_policy_survives_restart_before_first_election() {
     // Each node is killed before the next one starts, so no policy is logged yet.
     for NodeId(id) in NODES {
         let flags = format!("--id {id} --data node-{id} --peers {}", locks.peers);
-        let line = format!("lock serve {flags} --bootstrap --policy wait-die");
+        let line = format!("serve lockmgr {flags} --bootstrap --policy wait-die");
         BackgroundProcess::start(&mut locks.command(&line)).wait_for_output("is listening on");
     }
-    let _nodes = NODES.map(|node| restart(&mut locks, "lock serve", node));
+    let _nodes = NODES.map(|node| restart(&mut locks, "serve lockmgr", node));
     locks.run_ok("lock with a -- true");
     assert_eq!(locks.run_json("lock list")["policy"], "wait-die");
 }
@@ -295,12 +298,12 @@ fn lock_policy_survives_restart_before_first_election() {
 fn quota_survives_restart_with_only_data() {
     let mut host = TestCluster::unstarted(Topology::Kv);
     host.peers.0.retain(|node, _| *node == NODES[0]);
-    let line = "kv --id 1 --data node-1 --bootstrap --quota-bytes 1000";
+    let line = "serve kvpaxos --id 1 --data node-1 --bootstrap --quota 1000B";
     let node = BackgroundProcess::start(&mut host.command(line));
     let put = format!("put k {}", "v".repeat(2000));
     let is_full = |host: &TestCluster| stderr(&host.run(&put)).contains("out of space");
     wait_until("the quota is reached", || is_full(&host));
     drop(node);
-    let _node = restart(&mut host, "kv", NODES[0]);
+    let _node = restart(&mut host, "serve kvpaxos", NODES[0]);
     wait_until("the quota applies again", || is_full(&host));
 }

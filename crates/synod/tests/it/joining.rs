@@ -80,24 +80,24 @@ fn node_joins_through_one_member_and_a_removed_node_exits() {
     let (mut store, n4) = (TestCluster::kv(), NodeId(4));
     store.run_ok("put k v");
     let (old, addr) = (replica(&store, "kv", 0, 1), free_addresses(4..=4).unwrap().0[&n4].clone());
-    let line = format!("kv --id 4 --data node-4 --bootstrap --join --peers 4={addr}");
+    let line = format!("serve kvpaxos --id 4 --data node-4 --bootstrap --join --peers 4={addr}");
     assert_fails(&store.run(&line), EXIT_USAGE, "--join needs a member");
     BackgroundProcess::start(&mut store.command(&format!("{line},1={}", old.addr)))
         .wait_for_output("waits for `synod member add`");
-    let _new = restart(&store, "kv", 4);
+    let _new = restart(&store, "serve kvpaxos", 4);
     old.add(&Replica { node: n4, addr: addr.clone(), ..old });
     old.change(2, MembershipChange::Remove(NODES[2]));
 
     assert_eq!(store.wait_for_exit(NODES[2]), Some(0));
     assert!(store.log(NODES[2]).contains("this node was removed"), "{}", store.log(NODES[2]));
-    let status = || stdout(&store.run(&format!("status --peers {addr}")));
+    let status = || stdout(&store.run(&format!("status --addr {addr}")));
     wait_until("a client finds the members", || status().contains("3 of 3 nodes up"));
     // The majority now needs node 4, which has had only the address of node 1 from its flags.
     store.kill(NODES[0]).unwrap();
-    assert_eq!(store.run_ok(&format!("get k --peers 4={addr}")), "v");
+    assert_eq!(store.run_ok(&format!("get k --addr 4={addr}")), "v");
 
     store.kill(NODES[1]).unwrap();
-    let (code, output) = restart(&store, "kv", 3).wait_for_exit();
+    let (code, output) = restart(&store, "serve kvpaxos", 3).wait_for_exit();
     assert!(code == 0 && output.contains("this node was removed"), "{output}");
 }
 
@@ -105,7 +105,7 @@ fn node_joins_through_one_member_and_a_removed_node_exits() {
 fn node_that_joins_with_the_id_of_a_member_is_refused() {
     let mut store = TestCluster::kv();
     store.kill(NODES[2]).unwrap();
-    let line = "kv --id 3 --data new --bootstrap --join";
+    let line = "serve kvpaxos --id 3 --data new --bootstrap --join";
     let (code, output) = BackgroundProcess::start(&mut store.command(line)).wait_for_exit();
     assert!(code == EXIT_ENVIRONMENT && output.contains("an unused --id"), "{output}");
 }
@@ -119,13 +119,13 @@ fn shard_node_gains_and_loses_a_group() {
     let second = replica(&store, "shards", 2, other.0);
     wait_until("group 1 is founded", || first.status().is_some_and(|it| it.membership.is_some()));
     store.kill(own).unwrap();
-    let start = |flags| command(&format!("shard --data {data:?} {flags}"));
+    let start = |flags| command(&format!("serve shardkv --data {data:?} {flags}"));
     assert_fails(&start("--groups 1,2 --join 3").output().unwrap(), EXIT_USAGE, "group 3");
     let node = BackgroundProcess::start(&mut start("--groups 1,2 --join 2"));
     second.add(&joined);
     drop(node);
 
-    let mut node = restart(&store, "shard", own.0);
+    let mut node = restart(&store, "serve shardkv", own.0);
     let knows_leader = |replica: &Replica| replica.status().is_some_and(|it| it.leader.is_some());
     wait_until("both replicas serve", || knows_leader(&first) && knows_leader(&joined));
     second.change(2, MembershipChange::Remove(own));
@@ -146,11 +146,12 @@ fn new_node_says_whom_it_waits_for_and_services_do_not_found_a_group_together() 
     NODES[..2].iter().for_each(|node| store.start(*node).unwrap());
     let cause = format!("waits for {} (Connection refused", store.addr(NODES[2]));
     wait_until("the node names the cause", || store.log(NODES[0]).contains(&cause));
-    assert_fails(&store.run("get k --timeout 500"), EXIT_ENVIRONMENT, &cause);
+    assert_fails(&store.run("get k --timeout 500ms"), EXIT_ENVIRONMENT, &cause);
 
-    let mut other =
-        BackgroundProcess::start(&mut store.command("master --id 3 --data m --bootstrap"));
-    other.wait_for_output("it starts as `synod kv");
+    let mut other = BackgroundProcess::start(
+        &mut store.command("serve shardmaster --id 3 --data m --bootstrap"),
+    );
+    other.wait_for_output("it starts as `synod serve kvpaxos");
     drop(other);
     store.start(NODES[2]).unwrap();
     store.run_ok("put k v");
@@ -169,5 +170,5 @@ fn nodes_restored_from_different_files_do_not_found_a_group() {
     }
     new.start_all().unwrap();
     wait_until("the node names the difference", || new.log(NODES[0]).contains("from snapshot"));
-    assert_fails(&new.run("get k --timeout 500"), EXIT_ENVIRONMENT, "is new and waits");
+    assert_fails(&new.run("get k --timeout 500ms"), EXIT_ENVIRONMENT, "is new and waits");
 }

@@ -3,27 +3,16 @@
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt};
 
 use crate::harness::{
-    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_UNKNOWN, EXIT_USAGE, TestCluster, assert_fails,
-    assert_ok,
+    BackgroundProcess, EXIT_UNKNOWN, EXIT_USAGE, TestCluster, assert_fails, assert_ok,
 };
 
 #[test]
-fn typed_address_selects_store() {
+fn set_and_del_are_put_and_delete() {
     let store = TestCluster::kv();
-    store.run_ok("put k v");
-    // The exported variables name `store`. Nothing listens at the typed addresses.
-    for (line, exit, message) in [
-        ("delete k --master 1=127.0.0.1:1", EXIT_ENVIRONMENT, "not applied"),
-        ("delete k --view 127.0.0.1:1", EXIT_ENVIRONMENT, "not applied"),
-        ("--store kv delete k --master 1=h:1", EXIT_USAGE, "--store and --master name different"),
-        ("status --peers 1=h:1 --view h:1", EXIT_USAGE, "--peers and --view name different"),
-        ("txn --peers 1=h:1 run 'delete k'", EXIT_USAGE, "only a sharded store"),
-    ] {
-        assert_fails(&store.run(&format!("{line} --timeout 50")), exit, message);
-    }
-    fs::write(store.dir.path().join("other.toml"), "store = 'shard'\nmaster = '1=h:1'").unwrap();
-    let mut get = store.command(&format!("get k --config other.toml --peers {}", store.peers));
-    assert_eq!(assert_ok(&get.env_remove("SYNOD_STORE").output().unwrap()), "v");
+    store.run_ok("set a 1");
+    assert_ok(&store.run_with_stdin("shell", "set b 2\nset c 3\ndel a\n"));
+    store.run_ok("del b");
+    assert_eq!(store.run_ok("scan"), "c\t3");
 }
 
 #[test]
@@ -70,7 +59,7 @@ fn values_are_exact_in_files_and_escaped_on_terminals() {
     assert_eq!(store.run_ok("get k --to copy"), "");
     assert_eq!(fs::read(store.dir.path().join("copy")).unwrap(), value);
     for line in ["get k", "mget k -o plain", "scan -o plain"] {
-        let line = format!("{line} --peers {}", store.peers);
+        let line = format!("{line} --addr {}", store.peers);
         let Some(terminal) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
         let (_, output) = terminal.wait_for_exit();
         assert!(output.contains("a\tb\r\n\\u{1b}[2J"), "{output:?}");

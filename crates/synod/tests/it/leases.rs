@@ -36,7 +36,7 @@ fn start_with_leases() -> TestCluster {
 fn stopped_leader_answers_no_stale_read_when_it_continues() {
     let mut cluster = start_with_leases();
     let leader = lease_holder(&cluster);
-    let shell = format!("shell -o plain --peers {}={}", leader.0, cluster.addr(leader));
+    let shell = format!("shell -o plain --addr {}={}", leader.0, cluster.addr(leader));
     let mut reader = BackgroundProcess::start(&mut cluster.command(&shell));
     reader.send_input("get k\n");
     reader.wait_for_output("old");
@@ -49,10 +49,10 @@ fn stopped_leader_answers_no_stale_read_when_it_continues() {
     let mut others = Vec::new();
     for node in NODES.into_iter().filter(|node| *node != leader) {
         cluster.kill(node).unwrap();
-        let line = format!("kv --data node-{} --peers {peers}", node.0);
+        let line = format!("serve kvpaxos --data node-{} --peers {peers}", node.0);
         others.push(BackgroundProcess::start(&mut cluster.command(&line)));
     }
-    cluster.run_ok(&format!("put k new --peers {peers}"));
+    cluster.run_ok(&format!("put k new --addr {peers}"));
 
     // Only its clock can tell the old leader that it must not answer this read.
     others.iter().for_each(|other| signal(other.child.id(), Signal::STOP));
@@ -71,7 +71,7 @@ fn option_is_noted_and_members_may_differ() {
     cluster.leader_lease = false;
     NODES[..2].iter().try_for_each(|node| cluster.start(*node)).unwrap();
     let leader = lease_holder(&cluster);
-    let mut third = cluster.command("kv --data node-3 --leader-lease=false");
+    let mut third = cluster.command("serve kvpaxos --data node-3 --leader-lease=false");
     let _third = BackgroundProcess::start(&mut third);
     cluster.kill(leader).unwrap();
     assert_eq!(cluster.run_ok("get k"), "old");

@@ -23,7 +23,7 @@ fn start_with(
 ) -> BackgroundProcess {
     let mut command = program("env");
     command.args([signals, SYNOD, "lock", "with", "k"]).args(flags.split_whitespace());
-    command.args(["--locks", &service.endpoints().to_string(), "--", "sh", "-c", script]);
+    command.args(["--addr", &service.endpoints().to_string(), "--", "sh", "-c", script]);
     let mut holder = BackgroundProcess::start(command.current_dir(&service.dir));
     holder.wait_for_output("started");
     holder
@@ -131,7 +131,7 @@ fn command_reads_the_terminal_and_gets_ctrl_c_once() {
         holder=$(cut -d' ' -f4 /proc/$PPID/stat); read word </dev/tty; echo \"read $word\"
         for i in $(seq 1200); do sleep 0.1 & wait; done";
     fs::write(&script, text).unwrap();
-    let line = format!("lock with k --locks {} -- sh {script:?}", service.endpoints());
+    let line = format!("lock with k --addr {} -- sh {script:?}", service.endpoints());
     let Some(mut holder) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
     holder.send_input("hello\n");
     holder.wait_for_output("read hello");
@@ -144,7 +144,7 @@ fn command_gets_sigterm_and_then_sigkill_without_renewals() {
     let mut service = TestCluster::launch(Topology::Locks);
     let script =
         format!("trap '' TERM; {FAMILY}; trap 'echo got TERM' TERM; echo started; wait; wait");
-    let mut holder = start(&service, "--lease 10s --timeout 5000", &script);
+    let mut holder = start(&service, "--lease 10s --timeout 5s", &script);
     let family = Noted::read(&service);
     NODES.iter().for_each(|node| service.kill(*node).unwrap());
     holder.wait_for_output("got TERM");

@@ -35,7 +35,7 @@ fn finish_holder(mut holder: BackgroundProcess, exit: i32) -> (i32, String) {
 }
 
 fn start_waiter(service: &TestCluster) -> BackgroundProcess {
-    let line = format!("lock with k --mode S --wait 1m --locks {} -- true", service.endpoints());
+    let line = format!("lock with k --mode S --wait 1m --addr {} -- true", service.endpoints());
     let waiter = BackgroundProcess::start(with_default_signals(SYNOD).args(line.split(' ')));
     wait_until("the request waits", || service.run_ok("lock list").contains("waits\tS"));
     waiter
@@ -58,11 +58,11 @@ fn lock_with_forwards_token_and_exit_code_and_releases() {
     assert_fails(&service.run("lock with k --lease 2h -- true"), EXIT_REFUSED, "up to one hour");
     assert_fails(&service.run("lock with k --lease 30 -- true"), EXIT_USAGE, "--lease");
     assert_fails(&service.run("lock with k --mode U -- true"), EXIT_USAGE, "use S or X");
-    assert_fails(&service.run("lock serve --policy fair"), EXIT_USAGE, "is not a policy");
+    assert_fails(&service.run("serve lockmgr --policy fair"), EXIT_USAGE, "is not a policy");
     assert_fails(
-        &service.run("lock list --locks 1=127.0.0.1:1 --timeout 100"),
+        &service.run("lock list --addr 1=127.0.0.1:1 --timeout 100ms"),
         EXIT_ENVIRONMENT,
-        "was reachable",
+        "cannot reach 127.0.0.1:1",
     );
     assert_eq!(
         service.run_ok("lock list -o table"),
@@ -103,7 +103,7 @@ fn waiter_that_hangs_up_withdraws_its_request_unless_under_nohup() {
     let start_and_hang_up = |disposition: &str| {
         let mut command = crate::harness::program("env");
         command.args([disposition, SYNOD, "lock", "with", "k", "--wait", "1m"]);
-        command.args(["--locks", &service.endpoints().to_string(), "--", "true"]);
+        command.args(["--addr", &service.endpoints().to_string(), "--", "true"]);
         let waiter = BackgroundProcess::start(&mut command);
         wait_until("the request waits", || service.run_ok("lock list").contains("waits"));
         signal(waiter.child.id(), Signal::HUP);

@@ -182,7 +182,7 @@ fn old_majority_that_cannot_reach_the_recovered_group_is_stopped_by_the_shardmas
     let mut store = start_sharded();
     let [key, _] = keys_of(&store, 1);
     stop_up_to_date(&mut store, 13, 12, &format!("put {key} old"));
-    let mut old_client = BackgroundProcess::start(&mut store.command("shell --timeout 3000"));
+    let mut old_client = BackgroundProcess::start(&mut store.command("shell --timeout 3s"));
     old_client.send_input(&format!("get {key}\n"));
     old_client.wait_for_output("old");
     kill(&mut store, &[11, 12]);
@@ -214,9 +214,9 @@ fn new_group_replaces_a_lost_one_whose_transaction_is_then_resolved() {
     store.run_ok(&write("old"));
     assert_fails(&store.run("cluster leave --group 1 --lost"), EXIT_REFUSED, "node 11 of group 1");
     kill(&mut store, &[11, 12, 13]);
-    let output = store.run(&format!("{} --timeout 2000", write("prepared")));
+    let output = store.run(&format!("{} --timeout 2s", write("prepared")));
     assert_eq!(exit_code(&output), EXIT_UNKNOWN);
-    let pending = stdout(&store.run("txn pending --timeout 500 -o json"));
+    let pending = stdout(&store.run("txn pending --timeout 500ms -o json"));
     assert!(pending.contains(r#""group":2"#), "{pending}");
 
     store.run_ok(&format!("cluster join {}", join_flags(&store, 3)));

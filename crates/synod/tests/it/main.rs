@@ -1,5 +1,6 @@
 //! End-to-end tests of the `synod` binary, with real processes, sockets and files.
 
+mod addresses;
 mod as_people_run_it;
 mod bench;
 mod client_retries;

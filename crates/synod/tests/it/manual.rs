@@ -19,8 +19,8 @@ const PAGES: &str =
 const PROLOGUE: &str = r#"set -e; exec 3<&0; trap 'echo "session ended with $?"' EXIT
 cargo() { :; }
 synod() {
-    case "$1 $2" in
-    kv\ * | master\ * | shard\ * | view\ * | pb\ * | "lock serve")
+    case "$1" in
+    serve)
         echo "$BASHPID $*" >>nodes
         SYNOD_EXIT_WITH_PARENT=1 exec "$0" "$@" <&3 >/dev/null 2>>nodes.log ;;
     *) "$0" "$@" ;;

@@ -37,8 +37,7 @@ fn refusals_say_why_and_what_to_do() {
     let mut store = TestCluster::kv();
     store.wait_for_status("healthy");
     let (second, nowhere) = (store.addr(NODES[1]).clone(), "127.0.0.1:1");
-    let start =
-        "start it with `synod kv --bootstrap --join --id 4 --data DIR --peers 4=127.0.0.1:1,1=";
+    let start = "start it with `synod serve kvpaxos --bootstrap --join --id 4 --data DIR --peers 4=127.0.0.1:1,1=";
     for (line, exit, message) in [
         ("remove 9".to_owned(), EXIT_NOT_FOUND, "synod member list"),
         ("promote 9".to_owned(), EXIT_NOT_FOUND, "synod member list"),
@@ -51,11 +50,10 @@ fn refusals_say_why_and_what_to_do() {
         (format!("add 4={nowhere}"), EXIT_ENVIRONMENT, start),
         (format!("move 2={nowhere}"), EXIT_ENVIRONMENT, "start it there first"),
         (format!("add 4={nowhere},5={nowhere}"), EXIT_USAGE, "one node at a time"),
-        (format!("list --locks {second} --peers {second}"), EXIT_USAGE, "pass one of"),
-        (format!("list --view {second}"), EXIT_USAGE, "does not support member"),
-        (format!("list --peers 1={nowhere}"), EXIT_ENVIRONMENT, "is it running?"),
+        ("list --group 1".to_owned(), EXIT_USAGE, "only a sharded store"),
+        (format!("list --addr 1={nowhere}"), EXIT_ENVIRONMENT, "is it running?"),
     ] {
-        let timeout = if exit == EXIT_ENVIRONMENT { "--timeout 1000" } else { "" };
+        let timeout = if exit == EXIT_ENVIRONMENT { "--timeout 1s" } else { "" };
         assert_fails(&store.run(&format!("member {line} {timeout}")), exit, message);
     }
     assert_eq!(store.run_json("member list")["membership"], 0);
@@ -65,10 +63,10 @@ fn refusals_say_why_and_what_to_do() {
     store.kill(dead).unwrap();
     let silence = || line_of(&store, "member list", dead)["last_contact_ms"].as_u64();
     wait_until("the leader misses the node", || silence().is_none_or(|ms| ms > 1000));
-    let output = store.run(&format!("member remove {} --yes --timeout 2000", alive.0));
+    let output = store.run(&format!("member remove {} --yes --timeout 2s", alive.0));
     assert_fails(&output, EXIT_REFUSED, "would lose its majority");
     store.kill(leader).unwrap();
-    let output = store.run(&format!("member remove {} --yes --timeout 1000", dead.0));
+    let output = store.run(&format!("member remove {} --yes --timeout 1s", dead.0));
     assert_fails(&output, EXIT_ENVIRONMENT, "no majority");
 }
 
@@ -106,9 +104,9 @@ fn interrupted_replacement_keeps_the_voters_and_continues() {
     store.kill(node).unwrap();
     let silence = || line_of(&store, "member list", node)["last_contact_ms"].as_u64();
     wait_until("the leader misses the learner", || silence().is_none_or(|ms| ms > 1000));
-    let output = store.run(&format!("member promote {} --timeout 2000", node.0));
+    let output = store.run(&format!("member promote {} --timeout 2s", node.0));
     assert_fails(&output, EXIT_REFUSED, "has not caught up");
-    let output = store.run(&format!("member replace 3 {named} --wait 0s --timeout 2000"));
+    let output = store.run(&format!("member replace 3 {named} --wait 0s --timeout 2s"));
     assert_fails(&output, EXIT_UNKNOWN, "the new node does not answer the leader");
     assert_eq!(store.run_json("member list")["voters"], json!([1, 2, 3]));
 
@@ -130,7 +128,7 @@ fn live_leader_of_lock_service_is_replaced_and_exits() {
     let (new, named) = start_joiner(&mut service, old);
     // The command is given only the node that leaves.
     let output =
-        service.run(&format!("member replace {} {named} --locks {}", old.0, service.addr(old)));
+        service.run(&format!("member replace {} {named} --addr {}", old.0, service.addr(old)));
     let steps = format!("promoted node {} (membership 2)\nremoved node {}", new.0, old.0);
     assert!(exit_code(&output) == 0 && stderr(&output).contains(&steps), "{}", stderr(&output));
     assert_eq!(service.wait_for_exit(old), Some(0));
@@ -143,7 +141,7 @@ fn move_needs_only_the_old_addresses_and_waits_for_the_node() {
     let (moved, old_addresses) = (leader(&store), store.endpoints());
     store.kill(moved).unwrap();
     store.assign_new_address(moved).unwrap();
-    let line = format!("member move {}={} --peers {old_addresses}", moved.0, store.addr(moved));
+    let line = format!("member move {}={} --addr {old_addresses}", moved.0, store.addr(moved));
     let moving = BackgroundProcess::start(&mut store.command(&line));
     store.start(moved).unwrap();
     let (exit, output) = moving.wait_for_exit();
@@ -183,7 +181,7 @@ fn wiped_member_never_looks_caught_up_and_is_replaced_at_its_address() {
     // It comes back under its old id, first as a founder and then as a joiner.
     let addr = store.addr(wiped).clone();
     for (flag, data) in [("", "founder"), ("--join", "joiner")] {
-        let line = format!("kv --bootstrap {flag} --id {} --data {data}", wiped.0);
+        let line = format!("serve kvpaxos --bootstrap {flag} --id {} --data {data}", wiped.0);
         let mut process = BackgroundProcess::start(&mut store.command(&line));
         wait_until("the node is refused", || {
             assert_not_caught_up(&store);
@@ -199,7 +197,7 @@ fn wiped_member_never_looks_caught_up_and_is_replaced_at_its_address() {
 
     let other = NodeId(wiped.0 % 3 + 1);
     let peers = format!("4={addr},{}={}", other.0, store.addr(other));
-    let line = format!("kv --bootstrap --join --id 4 --data new --peers {peers}");
+    let line = format!("serve kvpaxos --bootstrap --join --id 4 --data new --peers {peers}");
     let _new = BackgroundProcess::start(&mut store.command(&line));
     store.run_ok(&format!("member replace {} 4={addr}", wiped.0));
     // The client still has the old list, which the membership overrides.
@@ -217,7 +215,7 @@ fn node_with_two_groups_is_replaced_in_each_and_then_exits() {
     assert_eq!(store.run_json("member list --group 1")["voters"], json!([11, 12, new.0]));
     assert_eq!(line_of(&store, "member list --group 2", old)["state"], "up");
     let peers = store.members(Gid(2));
-    store.run_ok(&format!("member replace 13 {named} --group 2 --peers {peers}"));
+    store.run_ok(&format!("member replace 13 {named} --group 2 --addr {peers}"));
     assert_eq!(store.wait_for_exit(old), Some(0));
     store.wait_for_status("healthy");
 }

@@ -62,7 +62,7 @@ async fn wait_for_clients(testbed: &Testbed) {
 
 /// Runs `synod member`, and then waits until the clients have used the new membership.
 async fn member(testbed: &Testbed, line: &str) {
-    let mut command = command(&format!("member {line} --peers {}", testbed.nodes.endpoints()));
+    let mut command = command(&format!("member {line} --addr {}", testbed.nodes.endpoints()));
     let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
     testbed.recorder.log(&format!("member {line}: {}", assert_ok(&output)));
     wait_for_clients(testbed).await;
@@ -134,11 +134,11 @@ fn assert_chaos_replaces(flags: &str) {
 
 #[test]
 fn chaos_replaces_replicas_of_single_group() {
-    assert_chaos_replaces("--seconds 12");
+    assert_chaos_replaces("--duration 12s");
 }
 
 /// The first turn is the shardmaster's, and the second that of a node with two groups.
 #[test]
 fn chaos_replaces_replicas_of_shardmaster_and_groups() {
-    assert_chaos_replaces("--seconds 12 --store shard");
+    assert_chaos_replaces("--duration 12s --store shard");
 }

@@ -10,7 +10,6 @@ use std::{
 };
 
 use rustix::process::Signal;
-use serde_json::json;
 use synod::{Format, NodeFlags};
 use testbed::Topology;
 use tokio::sync::oneshot;
@@ -29,22 +28,21 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
     fs::create_dir(unrelated_file.parent().unwrap())
         .and_then(|()| fs::write(&unrelated_file, "text"))
         .unwrap();
-    let created = host.run_json("init --id 2 --data other");
-    assert_eq!(created, json!({"node": 2, "data": "other"}));
+    host.create_node(NODES[1]);
     for (role, flags) in [
-        ("kv", "--id 1 --peers 1="),
-        ("master", "--id 1 --peers 1="),
-        ("lock", "serve --id 1 --peers 1="),
-        ("shard", "--groups 1 --master 9=127.0.0.1:1 --id 1 --peers 1="),
-        ("view", "--listen "),
-        ("pb", "--id 1 --view 127.0.0.1:1 --durable --listen "),
+        ("kvpaxos", "--id 1 --peers 1="),
+        ("shardmaster", "--id 1 --peers 1="),
+        ("lockmgr", "--id 1 --peers 1="),
+        ("shardkv", "--groups 1 --master 9=127.0.0.1:1 --id 1 --peers 1="),
+        ("viewservice", "--listen "),
+        ("pbservice", "--id 1 --view 127.0.0.1:1 --durable --listen "),
     ] {
-        let start = |data: &str| host.run(&format!("{role} {flags}{addr} --data {data}"));
-        assert_fails(&start("absent"), EXIT_ENVIRONMENT, "synod init");
+        let start = |data: &str| host.run(&format!("serve {role} {flags}{addr} --data {data}"));
+        assert_fails(&start("absent"), EXIT_ENVIRONMENT, "--bootstrap");
         assert_fails(&start("foreign"), EXIT_ENVIRONMENT, "foreign");
-        assert_fails(&start("other"), EXIT_ENVIRONMENT, "belongs");
+        assert_fails(&start("node-2"), EXIT_ENVIRONMENT, "belongs");
         assert_fails(&start(&format!("{role} --bootstrap")), EXIT_ENVIRONMENT, &addr);
-        let line = format!("{role} {flags}{} --data {role} --bootstrap", host.addr(NODES[0]));
+        let line = format!("serve {role} {flags}{} --data {role} --bootstrap", host.addr(NODES[0]));
         BackgroundProcess::start(&mut host.command(&line)).wait_for_output("is listening on");
         assert_fails(
             &start(&format!("{role} --bootstrap")),
@@ -54,24 +52,24 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
     }
     assert_eq!(fs::read(unrelated_file).unwrap(), b"text");
     assert_fails(
-        &host.run("master --id 1 --data kv"),
+        &host.run("serve shardmaster --id 1 --data kvpaxos"),
         EXIT_ENVIRONMENT,
         "cannot change its service",
     );
-    for data in ["master", "lock", "pb"] {
+    for data in ["shardmaster", "lockmgr", "pbservice"] {
         assert_fails(
-            &host.run(&format!("kv --id 1 --peers 1={addr} --data {data}")),
+            &host.run(&format!("serve kvpaxos --id 1 --peers 1={addr} --data {data}")),
             EXIT_ENVIRONMENT,
             "belongs",
         );
     }
     // Corrupt the identity: overwrite every file except the large log segments.
-    for file in fs::read_dir(host.dir.path().join("other")).unwrap().flatten() {
+    for file in fs::read_dir(host.dir.path().join("node-2")).unwrap().flatten() {
         if let length @ ..100_000 = file.metadata().unwrap().len() {
             fs::write(file.path(), vec![0x55; length as usize]).unwrap();
         }
     }
-    assert_fails(&host.run("kv --id 2 --data other"), EXIT_STORAGE, "other");
+    assert_fails(&host.run("serve kvpaxos --id 2 --data node-2"), EXIT_STORAGE, "node-2");
 }
 
 #[test]
@@ -82,10 +80,10 @@ fn flags_override_environment_which_overrides_config_file() {
     let with_file = |line: &str| command(&format!("{line} --config {file:?}"));
     // The second start uses another address, which a replica may do.
     for (addr, bootstrap) in host.peers.0.values().zip([true, false]) {
-        let node = format!("id = 1\ndata = {data:?}\nbootstrap = {bootstrap}");
+        let node = format!("id = 1\ndata = {data:?}\nbootstrap = {bootstrap}\naddr = '{addr}'");
         fs::write(&file, format!("{node}\noutput = 'table'\ngroups = [1]\npeers.1 = '{addr}'"))
             .unwrap();
-        let node = BackgroundProcess::start(&mut with_file("kv"));
+        let node = BackgroundProcess::start(&mut with_file("serve kvpaxos"));
         assert!(assert_ok(&with_file("append k v").output().unwrap()).starts_with("ok, version"));
         let get = |line| assert_ok(&with_file(line).env("SYNOD_OUTPUT", "json").output().unwrap());
         assert!(get("get k").starts_with('{'));
@@ -97,15 +95,15 @@ fn flags_override_environment_which_overrides_config_file() {
         signal(node.child.id(), if bootstrap { Signal::TERM } else { Signal::INT });
         assert_eq!(node.wait_for_exit().0, 0);
     }
-    fs::write(&file, "master = '1=127.0.0.1:1'").unwrap();
-    for line in ["cluster --timeout 50 members", "txn run 'get k' --timeout 50"] {
+    fs::write(&file, "addr = '127.0.0.1:1'").unwrap();
+    for line in ["cluster --timeout 50ms members", "txn run 'get k' --timeout 50ms"] {
         assert_fails(&with_file(line).output().unwrap(), EXIT_ENVIRONMENT, "not applied");
     }
     for (text, message) in [("idd = 1", "`idd`"), ("id =", "line 1"), ("groups = [1, 0]", "'0'")] {
         fs::write(&file, text).unwrap();
-        assert_fails(&with_file("shard").output().unwrap(), EXIT_USAGE, message);
+        assert_fails(&with_file("serve shardkv").output().unwrap(), EXIT_USAGE, message);
     }
-    assert_fails(&run("kv --config absent.toml"), EXIT_ENVIRONMENT, "absent.toml");
+    assert_fails(&run("serve kvpaxos --config absent.toml"), EXIT_ENVIRONMENT, "absent.toml");
 }
 
 #[test]
@@ -113,19 +111,19 @@ fn writes_survive_full_crash_and_wiped_node_cannot_vote() {
     let mut store = TestCluster::kv();
     store.run_ok("append k a");
     assert_fails(
-        &store.run("kv --id 1 --data node-1"),
+        &store.run("serve kvpaxos --id 1 --data node-1"),
         EXIT_ENVIRONMENT,
         "in use by another process",
     );
     assert_fails(
-        &store.run("init --id 1 --data node-1"),
+        &store.run("serve kvpaxos --id 1 --data node-1 --bootstrap"),
         EXIT_ENVIRONMENT,
         "in use by another process",
     );
     store.run_ok("append k b");
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
     let start = Instant::now();
-    assert_fails(&store.run("append k never --timeout 500"), EXIT_ENVIRONMENT, "not applied");
+    assert_fails(&store.run("append k never --timeout 500ms"), EXIT_ENVIRONMENT, "not applied");
     assert!(start.elapsed() >= Duration::from_millis(500), "the client gave up early");
     assert_fails(&store.run("status"), EXIT_CHECK_FAILED, "cannot reach");
 
@@ -133,11 +131,15 @@ fn writes_survive_full_crash_and_wiped_node_cannot_vote() {
     fs::remove_dir_all(&wiped).and_then(|()| fs::create_dir(&wiped)).unwrap();
     store.start_all().unwrap();
     assert_eq!(store.wait_for_exit(NODES[1]), Some(EXIT_ENVIRONMENT));
-    assert_fails(&store.run("kv --id 2 --data node-2"), EXIT_ENVIRONMENT, "holds no node");
+    assert_fails(
+        &store.run("serve kvpaxos --id 2 --data node-2"),
+        EXIT_ENVIRONMENT,
+        "holds no node",
+    );
     assert!(fs::read_dir(wiped).unwrap().flatten().all(|file| file.metadata().unwrap().len() == 0));
     assert_eq!(store.run_ok("get k"), "ab");
     store.kill(NODES[2]).unwrap();
-    assert_ne!(exit_code(&store.run("put k w --timeout 1000")), 0);
+    assert_ne!(exit_code(&store.run("put k w --timeout 1s")), 0);
     store.wait_for_status("not serving: no majority, 1 of 3 nodes up");
 }
 
@@ -173,7 +175,7 @@ fn full_disk_stops_node_without_data_loss() {
     store.limit_file_size(NODES[0], 600_000);
     let mut acknowledged = vec![0];
     for key in 1..100 {
-        match exit_code(&store.run(&format!("put {key} {value} --timeout 1500"))) {
+        match exit_code(&store.run(&format!("put {key} {value} --timeout 1500ms"))) {
             0 => acknowledged.push(key),
             _ if store.exit_status(NODES[0]).is_some() => break,
             _ => {}

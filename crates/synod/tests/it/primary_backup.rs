@@ -117,7 +117,7 @@ fn in_memory_data_survives_one_crash_but_not_two() {
         store.kill(NODE_2).unwrap();
         NODES.iter().for_each(|node| store.start(*node).unwrap());
         store.wait_for_status("came back empty");
-        assert_fails(&store.run("get k --timeout 1000"), EXIT_ENVIRONMENT, "not applied");
+        assert_fails(&store.run("get k --timeout 1s"), EXIT_ENVIRONMENT, "not applied");
         store.wait_for_status("not serving: view ");
         assert_eq!(store.status()["healthy"], false);
         Some(())
@@ -149,7 +149,7 @@ fn durable_store_survives_crash_of_all_nodes() {
                 .is_some_and(|log| log.contains("Idle"))
         });
         store.wait_for_status("not serving: view ");
-        assert_fails(&store.run("get k --timeout 1000"), EXIT_ENVIRONMENT, "not applied");
+        assert_fails(&store.run("get k --timeout 1s"), EXIT_ENVIRONMENT, "not applied");
         assert_eq!(view_number(&store), before);
         // Server 3 must still be empty in the next round.
         if round + 1 < rounds {
@@ -165,7 +165,7 @@ fn durable_store_survives_crash_of_all_nodes() {
 #[test]
 fn view_survives_view_service_restart() {
     retry_on_spurious_view_change(5, |mut store| {
-        let mut client = BackgroundProcess::start(&mut store.command("shell --timeout 10000"));
+        let mut client = BackgroundProcess::start(&mut store.command("shell --timeout 10s"));
         // After a spurious view change, the client needs the view service and times out.
         let mut write = |value: u32| {
             client.send_input(&format!("put k v{value}\nget k\n"));
@@ -179,9 +179,9 @@ fn view_survives_view_service_restart() {
         for downtime in [200, 1500] {
             store.kill(SERVICE_NODE).unwrap();
             assert_fails(
-                &store.run(&format!("status --timeout {downtime}")),
+                &store.run(&format!("status --timeout {downtime}ms")),
                 EXIT_CHECK_FAILED,
-                "cannot reach the view",
+                "cannot reach",
             );
             write(downtime)?;
             store.start(SERVICE_NODE).unwrap();
@@ -213,7 +213,7 @@ fn view_service_with_old_directory_stops_store_until_current_one_is_back() {
     [SERVICE_NODE, NODE_2].iter().for_each(|node| store.start(*node).unwrap());
     store.wait_for_status("not serving: the view service runs from an old copy");
     store.start(NODE_1).unwrap();
-    assert_fails(&store.run("put k lost --timeout 500"), EXIT_ENVIRONMENT, "not applied");
+    assert_fails(&store.run("put k lost --timeout 500ms"), EXIT_ENVIRONMENT, "not applied");
     let log = store.data_dir(NODE_1).with_extension("log");
     wait_until("node 1 says why it cannot register", || {
         fs::read_to_string(&log).unwrap().contains("has not registered: the view service runs")
@@ -230,7 +230,7 @@ fn duplicate_server_waits_until_original_hangs() {
     // More attempts than usual: a ping that is only 50 ms late frees the id.
     retry_on_spurious_view_change(20, |mut store| {
         let original = store.pid(NODE_2).unwrap();
-        let duplicate = BackgroundProcess::start(&mut store.command("pb --id 2"));
+        let duplicate = BackgroundProcess::start(&mut store.command("serve pbservice --id 2"));
         let has_printed = |message| duplicate.output().contains(message);
         wait_until("the duplicate has tried to register", || {
             has_printed("this id is alive") || has_printed("server 2 is")
@@ -298,7 +298,7 @@ async fn unregistered_server_reports_reason() {
     // The new server has the id `MAX_SERVERS + 1`, which is taken only in the last case.
     let check = async |count, reason: &'static str| {
         let service = fake_view_service(count).await;
-        let line = format!("pb --id {} --view {}", MAX_SERVERS + 1, service.addr);
+        let line = format!("serve pbservice --id {} --view {}", MAX_SERVERS + 1, service.addr);
         let mut server = BackgroundProcess::start(&mut command(&line));
         let reasons = ["has not registered: cannot reach the view service", reason];
         spawn_blocking(move || reasons.iter().for_each(|text| server.wait_for_output(text)))
@@ -318,13 +318,9 @@ async fn unregistered_server_reports_reason() {
 #[tokio::test]
 async fn status_retries_view_service_until_timeout() {
     let service = fake_view_service(0).await;
-    let line = format!("status --store pb --view {}", service.addr);
+    let line = format!("status --addr {}", service.addr);
     // While this thread is blocked, the service hangs.
-    assert_fails(
-        &run(&format!("{line} --timeout 100")),
-        EXIT_CHECK_FAILED,
-        "cannot reach the view service",
-    );
+    assert_fails(&run(&format!("{line} --timeout 100ms")), EXIT_CHECK_FAILED, "cannot reach");
     let output = spawn_blocking(move || run(&line)).await.unwrap();
     assert_fails(&output, EXIT_CHECK_FAILED, "not serving: no server has registered yet");
 }

@@ -72,7 +72,7 @@ fn group_without_space_for_its_shard_is_reported_and_can_leave() {
     let mut store = start(&[1, 2]);
     let _nodes = Vec::from_iter(store.members(Gid(2)).0.into_keys().map(|node| {
         store.kill(node).unwrap();
-        let line = format!("shard --data node-{} --quota-bytes 100000", node.0);
+        let line = format!("serve shardkv --data node-{} --quota 100000B", node.0);
         BackgroundProcess::start(&mut store.command(&line))
     }));
     for key in 0..8 {

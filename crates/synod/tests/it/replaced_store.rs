@@ -115,7 +115,7 @@ async fn group_restarts_after_all_replicas_of_shardmaster_are_replaced() {
     for flags in ["", &old_flags] {
         let _nodes = Vec::from_iter(nodes.iter().map(|&node| {
             store.kill(node).unwrap();
-            let line = format!("shard --data {} {flags}", store.data_dir(node).display());
+            let line = format!("serve shardkv --data {} {flags}", store.data_dir(node).display());
             BackgroundProcess::start(&mut command(&line))
         }));
         // The group must fetch a configuration, and report it.

@@ -46,7 +46,7 @@ fn groups_join_exchange_shards_and_leave() {
         ),
         (&format!("join {group_1},14=127.0.0.1:1"), EXIT_ENVIRONMENT, "must list nodes 11, 12, 13"),
         (
-            &format!("join --group 4 --timeout 300 --peers {}", foreign.peers),
+            &format!("join --group 4 --timeout 300ms --peers {}", foreign.peers),
             EXIT_ENVIRONMENT,
             "4 cannot join",
         ),
@@ -84,9 +84,9 @@ fn foreign_or_leaderless_group_cannot_join() {
     let other_master = TestCluster::launch(Topology::Sharded(Vec::new()));
     let join = format!("cluster join {}", join_flags(&store, 1));
     assert_fails(&other_master.run(&join), EXIT_ENVIRONMENT, "belongs to another cluster");
-    let _nodes = store.isolate("shard --groups 1,2", [11, 12, 13].map(NodeId));
+    let _nodes = store.isolate("serve shardkv --groups 1,2", [11, 12, 13].map(NodeId));
     store.wait_for_status("not serving: group 1 has no leader");
-    let join = || stderr(&store.run(&format!("{join} --timeout 300")));
+    let join = || stderr(&store.run(&format!("{join} --timeout 300ms")));
     wait_until("a majority replies in time", || join().contains("cannot join: it has no leader"));
     assert_eq!(other_master.run_json("cluster members")["groups"], 0);
 }
@@ -161,7 +161,7 @@ fn full_disk_during_migration_loses_no_data() {
     store.run_ok(&format!("cluster join {}", join_flags(&store, 2)));
     assert_eq!(store.wait_for_exit(full), Some(EXIT_STORAGE));
     store.wait_for_status("group 2 has no majority");
-    let mut gets = (0..40).cycle().map(|key| store.run(&format!("get {key} --timeout 500")));
+    let mut gets = (0..40).cycle().map(|key| store.run(&format!("get {key} --timeout 500ms")));
     wait_until("group 1 serves a shard that it keeps", || exit_code(&gets.next().unwrap()) == 0);
     store.start(full).unwrap();
     assert_store_matches(&store, &text);

@@ -2,9 +2,11 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
+use testbed::Topology;
+
 use crate::harness::{
     BackgroundProcess, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, EXIT_USAGE, TestCluster,
-    assert_fails, assert_ok, command, json_lines, stderr, wait_until,
+    assert_fails, assert_ok, json_lines, stderr, wait_until,
 };
 
 #[test]
@@ -84,7 +86,7 @@ fn prompt_has_completion_and_history_and_survives_errors() {
     ];
     // Arrow up recalls the last saved command of the first session.
     for session in [&first_session[..], &[("\x1b[A\r", "\r\n1\r\n"), ("quit\r", "")]] {
-        let line = format!("shell --peers {} --history-file {history:?}", store.peers);
+        let line = format!("shell --addr {} --history-file {history:?}", store.peers);
         let Some(mut terminal) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
         for (input, output) in session {
             terminal.wait_for_output("synod> ");
@@ -107,11 +109,11 @@ fn prompt_has_completion_and_history_and_survives_errors() {
 
 #[test]
 fn ctrl_c_interrupts_command_but_not_shell() {
-    let Some(mut shell) = BackgroundProcess::start_on_terminal("shell --peers 1=127.0.0.1:1", &[])
-    else {
-        return;
-    };
+    let mut store = TestCluster::kv();
+    let line = format!("shell --addr {}", store.client_addr());
+    let Some(mut shell) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
     shell.wait_for_output("synod> ");
+    store.running().into_iter().for_each(|node| store.kill(node).unwrap());
     shell.send_input("put a 1\r");
     shell.wait_for_output("\r\n");
     wait_until("the command is interrupted", || {
@@ -128,11 +130,14 @@ fn ctrl_c_interrupts_command_but_not_shell() {
 
 #[test]
 fn help_offers_only_commands_of_store() {
-    for (address, expected) in
-        [("--view ", "put"), ("--peers 1=", "put cas scan"), ("--master 1=", "put cas scan txn")]
-    {
-        let mut shell =
-            BackgroundProcess::start(&mut command(&format!("shell {address}127.0.0.1:1")));
+    for (topology, expected) in [
+        (Topology::PrimaryBackup { durable: false }, "put"),
+        (Topology::Kv, "put cas scan"),
+        (Topology::Sharded(Vec::new()), "put cas scan txn"),
+    ] {
+        let mut store = TestCluster::unstarted(topology);
+        store.start_all().unwrap();
+        let mut shell = BackgroundProcess::start(&mut store.command("shell"));
         shell.send_input("help\nquit\n");
         let (_, help) = shell.wait_for_exit();
         let mut offered = vec!["put", "cas", "scan", "txn"];

@@ -166,9 +166,9 @@ fn backup_needs_leader_and_restores_into_new_file_system() {
     wait_until("a follower alone is refused", || {
         let [.., node] = operator.leader_first();
         let peers = format!("{}={}", node.0, store.addr(node));
-        let output = store.run(&format!("snapshot save saved --force --peers {peers}"));
+        let output = store.run(&format!("snapshot save saved --force --addr {peers}"));
         if !output.status.success() {
-            assert_fails(&output, EXIT_ENVIRONMENT, "is the leader; add it to --peers");
+            assert_fails(&output, EXIT_ENVIRONMENT, "is the leader; add it to --addr");
         }
         !output.status.success()
     });

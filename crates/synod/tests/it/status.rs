@@ -102,7 +102,7 @@ fn exit_code_tells_whether_store_serves() {
     store.wait_for_status("healthy");
     for node in NODES {
         let text =
-            store.run_ok(&format!("status --wait 1m --peers {}={}", node.0, store.addr(node)));
+            store.run_ok(&format!("status --wait 1m --addr {}={}", node.0, store.addr(node)));
         assert!(text.contains("3 of 3 nodes up"), "{text}");
     }
     store.kill(NODES[0]).unwrap();
@@ -132,7 +132,7 @@ fn store_does_not_serve_while_its_group_cannot_learn_its_shards() {
     let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1]]));
     let _nodes = [11, 12, 13].map(|id| {
         store.kill(NodeId(id)).unwrap();
-        let line = format!("shard --data node-{id} --master 1=127.0.0.1:1");
+        let line = format!("serve shardkv --data node-{id} --master 1=127.0.0.1:1");
         BackgroundProcess::start(&mut store.command(&line))
     });
     store.run_ok(&format!("cluster join --group 1 --peers {}", store.members(Gid(1))));
@@ -183,7 +183,7 @@ async fn node_is_found_and_counts_as_up_although_connecting_is_slow() {
     let mut store = TestCluster::kv();
     store.kill(NODES[1]).unwrap();
     let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let line = format!("status --wait 30s -o json --peers {}", proxy.local_addr().unwrap());
+    let line = format!("status --wait 30s -o json --addr {}", proxy.local_addr().unwrap());
     let target = store.addr(NODES[0]).to_string();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = proxy.accept().await {

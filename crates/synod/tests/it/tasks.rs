@@ -45,8 +45,7 @@ fn dead_nodes_of_sharded_store_are_replaced() {
     manual.run_session("shards", 9);
     [3, 13].into_iter().for_each(|id| manual.lose_disk(id));
     manual.run_session("replace in shards", 2);
-    let mut with_id_of_group_2 =
-        manual.command("member add 21=127.0.0.1:1 --group 1 --timeout 5000");
+    let mut with_id_of_group_2 = manual.command("member add 21=127.0.0.1:1 --group 1 --timeout 5s");
     assert_fails(&with_id_of_group_2.output().unwrap(), EXIT_REFUSED, "an id of its own");
     assert_voters(&manual, "", &[1, 2, 4]);
     assert_voters(&manual, "--group 1", &[11, 12, 14]);

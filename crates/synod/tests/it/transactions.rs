@@ -47,19 +47,19 @@ fn pending_lists_reachable_groups_while_one_is_away() {
     }
     // The keys cover both shards.
     let steps: String = (0..16).map(|key| format!("put key{key} v\n")).collect();
-    assert_eq!(exit_code(&store.run_with_stdin("txn run --timeout 2000", steps)), EXIT_UNKNOWN);
+    assert_eq!(exit_code(&store.run_with_stdin("txn run --timeout 2s", steps)), EXIT_UNKNOWN);
     let is_listed = || {
-        let output = store.run("txn pending --timeout 500 -o json");
+        let output = store.run("txn pending --timeout 500ms -o json");
         assert_eq!(exit_code(&output), EXIT_ENVIRONMENT);
         stderr(&output).contains("group 1 did not answer")
             && stdout(&output).contains(r#""group":2"#)
     };
     wait_until("group 2 lists the transaction", is_listed);
     // Group 1 may have committed any of these, so they are neither "pending" nor "not applied".
-    let listed = json_lines(&stdout(&store.run("txn pending --timeout 2000 -o json")));
+    let listed = json_lines(&stdout(&store.run("txn pending --timeout 2s -o json")));
     let handle = listed[0]["transaction"].as_str().unwrap();
     for (command, handle) in [("status", handle), ("resolve", handle), ("status", "99.1")] {
-        let output = store.run(&format!("txn {command} {handle} --timeout 500"));
+        let output = store.run(&format!("txn {command} {handle} --timeout 500ms"));
         assert_fails(&output, EXIT_UNKNOWN, "outcome unknown: a server needed");
     }
     // Group 2 cannot hand its shard over to the dead group, so it keeps the transaction.

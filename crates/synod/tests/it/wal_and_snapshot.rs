@@ -6,8 +6,8 @@ use protocol::NodeId;
 use testbed::Topology;
 
 use crate::harness::{
-    EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, EXIT_USAGE,
-    NODES, TestCluster, assert_fails, json_lines, stdout, wait_until,
+    EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, NODES,
+    TestCluster, assert_fails, json_lines, stdout, wait_until,
 };
 
 #[test]
@@ -42,7 +42,6 @@ fn tools_reject_missing_or_unrelated_files() {
     }
     assert_fails(&host.run("snapshot info notes"), EXIT_ENVIRONMENT, "is not a snapshot file");
     assert_fails(&host.run("snapshot info absent"), EXIT_ENVIRONMENT, "No such file");
-    assert_fails(&crate::harness::run("snapshot save s"), EXIT_USAGE, "--peers");
 }
 
 #[test]

@@ -15,7 +15,7 @@ use net::{
     codec::{ClientCodec, Incoming, Outgoing, ServerCodec},
     limits::MAX_PEER_FRAME,
 };
-use peers::{flag, seconds};
+use peers::{duration, flag};
 use protocol::NodeId;
 use serde_json::Value;
 use tarpc::server::{BaseChannel, Channel};
@@ -84,7 +84,7 @@ async fn serve(is_bare: bool, listening: oneshot::Sender<Addr>) -> Result<()> {
 }
 
 fn payload() -> Result<Bytes> {
-    Ok(vec![7; flag("--size")?].into())
+    Ok(vec![7; peers::size()?].into())
 }
 
 async fn run_clients<R>(call: impl AsyncFn(Bytes) -> Result<R> + 'static) -> Result<Value> {
@@ -93,7 +93,7 @@ async fn run_clients<R>(call: impl AsyncFn(Bytes) -> Result<R> + 'static) -> Res
         let (call, payload) = (call.clone(), payload.clone());
         async move || call(payload.clone()).await.map(|_| "call").map_err(check_failed)
     });
-    let times = (seconds("--warmup")?, seconds("--seconds")?);
+    let times = (duration("--warmup")?, duration("--duration")?);
     let mut report = measure(clients.collect(), times, &[]).await?;
     // This process runs both ends.
     report["cpu_us_per_op"] = report["client_cpu_us_per_op"].take();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
-use peers::{flag, seconds};
+use peers::{duration, flag};
 use protocol::Rng;
 use serde_json::Value;
 use swaps::{raft::RaftEngine, redb_log::RedbLog};
@@ -57,7 +57,7 @@ async fn measure_puts(parts: Parts) -> Result<Value> {
             (kvpaxos::Client::new(connections.clone(), seed), Rng::new(seed));
         async move || Ok(client.put(random_key(&mut rng), VALUE).await.map(|_| "put")?)
     });
-    Ok(measure(clients.collect(), (seconds("--warmup")?, seconds("--seconds")?), &[]).await?)
+    Ok(measure(clients.collect(), (duration("--warmup")?, duration("--duration")?), &[]).await?)
 }
 
 /// Each transaction writes two random keys, so about half of them span both groups.
@@ -74,5 +74,5 @@ async fn measure_txns(parts: Parts) -> Result<Value> {
             Ok(client.txn(MiniTransaction { compares: Vec::new(), ops }).await.map(|_| "txn")?)
         }
     });
-    Ok(measure(clients.collect(), (seconds("--warmup")?, seconds("--seconds")?), &[]).await?)
+    Ok(measure(clients.collect(), (duration("--warmup")?, duration("--duration")?), &[]).await?)
 }

@@ -8,7 +8,7 @@
 use std::{fs::File, future::poll_fn, os::unix::fs::FileExt, path::Path, time::Instant};
 
 use anyhow::Result;
-use peers::{flag, seconds};
+use peers::{duration, flag};
 use protocol::{Log, Lsn, NodeId};
 use serde_json::{Value, json};
 use testbed::{check_failed, measure};
@@ -20,7 +20,7 @@ const ZEROED_BYTES: usize = 64 << 20;
 const TRUNCATE_RECORDS: u64 = 1024;
 
 fn main() -> Result<()> {
-    let (writers, size) = (flag("--writers")?, flag("--size")?);
+    let (writers, size) = (flag("--writers")?, peers::size()?);
     peers::run(async |dir| match &flag::<String>("--side")?[..] {
         "wal" => measure_log(dir, writers, size).await,
         side => measure_disk(dir, writers, size, side == "zeroed"),
@@ -44,14 +44,14 @@ async fn measure_log(dir: &Path, writers: u32, size: usize) -> Result<Value> {
             Ok("append")
         }
     });
-    let times = (seconds("--warmup")?, seconds("--seconds")?);
+    let times = (duration("--warmup")?, duration("--duration")?);
     let mut report = measure(writers.collect(), times, &[]).await?;
     report["records_per_sync"] = (log.stats().records as f64 / log.stats().syncs as f64).into();
     Ok(report)
 }
 
 fn measure_disk(dir: &Path, writers: u32, size: usize, is_zeroed: bool) -> Result<Value> {
-    let (file, time) = (File::create(dir.join("raw"))?, seconds("--seconds")?);
+    let (file, time) = (File::create(dir.join("raw"))?, duration("--duration")?);
     if is_zeroed {
         let zeros = vec![0; 1 << 20];
         for offset in (0..ZEROED_BYTES as u64).step_by(zeros.len()) {

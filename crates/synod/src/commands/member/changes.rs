@@ -29,7 +29,7 @@ pub(crate) struct Group {
     connections: paxosrsm::Connections<()>,
     /// The nodes to ask: the given ones, and later the members.
     nodes: Vec<NodeId>,
-    /// The command that runs a node of this group, for hints.
+    /// The layer and flags with which `synod serve` runs a node of this group, for hints.
     command: String,
     /// The members of the store's other groups, with their addresses.
     pub(super) neighbors: BTreeMap<NodeId, String>,
@@ -239,7 +239,7 @@ impl Group {
         let peers = membership.voters.iter().filter(|(_, member)| member.address != addr.as_str());
         let peers = peers.map(|(node, member)| format!(",{}={}", node.0, member.address));
         let hint = format!(
-            "check the address and any --group, or start it with `synod {} --bootstrap --join --id {id} --data DIR --peers {id}={addr}{}`",
+            "check the address and any --group, or start it with `synod serve {} --bootstrap --join --id {id} --data DIR --peers {id}={addr}{}`",
             self.command,
             String::from_iter(peers),
             id = node.0

@@ -85,7 +85,7 @@ pub(super) async fn run(flags: &RecoverFlags, options: Options<'_>) -> Result<()
     let (service, noted) = (settings::read_service(&dir.path), settings::read(&dir.path)?);
     let setting = |name: &str| noted.get(name).and_then(|value| value.as_str()).unwrap_or_default();
     if !settings::PAXOS_SERVICES.contains(&service.as_str()) {
-        let services = "`synod kv`, `master`, `shard` or `lock serve`";
+        let services = "kvpaxos, shardmaster, shardkv or lockmgr";
         return Err(CliError::usage(format!("{} holds no node of {services}", dir.path.display())));
     }
     let groups: BTreeSet<Gid> =
@@ -178,7 +178,7 @@ impl Recovery<'_> {
             CliError::new(Exit::Storage, format!("cannot write in {data} ({error}): {hint}"))
         })?;
         eprintln!(
-            "node {} is now the only member: delete the other directories, start it with `synod {} \
+            "node {} is now the only member: delete the other directories, start it with `synod serve {} \
              --data {data}`, and add nodes with `synod member add`",
             self.node.0, self.service
         );
@@ -306,5 +306,5 @@ GROUP ACKNOWLEDGED AFTER THOSE SLOTS ARE LOST. Recover only one directory, and d
 majority of old nodes that cannot reach the new group would serve again.
 
 In a sharded store, recover the shardmaster first, while what is left of the groups runs. A group
-needs the shardmaster. --group selects one of a node's groups. If no directory of a group is left,
+needs the shardmaster: the one in its directory, or the one at --addr. --group selects one of a node's groups. If no directory of a group is left,
 see `synod cluster leave --help`.";

@@ -334,8 +334,8 @@ pub fn of_sharded(groups: &[GroupStatus], shards: ShardCounts) -> Health {
         });
     }
     if shards.unassigned > 0 {
-        findings
-            .push((HealthLevel::NotServing, format!("{} shards have no group", shards.unassigned)));
+        let text = format!("no group has joined, so {} shards have no group", shards.unassigned);
+        findings.push((HealthLevel::NotServing, text));
     }
     if shards.stuck > 0 {
         let hint = "check that the groups can reach the shardmaster and each other";

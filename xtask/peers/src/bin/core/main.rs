@@ -16,7 +16,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use group::{Group, Params};
-use peers::{flag, seconds};
+use peers::{duration, flag};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Makes the system allocator keep freed memory, so that page faults are not measured.
@@ -28,12 +28,12 @@ fn main() -> Result<()> {
         let mut again = Command::new(std::env::current_exe()?);
         return Err(again.args(std::env::args_os().skip(1)).envs(MALLOC_SETTINGS).exec().into());
     }
-    let time = seconds("--seconds")?;
+    let time = duration("--duration")?;
     let params = Params {
         replicas: flag("--replicas")?,
         window: flag("--window")?,
         batch: flag("--batch")?,
-        size: flag("--size")?,
+        size: peers::size()?,
     };
     ensure!(
         (2..=9).contains(&params.replicas) && params.window > 0,

@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use peers::{flag, seconds};
+use peers::{duration, flag};
 use protocol::Rng;
 use serde_json::Value;
 use testbed::{Processes, check_failed, cluster, measure};
@@ -69,7 +69,7 @@ async fn measure_synod(dir: &Path, connection_count: u64) -> Result<Value> {
 
 /// Fills the store and measures it. `servers` are process ids; `client` creates clients by number.
 async fn load<C: Client>(servers: &[u32], client: impl Fn(u64) -> C) -> Result<Value> {
-    let (op, size, keys): (String, usize, u64) = (flag("--op")?, flag("--size")?, flag("--keys")?);
+    let (op, size, keys): (String, usize, u64) = (flag("--op")?, peers::size()?, flag("--keys")?);
     ensure!(matches!(&op[..], "put" | "get" | "lease-get"), "--op takes put, get or lease-get");
     let key = |number: u64| Bytes::from(format!("key-{number:08}"));
     let (value, is_put) = (Bytes::from(vec![b'v'; size]), op == "put");
@@ -96,5 +96,6 @@ async fn load<C: Client>(servers: &[u32], client: impl Fn(u64) -> C) -> Result<V
             if found == size { Ok("get") } else { Err(check_failed("a value has the wrong size")) }
         }
     });
-    Ok(measure(clients.collect(), (seconds("--warmup")?, seconds("--seconds")?), servers).await?)
+    Ok(measure(clients.collect(), (duration("--warmup")?, duration("--duration")?), servers)
+        .await?)
 }

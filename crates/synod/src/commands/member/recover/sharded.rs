@@ -17,7 +17,14 @@ use shardkv::{
 use shardmaster::{GroupIdentity, Overview, ShardMaster};
 
 use super::{node_is_up, refusal};
-use crate::{commands::cluster::group_overview, endpoints::Endpoints, error::CliError, output};
+use crate::{
+    commands::cluster::group_overview,
+    endpoints::Endpoints,
+    error::CliError,
+    flags::ClientFlags,
+    output,
+    store::{Need, StoreAddr},
+};
 
 /// The time for which the other groups must serve the same shards. A shard that moves between two of
 /// them is served by neither for a moment.
@@ -84,10 +91,11 @@ pub(super) async fn prepare_group(
 ) -> Result<String, CliError> {
     let (gid, seed) = (group.gid(), std::process::id().into());
     let no_master = |CliError { exit, message }| {
-        let hint = "a group needs its shardmaster; start or recover that first, or pass --master";
+        let hint = "a group needs its shardmaster; start or recover that first, or pass --addr";
         CliError::new(exit, format!("nothing was changed: {hint} ({message})"))
     };
-    let master = master.resolve(timeout).await.map_err(no_master)?;
+    let flags = ClientFlags { addr: Some(master.clone()), timeout };
+    let master = StoreAddr::find(&flags, Need::Shardmaster).await.map_err(no_master)?.nodes();
     let store = Connections::new(Arc::new(TcpNetwork), master.0, seed);
     let mut master = shardmaster::Client::new(store.master().clone(), seed);
     master.timeout = timeout;

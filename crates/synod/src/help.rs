@@ -1,0 +1,114 @@
+//! The layout of the help, and the pointers for words that are plausible but wrong.
+
+use clap::{
+    Command,
+    error::{ContextKind, ErrorKind},
+};
+
+/// The widest line of help, in columns.
+const MAX_WIDTH: usize = 100;
+
+/// The headings of the list of commands, each with its commands.
+const GROUPS: [(&str, &str); 6] = [
+    ("Run", "start serve"),
+    ("Keys", "put get delete append cas mget mset scan txn load lock shell"),
+    ("Operate", "node member cluster snapshot"),
+    ("Inspect", "status wal"),
+    ("Test", "demo chaos bench check"),
+    ("Other", "completions version"),
+];
+
+/// The layers of `synod serve`, each with the shorter words that people try.
+const LAYERS: [(&str, &[&str]); 6] = [
+    ("kvpaxos", &["kv"]),
+    ("shardmaster", &["master"]),
+    ("shardkv", &["shard"]),
+    ("viewservice", &["view"]),
+    ("pbservice", &["pb"]),
+    ("lockmgr", &["lock", "locks"]),
+];
+
+/// Lists the commands of `root` in groups, which clap cannot do, and lets all help wrap.
+pub(crate) fn lay_out(root: Command) -> Command {
+    let mut list = String::new();
+    for (heading, names) in GROUPS {
+        list += &format!("\n{heading}:\n");
+        for command in names.split(' ').filter_map(|name| root.find_subcommand(name)) {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let alias = command.get_visible_aliases().map(|alias| format!(" (also: {alias})"));
+            list += &format!("  {:<13}{about}{}\n", command.get_name(), String::from_iter(alias));
+        }
+    }
+    let template =
+        "{about}\n\n{usage-heading} {usage}\n\n{before-help}Options:\n{options}{after-help}";
+    let root = root.before_help(list.trim().to_owned()).help_template(template);
+    join_paragraphs(root.max_term_width(MAX_WIDTH))
+}
+
+/// Turns each paragraph after the flags into one line, which clap wraps at the terminal's width.
+/// Indented lines are examples, and stay as they are.
+fn join_paragraphs(command: Command) -> Command {
+    let command = command.mut_subcommands(join_paragraphs);
+    let Some(help) = command.get_after_help().map(ToString::to_string) else { return command };
+    let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
+    let (mut text, mut previous) = (String::new(), "");
+    for line in help.lines() {
+        text.push(if is_prose(previous) && is_prose(line) { ' ' } else { '\n' });
+        text += line;
+        previous = line;
+    }
+    command.after_help(text.trim_start().to_owned())
+}
+
+/// Says what to type instead, if `error` is about a word that clap would not correct as a typo.
+/// `command` is the one that lacks the word.
+pub(crate) fn pointer(command: &Command, error: &clap::Error) -> Option<String> {
+    let word = |kind| error.get(kind).map(ToString::to_string);
+    match error.kind() {
+        ErrorKind::InvalidSubcommand => {
+            let word = word(ContextKind::InvalidSubcommand)?;
+            let advice = advise_command(command.get_name(), &word)?;
+            Some(format!("there is no command `{word}`: {advice}"))
+        }
+        ErrorKind::UnknownArgument => {
+            let word = word(ContextKind::InvalidArg)?;
+            Some(format!("there is no flag {word} here: {}", advise_flag(command, &word)?))
+        }
+        _ => None,
+    }
+}
+
+fn advise_command(parent: &str, word: &str) -> Option<String> {
+    let layer = LAYERS.iter().find(|(layer, words)| *layer == word || words.contains(&word));
+    Some(match (parent, word, layer) {
+        ("synod", "locks", _) => "use `synod lock list`".to_owned(),
+        ("synod" | "serve", _, Some((layer, _))) => {
+            format!(
+                "use `synod serve {layer}` for this layer, or `synod start` for the whole store"
+            )
+        }
+        ("lock", "serve", _) => "use `synod serve lockmgr`, or `synod start`".to_owned(),
+        ("synod", "init" | "bootstrap", _) => {
+            "`synod start` creates its directory, and `synod serve` does with --bootstrap"
+                .to_owned()
+        }
+        ("synod", "run" | "up" | "server" | "join", _) => "use `synod start`".to_owned(),
+        ("synod", "list" | "ls" | "keys", _) => "use `synod scan`".to_owned(),
+        _ => return None,
+    })
+}
+
+fn advise_flag(command: &Command, word: &str) -> Option<&'static str> {
+    let has = |name| command.get_arguments().any(|flag| flag.get_long() == Some(name));
+    let is_client = has("addr") || command.get_name() == "synod";
+    match word.strip_prefix("--")? {
+        "peers" | "master" | "view" | "locks" | "host" | "port" | "endpoints" if is_client => {
+            Some("use --addr HOST:PORT with any node")
+        }
+        "store" if is_client => Some("the node at --addr tells the kind of store"),
+        "layer" if has("store") => Some("use --store"),
+        "seconds" if has("duration") => Some("use --duration, as in --duration 60s"),
+        "addr" | "port" if has("listen") => Some("a node takes --listen HOST:PORT"),
+        _ => None,
+    }
+}

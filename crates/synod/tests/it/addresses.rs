@@ -1,0 +1,80 @@
+//! What a client learns from `--addr`, and what it says if the wrong thing runs there.
+
+use std::{net::TcpStream, time::Instant};
+
+use protocol::{Gid, NodeId};
+use testbed::Topology;
+
+use crate::{
+    harness::{
+        EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_USAGE, NODES, TIMEOUT,
+        TestCluster, assert_fails, assert_ok, run,
+    },
+    sharded::{join_flags, start_two_groups},
+};
+
+#[test]
+fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
+    let (one_group, sharded) = (TestCluster::kv(), start_two_groups());
+    let locks = TestCluster::launch(Topology::Locks);
+    let pair = TestCluster::launch(Topology::PrimaryBackup { durable: false });
+    let [kv, master, lock, pb] = [&one_group, &sharded, &locks, &pair].map(|it| it.addr(NODES[0]));
+    let (shard, view) = (sharded.addr(NodeId(11)), pair.addr(viewservice::SERVICE_NODE));
+    for addr in [kv, master, view] {
+        assert_ok(&run(&format!("put k {addr} --addr {addr}")));
+        assert_eq!(assert_ok(&run(&format!("get k --addr {addr}"))), addr.as_str());
+    }
+    for (line, addr) in [
+        ("lock list", lock),
+        ("status --wait 1m", lock),
+        ("member list", lock),
+        ("member list --group 2", shard),
+        ("bench txn --duration 500ms --warmup 0s --clients 2 --keys 10", master),
+    ] {
+        assert_ok(&run(&format!("{line} --addr {addr}")));
+    }
+    for (line, addr, cause) in [
+        ("get k", lock, "this is a lock service"),
+        ("shell", lock, "this is a lock service"),
+        ("get k", shard, "this is a shard node: give the shardmaster's address"),
+        ("status", shard, "this is a shard node: give the shardmaster's address"),
+        ("member list", shard, "this is a shard node: add --group"),
+        ("get k", pb, "this is a pb server: give the view service"),
+        ("member list", view, "does not support member"),
+        ("lock list", kv, "give the address of a lock service"),
+        ("txn run 'get k'", kv, "only a sharded store has transactions"),
+        ("cluster members", view, "only a sharded store has groups"),
+    ] {
+        assert_fails(&run(&format!("{line} --addr {addr}")), EXIT_USAGE, cause);
+    }
+}
+
+#[test]
+fn missing_group_and_wrong_group_id_are_named_at_once() {
+    let store = TestCluster::launch(Topology::Sharded(vec![vec![1]]));
+    store.run_ok("cluster members");
+    let (start, peers) = (Instant::now(), store.members(Gid(1)));
+    for line in ["put k v", "get k", "scan", "txn run 'get k'"] {
+        assert_fails(&store.run(line), EXIT_ENVIRONMENT, "no group has joined");
+    }
+    assert_fails(&store.run("status"), EXIT_CHECK_FAILED, "no group has joined");
+    for line in ["cluster join --group 2 --peers", "member list --group 2 --addr"] {
+        let output = store.run(&format!("{line} {peers}"));
+        assert_fails(&output, EXIT_NOT_FOUND, "that group has another id");
+    }
+    assert!(start.elapsed() < TIMEOUT, "a command waited for its timeout");
+    store.run_ok(&format!("cluster join {}", join_flags(&store, 1)));
+    store.run_ok("put k v");
+}
+
+#[test]
+fn unreachable_default_address_says_how_to_start_a_store() {
+    if TcpStream::connect("127.0.0.1:7001").is_ok() {
+        return eprintln!("skipped: something listens at the default address");
+    }
+    let hint = "run `synod start`, or pass --addr";
+    for line in ["get k", "cluster members", "member list", "lock list", "snapshot save never"] {
+        assert_fails(&run(&format!("{line} --timeout 50ms")), EXIT_ENVIRONMENT, hint);
+    }
+    assert_fails(&run("status"), EXIT_CHECK_FAILED, hint);
+}
