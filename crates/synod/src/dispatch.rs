@@ -20,7 +20,6 @@ use crate::{
     error::{CliError, Exit},
     flags::ClientFlags,
     logging, output,
-    store::Need,
     supervisor,
 };
 
@@ -80,7 +79,7 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
         CliCommand::Txn(flags) => block_on(pin!(txn::run(&flags, format))),
         CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, format))),
         CliCommand::Load(flags) => block_on(pin!(load::run(&flags, format))),
-        CliCommand::Status(flags) => block_on(pin!(status::run(&flags, Need::Any, format))),
+        CliCommand::Status(flags) => block_on(pin!(status::run(&flags, format))),
         CliCommand::Wal(flags) => wal::run(&flags, format),
         CliCommand::Snapshot(flags) => block_on(pin!(snapshot::run(&flags, format))),
         CliCommand::Check(flags) => {

@@ -87,6 +87,7 @@ fn advise_command(parent: &str, word: &str) -> Option<String> {
                 "use `synod serve {layer}` for this layer, or `synod start` for the whole store"
             )
         }
+        ("lock", "status", _) => "use `synod status`".to_owned(),
         ("lock", "serve", _) => "use `synod serve lockmgr`, or `synod start`".to_owned(),
         ("synod", "init" | "bootstrap", _) => {
             "`synod start` creates its directory, and `synod serve` does with --bootstrap"

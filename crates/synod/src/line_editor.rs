@@ -82,7 +82,7 @@ impl LineEditor {
     }
 }
 
-/// Completes the first word from these command names, and later words from keys in the history.
+/// Completes these commands, such as `cluster move`, and other words from keys in the history.
 struct ShellHelper(Vec<String>);
 
 impl Helper for ShellHelper {}
@@ -115,12 +115,14 @@ impl Completer for ShellHelper {
             let found = cx.history().get(index, SearchDirection::Forward).ok()??;
             Some(shlex::try_quote(shlex::split(&found.entry)?.get(1)?).ok()?.into_owned())
         };
-        let (prefix, words): (_, BTreeSet<_>) = match line.rsplit_once(' ') {
-            Some((_, prefix)) => {
-                (prefix, (0..cx.history().len()).filter_map(key_in_entry).collect())
-            }
-            None => (line, self.0.iter().map(|name| format!("{name} ")).collect()),
-        };
+        let prefix = line.rsplit(' ').next().unwrap_or_default();
+        let before = &line[..line.len() - prefix.len()];
+        let names = self.0.iter().filter_map(|name| name.strip_prefix(before));
+        let names = names.filter(|name| !name.contains(' ')).map(|name| format!("{name} "));
+        let mut words = BTreeSet::from_iter(names);
+        if words.is_empty() {
+            words.extend((0..cx.history().len()).filter_map(key_in_entry));
+        }
         Ok((
             cursor - prefix.len(),
             words.into_iter().filter(|word| word.starts_with(prefix)).collect(),

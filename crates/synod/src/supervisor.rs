@@ -88,6 +88,15 @@ impl Signals {
     }
 }
 
+/// Returns a command that runs this program again.
+pub(crate) fn this_program() -> io::Result<Command> {
+    // The link in `/proc` also works if the binary has been replaced meanwhile.
+    let link = Some(PathBuf::from("/proc/self/exe")).filter(|link| link.exists());
+    let mut command = Command::new(link.map_or_else(std::env::current_exe, Ok)?);
+    command.arg0("synod");
+    Ok(command)
+}
+
 /// Returns the exit code by which a shell reports death by this signal.
 pub(crate) fn exit_code_for(signal: i32) -> i32 {
     128 + signal
@@ -109,9 +118,7 @@ impl SupervisedCommand {
         // The supervisor inherits the pipe as an additional descriptor: the standard ones belong to
         // the command.
         fcntl_setfd(&reader, FdFlags::empty())?;
-        // The link in `/proc` also works if the binary was replaced during the wait for the lock.
-        let link = Some(PathBuf::from("/proc/self/exe")).filter(|link| link.exists());
-        let supervisor = Command::new(link.map_or_else(std::env::current_exe, Ok)?)
+        let supervisor = this_program()?
             .arg0(PROGRAM_NAME)
             .arg(format!("/dev/fd/{}", reader.as_raw_fd()))
             .args(command)

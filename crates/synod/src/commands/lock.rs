@@ -1,4 +1,4 @@
-//! `synod lock`: holds a lock, lists the locks, or shows the health of their service.
+//! `synod lock`: holds a lock, or lists the locks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
-    commands::status::{self, StatusFlags},
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
     output::{self, row},
@@ -43,9 +42,6 @@ pub(crate) enum LockCommand {
     /// List the first 256 locks with their holders and waiters.
     #[command(after_help = "Example:\n  synod lock list --addr 127.0.0.1:7200")]
     List(ClientFlags),
-    /// Show the health of a lock service and the state of each replica, like `synod status`.
-    #[command(after_help = "Example:\n  synod lock status --wait 30s")]
-    Status(StatusFlags),
 }
 
 /// The flags of `synod lock with`.
@@ -86,7 +82,6 @@ pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliErro
                 std::process::exit(code)
             }
         },
-        LockCommand::Status(flags) => status::run(flags, Need::Locks, format).await,
         LockCommand::List(flags) => {
             print_locks(&connect(flags).await?.view(flags.timeout).await?, format)
         }

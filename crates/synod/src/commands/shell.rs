@@ -1,26 +1,37 @@
 //! `synod shell`: runs the commands of a store from a prompt or a script.
+//!
+//! Keys and transactions go through one client, which keeps its session and connections. Any other
+//! command runs as a child process with the shell's address. It then behaves as on the command line:
+//! `lock with`, for one, handles signals, adopts orphans and exits with its command's code.
+
+mod commands;
 
 use std::{
-    io::{BufRead, IsTerminal, Read},
+    collections::BTreeSet,
+    io::{self, BufRead, IsTerminal, Read},
     ops::ControlFlow::{self, Break, Continue},
     path::PathBuf,
+    process::{ExitStatus, Stdio},
     time::{Duration, Instant},
 };
 
 use anyhow::Context;
-use clap::{Command, CommandFactory, FromArgMatches, Parser, builder::FalseyValueParser};
+use clap::{Parser, builder::FalseyValueParser};
+use commands::{Action, Builtin, Commands};
 use rustyline::error::ReadlineError;
-use tokio::signal::{ctrl_c, unix};
+use tokio::{
+    signal::{ctrl_c, unix},
+    task::{JoinHandle, spawn_blocking},
+};
 
 use crate::{
-    commands::{
-        kv::{self, KvCommand},
-        status, txn,
-    },
+    commands::{kv, txn},
+    endpoints::Endpoints,
     error::{CliError, Exit},
-    flags::{ClientFlags, Format},
+    flags::{ClientFlags, Format, value_name},
     line_editor::{LineEditor, add_line, split_commands},
     store::{Client, Need, StoreAddr},
+    supervisor,
 };
 
 /// The size limit for a command in a script: enough for the largest value, quoted.
@@ -40,41 +51,6 @@ pub(crate) struct ShellFlags {
     client: ClientFlags,
 }
 
-// The commands at the prompt. A doc comment here would become help text.
-#[derive(Parser)]
-#[command(multicall = true, disable_help_flag = true, help_template = "{subcommands}")]
-enum ShellCommand {
-    #[command(flatten)]
-    KeyValue(KvCommand),
-    /// Run a transaction: txn 'if lock absent' 'put lock mine' 'get queue'.
-    Txn {
-        /// Run these steps, as in `synod txn run`.
-        steps: Vec<String>,
-    },
-    /// Show the state of the nodes.
-    Status,
-    /// Turn the display of each command's duration on or off.
-    Timing,
-    /// Change the output format.
-    Output { format: Format },
-    /// Exit the shell, as Ctrl-D does.
-    #[command(alias = "exit")]
-    Quit,
-}
-
-/// Builds the commands, and hides those that `store` lacks from help and completion.
-fn commands_of(store: &StoreAddr) -> Command {
-    let lacking: &[_] = match store {
-        StoreAddr::Kv { .. } => &["txn"],
-        StoreAddr::Pb { .. } => &["txn", "cas", "mget", "mset", "scan"],
-        StoreAddr::Shard { .. } | StoreAddr::Locks { .. } => &[],
-    };
-    ShellCommand::command().mut_subcommands(|command| {
-        let is_lacking = lacking.contains(&command.get_name());
-        command.hide(is_lacking)
-    })
-}
-
 /// Runs the shell. A script fails at its first failed command; an interactive session fails only on
 /// terminal errors.
 pub(crate) async fn run(flags: &ShellFlags, format: Format) -> Result<(), CliError> {
@@ -82,19 +58,38 @@ pub(crate) async fn run(flags: &ShellFlags, format: Format) -> Result<(), CliErr
         return Err(CliError::usage("--history-file is read too: name a file, or /dev/null"));
     }
     let store_addr = StoreAddr::find(&flags.client, Need::Any).await?;
-    let timeout = flags.client.timeout;
-    let client = store_addr.client(timeout)?;
-    let commands = commands_of(&store_addr);
-    let mut shell = Shell { commands, client, store_addr, timeout, format, is_timing: false };
-    let result = match std::io::stdin().is_terminal() {
+    let mut shell = Shell {
+        commands: Commands::of(&store_addr),
+        addr: all_addresses(flags.client.endpoints(), &store_addr),
+        store_addr,
+        timeout: flags.client.timeout,
+        client: None,
+        child: None,
+        format,
+        is_timing: false,
+    };
+    let result = match io::stdin().is_terminal() {
         true => shell.run_interactive(flags).await,
         false => tokio::select! {
             result = shell.run_script(flags.keep_going) => result,
             _ = ctrl_c() => return Err(interrupted()),
         },
     };
-    shell.client.drain().await;
+    if let Some(client) = shell.client {
+        client.drain().await;
+    }
     result
+}
+
+/// Returns an `--addr` that still works after the given node has failed or was removed.
+fn all_addresses(given: Endpoints, store_addr: &StoreAddr) -> String {
+    match given {
+        Endpoints::Nodes(nodes) => nodes.to_string(),
+        Endpoints::Seeds(seeds) => {
+            let addrs = seeds.into_iter().chain(store_addr.nodes().0.into_values());
+            Vec::from_iter(BTreeSet::from_iter(addrs.map(|addr| addr.to_string()))).join(",")
+        }
+    }
 }
 
 fn interrupted() -> CliError {
@@ -103,14 +98,14 @@ fn interrupted() -> CliError {
 
 /// Waits for input on another thread, so that the client's background tasks keep running.
 async fn blocking<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(read).await.expect("reading does not panic")
+    spawn_blocking(read).await.expect("reading does not panic")
 }
 
 /// Reads lines from standard input until they form a command. Returns an empty string at end of
 /// input.
 fn read_command() -> Result<String, CliError> {
     let mut text = String::new();
-    let mut input = std::io::stdin().lock().take(MAX_COMMAND_BYTES as u64);
+    let mut input = io::stdin().lock().take(MAX_COMMAND_BYTES as u64);
     let mut pending = String::new();
     loop {
         let line_start = text.len();
@@ -130,10 +125,15 @@ fn read_command() -> Result<String, CliError> {
 }
 
 struct Shell {
-    commands: Command,
+    commands: Commands,
+    /// The `--addr` of child processes.
+    addr: String,
     store_addr: StoreAddr,
     timeout: Duration,
-    client: Client,
+    /// Created on first use, since a lock service has none.
+    client: Option<Client>,
+    /// Waits for the child process, while one runs.
+    child: Option<JoinHandle<io::Result<ExitStatus>>>,
     format: Format,
     is_timing: bool,
 }
@@ -145,11 +145,7 @@ impl Shell {
             env!("CARGO_PKG_VERSION"),
             self.store_addr
         );
-        let mut commands = self.commands.clone();
-        commands.build();
-        let offered = commands.get_subcommands().filter(|command| !command.is_hide_set());
-        let names = offered.map(|command| command.get_name().to_owned()).collect();
-        let editor = LineEditor::open(flags.history_file.clone(), names);
+        let editor = LineEditor::open(flags.history_file.clone(), self.commands.names());
         let mut editor = editor.context("cannot use this terminal")?;
         // From here on SIGINT does not end the process, not even between two commands.
         let _handler = unix::signal(unix::SignalKind::interrupt())?;
@@ -169,7 +165,11 @@ impl Shell {
                 },
                 _ = ctrl_c() => {
                     // The old session may still have a request in flight.
-                    self.client = self.store_addr.client(self.timeout)?;
+                    self.client = None;
+                    // The terminal has interrupted the child too, which may have to release a lock.
+                    if let Some(child) = self.child.take() {
+                        let _ = child.await;
+                    }
                     interrupted().report();
                 }
             }
@@ -207,29 +207,21 @@ impl Shell {
     async fn execute_all(&mut self, text: &str) -> Result<ControlFlow<()>, CliError> {
         for words in split_commands(text).ok_or_else(|| CliError::usage("a quote is not closed"))? {
             let start = Instant::now();
-            let matches = self.commands.try_get_matches_from_mut(words);
-            match matches.and_then(|matches| ShellCommand::from_arg_matches(&matches)) {
-                Ok(ShellCommand::Quit) => return Ok(Break(())),
-                Ok(ShellCommand::Timing) => self.is_timing = !self.is_timing,
-                Ok(ShellCommand::Output { format }) => self.format = format,
-                Ok(ShellCommand::Status) => {
-                    status::inspect(&self.store_addr, self.timeout).await?.print(self.format)?
+            match self.commands.parse(&words)? {
+                Action::Builtin(Builtin::Quit) => return Ok(Break(())),
+                Action::Builtin(Builtin::Timing) => self.is_timing = !self.is_timing,
+                Action::Builtin(Builtin::Output { format }) => self.format = format,
+                Action::KeyValue(command, format) => {
+                    let (store_addr, timeout) = (self.store_addr.clone(), self.timeout);
+                    let format = format.unwrap_or(self.format);
+                    kv::execute(command, self.client()?, &store_addr, timeout, format).await?;
                 }
-                Ok(ShellCommand::KeyValue(command)) => {
-                    let Self { client, store_addr, timeout, format, .. } = self;
-                    kv::execute(command, client, store_addr, *timeout, *format).await?
+                Action::Txn(steps) => {
+                    let format = self.format;
+                    txn::execute(self.client()?.txn_client()?, &steps, format).await?;
                 }
-                Ok(ShellCommand::Txn { steps }) => {
-                    txn::execute(self.client.txn_client()?, &steps.join("\n"), self.format).await?;
-                }
-                Err(help) if !help.use_stderr() => eprintln!("{}", help.to_string().trim_end()),
-                Err(error) => {
-                    // Reduce the clap error to its first paragraph, without the "error:" prefix.
-                    let text = error.to_string();
-                    let first = text.split("\n\n").next().unwrap_or_default();
-                    let message = Vec::from_iter(first.split_whitespace().skip(1)).join(" ");
-                    return Err(CliError::usage(format!("{message}; help lists the commands")));
-                }
+                Action::Program(arguments) => self.run_program(&arguments).await?,
+                Action::Help(text) => eprintln!("{}", text.trim_end()),
             }
             if self.is_timing {
                 eprintln!("{:.1} ms", start.elapsed().as_secs_f64() * 1e3);
@@ -237,12 +229,55 @@ impl Shell {
         }
         Ok(Continue(()))
     }
+
+    fn client(&mut self) -> Result<&mut Client, CliError> {
+        Ok(match &mut self.client {
+            Some(client) => client,
+            none => none.insert(self.store_addr.client(self.timeout)?),
+        })
+    }
+
+    /// Runs `synod` with the shell's settings, which flags among `arguments` override.
+    async fn run_program(&mut self, arguments: &[String]) -> Result<(), CliError> {
+        let is_interactive = io::stdin().is_terminal();
+        let mut child = supervisor::this_program()?
+            .args(arguments)
+            .env("SYNOD_ADDR", &self.addr)
+            .env("SYNOD_TIMEOUT", humantime::format_duration(self.timeout).to_string())
+            .env("SYNOD_OUTPUT", value_name(&self.format))
+            // The child must not read the rest of a script.
+            .stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() })
+            .spawn()
+            .context("not applied: cannot start a process")?;
+        let status = self.child.insert(spawn_blocking(move || child.wait())).await;
+        self.child = None;
+        let code = match status.expect("waiting does not panic")?.code() {
+            Some(0) => return Ok(()),
+            Some(code) => code,
+            None => return Err(interrupted()),
+        };
+        // The child has reported the cause. A script adds the line.
+        Err(match is_interactive {
+            true => CliError::silent(exit_for(code)),
+            false => CliError::new(exit_for(code), format!("the command exited with {code}")),
+        })
+    }
+}
+
+/// Returns the exit code of a script in which a child has failed with `code`.
+fn exit_for(code: i32) -> Exit {
+    use Exit::{CheckFailed, Environment, NotFound, Refused, Storage, Unknown, Usage};
+    let known = [CheckFailed, Usage, NotFound, Refused, Environment, Storage];
+    known.into_iter().find(|exit| *exit as i32 == code).unwrap_or(Unknown)
 }
 
 pub(crate) const HELP: &str = "\
 Examples:
-  synod shell                          help lists the commands, Tab completes, Ctrl-D exits
-  synod shell < script                 run one command per line, up to the first failure
+  synod shell                 help lists the commands, Tab completes, Ctrl-D exits
+  synod shell < script        run one command per line, up to the first failure
+
+The shell has every client command, without `synod` and --addr: `status`, `node list`. A transaction
+needs no `run`: txn 'if lock absent' 'put lock mine'.
 
 Quotes, backslashes and # work as in a POSIX shell. A line that begins with a space is not saved in
 the history.";

@@ -1,29 +1,26 @@
 //! `synod status`: the health of a store in one sentence, and a line for each node.
 
 pub mod health;
+mod report;
+mod whole_store;
 
-use std::{collections::BTreeSet, fmt::Display, sync::Arc, time::Duration};
+use std::{collections::{BTreeMap, BTreeSet}, fmt::Display, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use clap::Args;
+use clap::{Args, builder::FalseyValueParser};
 use futures_util::future::join_all;
-use health::{GroupStatus, Health, HealthLevel, MemberHealth, ShardCounts};
+use health::{GroupStatus, Health, HealthLevel, ShardCounts};
 use net::CallError;
-use paxosrsm::{
-    Codec, RetryingClient,
-    consensus::{Role, Status},
-    message::NodeStatus,
-};
+use paxosrsm::{Codec, RetryingClient, consensus::Role, message::NodeStatus};
 use protocol::{Gid, NodeId};
-use serde_json::{Value, json};
+use report::Report;
+pub(crate) use report::add_health;
 use shardkv::ShardId;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    color::{Color, colorize},
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
-    output::{self, row},
     store::{Connections, Need, StoreAddr},
 };
 
@@ -44,91 +41,78 @@ const MAX_SURVEY_ROUNDS: usize = 4;
 /// An arbitrary seed for the retries of the clients.
 const SEED: u64 = 1;
 
-const REPLICA_COLUMNS: &str = "GROUP NODE ROLE STATE BEHIND CONTACT TERM COMMITTED APPLIED \
-                               TRUNCATED LAG SNAPSHOT SYNCS BATCH SYNC-US HASH";
-const PB_COLUMNS: &str =
-    "NODE INCARNATION ADDRESS LAST-PING ROLE VIEW KEYS BYTES SESSIONS LAST ACKED SYNCS";
-
 /// Nodes, each with its status or the error from requesting it.
 pub(crate) type Replies<T> = Vec<(NodeId, Result<T, String>)>;
-/// A node's status, as a JSON object and as a table row.
-type NodeReport = (Value, Vec<String>);
 
 /// The flags of `synod status`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct StatusFlags {
-    /// Wait up to this long, such as 30s, for the store to serve.
+    /// Wait up to this long, such as 30s, for the store to serve and to finish its changes.
     #[arg(long, default_value = "0s", value_parser = parse_duration)]
     #[arg(value_name = "DURATION")]
     wait: Duration,
+    /// Add columns about each node's log and disk.
+    #[arg(long, env = "SYNOD_VERBOSE", value_parser = FalseyValueParser::new())]
+    verbose: bool,
     #[command(flatten)]
     client: ClientFlags,
 }
 
-/// The result of inspecting a store once.
-pub(crate) struct Report {
-    health: Health,
-    /// Additional fields for the last line of JSON.
-    details: Value,
-    columns: &'static str,
-    nodes: Vec<NodeReport>,
-}
-
-pub(crate) async fn run(flags: &StatusFlags, need: Need, format: Format) -> Result<(), CliError> {
-    let inspect_once = async || {
-        // A store that is down is a result, which only `--wait` delays.
-        let (timeout, should_retry) = (flags.client.timeout, false);
-        let contact = flags.client.endpoints().contact(timeout, should_retry).await?;
-        inspect(&StoreAddr::resolve(contact, need, timeout).await?, timeout).await
-    };
-    print_when_serving(inspect_once, flags.wait, format).await
-}
-
-/// Repeats an inspection until the service serves or `wait` has passed, and prints the last report.
-async fn print_when_serving(
-    inspect_once: impl AsyncFn() -> Result<Report, CliError>,
-    wait: Duration,
-    format: Format,
-) -> Result<(), CliError> {
+/// Repeats the inspection until its result is final or `--wait` has passed, and prints the last one.
+pub(crate) async fn run(flags: &StatusFlags, format: Format) -> Result<(), CliError> {
     let start = Instant::now();
     loop {
-        let report = match inspect_once().await {
+        let report = match inspect(&flags.client).await {
             Ok(report) => report,
             Err(error) if error.exit == Exit::Usage => return Err(error),
             Err(error) => {
                 let reason = error.message.trim_start_matches("not applied: ").to_owned();
-                Report::of_groups(Health(HealthLevel::NotServing, reason), &[], "-")
+                Report::new(Health(HealthLevel::NotServing, reason))
             }
         };
-        if report.health.is_serving() || start.elapsed() >= wait {
-            return report.print(format);
+        if (report.health.is_serving() && !report.is_changing) || start.elapsed() >= flags.wait {
+            return report.print(format, flags.verbose);
         }
         sleep(WAIT_INTERVAL).await;
     }
 }
 
-/// Asks all nodes of a store for their status. Waits up to `time_limit` for each reply.
-pub(crate) async fn inspect(
-    store_addr: &StoreAddr,
-    time_limit: Duration,
-) -> Result<Report, CliError> {
+/// Asks all nodes of the service at `--addr` for their status.
+async fn inspect(flags: &ClientFlags) -> Result<Report, CliError> {
+    // A store that is down is a result, which only `--wait` delays.
+    let (time_limit, should_retry) = (flags.timeout, false);
+    let contact = flags.endpoints().contact(time_limit, should_retry).await?;
+    let store_addr = &StoreAddr::resolve(contact, Need::Any, time_limit).await?;
     if let StoreAddr::Locks { peers } = store_addr {
         let (network, nodes) = (Arc::new(net::TcpNetwork), peers.0.clone());
         let group = paxosrsm::Connections::<lockmgr::LockStateMachine>::new(network, nodes, SEED);
-        let query = lockmgr::Query::Inspect("status".into()).to_bytes();
-        return Ok(inspect_single_group(store_addr, group, query, time_limit).await);
+        return Ok(inspect_single_group(store_addr, group, lock_query(), time_limit).await);
     }
     Ok(match store_addr.connect(SEED)? {
         Connections::Kv(store) => {
             let query = kvpaxos::Query::Get(Bytes::new()).to_bytes();
             inspect_single_group(store_addr, store, query, time_limit).await
         }
-        Connections::Shard(store) => inspect_sharded(&store, time_limit).await,
-        Connections::Pb(store) => inspect_pair(&store, time_limit).await.unwrap_or_else(|reason| {
-            let health = unreachable(store_addr, &reason);
-            Report { health, details: json!({}), columns: PB_COLUMNS, nodes: Vec::new() }
-        }),
+        Connections::Shard(store) => {
+            let (groups, counts) = inspect_sharded(&store, time_limit).await;
+            let mut report = Report::new(health::of_sharded(&groups, counts));
+            groups.iter().for_each(|group| report.add_group(Some(&label(group.gid)), group));
+            report
+        }
+        Connections::Pb(store) => inspect_pair(&store, time_limit)
+            .await
+            .unwrap_or_else(|reason| Report::new(unreachable(store_addr, &reason))),
     })
+}
+
+/// Returns the read that tests a lock service.
+fn lock_query() -> Bytes {
+    lockmgr::Query::Inspect("status".into()).to_bytes()
+}
+
+/// Returns the cell GROUP for a group of a sharded store.
+fn label(gid: Gid) -> String {
+    if gid.is_some() { gid.0.to_string() } else { "shardmaster".to_owned() }
 }
 
 /// Inspects a service that consists of one group at `addrs`. `query` is the read that tests it.
@@ -143,7 +127,9 @@ async fn inspect_single_group<M>(
         Some((_, Err(reason))) if count_up(&group.nodes) == 0 => unreachable(addrs, reason),
         _ => group.health(),
     };
-    Report::of_groups(health, &[group], "-")
+    let mut report = Report::new(health);
+    report.add_group(None, &group);
+    report
 }
 
 fn unreachable(addrs: &dyn Display, reason: &str) -> Health {
@@ -184,7 +170,7 @@ pub(crate) async fn survey(
     let addrs =
         Vec::from_iter(given.iter().filter_map(|node| Some((*node, connections.addr(*node)?))));
     let nodes = ask_replicas(connections, given, time_limit).await;
-    let mut group = GroupStatus { gid: Gid::NONE, nodes, can_read: false };
+    let mut group = GroupStatus { gid: Gid::NONE, nodes, addrs: BTreeMap::new(), can_read: false };
     for _ in 0..MAX_SURVEY_ROUNDS {
         let Some(membership) = group.membership().cloned() else { break };
         // A given address that works wins: the node may have moved without telling the group yet.
@@ -209,6 +195,8 @@ pub(crate) async fn survey(
     if let Some(membership) = group.membership().cloned() {
         group.nodes.retain(|(node, reply)| reply.is_ok() || membership.member(*node).is_some());
     }
+    let asked_at = |(node, _): &(NodeId, _)| Some((*node, connections.addr(*node)?));
+    group.addrs = group.nodes.iter().filter_map(asked_at).collect();
     // A node that is at neither address may be starting at the given one, so try that again next time.
     for (node, addr) in addrs {
         if group.nodes.iter().any(|(other, reply)| *other == node && reply.is_err()) {
@@ -221,7 +209,7 @@ pub(crate) async fn survey(
 
 /// Inspects a sharded store. Every migration leaves a shard unserved briefly, so the inspection is
 /// repeated until each shard was seen to be served, or until [`HANDOVER_TIMEOUT`].
-async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> Report {
+async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> (Vec<GroupStatus>, ShardCounts) {
     let mut served = BTreeSet::new();
     let (mut groups, mut counts) = inspect_groups(store, &mut served, time_limit).await;
     let deadline = Instant::now() + time_limit.min(HANDOVER_TIMEOUT);
@@ -233,7 +221,7 @@ async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> 
         sleep(WAIT_INTERVAL).await;
         (groups, counts) = inspect_groups(store, &mut served, time_limit).await;
     }
-    Report::of_groups(health::of_sharded(&groups, counts), &groups, "master")
+    (groups, counts)
 }
 
 /// Inspects the shardmaster and each group once, and adds the shards that they serve to `served`.
@@ -315,38 +303,9 @@ async fn inspect_pair(
         (node, ask_node(time_limit, is_needed, || store.status(node)).await)
     });
     let servers = join_all(calls).await;
-    Ok(Report {
-        health: health::of_pair(&view_status, &servers),
-        details: json!(view_status),
-        columns: PB_COLUMNS,
-        nodes: pb_reports(&view_status, &servers),
-    })
-}
-
-impl Report {
-    fn of_groups(health: Health, groups: &[GroupStatus], default_label: &str) -> Self {
-        let nodes = replica_reports(groups, default_label);
-        Self { health, details: json!({}), columns: REPLICA_COLUMNS, nodes }
-    }
-
-    /// Prints the report. Fails if the store does not serve, even if the output pipe is closed.
-    pub(crate) fn print(self, format: Format) -> Result<(), CliError> {
-        let Self { health, mut details, columns, nodes } = self;
-        let is_healthy = health.0 == HealthLevel::Healthy;
-        let (objects, rows): (Vec<_>, Vec<_>) = nodes.into_iter().unzip();
-        let printed = if format == Format::Json {
-            details["healthy"] = json!(is_healthy);
-            details["state"] = json!(health.0.name());
-            details["summary"] = json!(health.to_string());
-            objects.iter().chain([&details]).try_for_each(output::print_json)
-        } else {
-            let color = if is_healthy { Color::Green } else { Color::Red };
-            output::print_line(colorize(&std::io::stdout(), color, &health.to_string())).and_then(
-                |()| output::print_table(format, &Vec::from_iter(columns.split(' ')), &rows),
-            )
-        };
-        if health.is_serving() { printed } else { Err(CliError::new(Exit::CheckFailed, health)) }
-    }
+    let mut report = Report::new(health::of_pair(&view_status, &servers));
+    report.add_pair(&view_status, &servers);
+    Ok(report)
 }
 
 async fn with_timeout<T>(
@@ -422,107 +381,18 @@ pub(crate) fn check_quorum(
     Ok((leader.ok_or("no leader")?, tolerated))
 }
 
-/// Returns a report for each replica. `default_label` is shown for a group without an id: the
-/// shardmaster, or an unsharded store.
-fn replica_reports(groups: &[GroupStatus], default_label: &str) -> Vec<NodeReport> {
-    let mut reports = Vec::new();
-    for group in groups {
-        let gid = group.gid;
-        let label = if gid.is_some() { &gid.0.to_string() } else { default_label };
-        for (node, status) in &group.nodes {
-            let health = group.member_health(*node);
-            let is_learner = group.membership().is_some_and(|m| m.learners.contains_key(node));
-            let role = match status {
-                _ if is_learner => "learner".to_owned(),
-                Ok(status) => status.replica.consensus.role.to_string(),
-                Err(_) => "-".to_owned(),
-            };
-            let cells = [row![label, node.0, role, health.state.name()], health.cells().into()];
-            let details = status.as_ref().map(|status| (json!(status), replica_row(status)));
-            let (mut object, row) = node_report(*node, cells.concat(), details);
-            object["group"] = json!(gid.0);
-            object["learner"] = json!(is_learner);
-            add_health(&mut object, &health);
-            reports.push((object, row));
-        }
-    }
-    reports
-}
-
-/// Adds a member's health to its line of JSON.
-pub(crate) fn add_health(object: &mut Value, health: &MemberHealth) {
-    object["state"] = json!(health.state.name());
-    object["behind"] = json!(health.behind);
-    object["last_contact_ms"] = json!(health.last_contact.map(|time| time.as_millis() as u64));
-}
-
-fn replica_row(NodeStatus { replica, log, .. }: &NodeStatus) -> Vec<String> {
-    let Status { term, committed, floor, .. } = replica.consensus;
-    let log = log.unwrap_or_default();
-    let (committed, applied) = (committed.0, replica.applied.0);
-    let batch = format!("{:.1}", replica.commands as f64 / replica.entries.max(1) as f64);
-    let lag = committed.saturating_sub(applied);
-    let hash = format!("{:016x}", replica.applied_hash);
-    let consensus = row![term, committed, applied, floor.0, lag];
-    [consensus, row![replica.snapshot.0, log.syncs, batch, log.last_sync_us, hash]].concat()
-}
-
-fn pb_reports(
-    view_status: &viewservice::Status,
-    servers: &Replies<pbservice::NodeStatus>,
-) -> Vec<NodeReport> {
-    let mut reports = Vec::new();
-    for (entry, (_, status)) in view_status.servers.iter().zip(servers) {
-        let viewservice::ServerStatus { server, since_last_ping, .. } = entry;
-        let node = server.member.node;
-        let addr = output::escape_cell(server.addr.as_bytes());
-        let details = status.as_ref().map(|status| {
-            let details = &status.server;
-            let syncs = status.log.as_ref().map_or(0, |log| log.syncs);
-            let role = match details.role {
-                pbservice::ServerRole::PairedPrimary => "paired".to_owned(),
-                role => format!("{role:?}").to_lowercase(),
-            };
-            let state =
-                row![role, details.view.number, details.keys, details.bytes, details.sessions];
-            (json!(status), [state, row![details.last.0, details.acked.0, syncs]].concat())
-        });
-        let last_ping = format!("{:.2} s ago", since_last_ping.as_secs_f64());
-        reports.push(node_report(
-            node,
-            row![node.0, server.member.incarnation, addr, last_ping],
-            details,
-        ));
-    }
-    reports
-}
-
-/// Builds a node's report from its identifying cells and its reply or error.
-fn node_report(
-    node: NodeId,
-    first_cells: Vec<String>,
-    details: Result<NodeReport, &String>,
-) -> NodeReport {
-    let is_up = details.is_ok();
-    let (mut object, row) = details.unwrap_or_else(|reason| {
-        (json!({"error": reason}), row![format!("unreachable: {reason}")])
-    });
-    object["node"] = json!(node.0);
-    object["up"] = json!(is_up);
-    (object, [first_cells, row].concat())
-}
-
 pub(crate) const HELP: &str = "\
 Examples:
   synod status
   synod status --addr db1:7001,db2:7001 -o json
   synod status --wait 30s
 
-Exits with 0 if the store is healthy or degraded (one more failure stops it), and with 1 if it is
-not serving or raises an alarm.
+Exits with 0 if the store is healthy or degraded, and with 1 if it is not serving or raises an
+alarm. With the address of a lock service, it shows that service.
 
 BEHIND is the number of slots that a member lacks, and CONTACT the time since its last reply, both
-as the leader sees them. COMMITTED, APPLIED and TRUNCATED are slots of the node's log, and LAG is
-COMMITTED minus APPLIED. BATCH is the mean number of commands per proposal, SYNC-US the duration of
-the last sync in microseconds, and HASH a hash of all applied commands and their responses.
-docs/operations.md explains the columns of a primary/backup store.";
+as the leader sees them.
+
+With --verbose, COMMITTED, APPLIED and TRUNCATED are slots of the node's log, and LAG is COMMITTED
+minus APPLIED. BATCH is the mean number of commands per proposal, SYNC-US the duration of the last
+sync in microseconds, and HASH a hash of all applied commands and their responses.";

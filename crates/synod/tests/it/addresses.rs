@@ -7,8 +7,8 @@ use testbed::Topology;
 
 use crate::{
     harness::{
-        EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_USAGE, NODES, TIMEOUT,
-        TestCluster, assert_fails, assert_ok, run,
+        EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_USAGE, NODES, TIMEOUT,
+        TestCluster, assert_fails, assert_not_serving, assert_ok, run,
     },
     sharded::{join_flags, start_two_groups},
 };
@@ -57,7 +57,7 @@ fn missing_group_and_wrong_group_id_are_named_at_once() {
     for line in ["put k v", "get k", "scan", "txn run 'get k'"] {
         assert_fails(&store.run(line), EXIT_ENVIRONMENT, "no group has joined");
     }
-    assert_fails(&store.run("status"), EXIT_CHECK_FAILED, "no group has joined");
+    assert_not_serving(&store.run("status"), "no group has joined");
     for line in ["cluster join --group 2 --peers", "member list --group 2 --addr"] {
         let output = store.run(&format!("{line} {peers}"));
         assert_fails(&output, EXIT_NOT_FOUND, "that group has another id");
@@ -76,5 +76,5 @@ fn unreachable_default_address_says_how_to_start_a_store() {
     for line in ["get k", "cluster members", "member list", "lock list", "snapshot save never"] {
         assert_fails(&run(&format!("{line} --timeout 50ms")), EXIT_ENVIRONMENT, hint);
     }
-    assert_fails(&run("status"), EXIT_CHECK_FAILED, hint);
+    assert_not_serving(&run("status"), hint);
 }

@@ -160,6 +160,7 @@ fn wrong_words_lead_to_the_right_ones() {
         ("kv --id 1", "`synod serve kvpaxos`"),
         ("shardkv", "`synod serve shardkv`"),
         ("serve master", "`synod serve shardmaster`"),
+        ("lock status", "`synod status`"),
         ("lock serve", "`synod serve lockmgr`"),
         ("init --id 1", "--bootstrap"),
         ("server", "`synod start`"),

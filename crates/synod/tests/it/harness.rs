@@ -121,6 +121,19 @@ pub(crate) fn assert_fails(output: &Output, expected: i32, message: &str) {
     assert!(expected == 2 || line_count == 1, "more than one line: {errors}");
 }
 
+/// Asserts that `status` exited with 1, and printed `message` to standard output and nothing else.
+#[track_caller]
+pub(crate) fn assert_not_serving(output: &Output, message: &str) {
+    let text = unwrapped(output);
+    assert_eq!((exit_code(output), &stderr(output)[..]), (EXIT_CHECK_FAILED, ""), "{text}");
+    assert!(text.contains(message), "{text:?} does not contain {message:?}");
+}
+
+/// Returns the output of `status` without the line breaks inside its sentences.
+pub(crate) fn unwrapped(output: &Output) -> String {
+    stdout(output).replace("\n    ", " ")
+}
+
 /// Polls a condition until it holds. Returns `false` after [`TIMEOUT`].
 fn eventually(condition: &mut dyn FnMut() -> bool) -> bool {
     let start = Instant::now();
@@ -240,7 +253,7 @@ impl TestCluster {
     /// Waits until the output of `status` contains `message`.
     #[track_caller]
     pub(crate) fn wait_for_status(&self, message: &str) {
-        let status = || stdout(&self.run("status"));
+        let status = || unwrapped(&self.run("status"));
         assert!(eventually(&mut || status().contains(message)), "no {message:?} in {}", status());
     }
 

@@ -39,8 +39,7 @@ fn stop_up_to_date(cluster: &mut TestCluster, node: u16, other: u16, line: &str)
     kill(cluster, &[other]);
     cluster.run_ok(line);
     let caught_up = |cluster: &TestCluster| {
-        let status = if cluster.topology == Topology::Locks { "lock status" } else { "status" };
-        let reports = json_lines(&stdout(&cluster.run(&format!("{status} -o json"))));
+        let reports = json_lines(&stdout(&cluster.run("status -o json")));
         let applied = |id: u16| {
             let mut replicas = reports.iter().map(|report| &report["replica"]);
             replicas.find(|replica| replica["me"] == id).and_then(|it| it["applied"].as_u64())

@@ -15,8 +15,8 @@ use testbed::Topology;
 use tokio::sync::oneshot;
 
 use crate::harness::{
-    BackgroundProcess, EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_STORAGE, EXIT_USAGE,
-    NODES, TestCluster, assert_fails, assert_ok, command, exit_code, program, run, signal,
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_STORAGE, EXIT_USAGE,
+    NODES, TestCluster, assert_fails, assert_not_serving, assert_ok, command, exit_code, program, run, signal,
 };
 
 #[test]
@@ -125,7 +125,7 @@ fn writes_survive_full_crash_and_wiped_node_cannot_vote() {
     let start = Instant::now();
     assert_fails(&store.run("append k never --timeout 500ms"), EXIT_ENVIRONMENT, "not applied");
     assert!(start.elapsed() >= Duration::from_millis(500), "the client gave up early");
-    assert_fails(&store.run("status"), EXIT_CHECK_FAILED, "cannot reach");
+    assert_not_serving(&store.run("status"), "cannot reach");
 
     let wiped = store.data_dir(NODES[1]);
     fs::remove_dir_all(&wiped).and_then(|()| fs::create_dir(&wiped)).unwrap();

@@ -21,8 +21,8 @@ use viewservice::{
 use crate::{
     commands::check_limits,
     harness::{
-        BackgroundProcess, EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster,
-        assert_fails, command, json_lines, program, run, signal, wait_until,
+        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster,
+        assert_fails, assert_not_serving, command, json_lines, program, run, signal, wait_until,
     },
 };
 
@@ -178,9 +178,8 @@ fn view_survives_view_service_restart() {
         write(0)?;
         for downtime in [200, 1500] {
             store.kill(SERVICE_NODE).unwrap();
-            assert_fails(
+            assert_not_serving(
                 &store.run(&format!("status --timeout {downtime}ms")),
-                EXIT_CHECK_FAILED,
                 "cannot reach",
             );
             write(downtime)?;
@@ -320,7 +319,7 @@ async fn status_retries_view_service_until_timeout() {
     let service = fake_view_service(0).await;
     let line = format!("status --addr {}", service.addr);
     // While this thread is blocked, the service hangs.
-    assert_fails(&run(&format!("{line} --timeout 100ms")), EXIT_CHECK_FAILED, "cannot reach");
+    assert_not_serving(&run(&format!("{line} --timeout 100ms")), "cannot reach");
     let output = spawn_blocking(move || run(&line)).await.unwrap();
-    assert_fails(&output, EXIT_CHECK_FAILED, "not serving: no server has registered yet");
+    assert_not_serving(&output, "not serving: no server has registered yet");
 }

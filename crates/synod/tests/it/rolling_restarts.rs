@@ -123,9 +123,8 @@ fn restart_all(
         let groups = [1, 2].map(|gid| join_flags(&cluster, gid)).join(" ");
         cluster.run_ok(&format!("cluster join --wait {groups}"));
     }
-    let status = if cluster.topology == Topology::Locks { "lock status" } else { "status" };
     let wait_until_healthy = |cluster: &TestCluster| {
-        wait_until("all nodes are up", || stdout(&cluster.run(status)).starts_with("healthy"));
+        wait_until("all nodes are up", || stdout(&cluster.run("status")).starts_with("healthy"));
     };
     wait_until_healthy(&cluster);
     let (load, endpoints) = (Arc::new(Load::default()), cluster.endpoints());

@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::{
     harness::{
-        BackgroundProcess, EXIT_CHECK_FAILED, NODES, TestCluster, assert_fails, json_lines, stdout,
+        BackgroundProcess, EXIT_CHECK_FAILED, NODES, TestCluster, assert_fails, assert_not_serving, json_lines, stdout,
     },
     primary_backup::{IN_MEMORY, start_pb_store},
     sharded::start_two_groups,
@@ -48,7 +48,8 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
         }
         (node, if "d?".contains(letter) { Err("refused".to_owned()) } else { Ok(status) })
     });
-    GroupStatus { gid: Gid(gid), nodes: nodes.collect(), can_read: !letters.starts_with('d') }
+    let can_read = !letters.starts_with('d');
+    GroupStatus { gid: Gid(gid), nodes: nodes.collect(), addrs: [].into(), can_read }
 }
 
 #[test]
@@ -109,7 +110,7 @@ fn exit_code_tells_whether_store_serves() {
     assert_eq!(store.run_json("status --wait 1m")["state"], "degraded");
     store.kill(NODES[1]).unwrap();
     let waiting = BackgroundProcess::start(&mut store.command("status --wait 1m"));
-    assert_fails(&store.run("status --wait 300ms"), EXIT_CHECK_FAILED, "not serving: no majority");
+    assert_not_serving(&store.run("status --wait 300ms"), "not serving: no majority");
     let output = store.run_with_closed_stdout("status", "");
     assert_fails(&output, EXIT_CHECK_FAILED, "not serving");
     store.start(NODES[0]).unwrap();
@@ -121,8 +122,8 @@ fn nodes_are_listed_while_shardmaster_has_no_majority() {
     let mut store = start_two_groups();
     NODES[..2].iter().for_each(|node| store.kill(*node).unwrap());
     let output = store.run("status");
-    assert_fails(&output, EXIT_CHECK_FAILED, "not serving: the shardmaster has no majority");
-    for row in ["\nmaster\t1\t-\tunreachable", "\nmaster\t3\t", "\n2\t13\t"] {
+    assert_not_serving(&output, "not serving: the shardmaster has no majority");
+    for row in ["\nshardmaster\t1\t-\tunreachable", "\nshardmaster\t3\t", "\n2\t13\t"] {
         assert!(stdout(&output).contains(row), "{}", stdout(&output));
     }
 }
@@ -152,13 +153,13 @@ fn group_created_again_on_empty_disks_raises_alarm() {
 }
 
 #[test]
-fn lock_status_tells_whether_service_serves() {
+fn exit_code_tells_whether_lock_service_serves() {
     let mut service = TestCluster::launch(Topology::Locks);
-    assert_eq!(service.run_ok("lock status --wait 1m").lines().count(), 1 + NODES.len());
+    assert_eq!(service.run_ok("status --wait 1m").lines().count(), 1 + NODES.len());
     service.kill(NODES[0]).unwrap();
-    assert_eq!(service.run_json("lock status --wait 1m")["state"], "degraded");
+    assert_eq!(service.run_json("status --wait 1m")["state"], "degraded");
     service.kill(NODES[1]).unwrap();
-    assert_fails(&service.run("lock status"), EXIT_CHECK_FAILED, "not serving: no majority");
+    assert_not_serving(&service.run("status"), "not serving: no majority");
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Judges the health of a store from the replies of its nodes. Does no I/O.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
+use net::Addr;
 use paxos::{Membership, PeerHealth};
 use paxosrsm::message::{NodeStatus, ReplicaStatus};
 use pbservice::ServerRole;
@@ -107,6 +108,8 @@ pub struct GroupStatus {
     pub gid: Gid,
     /// The reply of each node that was asked.
     pub nodes: Replies<NodeStatus>,
+    /// The address at which each node was asked.
+    pub addrs: BTreeMap<NodeId, Addr>,
     /// Whether a linearizable read succeeded.
     pub can_read: bool,
 }
@@ -157,7 +160,7 @@ impl GroupStatus {
         self.leader_status()?.consensus.peers.iter().find(|peer| peer.node == node)
     }
 
-    fn state(&self, node: NodeId) -> MemberState {
+    pub(super) fn state(&self, node: NodeId) -> MemberState {
         let is_refused = self.peer(node).is_some_and(|peer| peer.is_refused);
         let Some(replica) = self.replica(node) else {
             return if is_refused { MemberState::Refused } else { MemberState::Unreachable };
@@ -207,7 +210,7 @@ impl GroupStatus {
     }
 
     /// Returns a problem that needs an operator even if all nodes are up.
-    fn alarm(&self) -> Option<String> {
+    pub(super) fn alarm(&self) -> Option<String> {
         for first in self.replicas() {
             if let Some(second) = self.replicas().find(|second| first.differs_from(second)) {
                 let (first, second) = (first.me.0, second.me.0);
@@ -246,7 +249,7 @@ impl GroupStatus {
     }
 
     /// Returns how many more nodes can fail.
-    fn tolerated(&self) -> usize {
+    pub(super) fn tolerated(&self) -> usize {
         self.count_up().saturating_sub(self.majority())
     }
 
@@ -310,6 +313,29 @@ pub struct ShardCounts {
     pub moving: Option<usize>,
 }
 
+impl ShardCounts {
+    /// Returns the problems of the shards that have a group.
+    pub(super) fn findings(self) -> Vec<(HealthLevel, String)> {
+        let mut findings = Vec::new();
+    if self.stuck > 0 {
+        let hint = "check that the groups can reach the shardmaster and each other";
+        let text = format!("no group serves {} of the shards: {hint}", self.stuck);
+        findings.push((HealthLevel::NotServing, text));
+    }
+    if self.without_space > 0 {
+        let (count, hint) = (self.without_space, "add space, or assign them to another group");
+        let text = format!("the new owner of {count} of the shards has no space for them: {hint}");
+        findings.push((HealthLevel::Alarm, text));
+    }
+    if self.lost > 0 {
+        let hint = "start its nodes with their original --data";
+        let text = format!("the group of {} shards has lost its data: {hint}", self.lost);
+        findings.push((HealthLevel::Alarm, text));
+    }
+        findings
+    }
+}
+
 /// Judges a sharded store by its worst group. `groups` includes the shardmaster.
 #[must_use]
 pub fn of_sharded(groups: &[GroupStatus], shards: ShardCounts) -> Health {
@@ -337,21 +363,7 @@ pub fn of_sharded(groups: &[GroupStatus], shards: ShardCounts) -> Health {
         let text = format!("no group has joined, so {} shards have no group", shards.unassigned);
         findings.push((HealthLevel::NotServing, text));
     }
-    if shards.stuck > 0 {
-        let hint = "check that the groups can reach the shardmaster and each other";
-        let text = format!("no group serves {} of the shards: {hint}", shards.stuck);
-        findings.push((HealthLevel::NotServing, text));
-    }
-    if shards.without_space > 0 {
-        let (count, hint) = (shards.without_space, "add space, or assign them to another group");
-        let text = format!("the new owner of {count} of the shards has no space for them: {hint}");
-        findings.push((HealthLevel::Alarm, text));
-    }
-    if shards.lost > 0 {
-        let hint = "start its nodes with their original --data";
-        let text = format!("the group of {} shards has lost its data: {hint}", shards.lost);
-        findings.push((HealthLevel::Alarm, text));
-    }
+    findings.extend(shards.findings());
     if findings.is_empty() {
         let tolerated = groups.iter().map(GroupStatus::tolerated).min().unwrap_or_default();
         findings.push((HealthLevel::Healthy, format!("in each group {tolerated} more can fail")));

@@ -1,0 +1,141 @@
+//! The commands at the prompt: those of the program, and a few of the shell's own.
+
+use clap::{
+    ArgMatches, Command, FromArgMatches, Subcommand,
+    error::{ContextKind, ErrorKind},
+    parser::ValueSource,
+};
+
+use crate::{
+    cli,
+    commands::kv::KvCommand,
+    error::{CliError, Exit},
+    flags::Format,
+    help,
+    store::StoreAddr,
+};
+
+/// The commands that run servers, clusters or a shell, and so would take the prompt over.
+const REFUSED: [&str; 6] = ["start", "serve", "demo", "chaos", "bench", "shell"];
+
+/// The commands that only the shell has.
+#[derive(Subcommand)]
+pub(super) enum Builtin {
+    /// Turn the display of each command's duration on or off.
+    Timing,
+    /// Change the output format.
+    Output {
+        /// Use this format from now on.
+        format: Format,
+    },
+    /// Exit the shell, as Ctrl-D does.
+    #[command(alias = "exit")]
+    Quit,
+}
+
+/// What the shell does for one command.
+pub(super) enum Action {
+    Builtin(Builtin),
+    /// Reads or writes keys with the shell's client, in the format of `-o` if that is given.
+    KeyValue(KvCommand, Option<Format>),
+    /// Runs these steps as a transaction, with the shell's client.
+    Txn(String),
+    /// Runs `synod` with these arguments.
+    Program(Vec<String>),
+    /// Prints this help.
+    Help(String),
+}
+
+/// The definition of all commands.
+pub(super) struct Commands(Command);
+
+impl Commands {
+    /// Builds the commands, and hides those that `store` lacks from help and completion.
+    pub(super) fn of(store: &StoreAddr) -> Self {
+        let lacking = match store {
+            StoreAddr::Kv { .. } => "txn cluster node lock",
+            StoreAddr::Pb { .. } => "txn cluster node lock cas mget mset scan member snapshot",
+            StoreAddr::Shard { .. } => "node lock snapshot",
+            StoreAddr::Locks { .. } => {
+                "txn cluster node cas mget mset scan snapshot put get append delete load"
+            }
+        };
+        let root = Builtin::augment_subcommands(cli::command()).mut_subcommands(|command| {
+            let mut hidden = lacking.split(' ').chain(REFUSED);
+            let is_hidden = hidden.any(|name| name == command.get_name());
+            command.hide(is_hidden)
+        });
+        let mut root = root.no_binary_name(true).help_template("{subcommands}");
+        root.build();
+        Self(root)
+    }
+
+    /// Returns what Tab completes, such as `cluster` and `cluster move`.
+    pub(super) fn names(&self) -> Vec<String> {
+        let is_offered = |command: &&Command| !command.is_hide_set();
+        let mut names = Vec::new();
+        for command in self.0.get_subcommands().filter(is_offered) {
+            let name = command.get_name();
+            names.push(name.to_owned());
+            let children = command.get_subcommands().filter(is_offered);
+            names.extend(children.map(|child| format!("{name} {}", child.get_name())));
+        }
+        names
+    }
+
+    /// Parses one command.
+    pub(super) fn parse(&mut self, words: &[String]) -> Result<Action, CliError> {
+        // Messages and examples name the commands with the program, and are pasted like that.
+        let words = words.strip_prefix(&["synod".to_owned()]).unwrap_or(words);
+        if let [command, steps @ ..] = words
+            && command == "txn"
+            && steps.first().is_some_and(|step| step.contains(char::is_whitespace))
+        {
+            return Ok(Action::Txn(steps.join("\n")));
+        }
+        let name = words.iter().find(|word| self.0.find_subcommand(word).is_some());
+        if let Some(name) = name.filter(|name| REFUSED.contains(&name.as_str())) {
+            let hint = format!("run `synod {name}` in another terminal");
+            return Err(CliError::usage(format!("the shell runs only client commands: {hint}")));
+        }
+        match self.0.try_get_matches_from_mut(words).and_then(|matches| action(&matches, words)) {
+            Ok(action) => Ok(action),
+            Err(help) if !help.use_stderr() => Ok(Action::Help(help.to_string())),
+            Err(error) => Err(CliError::new(Exit::Usage, self.explain(&error, words))),
+        }
+    }
+
+    /// Reduces an error of clap to one line.
+    fn explain(&self, error: &clap::Error, words: &[String]) -> String {
+        let command = words.iter().fold(&self.0, |it, word| it.find_subcommand(word).unwrap_or(it));
+        if let Some(pointer) = help::pointer(command, error) {
+            return pointer;
+        }
+        if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
+            let names = Vec::from_iter(command.get_subcommands().map(Command::get_name));
+            return format!("`{}` needs one of: {}", command.get_name(), names.join(", "));
+        }
+        // The first paragraph, without the "error:" prefix.
+        let text = error.to_string();
+        let first = text.split("\n\n").next().unwrap_or_default();
+        let message = Vec::from_iter(first.split_whitespace().skip(1)).join(" ");
+        let similar = [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg];
+        match similar.into_iter().find_map(|kind| error.get(kind)) {
+            Some(similar) => format!("{message}; similar: {similar}"),
+            None => format!("{message}; help lists the commands"),
+        }
+    }
+}
+
+fn action(matches: &ArgMatches, words: &[String]) -> Result<Action, clap::Error> {
+    let (name, flags) = matches.subcommand().expect("clap requires a command");
+    let is_given = |flag| flags.value_source(flag) == Some(ValueSource::CommandLine);
+    if Builtin::has_subcommand(name) {
+        return Builtin::from_arg_matches(matches).map(Action::Builtin);
+    }
+    if !KvCommand::has_subcommand(name) || ["addr", "timeout", "config"].into_iter().any(is_given) {
+        return Ok(Action::Program(words.to_vec()));
+    }
+    let format = flags.get_one("output").copied().filter(|_| is_given("output"));
+    Ok(Action::KeyValue(KvCommand::from_arg_matches(matches)?, format))
+}

@@ -1,0 +1,198 @@
+//! The status of a cluster of `synod start`: all its groups, and what its planner is doing.
+//!
+//! The advice differs from that for a single layer, because such a cluster repairs itself.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use cluster::{
+    Admin,
+    overview::{Contact, Overview},
+    planner::{self, Severity},
+    registry::{FIRST_SET, GroupId, Registry},
+};
+use futures_util::future::join_all;
+use net::{Addr, TcpNetwork};
+use paxosrsm::{Codec, client_service::RequestValidator};
+use protocol::{Gid, NodeId};
+
+use super::{
+    SEED,
+    health::{self, GroupStatus, Health, HealthLevel, MemberState, ShardCounts},
+    inspect_group, inspect_sharded, label, lock_query,
+    report::Report,
+};
+
+type Groups = BTreeMap<GroupId, GroupStatus>;
+
+/// Inspects each group of the cluster, and judges them together with the planner's findings.
+pub(super) async fn inspect(mut admin: Admin, time_limit: Duration) -> Report {
+    let mut view = admin.overview().await;
+    let registry = &view.registry;
+    let store =
+        shardkv::Connections::new(Arc::new(TcpNetwork), addrs_of(registry, FIRST_SET), SEED);
+    let ((sharded, counts), registry_group, locks) = tokio::join!(
+        inspect_sharded(&store, time_limit),
+        inspect_service::<Registry>(registry, Bytes::new(), time_limit),
+        inspect_service::<lockmgr::LockStateMachine>(registry, lock_query(), time_limit),
+    );
+    let Health(store_level, _) = health::of_sharded(&sharded, counts);
+    let id = |gid: Gid| if gid.is_some() { GroupId::Shards(gid) } else { GroupId::Shardmaster };
+    let mut groups = Groups::from_iter(sharded.into_iter().map(|group| (id(group.gid), group)));
+    // The shardmaster does not know a group that has yet to join, and may be down.
+    let others = registry.sets.keys().filter(|gid| !groups.contains_key(&id(**gid))).map(|gid| {
+        let group = store.group_at(*gid, addrs_of(registry, *gid));
+        inspect_group(*gid, group, shardkv::Query::Overview.to_bytes(), time_limit)
+    });
+    let others = join_all(others).await;
+    groups.extend(others.into_iter().map(|(group, _)| (id(group.gid), group)));
+    groups.extend([(GroupId::Registry, registry_group), (GroupId::Locks, locks)]);
+
+    add_recent_failures(&mut view, &groups);
+    let mut report = judge(&view, &groups, counts, store_level);
+    for (id, group) in &groups {
+        let name = if let GroupId::Shards(gid) = id { label(*gid) } else { id.to_string() };
+        report.add_group(Some(&name), group);
+    }
+    for (&node, entry) in &view.registry.nodes {
+        if replies_of(&groups, node).next().is_none() {
+            let role = match view.registry.set_of(node) {
+                _ if entry.is_leaving => "leaving",
+                Some(_) => "joining",
+                None => "spare",
+            };
+            report.add_idle_node(node, &entry.address, role, view.is_up(node));
+        }
+    }
+    report
+}
+
+fn addrs_of(registry: &Registry, set: Gid) -> BTreeMap<NodeId, Addr> {
+    let addr = |node| Some((node, registry.nodes.get(&node)?.address.as_str().into()));
+    registry.nodes_of(set).filter_map(addr).collect()
+}
+
+/// Inspects a group that the first set runs beside the sharded store.
+async fn inspect_service<V: RequestValidator>(
+    registry: &Registry,
+    query: Bytes,
+    time_limit: Duration,
+) -> GroupStatus {
+    let addrs = addrs_of(registry, FIRST_SET);
+    let group = paxosrsm::Connections::<V>::new(Arc::new(TcpNetwork), addrs, SEED);
+    inspect_group(Gid::NONE, group, query, time_limit).await.0
+}
+
+/// Returns for each replica of `node` whether it has replied.
+fn replies_of(groups: &Groups, node: NodeId) -> impl Iterator<Item = bool> {
+    let replies = groups.values().flat_map(|group| &group.nodes);
+    replies.filter(move |(other, _)| *other == node).map(|(_, reply)| reply.is_ok())
+}
+
+/// Adds to `view` the failures that the registry's leader has not noticed yet. It needs two seconds
+/// for that, in which a script that waits for *healthy* would stop the next node.
+fn add_recent_failures(view: &mut Overview, groups: &Groups) {
+    for (node, contact) in &mut view.contacts {
+        if matches!(contact, Contact::Up(_)) && replies_of(groups, *node).max() == Some(false) {
+            *contact = Contact::Silent(Duration::ZERO);
+        }
+    }
+    for (id, report) in &mut view.groups {
+        report.leader.take_if(|_| groups.get(id).is_some_and(|it| !it.availability().is_serving()));
+    }
+}
+
+/// Returns a report without rows. `store_level` is the verdict on the sharded store alone.
+fn judge(view: &Overview, groups: &Groups, shards: ShardCounts, store_level: HealthLevel) -> Report {
+    let alarms = groups.values().filter_map(|group| Some((HealthLevel::Alarm, group.alarm()?)));
+    let outages = Vec::from_iter(alarms.chain(shards.findings()));
+    let mut findings =
+        Vec::from_iter(planner::findings(view).into_iter().map(|it| (it.severity, it.text)));
+    findings.extend(replica_findings(view, groups));
+    findings.extend(remarks(view));
+    findings.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
+
+    let level = if store_level >= HealthLevel::NotServing {
+        store_level
+    } else if !groups[&GroupId::Locks].availability().is_serving() {
+        HealthLevel::NotServing
+    } else if findings.iter().any(|(severity, _)| *severity > Severity::Remark) {
+        HealthLevel::Degraded
+    } else {
+        HealthLevel::Healthy
+    };
+    let level = outages.iter().map(|(level, _)| *level).fold(level, Ord::max);
+    let mut report = Report::new(Health(level, headline(view, groups, shards, level)));
+    report.is_changing = findings.iter().any(|(severity, _)| *severity == Severity::InProgress)
+        || !planner::plan(view).is_empty()
+        || (level == HealthLevel::Healthy && shards.moving > Some(0));
+    let texts = outages.into_iter().map(|it| it.1).chain(findings.into_iter().map(|it| it.1));
+    for text in texts {
+        if !report.findings.contains(&text) {
+            report.findings.push(text);
+        }
+    }
+    report
+}
+
+fn headline(view: &Overview, groups: &Groups, shards: ShardCounts, level: HealthLevel) -> String {
+    let nodes = &view.registry.nodes;
+    let up = nodes.keys().filter(|node| view.is_up(**node)).count();
+    let count = format!("{up} of {} nodes up", nodes.len());
+    if level >= HealthLevel::NotServing {
+        return count;
+    }
+    // A group that has not joined yet holds no data.
+    let has_joined = |gid| view.shards.as_ref().is_none_or(|it| it.joined.contains_key(&gid));
+    let needed = groups.values().filter(|group| !group.gid.is_some() || has_joined(group.gid));
+    let margin = match needed.map(GroupStatus::tolerated).min().unwrap_or_default() {
+        0 if up == nodes.len() => "one failure stops it".to_owned(),
+        0 => "one more failure stops it".to_owned(),
+        tolerated if view.registry.sets.len() == 1 => format!("{tolerated} more can fail"),
+        tolerated => format!("in each group {tolerated} more can fail"),
+    };
+    let moving = shards.moving.filter(|count| *count > 0);
+    let moving = moving.map_or(String::new(), |count| format!("; shards moving: {count}"));
+    format!("{count}, {margin}{moving}")
+}
+
+/// Returns the faults of single replicas, which the planner does not see while their node is up.
+fn replica_findings(view: &Overview, groups: &Groups) -> Vec<(Severity, String)> {
+    let members =
+        groups.values().flat_map(|group| group.nodes.iter().map(move |(node, _)| (group, *node)));
+    let finding = |(group, node): (&GroupStatus, NodeId)| {
+        let id = node.0;
+        Some(match group.state(node) {
+            _ if !view.is_up(node) || !view.registry.is_staying(node) => return None,
+            MemberState::Up | MemberState::NoMember => return None,
+            MemberState::DiskHangs => (Severity::Blocked, format!("the disk of node {id} hangs")),
+            MemberState::Refused => {
+                let hint = "stop it, delete its data directory, and start it again";
+                (Severity::Blocked, format!("node {id} has lost data: {hint}"))
+            }
+            // These two are normal for a moment after a node has started.
+            MemberState::CutOff => {
+                (Severity::InProgress, format!("node {id} has no contact with a leader"))
+            }
+            MemberState::Unreachable => {
+                (Severity::InProgress, format!("node {id} does not run all its replicas yet"))
+            }
+        })
+    };
+    members.filter_map(finding).collect()
+}
+
+/// Returns advice about a cluster that works as intended.
+fn remarks(view: &Overview) -> impl Iterator<Item = (Severity, String)> {
+    let registry = &view.registry;
+    let is_small = registry.nodes.len() < registry.replicas.min(3) && registry.missing_founders() == 0;
+    let growth = registry.nodes.values().next().filter(|_| is_small).map(|entry| {
+        let command = format!("synod start --join {}", entry.address);
+        format!("it takes three nodes to survive a failure: add nodes with `{command}`")
+    });
+    let dead_spares = registry.nodes.keys().filter(|it| registry.is_spare(**it) && !view.is_up(**it));
+    let dead_spares = dead_spares.map(|NodeId(id)| {
+        format!("node {id}, a spare, is down: start it again, or run `synod node remove {id}`")
+    });
+    growth.into_iter().chain(dead_spares).map(|text| (Severity::Remark, text))
+}
