@@ -299,10 +299,11 @@ impl<E: ConsensusEngine> Host<E> {
         let core = ReplicaCore::with_application(self.config.clone(), consensus, restored);
         let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
         let (stream, store) = (StreamId(group.0), Arc::clone(&snapshots));
-        let worker = SnapshotWorker { stream, snapshots, executor, decoder };
+        let (me, (membership_tx, membership)) = (self.me, watch::channel(None));
+        let worker = SnapshotWorker { stream, snapshots, executor, decoder, me, membership };
+        let membership = membership_tx.subscribe();
         let (jobs, worker) = worker.start(handle.clone());
         let (notification_tx, notifications) = mpsc::channel(MAX_PENDING_NOTIFICATIONS);
-        let (membership_tx, membership) = watch::channel(None);
         let (stop_tx, mut stop_rx) = mpsc::channel(1);
         let book = Arc::clone(&self.book);
         let on_output = move |output: Output| match output {
@@ -318,7 +319,6 @@ impl<E: ConsensusEngine> Host<E> {
             Output::Applied { .. } | Output::SnapshotInstalled(_) => {}
         };
         let transport = ReplicaTransport::<E> { group, connections: self.connections.clone() };
-        let me = self.me;
         let driver = drive(DriverConfig { me, core, saved, log, transport, inbox_rx, on_output });
         let (book, file, running) = (self.book.clone(), cluster.clone(), self.running.clone());
         let driver = Box::pin(async move {

@@ -1,11 +1,13 @@
 //! The background worker that runs a replica's [`Job`]s, so that the replica never blocks.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join};
 use net::Inbox;
-use tokio::sync::mpsc;
+use paxos::Membership;
+use protocol::NodeId;
+use tokio::sync::{mpsc, watch};
 use wal::{SnapshotId, SnapshotStore, StreamId, storage::SnapshotExecutor};
 
 use crate::{
@@ -13,6 +15,10 @@ use crate::{
     message::{MAX_CHUNK_BYTES, Request},
     snapshot::{ChunkRequest, Decoder, Digest, Job, JobResult, RestoredState},
 };
+
+/// The rate at which a learner downloads a snapshot, in bytes per second. A faster copy can halve the
+/// throughput of the group's clients. A voter has no limit, because the group may be waiting for it.
+const LEARNER_BYTES_PER_SECOND: u32 = 32 << 20;
 
 /// The sending ends of the worker's queues. Once they are dropped, the worker finishes its jobs and
 /// ends. The replica limits the number of jobs.
@@ -36,6 +42,8 @@ pub(crate) struct SnapshotWorker {
     pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) executor: SnapshotExecutor,
     pub(crate) decoder: Decoder,
+    pub(crate) me: NodeId,
+    pub(crate) membership: watch::Receiver<Option<Arc<Membership>>>,
 }
 
 impl SnapshotWorker {
@@ -57,6 +65,12 @@ impl SnapshotWorker {
         inbox: Inbox<Request<Q>, R>,
     ) -> io::Result<()> {
         while let Some(job) = jobs.recv().await {
+            if let Job::WriteChunk(_, bytes) = &job
+                && self.membership.borrow().as_ref().is_some_and(|it| !it.is_voter(self.me))
+            {
+                let seconds = bytes.len() as f64 / f64::from(LEARNER_BYTES_PER_SECOND);
+                tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
+            }
             if let Some(result) = self.execute(job).await? {
                 inbox.send(Request::JobDone(result)).await;
             }
