@@ -1,9 +1,11 @@
 //! Addresses as they appear in flags and settings.
 
-use std::{collections::BTreeMap, str::FromStr};
+use std::{collections::BTreeMap, net::ToSocketAddrs, str::FromStr};
 
 use net::Addr;
 use protocol::NodeId;
+
+use crate::error::CliError;
 
 /// The address of one node: `127.0.0.1:7100`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,8 +16,9 @@ impl FromStr for HostPort {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let text = text.trim();
+        let is_host = |host: &str| !host.is_empty() && !host.contains(['=', '/', ',', ' ']);
         match text.rsplit_once(':') {
-            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
+            Some((host, port)) if is_host(host) && port.parse::<u16>().is_ok() => {
                 Ok(Self(Addr::from(text)))
             }
             _ => Err(format!("invalid address {text:?}: expected HOST:PORT")),
@@ -57,4 +60,20 @@ impl std::fmt::Display for Addresses {
             self.0.iter().map(|(id, addr)| format!("{}={addr}", id.0)).collect();
         f.write_str(&parts.join(","))
     }
+}
+
+/// Fails if `own` is a loopback address while one of `others` is on another machine.
+///
+/// Many systems resolve their own host name to a loopback address.
+pub(crate) fn check_reachable(own: &Addr, others: &[&Addr], hint: &str) -> Result<(), CliError> {
+    let is_loopback = |addr: &Addr| {
+        Some(addr.as_str().to_socket_addrs().ok()?.next()?.ip().to_canonical().is_loopback())
+    };
+    if is_loopback(own) == Some(true)
+        && let Some(other) = others.iter().find(|other| is_loopback(other) == Some(false))
+    {
+        let message = format!("{own} is a loopback address here, which {other} cannot reach");
+        return Err(CliError::usage(format!("{message}: {hint}")));
+    }
+    Ok(())
 }

@@ -18,8 +18,10 @@ use crate::{
         lock::{self, LockFlags},
         member::{self, MemberArgs},
         node::Layer,
+        nodes::NodesFlags,
         shell::{self, ShellFlags},
         snapshot::SnapshotFlags,
+        start::{self, StartFlags},
         status::{self, StatusFlags},
         txn::TxnFlags,
         wal::WalFlags,
@@ -67,11 +69,16 @@ pub(crate) enum CliCommand {
     /// Run a local cluster through a fixed series of faults.
     #[command(after_help = demo::HELP)]
     Demo(DemoFlags),
+    /// Run a node of the whole store: keys, transactions and locks.
+    #[command(after_help = start::HELP)]
+    Start(StartFlags),
     /// Run one layer alone, to study it.
     Serve {
         #[command(subcommand)]
         layer: Layer,
     },
+    /// List the nodes of a cluster, or remove one.
+    Node(NodesFlags),
     /// Show or change the groups and shards of a sharded store.
     Cluster(ClusterFlags),
     /// List, replace, add or remove the replicas of a group.

@@ -6,6 +6,10 @@ use std::{
     sync::Arc,
 };
 
+use cluster::{
+    registry::GroupId,
+    storage::{NODE_FILE, group_of_directory},
+};
 use protocol::NodeId;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use wal::{CLUSTER_FILE, Disk, DiskIdentity, IDENTITY_FILE, OpenError, RealDisk};
@@ -35,15 +39,7 @@ impl DataDir {
 
     /// Locks a directory, and first creates it and its parents if they are missing.
     pub(crate) fn create(path: &Path) -> Result<Self, CliError> {
-        let mut new_dirs = Vec::new();
-        for dir in path.ancestors() {
-            let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-            if exists(dir)? {
-                check_writable(dir)?;
-                break;
-            }
-            new_dirs.push(dir.to_owned());
-        }
+        let new_dirs = check_creatable(path)?;
         let disk = RealDisk::create(path).inspect_err(|error| {
             // A directory that another process has locked is that process's to remove.
             if !matches!(error, OpenError::Locked { .. }) {
@@ -135,6 +131,21 @@ pub(crate) fn check_usable(path: &Path) -> Result<(), CliError> {
     check_writable(path)
 }
 
+/// Fails unless `path` is a writable directory or can become one. Returns the directories that are
+/// missing, innermost first.
+pub(crate) fn check_creatable(path: &Path) -> Result<Vec<PathBuf>, CliError> {
+    let mut missing = Vec::new();
+    for dir in path.ancestors() {
+        let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+        if exists(dir)? {
+            check_writable(dir)?;
+            break;
+        }
+        missing.push(dir.to_owned());
+    }
+    Ok(missing)
+}
+
 fn check_writable(dir: &Path) -> Result<(), CliError> {
     accessat(CWD, dir, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS).map_err(|error| {
         let hint = match error {
@@ -143,5 +154,42 @@ fn check_writable(dir: &Path) -> Result<(), CliError> {
         };
         let message = format!("cannot write in {} ({error}): {hint}", dir.display());
         CliError::new(Exit::Environment, message)
+    })
+}
+
+/// Returns whether `path` is the directory of a node of `synod start`.
+pub(crate) fn is_of_start(path: &Path) -> bool {
+    path.join(NODE_FILE).is_file() && !path.join(IDENTITY_FILE).exists()
+}
+
+/// Returns the node's directory and the group, if `path` is a replica's subdirectory of `synod start`.
+pub(crate) fn replica_of_start(path: &Path) -> Option<(PathBuf, GroupId)> {
+    let path = path.canonicalize().ok()?;
+    let group = group_of_directory(path.file_name()?.to_str()?)?;
+    Some((path.parent().filter(|parent| is_of_start(parent))?.to_owned(), group))
+}
+
+/// Returns the next step for a node of `synod start` whose directory `data` is damaged.
+pub(crate) fn rebuild_hint(data: &Path) -> String {
+    let data = data.display();
+    format!("if the other nodes have the data, delete {data} and start again with the same line")
+}
+
+/// Describes the damage that `error` reports, without its advice, which is for `synod serve`.
+pub(crate) fn describe_damage(error: &OpenError) -> Option<String> {
+    use OpenError as E;
+    Some(match error {
+        E::PartiallyInitialized { dir, reason } => format!("{dir} has lost files ({reason})"),
+        E::CorruptIdentity { dir, reason } => {
+            format!("the identity in {dir} is corrupt ({reason})")
+        }
+        E::Corrupt { dir, corruption } => {
+            format!("acknowledged data is corrupt in {dir} ({corruption})")
+        }
+        E::WrongOwner { dir, file, found, .. } => format!("{file} in {dir} belongs to {found}"),
+        E::LogLost(_) => "a replica has lost its log".to_owned(),
+        E::Recovery(text) => text.split(": replace the node").next()?.to_owned(),
+        E::Record(_) => error.to_string(),
+        _ => return None,
     })
 }

@@ -14,7 +14,8 @@ use crate::{
     commands::{
         bench, chaos,
         check::{self, CheckCommand},
-        cluster, demo, kv, load, lock, member, node, shell, snapshot, status, txn, wal,
+        cluster, demo, kv, load, lock, member, node, nodes, shell, snapshot, start, status, txn,
+        wal,
     },
     config,
     error::{CliError, Exit},
@@ -38,8 +39,6 @@ pub fn main() -> ExitCode {
 }
 
 fn run() -> Result<(), CliError> {
-    logging::init().map_err(CliError::usage)?;
-
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let limit = maximum.map_or(OPEN_FILE_LIMIT, |maximum| maximum.min(OPEN_FILE_LIMIT));
     if current.is_some_and(|current| current < limit) {
@@ -51,8 +50,9 @@ fn run() -> Result<(), CliError> {
     }
 
     let (matches, noted) = config::parse(cli::command(), std::env::args_os().collect())?;
+    logging::init(matches.subcommand_name() == Some("start")).map_err(CliError::usage)?;
     // These commands serve requests or renew a lease, so they must never block on standard error.
-    if let Some("serve" | "lock") = matches.subcommand_name() {
+    if let Some("start" | "serve" | "lock") = matches.subcommand_name() {
         logging::write_in_background()?;
     }
     let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -69,6 +69,8 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
     let format = output::resolve_format(cli.output);
     match cli.command {
         CliCommand::Serve { layer } => block_on(pin!(node::run(&layer, format))),
+        CliCommand::Start(flags) => block_on(pin!(start::run(&flags, format))),
+        CliCommand::Node(flags) => block_on(pin!(nodes::run(&flags, format))),
         CliCommand::Cluster(flags) => block_on(pin!(cluster::run(flags, format))),
         CliCommand::Member(flags) => block_on(pin!(member::run(&flags, format))),
         CliCommand::Lock(flags) => block_on(pin!(lock::run(&flags, format))),

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, io, str::FromStr, time::Duration};
 
+use cluster::DEFAULT_ADDR;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use net::{
     Addr, Identity, TcpNetwork,
@@ -16,8 +17,6 @@ use crate::{
     error::{CliError, Exit},
 };
 
-/// The address of a node and of its clients if none is given.
-pub(crate) const DEFAULT_ADDR: &str = "127.0.0.1:7001";
 /// The time limit for a node to report its cluster id. A hung node delays each command this long.
 const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_millis(100);
 /// The delay before asking a node again that may be starting.
@@ -53,6 +52,8 @@ impl Default for Endpoints {
 /// What a node runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeKind {
+    /// A node of `synod start`. All others are layers of `synod serve`.
+    Node,
     Kv,
     Shardmaster,
     ShardNode,
@@ -64,6 +65,7 @@ pub(crate) enum NodeKind {
 impl NodeKind {
     /// Each kind, with the service that reveals it and its name in messages. The first match counts.
     const ALL: &[(Self, &str, &str)] = &[
+        (Self::Node, cluster::SERVICE, "a node of `synod start`"),
         (Self::Kv, kvpaxos::Store::SERVICE, "a store with one group"),
         (Self::Shardmaster, shardmaster::ShardMaster::SERVICE, "a shardmaster"),
         (Self::ShardNode, shardkv::Group::SERVICE, "a shard node"),
@@ -89,6 +91,8 @@ pub(crate) struct Contact {
     pub(crate) kind: NodeKind,
     /// The nodes of its group: the given ones if they have ids, otherwise those that it names.
     pub(crate) nodes: Addresses,
+    /// All addresses that were given.
+    pub(crate) given: Vec<Addr>,
 }
 
 impl Endpoints {
@@ -118,7 +122,7 @@ impl Endpoints {
         let replies = replies.await.into_iter().filter_map(|(addr, info)| Some((addr, info.ok()?)));
         let node = info.node;
         check_one_service(&Vec::from_iter([(&addr, info)].into_iter().chain(replies)))?;
-        Ok(Contact { addr, node, kind, nodes })
+        Ok(Contact { addr, node, kind, nodes, given })
     }
 }
 

@@ -184,6 +184,25 @@ impl From<lockmgr::Error> for CliError {
     }
 }
 
+impl From<cluster::AdminError> for CliError {
+    fn from(error: cluster::AdminError) -> Self {
+        use cluster::{AdminError as E, planner::RemovalRefusal};
+        let exit = match error {
+            E::Unreachable(_) => Exit::Environment,
+            E::NoLeader => Exit::Unknown,
+            E::Refused(RemovalRefusal::NoSuchNode(_)) => Exit::NotFound,
+            E::Refused(_) => Exit::Refused,
+        };
+        Self::new(exit, error)
+    }
+}
+
+/// Refuses a change that a cluster of `synod start` would undo. `hint` names the command to use.
+pub(crate) fn placed_by_cluster(hint: &str) -> CliError {
+    let reason = "a cluster of `synod start` places its replicas and groups by itself";
+    CliError::new(Exit::Refused, format!("not applied: {reason}: {hint}"))
+}
+
 impl From<testbed::Error> for CliError {
     fn from(testbed::Error { kind, message }: testbed::Error) -> Self {
         let exit = match kind {

@@ -57,6 +57,7 @@ mod logging;
 mod output;
 mod output_file;
 mod settings;
+mod signals;
 mod store;
 mod supervisor;
 

@@ -16,6 +16,9 @@ use crate::color;
 
 /// The default of `SYNOD_LOG`.
 const DEFAULT_FILTER: &str = "info,tarpc=off";
+/// The default for `synod start`. Its several replicas would each report a lost connection, and would
+/// ask for a `synod member add` that the cluster does by itself.
+const BRIEF_FILTER: &str = "warn,cluster=info,tarpc=off,net::peers=error,net::identity=error";
 /// The size of the queue at which further lines are dropped, in bytes.
 const MAX_QUEUED_BYTES: usize = 256 << 10;
 /// The longest time that an exiting process waits for its last lines to be read.
@@ -37,12 +40,15 @@ fn lock_queue() -> MutexGuard<'static, Option<Queue>> {
     QUEUE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Sends the events that `SYNOD_LOG` selects to standard error.
-pub(crate) fn init() -> Result<(), String> {
-    let filter = std::env::var("SYNOD_LOG").unwrap_or_else(|_| DEFAULT_FILTER.to_owned());
+/// Sends the events that `SYNOD_LOG` selects to standard error. `is_brief` selects the default.
+pub(crate) fn init(is_brief: bool) -> Result<(), String> {
+    let chosen = std::env::var("SYNOD_LOG").ok();
+    let is_brief = is_brief && chosen.is_none();
+    let filter = chosen.as_deref().unwrap_or(if is_brief { BRIEF_FILTER } else { DEFAULT_FILTER });
     let filter: Targets = filter.parse().map_err(|error| format!("SYNOD_LOG: {error}"))?;
     let log = tracing_subscriber::fmt::layer()
         .with_ansi(color::supports_color(&io::stderr()))
+        .with_target(!is_brief)
         .with_writer(|| EventWriter);
     tracing_subscriber::registry().with(log).with(filter).init();
     Ok(())

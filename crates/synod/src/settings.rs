@@ -14,7 +14,7 @@ use toml::Table;
 
 use crate::{
     addresses::Addresses,
-    data_dir::{DataDir, SETTINGS_FILE},
+    data_dir::{self, DataDir, SETTINGS_FILE},
     error::{CliError, Exit},
     output_file::OutputFile,
 };
@@ -58,6 +58,11 @@ pub(crate) fn read_service(dir: &Path) -> String {
 
 /// Returns the flags noted in `dir`. Fails if the directory belongs to another service.
 pub(crate) fn noted_flags(dir: &Path, service: &str) -> Result<Table, CliError> {
+    if data_dir::is_of_start(dir) || data_dir::replica_of_start(dir).is_some() {
+        let hint = "use that command, or another --data";
+        let message = format!("{} belongs to `synod start`: {hint}", dir.display());
+        return Err(CliError::new(Exit::Environment, message));
+    }
     let mut noted = read(dir)?;
     noted.remove(MASTER_MEMBERS_KEY);
     match noted.remove(SERVICE_KEY).as_ref().and_then(|owner| owner.as_str()) {

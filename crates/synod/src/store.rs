@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use kvpaxos::{Cursor, Expect, Projection, ScanEntry, Version};
-use net::{Addr, TcpNetwork};
+use net::{Addr, Network, TcpNetwork};
 use paxosrsm::Codec;
 use protocol::NodeId;
 use shardkv::ShardId;
@@ -60,6 +60,11 @@ pub(crate) enum StoreAddr {
         /// The shardmaster's replicas.
         master: Addresses,
     },
+    /// A cluster of `synod start`: a sharded store and a lock service.
+    Cluster {
+        /// The nodes of the shardmaster and of the lock service.
+        first_set: Addresses,
+    },
     /// A lock service.
     Locks {
         /// The replicas.
@@ -81,8 +86,16 @@ impl StoreAddr {
         need: Need,
         timeout: Duration,
     ) -> Result<Self, CliError> {
-        let Contact { addr, node, kind, nodes } = contact;
+        let Contact { addr, node, kind, nodes, given } = contact;
         let hint = match (kind, need) {
+            (NodeKind::Node, _) => {
+                let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+                let first_set = Addresses(cluster::discover(&network, &given, timeout).await?);
+                return Ok(match need {
+                    Need::Locks => Self::Locks { peers: first_set },
+                    _ => Self::Cluster { first_set },
+                });
+            }
             (NodeKind::Kv, Need::Any | Need::Keys) => return Ok(Self::Kv { peers: nodes }),
             (NodeKind::ViewService, Need::Any | Need::Keys) => return Ok(Self::Pb { view: addr }),
             (NodeKind::Locks, Need::Any | Need::Locks) => return Ok(Self::Locks { peers: nodes }),
@@ -110,7 +123,7 @@ impl StoreAddr {
         Ok(match self.clone() {
             Self::Kv { peers } => Connections::Kv(kvpaxos::Connections::new(tcp, peers.0, seed)),
             Self::Pb { view } => Connections::Pb(pbservice::Connections::new(tcp, view, seed)),
-            Self::Shard { master } => {
+            Self::Shard { master } | Self::Cluster { first_set: master } => {
                 Connections::Shard(shardkv::Connections::new(tcp, master.0, seed))
             }
             Self::Locks { .. } => {
@@ -131,6 +144,7 @@ impl StoreAddr {
     pub(crate) fn nodes(&self) -> Addresses {
         match self.clone() {
             Self::Kv { peers } | Self::Locks { peers } | Self::Shard { master: peers } => peers,
+            Self::Cluster { first_set } => first_set,
             Self::Pb { view } => Addresses([(viewservice::SERVICE_NODE, view)].into()),
         }
     }
@@ -167,6 +181,7 @@ impl fmt::Display for StoreAddr {
             Self::Kv { peers, .. } => write!(f, "{peers}"),
             Self::Pb { view, .. } => write!(f, "the view service at {view}"),
             Self::Shard { master, .. } => write!(f, "the shardmaster at {master}"),
+            Self::Cluster { first_set } => write!(f, "the cluster at {first_set}"),
             Self::Locks { peers } => write!(f, "the lock service at {peers}"),
         }
     }

@@ -148,7 +148,7 @@ pub(crate) async fn run(flags: &BenchFlags, format: Format) -> Result<(), CliErr
     let running = find_running(flags).await?;
     let store = match &running {
         Some(StoreAddr::Pb { .. }) => return Err(unsupported_by_pb("bench --addr")),
-        Some(StoreAddr::Shard { .. }) => Some(StoreKind::Shard),
+        Some(StoreAddr::Shard { .. } | StoreAddr::Cluster { .. }) => Some(StoreKind::Shard),
         _ => flags.store,
     };
     let topology = topology(flags, store)?;

@@ -13,6 +13,7 @@ use clap::{
     Args, Subcommand, ValueEnum,
     builder::{BoolishValueParser, FalseyValueParser},
 };
+use cluster::registry::FIRST_SET;
 use futures_util::future::join_all;
 use net::CallError;
 use paxosrsm::{Codec, RetryingClient};
@@ -25,7 +26,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     addresses::Addresses,
     commands::status::{self, PROBE_TIMEOUT, RETRY_INTERVAL},
-    error::{CliError, Exit},
+    error::{CliError, Exit, placed_by_cluster},
     flags::{ClientFlags, Format},
     output::{self, row},
     store::{Need, StoreAddr},
@@ -133,6 +134,30 @@ pub(crate) enum ClusterCommand {
     },
 }
 
+impl ClusterCommand {
+    /// Fails if a cluster of `synod start` would undo the command, or cannot do without its group.
+    pub(crate) fn check_under_start(&self) -> Result<(), CliError> {
+        let reason = match self {
+            Self::Join { .. } => {
+                return Err(placed_by_cluster(
+                    "add the nodes of a group with `synod start --join`",
+                ));
+            }
+            Self::Leave { lost: false, .. } => {
+                return Err(placed_by_cluster("use `synod node remove` on a node of the group"));
+            }
+            Self::Leave { group, .. } if group.contains(&FIRST_SET.0) => {
+                "group 1 shares its nodes with the shardmaster: see `synod member recover --help`"
+            }
+            Self::Init { .. } => {
+                "the shards of `synod start` are fixed: for others, use `synod serve shardmaster`"
+            }
+            _ => return Ok(()),
+        };
+        Err(CliError::new(Exit::Refused, format!("not applied: {reason}")))
+    }
+}
+
 /// The partitioning scheme, which maps keys to shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Scheme {
@@ -144,7 +169,11 @@ pub(crate) enum Scheme {
 
 pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliError> {
     let seed = u64::from(std::process::id());
-    let master = StoreAddr::find(&flags.client, Need::Shardmaster).await?.nodes();
+    let store_addr = StoreAddr::find(&flags.client, Need::Shardmaster).await?;
+    if let StoreAddr::Cluster { .. } = store_addr {
+        flags.command.check_under_start()?;
+    }
+    let master = store_addr.nodes();
     let store = shardkv::Connections::new(Arc::new(net::TcpNetwork), master.0, seed);
     let mut master = Client::new(store.master().clone(), seed);
     master.timeout = flags.client.timeout;

@@ -22,7 +22,7 @@ use crate::{
         status::{self, health::GroupStatus},
     },
     endpoints::NodeKind,
-    error::{CliError, Exit},
+    error::{CliError, Exit, placed_by_cluster},
     flags::{ClientFlags, Format, parse_duration},
     output::{self, row},
     settings,
@@ -102,6 +102,19 @@ enum MemberCommand {
     Recover(recover::RecoverFlags),
 }
 
+impl MemberCommand {
+    /// Returns what to do instead in a cluster of `synod start`, if that refuses the command.
+    fn hint_under_start(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::List | Self::Recover(_) => return None,
+            Self::Add { .. } | Self::Promote { .. } => "add a node with `synod start --join`",
+            Self::Remove { .. } => "use `synod node remove`",
+            Self::Replace { .. } => "run `synod start --join`, and then `synod node remove`",
+            Self::Move { .. } => "restart the node with its new --listen or --advertise",
+        })
+    }
+}
+
 /// One node and its address: `4=10.0.0.4:7001`.
 #[derive(Clone)]
 struct NewNode(NodeId, Addr);
@@ -145,6 +158,9 @@ impl MemberArgs {
     async fn select_group(&self) -> Result<Group, CliError> {
         let (timeout, should_retry) = (self.client.timeout, true);
         let contact = self.client.endpoints().contact(timeout, should_retry).await?;
+        if let (NodeKind::Node, Some(hint)) = (contact.kind, self.command.hint_under_start()) {
+            return Err(placed_by_cluster(hint));
+        }
         match (contact.kind, self.group) {
             (NodeKind::ShardNode, Some(gid)) => {
                 let seed = std::process::id().into();
@@ -179,11 +195,10 @@ pub(crate) async fn connect(
         let locks = paxosrsm::Connections::<lockmgr::LockStateMachine>::new(network, nodes, seed);
         return Ok(Group::new(locks, settings::LOCKS_SERVICE.to_owned(), timeout));
     }
-    match (store_addr.connect(seed)?, store_addr) {
-        (Connections::Kv(group), _) => {
-            Ok(Group::new(group, settings::KV_SERVICE.to_owned(), timeout))
-        }
-        (Connections::Shard(store), StoreAddr::Shard { master }) if gid.is_some() => {
+    match store_addr.connect(seed)? {
+        Connections::Kv(group) => Ok(Group::new(group, settings::KV_SERVICE.to_owned(), timeout)),
+        Connections::Shard(store) if gid.is_some() => {
+            let master = store_addr.nodes();
             let mut client = shardmaster::Client::new(store.master().clone(), seed);
             client.timeout = timeout;
             let map = match client.map(None).await {
@@ -203,12 +218,12 @@ pub(crate) async fn connect(
                 others.filter_map(|other| map.members(*other).cloned()).flatten().collect();
             Ok(group)
         }
-        (Connections::Shard(store), _) => Ok(Group::new(
+        Connections::Shard(store) => Ok(Group::new(
             store.master().clone(),
             settings::SHARDMASTER_SERVICE.to_owned(),
             timeout,
         )),
-        (Connections::Pb(_), _) => Err(store::unsupported_by_pb("member")),
+        Connections::Pb(_) => Err(store::unsupported_by_pb("member")),
     }
 }
 

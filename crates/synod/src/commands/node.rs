@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     io,
-    net::{SocketAddr, ToSocketAddrs},
+    net::SocketAddr,
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -21,22 +21,16 @@ use net::{Addr, IdentityError, Network, RunningNode, TcpNetwork};
 use paxosrsm::{Config, NetworkConfig, storage::NodeStorage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
 use protocol::{Gid, NodeId};
-use rustix::process::Signal;
-use serde_json::json;
-use tokio::{
-    runtime::Builder,
-    signal::unix::{SignalKind, signal},
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use viewservice::{MAX_SERVERS, Outage, RequestError, SERVICE_NODE};
 
 use crate::{
-    addresses::{Addresses, HostPort},
+    addresses::{Addresses, HostPort, check_reachable},
     data_dir::DataDir,
     error::{CliError, Exit},
     flags::{Format, format_size, parse_size},
-    output,
     settings::{self, Settings},
+    signals::Signals,
 };
 
 /// The default of `--snapshot-size` for each group of a sharded store.
@@ -89,7 +83,7 @@ pub(crate) struct ReplicaFlags {
     member: MemberFlags,
     /// Join a running group instead of founding one. --peers then lists this node and at least one
     /// member. Add the node with `synod member add` or `replace`.
-    #[arg(long, env = "SYNOD_JOIN", value_parser = FalseyValueParser::new())]
+    #[arg(long, env = "SYNOD_JOIN_GROUP", value_parser = FalseyValueParser::new())]
     join: bool,
 }
 
@@ -193,22 +187,6 @@ pub(crate) async fn run(layer: &Layer, format: Format) -> Result<(), CliError> {
         Layer::Pbservice(flags) => run_pb(flags, format).await,
         Layer::Lockmgr(flags) => run_locks(flags, format).await,
     }
-}
-
-/// Fails if `own` is a loopback address while one of `others` is on another machine.
-///
-/// Many systems resolve their own host name to a loopback address.
-fn check_reachable(own: &Addr, others: &[&Addr], hint: &str) -> Result<(), CliError> {
-    let is_loopback = |addr: &Addr| {
-        Some(addr.as_str().to_socket_addrs().ok()?.next()?.ip().to_canonical().is_loopback())
-    };
-    if is_loopback(own) == Some(true)
-        && let Some(other) = others.iter().find(|other| is_loopback(other) == Some(false))
-    {
-        let message = format!("{own} is a loopback address here, which {other} cannot reach");
-        return Err(CliError::usage(format!("{message}: {hint}")));
-    }
-    Ok(())
 }
 
 /// Explains why a node of `service` was refused, and how the operator can recover.
@@ -330,38 +308,12 @@ impl NodeFlags {
         mut server: RunningNode,
         format: Format,
     ) -> Result<io::Result<()>, CliError> {
-        // Ignore SIGXFSZ, so that a write beyond the file size limit returns an error instead of
-        // killing the process.
-        let _handler = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()))?;
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut next_signal = async move || {
-            tokio::select! {
-                _ = terminate.recv() => Exit::Terminated,
-                _ = interrupt.recv() => Exit::Interrupted,
-            }
-        };
-        eprintln!("node {id} is listening on {}", server.addr);
-        let serving = json!({"event": "serving", "node": id, "addr": server.addr.as_str()});
-        // A closed or unread standard output does not stop a node.
-        if format == Format::Json {
-            std::thread::Builder::new().spawn(move || output::print_json(&serving))?;
-        }
-        let result = tokio::select! {
+        let signals = Signals::install(Some(id))?;
+        signals.announce(server.addr.as_str(), format)?;
+        Ok(tokio::select! {
             result = server.wait() => result.inspect(|()| eprintln!("{}", wal::OpenError::Removed)),
-            _ = next_signal() => {
-                eprintln!("node {id} waits for its disk and then exits; signal again to exit now");
-                // Closing the log on a stalled disk blocks this thread, so another thread waits for
-                // the second signal. Shutdown proceeds even if that thread cannot be spawned.
-                let _ = std::thread::Builder::new().spawn(move || {
-                    if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
-                        std::process::exit(runtime.block_on(next_signal()) as i32);
-                    }
-                });
-                server.shutdown().await
-            }
-        };
-        Ok(result)
+            () = signals.wait() => server.shutdown().await,
+        })
     }
 
     fn explain_failure(&self, id: u16, error: &io::Error) -> CliError {

@@ -67,7 +67,7 @@ fn commands_of(store: &StoreAddr) -> Command {
     let lacking: &[_] = match store {
         StoreAddr::Kv { .. } => &["txn"],
         StoreAddr::Pb { .. } => &["txn", "cas", "mget", "mset", "scan"],
-        StoreAddr::Shard { .. } | StoreAddr::Locks { .. } => &[],
+        StoreAddr::Shard { .. } | StoreAddr::Cluster { .. } | StoreAddr::Locks { .. } => &[],
     };
     ShellCommand::command().mut_subcommands(|command| {
         let is_lacking = lacking.contains(&command.get_name());

@@ -268,7 +268,9 @@ async fn download(flags: &SaveFlags, scratch_dir: &Path) -> Result<(ClusterId, S
     let timeout = flags.client.timeout;
     let peers = match StoreAddr::find(&flags.client, Need::Keys).await? {
         StoreAddr::Pb { .. } => return Err(store::unsupported_by_pb("snapshots")),
-        StoreAddr::Shard { .. } => return Err(store::unsupported_by_sharded("snapshots")),
+        StoreAddr::Shard { .. } | StoreAddr::Cluster { .. } => {
+            return Err(store::unsupported_by_sharded("snapshots"));
+        }
         store_addr => store_addr.nodes(),
     };
     let connections =

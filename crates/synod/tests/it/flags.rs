@@ -57,9 +57,12 @@ fn every_flag_has_matching_environment_variable() {
                 assert_eq!(flag.get_env(), None, "{path} --{long}");
                 continue;
             }
-            // `SYNOD_JOIN=1` means yes, and must not select group 1.
-            let long =
-                if long == "join" && path.ends_with("shardkv") { "join-groups" } else { long };
+            // `SYNOD_JOIN` has addresses. `SYNOD_JOIN_GROUP=1` means yes, and must not select group 1.
+            let long = match long {
+                "join" if path.ends_with("shardkv") => "join-groups",
+                "join" if path.contains("serve") => "join-group",
+                _ => long,
+            };
             let expected = format!("SYNOD_{}", long.to_uppercase().replace('-', "_"));
             let found = flag.get_env().and_then(|name| name.to_str());
             assert_eq!(found, Some(&expected[..]), "{path} --{long}");

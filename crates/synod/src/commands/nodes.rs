@@ -1,0 +1,310 @@
+//! `synod node`: lists and removes the nodes of a cluster of `synod start`.
+
+use std::{collections::BTreeMap, str::FromStr, sync::Arc, time::Duration};
+
+use bytesize::ByteSize;
+use clap::{Args, Subcommand};
+use cluster::{
+    Admin, AdminError,
+    overview::Overview,
+    planner::{Finding, RemovalRefusal, Severity, findings},
+    registry::{FIRST_SET, GroupId, Phase},
+};
+use futures_util::future::join_all;
+use net::{Addr, Network, TcpNetwork};
+use protocol::{Gid, NodeId};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    addresses::HostPort,
+    commands::{cluster::group_overview, status::PROBE_TIMEOUT},
+    endpoints::NodeKind,
+    error::{CliError, Exit},
+    flags::{ClientFlags, Format, parse_duration},
+    output::{self, row},
+};
+
+const COLUMNS: [&str; 7] = ["NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "KEYS", "BYTES"];
+/// The index of the column that continues on further lines if the table would be too wide.
+const REPLICAS_COLUMN: usize = 4;
+/// The width of the table, in columns.
+const MAX_WIDTH: usize = 100;
+/// The time between two looks at a removal.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a removal may be blocked before the command gives up. It covers a restart or an election.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The arguments of `synod node`.
+#[derive(Args, Clone, Debug)]
+#[command(subcommand_required = true, arg_required_else_help = true)]
+pub(crate) struct NodesFlags {
+    #[command(subcommand)]
+    command: NodesCommand,
+    #[command(flatten)]
+    client: ClientFlags,
+}
+
+/// The subcommands of `synod node`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum NodesCommand {
+    /// List the nodes with their replicas, and the repair in progress.
+    #[command(after_help = LIST_HELP)]
+    List,
+    /// Move a node's replicas to other nodes, and remove it for good.
+    #[command(after_help = REMOVE_HELP)]
+    Remove {
+        /// Remove the node with this id or address, dead or alive.
+        #[arg(value_name = "ID|ADDR")]
+        node: NodeName,
+        /// Wait up to this long for the replicas to move.
+        #[arg(long, default_value = "10m", value_parser = parse_duration)]
+        #[arg(value_name = "DURATION")]
+        wait: Duration,
+    },
+}
+
+/// A node as the operator names it.
+#[derive(Clone, Debug)]
+pub(crate) enum NodeName {
+    Id(NodeId),
+    Address(Addr),
+}
+
+impl FromStr for NodeName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let address = || text.parse().ok().map(|HostPort(addr)| Self::Address(addr));
+        let name = text.parse().ok().map(|id| Self::Id(NodeId(id))).or_else(address);
+        name.ok_or("expected an id or a HOST:PORT from `synod node list`")
+    }
+}
+
+/// Runs a subcommand of `synod node`.
+pub(crate) async fn run(flags: &NodesFlags, format: Format) -> Result<(), CliError> {
+    let (timeout, should_retry) = (flags.client.timeout, true);
+    let contact = flags.client.endpoints().contact(timeout, should_retry).await?;
+    if contact.kind != NodeKind::Node {
+        let (addr, kind) = (contact.addr, contact.kind.name());
+        let hint = "use `synod member`; `synod node` is for a cluster of `synod start`";
+        return Err(CliError::usage(format!("{addr}: this is {kind} of `synod serve`: {hint}")));
+    }
+    let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+    let mut admin = Admin::connect(&network, &contact.given, timeout).await?;
+    match &flags.command {
+        NodesCommand::List => list(&admin.overview().await, format).await,
+        NodesCommand::Remove { node, wait } => remove(&mut admin, node, *wait, format).await,
+    }
+}
+
+async fn list(view: &Overview, format: Format) -> Result<(), CliError> {
+    let key_counts = count_keys(view).await;
+    let mut rows = Vec::new();
+    for (&node, entry) in &view.registry.nodes {
+        let set = view.registry.set_of(node);
+        let groups = Vec::from_iter(set.into_iter().flat_map(GroupId::of_set));
+        let is_leader = |group| view.leader(group).is_some_and(|leader| leader.node == node);
+        let reports = groups.iter().filter_map(|group| view.replica(*group, node));
+        let bytes = reports.map(|report| report.bytes).reduce(|sum, bytes| sum + bytes);
+        let has_keys = |gid: &Gid| {
+            view.replica(GroupId::Shards(*gid), node).is_some_and(|it| it.has_membership)
+        };
+        let keys = set.filter(has_keys).and_then(|gid| key_counts.get(&gid));
+        let (state, names) = (state(view, node), groups.iter().map(ToString::to_string));
+        let leads = groups.iter().filter(|group| is_leader(**group)).map(ToString::to_string);
+        let object = json!({
+            "node": node.0, "address": entry.address, "zone": entry.zone, "state": state,
+            "group": set.map(|gid| gid.0), "replicas": Vec::from_iter(names),
+            "leads": Vec::from_iter(leads), "keys": keys, "bytes": bytes,
+        });
+        output::print_if_json(format, &object)?;
+        let starred =
+            |group: &GroupId| format!("{group}{}", if is_leader(*group) { "*" } else { "" });
+        let cell = |text: &str| output::or_dash(Some(text).filter(|text| !text.is_empty()));
+        let [address, zone] =
+            [&entry.address, &entry.zone].map(|it| output::escape_cell(it.as_bytes()));
+        let replicas = cell(&output::comma_separated(groups.iter().map(starred)));
+        let bytes = match format {
+            Format::Table => output::or_dash(bytes.map(ByteSize)),
+            _ => output::or_dash(bytes),
+        };
+        rows.push(row![
+            node.0,
+            address,
+            cell(&zone),
+            state,
+            replicas,
+            output::or_dash(keys),
+            bytes
+        ]);
+    }
+    let rows = if format == Format::Table { fit_width(rows) } else { rows };
+    output::print_table(format, &COLUMNS, &rows)?;
+    let texts = Vec::from_iter(findings(view).into_iter().map(|finding| finding.text));
+    match format {
+        Format::Json => output::print_json(&json!({"nodes": rows.len(), "findings": texts}))?,
+        // Each line of plain output is a node.
+        Format::Plain => texts.iter().for_each(|text| eprintln!("{text}")),
+        Format::Table => {
+            texts
+                .iter()
+                .flat_map(|text| wrap(text, " ", MAX_WIDTH))
+                .try_for_each(output::print_line)?;
+        }
+    }
+    Ok(())
+}
+
+fn state(view: &Overview, node: NodeId) -> &'static str {
+    let set = view.registry.set_of(node);
+    let mut leaders = set.into_iter().flat_map(GroupId::of_set).filter_map(|it| view.leader(it));
+    match set {
+        _ if !view.registry.is_staying(node) => "leaving",
+        _ if !view.is_up(node) => "down",
+        None => "spare",
+        Some(_) if leaders.any(|leader| !leader.membership.is_voter(node)) => "learner",
+        Some(_) => "up",
+    }
+}
+
+/// Returns the number of keys of each group that answers.
+async fn count_keys(view: &Overview) -> BTreeMap<Gid, u64> {
+    let store =
+        shardkv::Connections::new(Arc::new(TcpNetwork), [].into(), std::process::id().into());
+    let count = async |&gid: &Gid| {
+        let leader = view.leader(GroupId::Shards(gid))?.node;
+        let addr = Addr::from(view.registry.nodes.get(&leader)?.address.as_str());
+        let overview =
+            group_overview(store.group_at(gid, [(leader, addr)].into()), PROBE_TIMEOUT).await?;
+        Some((gid, overview.serving.iter().map(|(_, keys)| keys).sum()))
+    };
+    join_all(view.registry.sets.keys().map(count)).await.into_iter().flatten().collect()
+}
+
+/// Continues the replicas on further rows where long addresses leave too little room for them.
+fn fit_width(rows: Vec<Vec<String>>) -> Vec<Vec<String>> {
+    let width = |column: usize| {
+        rows.iter().map(|row| row[column].chars().count()).fold(COLUMNS[column].len(), usize::max)
+    };
+    let others = (0..COLUMNS.len()).filter(|column| *column != REPLICAS_COLUMN);
+    let room = MAX_WIDTH.saturating_sub(others.map(|column| width(column) + 2).sum());
+    let mut fitted = Vec::new();
+    for mut row in rows {
+        for line in wrap(&row[REPLICAS_COLUMN], ", ", room) {
+            row[REPLICAS_COLUMN] = line;
+            fitted.push(std::mem::replace(&mut row, vec![String::new(); COLUMNS.len()]));
+        }
+    }
+    fitted
+}
+
+/// Breaks `text` after a `separator` wherever a line would exceed `width`.
+fn wrap(text: &str, separator: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for part in text.split_inclusive(separator) {
+        match lines.last_mut() {
+            Some(line) if line.len() + part.trim_end().len() <= width => *line += part,
+            _ => lines.push(part.to_owned()),
+        }
+    }
+    lines.iter().map(|line| line.trim_end().to_owned()).collect()
+}
+
+async fn remove(
+    admin: &mut Admin,
+    name: &NodeName,
+    wait: Duration,
+    format: Format,
+) -> Result<(), CliError> {
+    let view = admin.overview().await;
+    let node = match name {
+        NodeName::Id(node) => *node,
+        NodeName::Address(addr) => find_by_address(&view, addr)?,
+    };
+    if !view.registry.retired.contains(&node) {
+        if findings(&view).iter().any(|it| it.set == FIRST_SET && has_no_majority(&view, it)) {
+            return Err(AdminError::from(RemovalRefusal::NoMajority(FIRST_SET)).into());
+        }
+        admin.remove(node).await?;
+        wait_until_retired(admin, node, wait).await?;
+    }
+    let text = format!("node {} is removed; its data directory is no longer needed", node.0);
+    output::print_result(format, &json!({"node": node.0, "removed": true}), "", &text)
+}
+
+/// Returns the newest node at `addr`. An earlier one there has lost its disk, and is leaving.
+fn find_by_address(view: &Overview, addr: &Addr) -> Result<NodeId, CliError> {
+    let found = view.registry.nodes.iter().rfind(|(_, entry)| entry.address == addr.as_str());
+    let message = || format!("not applied: there is no node at {addr}: see `synod node list`");
+    found.map(|(node, _)| *node).ok_or_else(|| CliError::new(Exit::NotFound, message()))
+}
+
+fn has_no_majority(view: &Overview, finding: &Finding) -> bool {
+    finding.severity == Severity::Blocked && view.memberships(finding.set).is_none()
+}
+
+/// Prints each new step, until the registry has retired `node` or waiting cannot help.
+async fn wait_until_retired(
+    admin: &mut Admin,
+    node: NodeId,
+    wait: Duration,
+) -> Result<(), CliError> {
+    let start = Instant::now();
+    let (mut unblocked_at, mut shown) = (start, Vec::new());
+    loop {
+        let view = admin.overview().await;
+        if view.registry.retired.contains(&node) {
+            return Ok(());
+        }
+        let found = findings(&view);
+        let steps = found.iter().filter(|finding| finding.severity == Severity::InProgress);
+        let steps = Vec::from_iter(steps.map(|finding| finding.text.clone()));
+        steps.iter().filter(|step| !shown.contains(*step)).for_each(|step| eprintln!("{step}"));
+        // A node that is down does not stop the steps, as long as its group has a majority.
+        let is_draining = view.registry.sets.values().any(|set| set.phase == Phase::Draining);
+        let is_needed =
+            |set| is_draining || set == FIRST_SET || view.registry.set_of(node) == Some(set);
+        let mut blocked =
+            found.iter().filter(|it| it.severity == Severity::Blocked && is_needed(it.set));
+        let reason = match blocked.find(|it| steps.is_empty() || has_no_majority(&view, it)) {
+            Some(finding) => {
+                (unblocked_at.elapsed() >= BLOCKED_TIMEOUT).then(|| finding.text.clone())
+            }
+            None => {
+                unblocked_at = Instant::now();
+                None
+            }
+        };
+        let expired =
+            || (start.elapsed() >= wait).then(|| "repeat the command to keep waiting".to_owned());
+        if let Some(reason) = reason.or_else(expired) {
+            let message = format!(
+                "the removal of node {} is unfinished, and goes on by itself: {reason}",
+                node.0
+            );
+            return Err(CliError::new(Exit::Unknown, message));
+        }
+        shown = steps;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+const LIST_HELP: &str = "\
+Examples:
+  synod node list
+  synod node list --addr db1:7001 -o json
+
+A node is up, down, a spare without replicas, a learner that does not vote yet, or leaving. * marks
+the leader of a group. The lines below the table name the step in progress, or why none is possible.";
+
+const REMOVE_HELP: &str = "\
+Examples:
+  synod node remove 2
+  synod node remove db2:7001 --addr db1:7001
+
+A spare takes the node's place. Without one, a group hands its shards to the others. If that is not
+possible either, the command is refused. The node exits with 0, and its id is never used again.
+
+Exit codes: 0 removed, 3 no such node, 4 refused, 5 unfinished. An unfinished or interrupted removal
+goes on by itself; repeat the command to wait for it.";

@@ -1,0 +1,163 @@
+//! `synod start`: runs a node of the whole store. The crate [`cluster`] does the work.
+
+use std::{
+    convert::Infallible,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use clap::{Args, builder::FalseyValueParser};
+use cluster::{Client, Config, DEFAULT_ADDR, Node, NodeError};
+use net::Addr;
+use wal::OpenError;
+
+use crate::{
+    addresses::{HostPort, check_reachable},
+    data_dir,
+    error::{CliError, Exit},
+    flags::{Format, parse_duration, parse_size},
+    signals::Signals,
+};
+
+/// The delay before a starting node tries again whether the store serves.
+const READY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The flags of `synod start`.
+#[derive(Args)]
+pub(crate) struct StartFlags {
+    /// Listen on this address, for clients and for the other nodes.
+    #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR", default_value = DEFAULT_ADDR)]
+    listen: HostPort,
+    /// Join the cluster of these nodes or, if all of them are new and this is one, found it.
+    #[arg(long, env = "SYNOD_JOIN", value_name = "ADDR,...", value_delimiter = ',')]
+    join: Vec<HostPort>,
+    /// Keep the node's data in this directory, which is created if it is missing.
+    #[arg(long, env = "SYNOD_DATA", value_name = "DIR", default_value = "./synod-data")]
+    data: PathBuf,
+    /// Tell the others to use this address [default: --listen or, if that is 0.0.0.0, the node's own
+    /// one in --join].
+    #[arg(long, env = "SYNOD_ADVERTISE", value_name = "ADDR")]
+    advertise: Option<HostPort>,
+    /// Run alone, and admit no other nodes. Without this or --join, the node must be on loopback.
+    #[arg(long, env = "SYNOD_SINGLE_NODE", value_parser = FalseyValueParser::new())]
+    single_node: bool,
+    /// Name the node's rack or data center. The replicas of a group are spread over zones.
+    #[arg(long, env = "SYNOD_ZONE")]
+    zone: Option<String>,
+    /// Keep 1, 3 or 5 replicas of each group. This is fixed when the cluster is founded [default: 3].
+    #[arg(long, env = "SYNOD_REPLICAS", value_name = "COUNT")]
+    replicas: Option<usize>,
+    /// Let a spare replace a node that has been down for this long.
+    #[arg(long, env = "SYNOD_DOWN_AFTER", default_value = "5m")]
+    #[arg(value_name = "DURATION", value_parser = parse_duration)]
+    down_after: Duration,
+    /// Use a leader lease to read without asking a majority. This relies on clocks and slows down
+    /// failover.
+    #[arg(long, env = "SYNOD_LEADER_LEASE", value_parser = FalseyValueParser::new())]
+    leader_lease: bool,
+    /// Set the size of a group's data beyond which writes are refused.
+    #[arg(long, env = "SYNOD_QUOTA", default_value = "8GiB")]
+    #[arg(value_name = "SIZE", value_parser = parse_size)]
+    quota: u64,
+    /// Take a snapshot whenever the commands since the last one reach this size.
+    #[arg(long, env = "SYNOD_SNAPSHOT_SIZE", default_value = "64MiB")]
+    #[arg(value_name = "SIZE", value_parser = parse_size)]
+    snapshot_size: u64,
+}
+
+/// Runs a node until it fails, is removed, or receives a signal.
+pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliError> {
+    let config = Config {
+        listen: flags.listen.0.clone(),
+        advertise: flags.advertise.clone().map(|addr| addr.0),
+        join: flags.join.iter().map(|addr| addr.0.clone()).collect(),
+        is_single_node: flags.single_node,
+        zone: flags.zone.clone().unwrap_or_default(),
+        replicas: flags.replicas,
+        down_after: flags.down_after,
+        leader_lease: flags.leader_lease,
+        quota_bytes: flags.quota,
+        snapshot_bytes: flags.snapshot_size,
+        ..Config::new(&flags.data)
+    };
+    let others = Vec::from_iter(config.join.iter().chain(&config.advertise));
+    check_reachable(&config.listen, &others, "use --listen 0.0.0.0:PORT")?;
+    data_dir::check_creatable(&flags.data)?;
+    let signals = Signals::install(None)?;
+    let explain = |error| node_error(error, &flags.data);
+    let mut node = Node::start(config).await.map_err(explain)?;
+    signals.announce(node.addr(), format)?;
+    let ready = report_ready(local_addr(node.addr()));
+    tokio::select! {
+        result = node.wait() => result.map_err(explain).and(Err(removed(&flags.data))),
+        () = signals.wait() => node.shutdown().await.map_err(explain),
+        never = ready => match never {},
+    }
+}
+
+/// Returns the address at which a client on this machine reaches a node that is bound to `bound`.
+fn local_addr(bound: &str) -> Addr {
+    match bound.parse::<SocketAddr>() {
+        Ok(addr) if addr.ip().is_unspecified() => format!("127.0.0.1:{}", addr.port()).into(),
+        _ => bound.into(),
+    }
+}
+
+/// Says what to try next, once a read through `addr` has succeeded.
+async fn report_ready(addr: Addr) -> Infallible {
+    let read = async || Client::connect(addr.as_str()).await?.get("").await;
+    while read().await.is_err() {
+        tokio::time::sleep(READY_INTERVAL).await;
+    }
+    let flag =
+        if addr.as_str() == DEFAULT_ADDR { String::new() } else { format!(" --addr {addr}") };
+    eprintln!("the store is ready: try `synod put greeting hello{flag}`");
+    std::future::pending().await
+}
+
+/// Ends a node that its cluster no longer has. A service manager must not restart it.
+fn removed(data: &Path) -> CliError {
+    let hint = format!("to join as a new node, delete {} and start again", data.display());
+    CliError::new(Exit::Ok, format!("this node was removed from its cluster: {hint}"))
+}
+
+/// Converts the error of the node whose directory is `data`.
+pub(crate) fn node_error(error: NodeError, data: &Path) -> CliError {
+    let rebuild = data_dir::rebuild_hint(data);
+    match error {
+        NodeError::Config(_) => CliError::usage(error),
+        NodeError::Disk(..) => CliError::new(Exit::Storage, error),
+        NodeError::Retired(_) => removed(data),
+        NodeError::Damaged(cause) => {
+            CliError::new(Exit::Environment, format!("{cause}: correct --data or, {rebuild}"))
+        }
+        NodeError::Open(error @ OpenError::Listen { .. }) => {
+            let CliError { exit, message } = error.into();
+            CliError::new(exit, format!("{message}; each node needs its own --listen and --data"))
+        }
+        NodeError::Open(error) => match data_dir::describe_damage(&error) {
+            Some(cause) => CliError::new(Exit::Storage, format!("{cause}: {rebuild}")),
+            None => error.into(),
+        },
+        _ => CliError::new(Exit::Environment, error),
+    }
+}
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod start                  one node on this machine
+  synod start --listen db1:7001 --join db1:7001,db2:7001,db3:7001
+                               on each of three machines, in any order
+  synod start --listen db4:7001 --join db1:7001
+                               a fourth, at any later time
+  synod start --listen 127.0.0.1:7002 --data data-2 --join 127.0.0.1:7001
+                               a second node on this machine
+
+The same line is right for the first start, for every restart, and after the loss of the disk.
+
+Every three nodes hold one group of shards. The others are spares, which replace a node that stays
+down. `synod node list` shows them.
+
+The node runs until SIGTERM or Ctrl-C, until it is removed (exit code 0), or until its disk fails
+(exit code 7). SYNOD_LOG=info shows the log lines of all layers.";

@@ -1,0 +1,65 @@
+//! What every server process does: it says where it listens, and stops on a signal.
+
+use std::io;
+
+use rustix::process::Signal as Number;
+use serde_json::json;
+use tokio::{
+    runtime::Builder,
+    signal::unix::{Signal, SignalKind, signal},
+};
+
+use crate::{error::Exit, flags::Format, output};
+
+/// The signal handlers of a server.
+pub(crate) struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    /// The node's id, if it is known before the node runs.
+    node: Option<u16>,
+}
+
+impl Signals {
+    /// Takes over SIGTERM and SIGINT. Also ignores SIGXFSZ from now on, so that a write beyond the
+    /// file size limit returns an error instead of killing the process.
+    pub(crate) fn install(node: Option<u16>) -> io::Result<Self> {
+        drop(signal(SignalKind::from_raw(Number::XFSZ.as_raw()))?);
+        let terminate = signal(SignalKind::terminate())?;
+        Ok(Self { terminate, interrupt: signal(SignalKind::interrupt())?, node })
+    }
+
+    /// Says that the node listens on `addr`, and so can be sent signals.
+    pub(crate) fn announce(&self, addr: &str, format: Format) -> io::Result<()> {
+        eprintln!("{} is listening on {addr}", self.name());
+        let serving = json!({"event": "serving", "node": self.node, "addr": addr});
+        // A closed or unread standard output does not stop a node.
+        if format == Format::Json {
+            std::thread::Builder::new().spawn(move || output::print_json(&serving))?;
+        }
+        Ok(())
+    }
+
+    /// Waits for SIGTERM or SIGINT. A second signal then exits immediately.
+    pub(crate) async fn wait(mut self) {
+        self.next().await;
+        eprintln!("{} waits for its disk and then exits; signal again to exit now", self.name());
+        // Closing the log on a stalled disk blocks this thread, so another thread waits for the
+        // second signal. Shutdown proceeds even if that thread cannot be spawned.
+        let _ = std::thread::Builder::new().spawn(move || {
+            if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
+                std::process::exit(runtime.block_on(self.next()) as i32);
+            }
+        });
+    }
+
+    async fn next(&mut self) -> Exit {
+        tokio::select! {
+            _ = self.terminate.recv() => Exit::Terminated,
+            _ = self.interrupt.recv() => Exit::Interrupted,
+        }
+    }
+
+    fn name(&self) -> String {
+        self.node.map_or("this node".to_owned(), |id| format!("node {id}"))
+    }
+}
