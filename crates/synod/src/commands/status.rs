@@ -4,7 +4,12 @@ pub mod health;
 mod report;
 mod whole_store;
 
-use std::{collections::{BTreeMap, BTreeSet}, fmt::Display, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use clap::{Args, builder::FalseyValueParser};
@@ -19,6 +24,7 @@ use shardkv::ShardId;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
+    endpoints::NodeKind,
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
     store::{Connections, Need, StoreAddr},
@@ -82,6 +88,9 @@ async fn inspect(flags: &ClientFlags) -> Result<Report, CliError> {
     // A store that is down is a result, which only `--wait` delays.
     let (time_limit, should_retry) = (flags.timeout, false);
     let contact = flags.endpoints().contact(time_limit, should_retry).await?;
+    if contact.kind == NodeKind::Node {
+        return whole_store::inspect(&contact.given, time_limit).await;
+    }
     let store_addr = &StoreAddr::resolve(contact, Need::Any, time_limit).await?;
     if let StoreAddr::Locks { peers } = store_addr {
         let (network, nodes) = (Arc::new(net::TcpNetwork), peers.0.clone());
@@ -209,7 +218,10 @@ pub(crate) async fn survey(
 
 /// Inspects a sharded store. Every migration leaves a shard unserved briefly, so the inspection is
 /// repeated until each shard was seen to be served, or until [`HANDOVER_TIMEOUT`].
-async fn inspect_sharded(store: &shardkv::Connections, time_limit: Duration) -> (Vec<GroupStatus>, ShardCounts) {
+async fn inspect_sharded(
+    store: &shardkv::Connections,
+    time_limit: Duration,
+) -> (Vec<GroupStatus>, ShardCounts) {
     let mut served = BTreeSet::new();
     let (mut groups, mut counts) = inspect_groups(store, &mut served, time_limit).await;
     let deadline = Instant::now() + time_limit.min(HANDOVER_TIMEOUT);

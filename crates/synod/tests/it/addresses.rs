@@ -7,8 +7,8 @@ use testbed::Topology;
 
 use crate::{
     harness::{
-        EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_USAGE, NODES, TIMEOUT,
-        TestCluster, assert_fails, assert_not_serving, assert_ok, run,
+        EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_USAGE, NODES, TIMEOUT, TestCluster, assert_fails,
+        assert_not_serving, assert_ok, run,
     },
     sharded::{join_flags, start_two_groups},
 };

@@ -34,6 +34,7 @@ mod sharded;
 mod shell;
 mod snapshots;
 mod status;
+mod status_of_cluster;
 mod tasks;
 mod transactions;
 mod wal_and_snapshot;

@@ -15,8 +15,9 @@ use testbed::Topology;
 use tokio::sync::oneshot;
 
 use crate::harness::{
-    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_STORAGE, EXIT_USAGE,
-    NODES, TestCluster, assert_fails, assert_not_serving, assert_ok, command, exit_code, program, run, signal,
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_STORAGE, EXIT_USAGE, NODES,
+    TestCluster, assert_fails, assert_not_serving, assert_ok, command, exit_code, program, run,
+    signal,
 };
 
 #[test]

@@ -21,8 +21,8 @@ use viewservice::{
 use crate::{
     commands::check_limits,
     harness::{
-        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster,
-        assert_fails, assert_not_serving, command, json_lines, program, run, signal, wait_until,
+        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster, assert_fails,
+        assert_not_serving, command, json_lines, program, run, signal, wait_until,
     },
 };
 

@@ -1,5 +1,7 @@
 //! `synod status`: its verdict and its exit code.
 
+use std::process::Output;
+
 use paxos::{Member, Membership, PeerHealth};
 use paxosrsm::{consensus::Role, message::NodeStatus};
 use protocol::{DiskId, Gid, NodeId};
@@ -9,7 +11,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::{
     harness::{
-        BackgroundProcess, EXIT_CHECK_FAILED, NODES, TestCluster, assert_fails, assert_not_serving, json_lines, stdout,
+        BackgroundProcess, EXIT_CHECK_FAILED, NODES, TestCluster, assert_fails, assert_not_serving,
+        json_lines, stderr, stdout,
     },
     primary_backup::{IN_MEMORY, start_pb_store},
     sharded::start_two_groups,
@@ -95,6 +98,56 @@ fn dead_group_stops_store_only_if_shards_are_unserved() {
         let sentence = health::of_sharded(&groups, counts).to_string();
         assert!(sentence.starts_with(&format!("{state}: group 2 has no majority")), "{sentence}");
     }
+}
+
+/// Asserts that `status` gives one verdict, and has no line of more than 100 columns. Returns its
+/// table.
+#[track_caller]
+pub(crate) fn assert_fits(output: &Output) -> String {
+    let text = stdout(output);
+    assert_eq!(stderr(output), "", "{text}");
+    assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
+    let verdicts = ["healthy:", "degraded:", "not serving:", "alarm:"];
+    assert_eq!(verdicts.map(|it| text.matches(it).count()).iter().sum::<usize>(), 1, "{text}");
+    text
+}
+
+#[test]
+fn table_has_addresses_and_fits_however_many_nodes_are_dead() {
+    let locks = || TestCluster::launch(Topology::Locks);
+    let pair = || start_pb_store(IN_MEMORY);
+    let stores: [(&dyn Fn() -> TestCluster, &[u16]); 4] = [
+        (&TestCluster::kv, &[3, 2]),
+        (&locks, &[3, 2]),
+        (&start_two_groups, &[13, 3, 12, 2]),
+        (&pair, &[3, 2, 1]),
+    ];
+    for (launch, victims) in stores {
+        let mut store = launch();
+        store.wait_for_status("healthy");
+        for &id in victims {
+            store.kill(NodeId(id)).unwrap();
+            let text = assert_fits(&store.run("status -o table"));
+            let addr = store.addr(NodeId(id)).as_str();
+            let row = text.lines().find(|line| line.ends_with(addr)).expect(&text);
+            assert!(row.contains(" unreachable "), "{text}");
+            let cause = format!("\nno reply from node {id} at {addr}: ");
+            assert_eq!(text.matches(&cause).count(), 1, "{text}");
+        }
+        store.running().into_iter().for_each(|node| store.kill(node).unwrap());
+        assert!(
+            assert_fits(&store.run("status -o table")).starts_with("not serving: cannot reach")
+        );
+    }
+}
+
+#[test]
+fn log_columns_need_verbose() {
+    let store = TestCluster::kv();
+    assert!(!store.run_ok("status --wait 1m -o table").contains("HASH"));
+    let text = store.run_ok("status --wait 1m -o table --verbose");
+    let cells = Vec::from_iter(text.lines().skip(1).map(|line| line.split_whitespace().count()));
+    assert!(text.contains("HASH") && cells == [16; 4], "{text}");
 }
 
 #[test]

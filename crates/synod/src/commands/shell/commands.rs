@@ -56,6 +56,7 @@ impl Commands {
             StoreAddr::Kv { .. } => "txn cluster node lock",
             StoreAddr::Pb { .. } => "txn cluster node lock cas mget mset scan member snapshot",
             StoreAddr::Shard { .. } => "node lock snapshot",
+            StoreAddr::Cluster { .. } => "snapshot",
             StoreAddr::Locks { .. } => {
                 "txn cluster node cas mget mset scan snapshot put get append delete load"
             }

@@ -317,21 +317,22 @@ impl ShardCounts {
     /// Returns the problems of the shards that have a group.
     pub(super) fn findings(self) -> Vec<(HealthLevel, String)> {
         let mut findings = Vec::new();
-    if self.stuck > 0 {
-        let hint = "check that the groups can reach the shardmaster and each other";
-        let text = format!("no group serves {} of the shards: {hint}", self.stuck);
-        findings.push((HealthLevel::NotServing, text));
-    }
-    if self.without_space > 0 {
-        let (count, hint) = (self.without_space, "add space, or assign them to another group");
-        let text = format!("the new owner of {count} of the shards has no space for them: {hint}");
-        findings.push((HealthLevel::Alarm, text));
-    }
-    if self.lost > 0 {
-        let hint = "start its nodes with their original --data";
-        let text = format!("the group of {} shards has lost its data: {hint}", self.lost);
-        findings.push((HealthLevel::Alarm, text));
-    }
+        if self.stuck > 0 {
+            let hint = "check that the groups can reach the shardmaster and each other";
+            let text = format!("no group serves {} of the shards: {hint}", self.stuck);
+            findings.push((HealthLevel::NotServing, text));
+        }
+        if self.without_space > 0 {
+            let (count, hint) = (self.without_space, "add space, or assign them to another group");
+            let text =
+                format!("the new owner of {count} of the shards has no space for them: {hint}");
+            findings.push((HealthLevel::Alarm, text));
+        }
+        if self.lost > 0 {
+            let hint = "start its nodes with their original --data";
+            let text = format!("the group of {} shards has lost its data: {hint}", self.lost);
+            findings.push((HealthLevel::Alarm, text));
+        }
         findings
     }
 }

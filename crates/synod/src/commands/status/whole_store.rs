@@ -12,7 +12,7 @@ use cluster::{
     registry::{FIRST_SET, GroupId, Registry},
 };
 use futures_util::future::join_all;
-use net::{Addr, TcpNetwork};
+use net::{Addr, Network, TcpNetwork};
 use paxosrsm::{Codec, client_service::RequestValidator};
 use protocol::{Gid, NodeId};
 
@@ -22,15 +22,16 @@ use super::{
     inspect_group, inspect_sharded, label, lock_query,
     report::Report,
 };
+use crate::error::CliError;
 
 type Groups = BTreeMap<GroupId, GroupStatus>;
 
 /// Inspects each group of the cluster, and judges them together with the planner's findings.
-pub(super) async fn inspect(mut admin: Admin, time_limit: Duration) -> Report {
-    let mut view = admin.overview().await;
+pub(super) async fn inspect(addrs: &[Addr], time_limit: Duration) -> Result<Report, CliError> {
+    let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+    let mut view = Admin::connect(&network, addrs, time_limit).await?.overview().await;
     let registry = &view.registry;
-    let store =
-        shardkv::Connections::new(Arc::new(TcpNetwork), addrs_of(registry, FIRST_SET), SEED);
+    let store = shardkv::Connections::new(network, addrs_of(registry, FIRST_SET), SEED);
     let ((sharded, counts), registry_group, locks) = tokio::join!(
         inspect_sharded(&store, time_limit),
         inspect_service::<Registry>(registry, Bytes::new(), time_limit),
@@ -64,7 +65,7 @@ pub(super) async fn inspect(mut admin: Admin, time_limit: Duration) -> Report {
             report.add_idle_node(node, &entry.address, role, view.is_up(node));
         }
     }
-    report
+    Ok(report)
 }
 
 fn addrs_of(registry: &Registry, set: Gid) -> BTreeMap<NodeId, Addr> {
@@ -103,7 +104,12 @@ fn add_recent_failures(view: &mut Overview, groups: &Groups) {
 }
 
 /// Returns a report without rows. `store_level` is the verdict on the sharded store alone.
-fn judge(view: &Overview, groups: &Groups, shards: ShardCounts, store_level: HealthLevel) -> Report {
+fn judge(
+    view: &Overview,
+    groups: &Groups,
+    shards: ShardCounts,
+    store_level: HealthLevel,
+) -> Report {
     let alarms = groups.values().filter_map(|group| Some((HealthLevel::Alarm, group.alarm()?)));
     let outages = Vec::from_iter(alarms.chain(shards.findings()));
     let mut findings =
@@ -185,12 +191,14 @@ fn replica_findings(view: &Overview, groups: &Groups) -> Vec<(Severity, String)>
 /// Returns advice about a cluster that works as intended.
 fn remarks(view: &Overview) -> impl Iterator<Item = (Severity, String)> {
     let registry = &view.registry;
-    let is_small = registry.nodes.len() < registry.replicas.min(3) && registry.missing_founders() == 0;
+    let is_small =
+        registry.nodes.len() < registry.replicas.min(3) && registry.missing_founders() == 0;
     let growth = registry.nodes.values().next().filter(|_| is_small).map(|entry| {
         let command = format!("synod start --join {}", entry.address);
         format!("it takes three nodes to survive a failure: add nodes with `{command}`")
     });
-    let dead_spares = registry.nodes.keys().filter(|it| registry.is_spare(**it) && !view.is_up(**it));
+    let dead_spares =
+        registry.nodes.keys().filter(|it| registry.is_spare(**it) && !view.is_up(**it));
     let dead_spares = dead_spares.map(|NodeId(id)| {
         format!("node {id}, a spare, is down: start it again, or run `synod node remove {id}`")
     });

@@ -1,0 +1,119 @@
+//! `synod status` and the shell on a cluster of `synod start`.
+
+use std::{collections::BTreeMap, process::Output};
+
+use net::Addr;
+use protocol::NodeId;
+use tempfile::TempDir;
+
+use crate::{
+    harness::{
+        BackgroundProcess, assert_not_serving, assert_ok, command, json_lines, run, stdout,
+        tempdir, wait_until,
+    },
+    status::assert_fits,
+};
+
+/// Nodes that join node 1 one after the other, so that their ids are known.
+struct Nodes {
+    running: BTreeMap<u16, BackgroundProcess>,
+    addrs: BTreeMap<NodeId, Addr>,
+    dir: TempDir,
+}
+
+impl Nodes {
+    fn launch(count: u16) -> Self {
+        let addrs = testbed::free_addresses(1..=6).unwrap().0;
+        let mut nodes = Self { running: BTreeMap::new(), addrs, dir: tempdir() };
+        (1..=count).for_each(|id| nodes.add(id, ""));
+        nodes
+    }
+
+    fn addr(&self, id: u16) -> &Addr {
+        &self.addrs[&NodeId(id)]
+    }
+
+    fn add(&mut self, id: u16, flags: &str) {
+        let join = if id == 1 { String::new() } else { format!("--join {}", self.addr(1)) };
+        let line = format!("start --listen {} --data {id} {join} {flags}", self.addr(id));
+        self.running.insert(id, BackgroundProcess::start(command(&line).current_dir(&self.dir)));
+        wait_until("the node is listed", || stdout(&self.status("")).contains(&**self.addr(id)));
+    }
+
+    fn status(&self, flags: &str) -> Output {
+        let first = *self.running.keys().next().unwrap();
+        run(&format!("status -o table --addr {} {flags}", self.addr(first)))
+    }
+
+    /// Returns the lines above the table, once the cluster serves and has finished its changes.
+    #[track_caller]
+    fn verdict(&self) -> Vec<String> {
+        let text = assert_fits(&self.status("--wait 1m"));
+        let lines = text.split("\nGROUP").next().unwrap().replace("\n    ", " ");
+        lines.lines().map(str::to_owned).collect()
+    }
+}
+
+#[test]
+fn cluster_is_healthy_at_each_size_and_says_what_stops_it() {
+    let mut nodes = Nodes::launch(0);
+    for id in [1, 2] {
+        nodes.add(id, "--zone a");
+        let verdict = nodes.verdict();
+        assert_eq!(verdict[0], format!("healthy: {id} of {id} nodes up, one failure stops it"));
+        assert!(verdict.last().unwrap().contains("`synod start --join "), "{verdict:?}");
+    }
+    nodes.add(3, "--zone b");
+    let remark = "  group 1 has several nodes in zone a";
+    assert_eq!(nodes.verdict(), ["healthy: 3 of 3 nodes up, 1 more can fail", remark]);
+
+    nodes.add(4, "");
+    let text = assert_ok(&run(&format!("status --addr {}", nodes.addr(4))));
+    for group in ["1", "registry", "shardmaster", "locks"] {
+        for id in 1..=3 {
+            assert_eq!(text.matches(&format!("\n{group}\t{id}\t")).count(), 1, "{text}");
+        }
+    }
+    assert!(text.ends_with(&format!("\n-\t4\tspare\tup\t-\t-\t{}", nodes.addr(4))), "{text}");
+}
+
+#[test]
+fn dead_node_is_named_once_with_the_next_step() {
+    let mut nodes = Nodes::launch(3);
+    assert_eq!(nodes.verdict(), ["healthy: 3 of 3 nodes up, 1 more can fail"]);
+    nodes.running.remove(&3);
+    // This is sooner than the registry's leader can notice.
+    let degraded = "degraded: 2 of 3 nodes up, one more failure stops it";
+    let advice = "  node 3 is down: start it again, or add a node to replace it";
+    assert_eq!(nodes.verdict(), [degraded, advice]);
+    assert_eq!(stdout(&nodes.status("")).matches("no reply from node 3").count(), 1);
+
+    nodes.add(4, "");
+    let verdict = nodes.verdict();
+    assert!(verdict[0].starts_with("degraded: 3 of 4") && verdict.len() == 2, "{verdict:?}");
+    assert!(verdict[1].contains("node 3 is down, and a spare replaces it in"), "{verdict:?}");
+
+    nodes.running.remove(&2);
+    let output = nodes.status("");
+    assert_not_serving(&output, "no majority: start nodes 2, 3");
+    assert!(!assert_fits(&output).contains("member replace"));
+
+    [2, 3].into_iter().for_each(|id| nodes.add(id, ""));
+    wait_until("the nodes are back", || nodes.verdict()[0].starts_with("healthy: 4 of 4"));
+}
+
+#[test]
+fn shell_moves_a_shard_and_removes_the_node_at_its_address() {
+    let nodes = Nodes::launch(6);
+    wait_until("there are two groups", || nodes.verdict()[0].contains("in each group 1 more"));
+    let line = format!("shell -o json --addr {}", nodes.addr(6));
+    let mut shell = BackgroundProcess::start(&mut command(&line));
+    shell.send_input(
+        "txn 'put a 1' 'put b 2'\ncluster move --shard 0 --group 2 --wait\nlock with l -- true\n\
+         lock list\nmember list --group 2\nnode remove 6\nnode list\nget b\nstatus --wait 1m\nquit\n",
+    );
+    let (code, output) = shell.wait_for_exit();
+    assert!(code == 0 && output.contains(r#""value":"2""#), "{output}");
+    let summary = &json_lines(output.lines().last().unwrap())[0]["summary"];
+    assert_eq!(summary, "healthy: 5 of 5 nodes up, 1 more can fail", "{output}");
+}
