@@ -238,7 +238,12 @@ impl Testbed {
     pub async fn finish(&mut self, workload: Workload) -> Result<RunReport, Error> {
         let period = workload.stop().await;
         let available = self.check_available();
-        let interruptions = interruptions(&self.recorder.operations(), period.end, &self.changes);
+        let interruptions = interruptions(
+            &self.recorder.operations(),
+            period.end,
+            &self.changes,
+            &self.expected_outages,
+        );
         self.recorder.log("the clients have stopped; checking");
         cluster::wait_until_up(&mut self.nodes).await?;
         let bank_checks = match &mut self.bank {

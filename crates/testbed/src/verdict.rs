@@ -92,24 +92,31 @@ async fn check_linearizable(recorder: &Recorder) -> Result<(), Error> {
 /// Each key is judged alone, so that the replies of other groups cannot hide an outage.
 #[must_use]
 pub fn longest_outage(operations: &[Operation], end: u64, excused: &[Range<u64>]) -> Duration {
-    let lengths = outages(operations, end).into_iter().map(|outage| {
-        let overlap = |period: &Range<u64>| {
-            period.end.min(outage.end).saturating_sub(period.start.max(outage.start))
-        };
-        outage.end - outage.start - excused.iter().map(overlap).sum::<u64>()
-    });
-    Duration::from_nanos(lengths.max().unwrap_or_default())
+    let lengths = outages(operations, end).into_iter().map(|outage| unexcused(&outage, excused));
+    lengths.max().unwrap_or_default()
+}
+
+fn unexcused(outage: &Range<u64>, excused: &[Range<u64>]) -> Duration {
+    let overlap = |period: &Range<u64>| {
+        period.end.min(outage.end).saturating_sub(period.start.max(outage.start))
+    };
+    Duration::from_nanos(outage.end - outage.start - excused.iter().map(overlap).sum::<u64>())
 }
 
 /// Returns the interruption that each event has caused: the longest outage of a key between that
-/// event and the next one. `events` are ascending times.
+/// event and the next one. `events` are ascending times. Time within `excused` does not count.
 #[must_use]
-pub fn interruptions(operations: &[Operation], end: u64, events: &[u64]) -> Vec<Duration> {
+pub fn interruptions(
+    operations: &[Operation],
+    end: u64,
+    events: &[u64],
+    excused: &[Range<u64>],
+) -> Vec<Duration> {
     let mut longest = vec![Duration::ZERO; events.len()];
     for outage in outages(operations, end) {
         // A request that an event interrupts was sent before it, so go by the end of the outage.
         if let Some(event) = events.partition_point(|at| *at <= outage.end).checked_sub(1) {
-            longest[event] = longest[event].max(Duration::from_nanos(outage.end - outage.start));
+            longest[event] = longest[event].max(unexcused(&outage, excused));
         }
     }
     longest

@@ -110,13 +110,16 @@ async fn clients_follow_addresses_that_change_one_by_one() {
     .await;
 }
 
-/// No node is left to tell the clients, so the test does. The restart counts as an interruption.
+/// No node is left to tell the clients, so the test does. The time in which no node runs does not
+/// count as an interruption.
 #[tokio::test]
 async fn group_restarts_with_all_new_addresses() {
     check_under_load(async |testbed| {
         let Connections::Kv(clients) = testbed.connections.clone() else { unreachable!() };
         testbed.begin_change();
+        let killed_at = testbed.recorder.now();
         restart_elsewhere(testbed, &testbed.nodes.running()).await;
+        testbed.excuse_outage_since(killed_at);
         let _ = clients.to_group(Gid::NONE, &testbed.nodes.endpoints().0);
         wait_for_clients(testbed).await;
         member(testbed, &format!("move {}", testbed.nodes.endpoints())).await;
