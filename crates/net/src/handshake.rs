@@ -22,7 +22,7 @@ use crate::{
 pub const MAGIC: [u8; 8] = *b"SYNODnet";
 
 /// The version of the wire protocol.
-pub const VERSION: u16 = 7;
+pub const VERSION: u16 = 8;
 
 /// The service name with which a caller asks only for a node's [`NodeInfo`]. The node replies to
 /// any caller, even one from another cluster, and then closes the connection.
@@ -51,6 +51,8 @@ pub struct NodeInfo {
     pub cluster: Option<ClusterId>,
     /// The addresses at which the server reaches the present members of its groups, except itself.
     pub addrs: BTreeMap<NodeId, Addr>,
+    /// The names of the server's services, which tell a client what kind of node it has reached.
+    pub services: Vec<String>,
 }
 
 /// The reason why a server refused a connection.

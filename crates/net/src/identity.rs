@@ -145,7 +145,8 @@ impl Identity {
 
     pub(crate) fn info(&self) -> NodeInfo {
         let node = self.0.node.expect("a server has the identity of a node");
-        NodeInfo { node, cluster: self.cluster(), addrs: lock(&self.0.addrs).clone() }
+        let addrs = lock(&self.0.addrs).clone();
+        NodeInfo { node, cluster: self.cluster(), addrs, services: Vec::new() }
     }
 
     /// Returns the time at which `node` has last connected to this node.

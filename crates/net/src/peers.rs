@@ -11,8 +11,8 @@
 //! for the first attempt, which is likely to succeed. Once an attempt has failed, they fail
 //! immediately while the peer is down, so that the caller can try another node. The exception is
 //! a peer that has refused the connection: it may have restarted, and otherwise refuses again at
-//! once, so calls wait for the next attempt too. If such a peer calls this node, it has restarted,
-//! and its backoff ends.
+//! once, so calls wait for the next attempt too. If a peer calls this node, it is back, and its
+//! backoff ends.
 //!
 //! An attempt that exceeds [`CONNECT_TIMEOUT`] counts as failed, so that a new one starts soon
 //! after a partition heals. But one such overdue attempt per peer keeps running, because a slow
@@ -377,7 +377,7 @@ impl Shared {
             peer.on_disconnected(&connection, rng);
         }
         let has_refused = peer.last_error.as_ref().is_some_and(|error| error.is_port_closed());
-        let is_back = has_refused && self.identity.last_call_from(to) > Some(peer.failed_at);
+        let is_back = self.identity.last_call_from(to) > Some(peer.failed_at);
         let should_wait = peer.failures == 0 || has_refused;
         if matches!(peer.state, PeerState::Down { retry_at } if is_back || retry_at <= Instant::now())
         {

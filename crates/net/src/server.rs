@@ -34,7 +34,7 @@ use crate::{
     Connection, ConnectionLimits, Counters, Identity, Inbox, Listener, RunningNode,
     admission::{Admission, Permit, Pool, WarningLimiter},
     codec::{Decode, FrameError, Handler, Incoming, ServerCodec},
-    handshake::{self, ConnectionRefusal, HandshakeError, Hello},
+    handshake::{self, ConnectionRefusal, HandshakeError, Hello, NodeInfo},
     limits::{
         FRAME_BUDGET, HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, MAX_ACCEPT_BACKOFF, MAX_CONNECTIONS,
         MIN_ACCEPT_BACKOFF,
@@ -208,7 +208,8 @@ async fn server_handshake(
     };
     match result {
         Ok(accepted) => {
-            let info = server.identity.info();
+            let services = server.services.keys().cloned().collect();
+            let info = NodeInfo { services, ..server.identity.info() };
             handshake::write_reply(stream, Ok(info)).await?;
             Ok(accepted)
         }

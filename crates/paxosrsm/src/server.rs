@@ -33,7 +33,7 @@ use members::{AddressBook, StartingReplica, Startup};
 /// The capacity of a replica's notification channel.
 const MAX_PENDING_NOTIFICATIONS: usize = 256;
 
-/// The name of the RPC service between replicas.
+/// The default name of the RPC service between replicas.
 pub const SERVICE: &str = "replica";
 
 /// The request type of an engine's consensus core.
@@ -193,7 +193,8 @@ pub(crate) async fn start<E: ConsensusEngine>(
     NodeSetup { groups, config, network_config }: NodeSetup<E>,
     mount_services: MountServices<'_, E>,
 ) -> Result<(RunningNode, Vec<RunningReplica<E>>), OpenError> {
-    let NetworkConfig { network, mut parent, me, mut addrs, listen, seed } = network_config;
+    let NetworkConfig { network, mut parent, me, mut addrs, listen, peer_service, seed } =
+        network_config;
     let (engine, first, _) = groups.first().ok_or(OpenError::Removed)?;
     let file = Arc::clone(&first.cluster);
     if parent.is_none() && file.id().is_none() && engine.is_joining() {
@@ -212,7 +213,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
     }
     let peers = PeersConfig {
         identity: identity.clone(),
-        service: SERVICE.to_owned(),
+        service: peer_service.to_owned(),
         addrs: addrs.clone(),
         limits: ConnectionLimits::PEER,
         call_timeout: |(_, request): &GroupRequest<E>| call_timeout::<E>(request),
@@ -240,8 +241,7 @@ pub(crate) async fn start<E: ConsensusEngine>(
 
     let handles: ReplicaHandles<E> =
         replicas.iter().map(|replica| (replica.group, replica.handle.clone())).collect();
-    let peer_service = peer_service::<E>(handles.clone()).for_peers();
-    let server = Server::new(identity).mount_per_class(SERVICE, peer_service);
+    let server = Server::new(identity).mount_per_class(peer_service, serve_peers::<E>(&handles));
     let mut node = mount_services(server, &handles).start(listener);
     node.tasks.set_handover(|| Box::pin(handover::run::<E>(handles.into_values().collect())));
     let startup = Startup { network, book, file, parent, replicas: starting };
@@ -384,7 +384,8 @@ fn log_notice(Gid(group): Gid, level: Level, text: &str) {
     }
 }
 
-fn peer_service<E: ConsensusEngine>(handles: ReplicaHandles<E>) -> RpcService {
+fn serve_peers<E: ConsensusEngine>(handles: &ReplicaHandles<E>) -> RpcService {
+    let handles = handles.clone();
     RpcService::from_fn(ConnectionLimits::PEER, move |peer, (group, request): GroupRequest<E>| {
         let handle = handles.get(&group).cloned();
         async move {
@@ -393,4 +394,5 @@ fn peer_service<E: ConsensusEngine>(handles: ReplicaHandles<E>) -> RpcService {
             reply.map_err(|_| net::no_such_group())
         }
     })
+    .for_peers()
 }

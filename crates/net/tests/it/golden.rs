@@ -81,5 +81,5 @@ async fn encode_reply(result: Result<NodeInfo, ConnectionRefusal>) -> Vec<u8> {
 
 fn node_info() -> NodeInfo {
     let addrs = [(NodeId(3), "h:3".into())].into();
-    NodeInfo { node: NodeId(2), cluster: Some(ClusterId(7)), addrs }
+    NodeInfo { node: NodeId(2), cluster: Some(ClusterId(7)), addrs, services: vec!["kv".into()] }
 }

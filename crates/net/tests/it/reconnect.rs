@@ -70,7 +70,7 @@ async fn short_lived_connections_cause_backoff() {
             accepted += 1;
             if net::handshake::read_hello(&mut stream).await.is_ok() {
                 let cluster = echo_service::hello().cluster;
-                let info = net::handshake::NodeInfo { node: SERVER, cluster, addrs: [].into() };
+                let info = net::handshake::NodeInfo { node: SERVER, cluster, ..<_>::default() };
                 let _ = net::handshake::write_reply(&mut stream, Ok(info)).await;
             }
             if accepted == 5 {

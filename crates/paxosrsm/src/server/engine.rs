@@ -83,6 +83,9 @@ pub struct NetworkConfig {
     pub addrs: BTreeMap<NodeId, Addr>,
     /// The address to listen on, if it is not the node's own one in `addrs`.
     pub listen: Option<Addr>,
+    /// The name of the service between the replicas. Servers that share a port need different ones.
+    /// Default: [`SERVICE`](super::SERVICE).
+    pub peer_service: &'static str,
     /// The seed for the jitter of the reconnect backoff.
     pub seed: u64,
 }
@@ -92,6 +95,6 @@ impl NetworkConfig {
     #[must_use]
     pub fn new(network: &Arc<dyn Network>, me: NodeId, addrs: BTreeMap<NodeId, Addr>) -> Self {
         let (network, seed) = (Arc::clone(network), u64::from(me.0));
-        Self { network, parent: None, me, addrs, listen: None, seed }
+        Self { network, parent: None, me, addrs, listen: None, peer_service: super::SERVICE, seed }
     }
 }

@@ -41,6 +41,7 @@ async fn snapshot_is_reported_only_when_durable() {
         listen: None,
         me,
         addrs: BTreeMap::from([(me, Addr::any())]),
+        peer_service: paxosrsm::server::SERVICE,
         seed: 1,
     };
     let config = Config { me, snapshot_bytes: 100 };

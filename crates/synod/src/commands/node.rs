@@ -391,7 +391,11 @@ impl MemberFlags {
     fn network_config(&self, seed: u64) -> NetworkConfig {
         let (me, addrs) = (NodeId(self.id), self.peers.0.clone());
         let listen = self.listen.clone().map(|listen| listen.0);
-        NetworkConfig { network: Arc::new(TcpNetwork), parent: None, me, addrs, listen, seed }
+        NetworkConfig {
+            listen,
+            seed,
+            ..NetworkConfig::new(&(Arc::new(TcpNetwork) as _), me, addrs)
+        }
     }
 
     /// Returns the role of a replica with one log stream. `settings` are the service's own flags.
