@@ -517,6 +517,9 @@ impl Client {
                     // long that the time ends before the clerk asks for a newer map.
                     if let Some(map) = clerk.map() {
                         self.spawn_map_fetch(map.num);
+                        if map.groups.is_empty() {
+                            retries.set_cause(NodeId(u16::MAX), "no group has joined yet".into());
+                        }
                     }
                     return Err(retries.give_up(guard.pending.may_have_applied()).widen());
                 }

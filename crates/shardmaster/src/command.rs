@@ -65,6 +65,9 @@ pub enum Command {
     },
     /// Advances the replicated clock by [`TICK_INTERVAL`](crate::server::TICK_INTERVAL).
     Tick,
+    /// Like [`Change`](Self::Change), but only if this is still the latest configuration. A program
+    /// that has planned the change long ago cannot undo a later one.
+    ChangeIf(ConfigNum, Change),
 }
 
 /// A group's report of its members, migration progress and load.
@@ -117,7 +120,7 @@ pub enum Refusal {
     #[error("the number of shards can only be set before the first group joins")]
     ShardingFixed,
     /// A joining group has an invalid id, replica count or address.
-    #[error("{0} is invalid: a group needs an id of 1 to 255, and 1 to 9 replicas with addresses")]
+    #[error("{0} is invalid: a group needs an id above 0, and 1 to 9 replicas with addresses")]
     InvalidGroup(Gid),
     /// The change names no group, or too many.
     #[error("a change must name 1 to 64 groups")]
@@ -161,6 +164,9 @@ pub enum Refusal {
     /// The group was [declared lost](Change::DeclareLost).
     #[error("{0} was declared lost: use another id for a new group")]
     GroupLost(Gid),
+    /// A [`Command::ChangeIf`] has named another configuration than this latest one.
+    #[error("the latest configuration is {0} by now")]
+    Outdated(ConfigNum),
 }
 
 /// The reason why load-based rebalancing moves no shard.

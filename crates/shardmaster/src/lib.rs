@@ -66,7 +66,7 @@ pub use paxosrsm::{GroupIdentity, Members};
 pub use protocol::Gid;
 pub use rebalance::{MAX_MOVES, balance};
 pub use shard_map::{
-    ConfigNum, DEFAULT_SHARDS, GroupInfo, GroupMembers, MAX_ADDRESS_LEN, MAX_GID,
-    MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, RemovedGroup, ShardAssignment, ShardMap,
+    ConfigNum, DEFAULT_SHARDS, GroupInfo, GroupMembers, MAX_ADDRESS_LEN, MAX_GROUPS_PER_CHANGE,
+    MAX_MEMBERS, MAX_SHARDS, RemovedGroup, ShardAssignment, ShardMap,
 };
 pub use state_machine::{MAX_CONFIGS, MIN_RETAINED_CONFIGS, ShardMaster};

@@ -73,10 +73,10 @@ impl RequestValidator for ShardMaster {
         let command = match sessions::Command::<Command>::decode(bytes) {
             Some(sessions::Command::Register { .. }) => return Ok(()),
             Some(sessions::Command::Execute { command, .. }) => command,
-            // These need no deduplication: a repeated `Register` merely wastes an id, and a late
-            // report cannot undo a newer one's progress.
+            // These need no deduplication: a repeated `Register` merely wastes an id, a late
+            // report cannot undo a newer one's progress, and a repeated `ChangeIf` is outdated.
             Some(sessions::Command::Idempotent(
-                command @ (Command::Register { .. } | Command::Report(_)),
+                command @ (Command::Register { .. } | Command::Report(_) | Command::ChangeIf(..)),
             )) => command,
             _ => return Err(RequestError::Malformed),
         };

@@ -38,8 +38,6 @@ pub type GroupMembers = BTreeMap<NodeId, String>;
 pub const MAX_MEMBERS: usize = 9;
 /// The maximum length of an address in bytes.
 pub const MAX_ADDRESS_LEN: usize = 255;
-/// The highest group id. The id also numbers the group's stream in a node's write-ahead log.
-pub const MAX_GID: Gid = Gid(255);
 /// The maximum number of groups in one join or leave.
 pub const MAX_GROUPS_PER_CHANGE: usize = 64;
 /// The maximum number of shards.

@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Change, Command, ConfigNum, Gid, GroupIdentity, GroupInfo, GroupReport, JoiningGroup,
-    MAX_ADDRESS_LEN, MAX_GID, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Members, Overview,
-    Query, QueryResult, Refusal, Response, Scheme, ShardMap, balance,
-    client_registry::ClientRegistry, rebalance::LoadBalancer,
+    MAX_ADDRESS_LEN, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Members, Overview, Query,
+    QueryResult, Refusal, Response, Scheme, ShardMap, balance, client_registry::ClientRegistry,
+    rebalance::LoadBalancer,
 };
 
 /// The maximum number of configurations retained for a lagging group. At this limit, only
@@ -61,7 +61,10 @@ impl StateMachine for ShardMaster {
 
     fn apply(&mut self, command: Command) -> Response {
         let response = match command {
-            Command::Change(change) => {
+            Command::ChangeIf(num, _) if num != self.latest().num => {
+                Response::Refused(Refusal::Outdated(self.latest().num))
+            }
+            Command::Change(change) | Command::ChangeIf(_, change) => {
                 self.apply_change(change).map_or_else(Response::Refused, Response::Changed)
             }
             Command::Register { nonce } => Response::Registered(self.clients.register(nonce)),
@@ -313,7 +316,7 @@ impl ShardMaster {
         let still_draining = draining.iter().filter(|gid| !joining.contains_key(gid));
         let still_draining: Vec<_> = still_draining.map(|gid| &latest.removed[gid].info).collect();
         for (gid, JoiningGroup { members, identity }) in joining {
-            let is_valid = (Gid(1)..=MAX_GID).contains(&gid)
+            let is_valid = gid.is_some()
                 && (1..=MAX_MEMBERS).contains(&members.len())
                 && members.values().all(|addr| (1..=MAX_ADDRESS_LEN).contains(&addr.len()));
             if !is_valid {

@@ -13,9 +13,18 @@ use crate::fixture::{
 };
 use shardmaster::{
     Change, Command, ConfigNum, GroupIdentity, GroupMembers, GroupReport, JoiningGroup,
-    MAX_CONFIGS, MIN_RETAINED_CONFIGS, Query, QueryResult, Refusal, Scheme, ShardId, ShardMap,
-    ShardMaster,
+    MAX_CONFIGS, MIN_RETAINED_CONFIGS, Query, QueryResult, Refusal, Response, Scheme, ShardId,
+    ShardMap, ShardMaster,
 };
+
+#[test]
+fn conditional_change_needs_the_latest_configuration() {
+    let mut master = ShardMaster::new(Scheme::HashTag, 10);
+    let late_join = Command::ChangeIf(assert_applied(&mut master, join(&[1])).num, join(&[1000]));
+    assert_eq!(master.apply(late_join.clone()), Response::Changed(ConfigNum(2)));
+    let latest = assert_applied(&mut master, leave(&[1000])).num;
+    assert_eq!(master.apply(late_join), Response::Refused(Refusal::Outdated(latest)));
+}
 
 #[test]
 fn invalid_change_creates_no_configuration() {
@@ -24,7 +33,6 @@ fn invalid_change_creates_no_configuration() {
     assert_refused(&mut master, join(&[2]), Refusal::GroupExists(Gid(2)));
     assert_refused(&mut master, join(&[3, 2]), Refusal::GroupExists(Gid(2)));
     assert_refused(&mut master, join(&[0]), Refusal::InvalidGroup(Gid(0)));
-    assert_refused(&mut master, join(&[256]), Refusal::InvalidGroup(Gid(256)));
     assert_refused(&mut master, join(&[]), Refusal::InvalidGroupCount);
     let too_many: Vec<u32> = (3..).take(shardmaster::MAX_GROUPS_PER_CHANGE + 1).collect();
     assert_refused(&mut master, join(&too_many), Refusal::InvalidGroupCount);
