@@ -72,8 +72,8 @@ impl Replacement {
             return Ok(if old.is_some() { Step::Change(remove) } else { Step::Done });
         }
         let health = |node| peers.iter().find(|peer| peer.node == node);
-        let lag = health(self.new).filter(|peer| answers(peer)).and_then(|peer| peer.lag);
-        if lag.is_none_or(|slots| slots > MAX_LAG_SLOTS) {
+        if !health(self.new).is_some_and(has_caught_up) {
+            let lag = health(self.new).filter(|peer| answers(peer)).and_then(|peer| peer.lag);
             return Ok(Step::Wait { lag });
         }
         // The only member that is not among the leader's peers is the leader.
@@ -94,6 +94,12 @@ impl Replacement {
             result => result.map(|_| Step::Change(add)),
         }
     }
+}
+
+/// Returns whether a peer of the leader answers, and is close enough behind it to be promoted.
+#[must_use]
+pub fn has_caught_up(peer: &PeerHealth) -> bool {
+    answers(peer) && peer.lag.is_some_and(|slots| slots <= MAX_LAG_SLOTS)
 }
 
 fn answers(peer: &PeerHealth) -> bool {

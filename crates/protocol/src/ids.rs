@@ -40,7 +40,9 @@ pub struct DiskId(pub u64);
 crate::display_newtype!(DiskId, "{:016x}");
 
 /// The id that all nodes of a cluster share.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct ClusterId(pub u64);
 
 crate::display_newtype!(ClusterId, "{:016x}");

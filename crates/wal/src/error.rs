@@ -9,7 +9,7 @@ pub enum OpenError {
     /// The directory is missing or uninitialized. Only an operator can tell a new node from one
     /// that lost its disk.
     #[error(
-        "{dir} holds no node yet: run `synod init` once if this is a new node; if it had data, its disk is lost and it must not vote: see `synod member replace`"
+        "{dir} holds no node yet: pass --bootstrap once if this is a new node; if it had data, its disk is lost and it must not vote: see `synod member replace`"
     )]
     Empty {
         /// Data directory.
@@ -18,7 +18,7 @@ pub enum OpenError {
     /// The directory has only some of the files that `init` creates.
     #[error(
         "{dir} is partially initialized ({reason}): if this node never ran, empty the directory \
-         and run `synod init`; otherwise restore the missing file, or see `synod member replace`"
+         and pass --bootstrap; otherwise restore the missing file, or see `synod member replace`"
     )]
     PartiallyInitialized {
         /// Data directory.
@@ -28,7 +28,7 @@ pub enum OpenError {
     },
     /// `init` was called on a directory that already holds a node.
     #[error(
-        "{dir} already holds a node ({file}): start it without `synod init` or --bootstrap, or choose another directory"
+        "{dir} already holds a node ({file}): start it without --bootstrap, or choose another directory"
     )]
     AlreadyInitialized {
         /// Data directory.

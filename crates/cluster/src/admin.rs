@@ -1,0 +1,181 @@
+//! The operator's client: finds a cluster, shows it, and removes nodes.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use net::{Addr, Identity, Network, deadline_after};
+use protocol::NodeId;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    AdminError,
+    connections::{Connections, addrs_of},
+    founding::Description,
+    message::{Reply, Request, SLOW_CONNECT_TIMEOUT, describe},
+    overview::{Contacts, Overview},
+    registry::{FIRST_SET, Registry},
+};
+
+/// The delay before asking again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long [`Admin::overview`] looks for the registry's leader. It is long enough for an election.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Returns the nodes of the first set, which serve the shardmaster and the lock service.
+///
+/// # Errors
+///
+/// If no address of `addrs` leads to a node of a cluster within `timeout`.
+pub async fn discover(
+    network: &Arc<dyn Network>,
+    addrs: &[Addr],
+    timeout: Duration,
+) -> Result<BTreeMap<NodeId, Addr>, AdminError> {
+    Ok(addrs_of(&find_registry(network, addrs, timeout).await?, FIRST_SET))
+}
+
+/// Returns the registry of the first node that answers with one.
+async fn find_registry(
+    network: &Arc<dyn Network>,
+    addrs: &[Addr],
+    timeout: Duration,
+) -> Result<Registry, AdminError> {
+    let deadline = deadline_after(timeout);
+    let mut attempts =
+        FuturesUnordered::from_iter(addrs.iter().map(|addr| ask_until(network, addr, deadline)));
+    let mut causes = Vec::new();
+    while let Some(result) = attempts.next().await {
+        match result {
+            Ok(registry) => return Ok(registry),
+            Err(cause) => causes.push(cause),
+        }
+    }
+    Err(AdminError::Unreachable(causes.join(", ")))
+}
+
+async fn ask_until(
+    network: &Arc<dyn Network>,
+    addr: &Addr,
+    deadline: Instant,
+) -> Result<Registry, String> {
+    loop {
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let cause = match describe(
+            network,
+            addr.as_str(),
+            time_left.clamp(RETRY_INTERVAL, SLOW_CONNECT_TIMEOUT),
+        )
+        .await
+        {
+            Ok(Description { member: Some((_, registry)), addresses, .. })
+                if !addrs_of(&registry, FIRST_SET).is_empty() =>
+            {
+                return Ok(registry.with_addresses(&addresses));
+            }
+            Ok(Description { join, .. }) => {
+                format!(
+                    "it is new, and waits for the nodes of --join {}",
+                    Vec::from_iter(join).join(",")
+                )
+            }
+            Err(cause) => cause,
+        };
+        if Instant::now() + RETRY_INTERVAL >= deadline {
+            return Err(format!("{addr} ({cause})"));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// A client for the operator of a cluster.
+pub struct Admin {
+    connections: Connections,
+    /// The newest registry that this client has seen.
+    registry: Registry,
+    timeout: Duration,
+}
+
+impl Admin {
+    /// Finds the cluster through any of `addrs`. `timeout` limits this and each later request.
+    ///
+    /// # Errors
+    ///
+    /// [`AdminError::Unreachable`].
+    pub async fn connect(
+        network: &Arc<dyn Network>,
+        addrs: &[Addr],
+        timeout: Duration,
+    ) -> Result<Self, AdminError> {
+        let (registry, identity) =
+            (find_registry(network, addrs, timeout).await?, Identity::client());
+        Ok(Self { connections: Connections::new(network, &identity), registry, timeout })
+    }
+
+    /// Returns the nodes of the first set, as far as this client knows.
+    #[must_use]
+    pub fn first_set(&self) -> BTreeMap<NodeId, Addr> {
+        addrs_of(&self.registry, FIRST_SET)
+    }
+
+    /// Returns what the registry's leader has last seen; [`findings`](crate::planner::findings)
+    /// explains it. Without a leader, this client asks all nodes itself, and all times are zero.
+    pub async fn overview(&mut self) -> Overview {
+        match self.ask_leader(|| Request::Overview, self.timeout.min(LEADER_TIMEOUT)).await {
+            Some(Reply::Overview(overview)) => {
+                self.registry.clone_from(&overview.registry);
+                *overview
+            }
+            _ => {
+                self.connections
+                    .observe(&self.registry, &self.registry, &mut Contacts::default())
+                    .await
+            }
+        }
+    }
+
+    /// Begins to remove `node`, unless that has begun before. The removal goes on by itself, and is
+    /// over once [`Registry::retired`] has the node.
+    ///
+    /// # Errors
+    ///
+    /// If the removal could not finish, or the registry has no leader.
+    pub async fn remove(&mut self, node: NodeId) -> Result<(), AdminError> {
+        match self.ask_leader(|| Request::Remove(node), self.timeout).await {
+            Some(Reply::Removal(result)) => Ok(result?),
+            _ => Err(AdminError::NoLeader),
+        }
+    }
+
+    /// Sends a request to all nodes of the first set, of which only the leader serves it.
+    async fn ask_leader(
+        &mut self,
+        request: impl Fn() -> Request,
+        timeout: Duration,
+    ) -> Option<Reply> {
+        let deadline = deadline_after(timeout);
+        loop {
+            let known = self.registry.clone();
+            let call = |node| self.connections.call(&known, node, request());
+            let mut replies = FuturesUnordered::from_iter(known.nodes_of(FIRST_SET).map(call));
+            while let Some(reply) = replies.next().await {
+                if !matches!(reply, None | Some(Reply::Unavailable(_))) {
+                    return reply;
+                }
+            }
+            if Instant::now() >= deadline {
+                return None;
+            }
+            // The leader may be a node that has entered the first set since.
+            let call = |node| self.connections.call(&known, node, Request::Describe);
+            for reply in futures_util::future::join_all(known.nodes_of(FIRST_SET).map(call)).await {
+                if let Some(Reply::Description(Description { member: Some((_, newer)), .. })) =
+                    reply
+                    && newer.version > self.registry.version
+                {
+                    self.registry = newer;
+                }
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+}

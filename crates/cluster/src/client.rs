@@ -1,0 +1,158 @@
+//! The client for programs: keys, transactions and locks behind one address.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use kvpaxos::{Expect, Version};
+use lockmgr::{OwnerOptions, Session};
+use net::{Addr, Network, TcpNetwork, random_nonce};
+use txn2pc::Txn;
+
+use crate::{AdminError, discover};
+
+/// How long an operation is retried, unless [`Client::with_timeout`] says otherwise.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The error of an operation. Its message, and [`is_outcome_unknown`](Self::is_outcome_unknown), say
+/// whether the operation may have been applied.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// No node was found.
+    #[error(transparent)]
+    Connect(#[from] AdminError),
+    /// An operation on keys has failed.
+    #[error(transparent)]
+    Store(#[from] shardkv::Error),
+    /// A transaction has failed.
+    #[error(transparent)]
+    Transaction(#[from] txn2pc::Error),
+    /// A call to the lock service has failed.
+    #[error(transparent)]
+    Lock(#[from] lockmgr::Error),
+}
+
+impl Error {
+    /// Returns whether the operation may have been applied. After any other error it was not.
+    #[must_use]
+    pub fn is_outcome_unknown(&self) -> bool {
+        use txn2pc::Error::{Forgotten, OutcomeUnknown, StatusUnavailable};
+        matches!(
+            self,
+            Self::Store(shardkv::Error::OutcomeUnknown)
+                | Self::Lock(lockmgr::Error::OutcomeUnknown)
+                | Self::Transaction(OutcomeUnknown(_) | Forgotten(_) | StatusUnavailable(..))
+        )
+    }
+}
+
+/// A client of a cluster. Calls may run concurrently, and clones share the connections.
+///
+/// It follows failovers, shard moves and replaced nodes by itself. Each operation is linearizable,
+/// takes effect at most once, and is retried until the timeout, by default 5 s.
+#[derive(Clone)]
+pub struct Client {
+    store: shardkv::Client,
+    transactions: txn2pc::Client,
+    locks: lockmgr::Connections,
+}
+
+impl Client {
+    /// Connects through any of `addrs`, given as `HOST:PORT` or `HOST:PORT,HOST:PORT,...`.
+    ///
+    /// # Errors
+    ///
+    /// If none of them leads to a node of a cluster within 5 s.
+    pub async fn connect(addrs: impl AsRef<str>) -> Result<Self, Error> {
+        Self::connect_over(Arc::new(TcpNetwork), addrs.as_ref()).await
+    }
+
+    /// Like [`connect`](Self::connect), over another network than TCP.
+    pub async fn connect_over(network: Arc<dyn Network>, addrs: &str) -> Result<Self, Error> {
+        let addrs = Vec::from_iter(addrs.split(',').map(|addr| Addr::from(addr.trim())));
+        let (first_set, seed) =
+            (discover(&network, &addrs, DEFAULT_TIMEOUT).await?, random_nonce());
+        let connections = shardkv::Connections::new(Arc::clone(&network), first_set.clone(), seed);
+        let store = shardkv::Client::new(connections, seed);
+        let transactions = txn2pc::Client::from_store(store.clone(), seed);
+        let locks = lockmgr::Connections::new(network, first_set, seed);
+        Ok(Self { store, transactions, locks }.with_timeout(DEFAULT_TIMEOUT))
+    }
+
+    /// Returns a client whose operations are retried for up to `timeout`.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        (self.store.timeout, self.transactions.timeout) = (timeout, timeout);
+        self
+    }
+
+    /// Returns the value of `key`.
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
+        Ok(self.get_versioned(key).await?.map(|(value, _)| value))
+    }
+
+    /// Returns the value of `key` and its version, for [`cas`](Self::cas).
+    pub async fn get_versioned(
+        &self,
+        key: impl Into<Bytes>,
+    ) -> Result<Option<(Bytes, Version)>, Error> {
+        Ok(self.store.get(key.into()).await?)
+    }
+
+    /// Returns the values of `keys` at one moment, in the same order.
+    pub async fn get_many<K: Into<Bytes>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<Vec<Option<Bytes>>, Error> {
+        let keys = keys.into_iter().map(Into::into).collect();
+        Ok(self.transactions.get_many(keys).await?.into_iter().map(|read| read.value).collect())
+    }
+
+    /// Sets `key` to `value`, and returns the new version.
+    pub async fn put(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Result<Version, Error> {
+        Ok(self.store.put(key.into(), value.into()).await?)
+    }
+
+    /// Appends `tail` to the value of `key`, and returns the new version.
+    pub async fn append(
+        &self,
+        key: impl Into<Bytes>,
+        tail: impl Into<Bytes>,
+    ) -> Result<Version, Error> {
+        Ok(self.store.append(key.into(), tail.into()).await?)
+    }
+
+    /// Deletes `key`, and returns whether it existed.
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, Error> {
+        Ok(self.store.delete(key.into()).await?)
+    }
+
+    /// Sets `key` to `value` if it matches `expect`. Returns the new version, or `None` if it did not.
+    pub async fn cas(
+        &self,
+        key: impl Into<Bytes>,
+        expect: Expect,
+        value: impl Into<Bytes>,
+    ) -> Result<Option<Version>, Error> {
+        Ok(self.store.cas(key.into(), expect, value.into()).await?.ok())
+    }
+
+    /// Runs `body` in a strictly serializable transaction and commits it. After a conflict, `body`
+    /// runs again; see [`txn2pc::Client::run`].
+    pub async fn transaction<T, F>(&self, body: impl FnMut(Txn) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, txn2pc::Error>>,
+    {
+        Ok(self.transactions.run(body).await?)
+    }
+
+    /// Opens a session of the lock service. It renews itself, and its locks are released `lease` after
+    /// this program has died.
+    pub async fn lock_session(&self, lease: Duration) -> Result<Session, Error> {
+        let options = OwnerOptions::session(lease);
+        Ok(Session::open(self.locks.clone(), options, self.store.timeout, random_nonce()).await?)
+    }
+}

@@ -1,0 +1,108 @@
+//! The options of a node.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use net::{Addr, Network, TcpNetwork};
+
+use crate::{
+    NodeError,
+    registry::{MAX_NAME_BYTES, MAX_NODES},
+    storage::{Directory, Storage},
+};
+
+/// The address on which a node listens, and at which clients look for one, unless told otherwise.
+pub const DEFAULT_ADDR: &str = "127.0.0.1:7001";
+/// The size of a replica set unless [`Config::replicas`] gives one.
+pub(crate) const DEFAULT_REPLICAS: usize = 3;
+
+/// The options of a [`Node`](crate::Node). The same ones are right for its first start, for every
+/// restart, and after the loss of its disk.
+#[derive(Clone)]
+pub struct Config {
+    /// The address to listen on. Port 0 takes a free one. Default: [`DEFAULT_ADDR`].
+    pub listen: Addr,
+    /// The address at which others reach the node. By default that is `listen` or, if `listen` is
+    /// `0.0.0.0` or `[::]`, the address in `join` at which the node finds itself.
+    pub advertise: Option<Addr>,
+    /// Nodes of the cluster to join, or all nodes that found one together. If there are none, a new
+    /// node founds a cluster alone.
+    pub join: Vec<Addr>,
+    /// Whether the node admits no others. Without this or `join`, it must listen on loopback.
+    pub is_single_node: bool,
+    /// The node's failure domain. A replica set spans as many as it can. Default: none.
+    pub zone: String,
+    /// The number of nodes in a replica set: 1, 3 or 5. It is fixed when the cluster is founded, by
+    /// default at 3.
+    pub replicas: Option<usize>,
+    /// The silence after which a spare replaces a node, while this node leads the registry.
+    /// Default: 5 minutes.
+    pub down_after: Duration,
+    /// See [`paxos::Config::leader_lease`]. Default: false.
+    pub leader_lease: bool,
+    /// The size of a group's data beyond which it refuses writes. Default: 8 GiB.
+    pub quota_bytes: u64,
+    /// See [`paxosrsm::Config::snapshot_bytes`]. Default: 64 MiB.
+    pub snapshot_bytes: u64,
+    /// Where the node keeps its data.
+    pub storage: Arc<dyn Storage>,
+    /// The network. Default: TCP.
+    pub network: Arc<dyn Network>,
+}
+
+impl Config {
+    /// Returns the default options of a node with its data in the directory `data`.
+    pub fn new(data: impl AsRef<Path>) -> Self {
+        Self {
+            listen: DEFAULT_ADDR.into(),
+            advertise: None,
+            join: Vec::new(),
+            is_single_node: false,
+            zone: String::new(),
+            replicas: None,
+            down_after: Duration::from_secs(300),
+            leader_lease: false,
+            quota_bytes: wal::space::DEFAULT_QUOTA_BYTES,
+            snapshot_bytes: paxosrsm::Config::new(<_>::default()).snapshot_bytes,
+            storage: Arc::new(Directory(data.as_ref().to_owned())),
+            network: Arc::new(TcpNetwork),
+        }
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), NodeError> {
+        let mut names = self.join.iter().chain(&self.advertise).chain([&self.listen]);
+        let problem = if self.replicas.is_some_and(|count| ![1, 3, 5].contains(&count)) {
+            "--replicas must be 1, 3 or 5, because an even number tolerates no more failures".into()
+        } else if self.is_single_node && !self.join.is_empty() {
+            "--single-node admits no other nodes: omit it or --join".into()
+        } else if self.advertise.as_ref().is_some_and(is_wildcard) {
+            "no other node can reach a wildcard address: give --advertise this machine's name"
+                .into()
+        } else if self.join.iter().any(is_wildcard) {
+            "--join has a wildcard address: list the names at which the nodes reach each other"
+                .into()
+        } else if self.down_after < crate::overview::MAX_SILENCE {
+            "--down-after must be at least 2s, or a busy node would be replaced".into()
+        } else if self.join.len() > MAX_NODES {
+            format!("--join has more than {MAX_NODES} addresses: three are enough")
+        } else if self.zone.len() > MAX_NAME_BYTES
+            || names.any(|it| it.as_str().len() > MAX_NAME_BYTES)
+        {
+            format!("an address or a zone has more than {MAX_NAME_BYTES} bytes: shorten it")
+        } else {
+            return Ok(());
+        };
+        Err(NodeError::Config(problem))
+    }
+}
+
+fn ip(addr: &Addr) -> Option<std::net::IpAddr> {
+    Some(addr.as_str().parse::<std::net::SocketAddr>().ok()?.ip().to_canonical())
+}
+
+pub(crate) fn is_wildcard(addr: &Addr) -> bool {
+    ip(addr).is_some_and(|ip| ip.is_unspecified())
+}
+
+pub(crate) fn is_loopback(addr: &Addr) -> bool {
+    ip(addr).is_some_and(|ip| ip.is_loopback())
+}

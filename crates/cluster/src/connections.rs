@@ -1,0 +1,187 @@
+//! Connections to all nodes and replicas of a cluster, and the calls that fill an [`Overview`].
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use bytes::Bytes;
+use futures_util::future::{join, join_all};
+use net::{Addr, Identity, Network, PeerTransport, Peers};
+use paxosrsm::{Codec, RetryingClient, consensus::Role, message::ReplicaStatus};
+use protocol::{Gid, NodeId, Time};
+use shardmaster::{Query, QueryResult};
+use tokio::time::Instant;
+
+use crate::{
+    message::{self, CALL_TIMEOUT, Reply, Request},
+    overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
+    registry::{Command, FIRST_SET, GroupId, Refusal, Registry, Response},
+};
+
+/// One connection to each service of each node, opened on first use. Each call takes the addresses
+/// from a registry.
+pub(crate) struct Connections {
+    nodes: Peers<Request, Reply>,
+    groups: paxosrsm::Connections<shardkv::Group>,
+    registry: paxosrsm::Connections<Registry>,
+    shardmaster: shardmaster::Connections,
+    locks: paxosrsm::Connections<lockmgr::LockStateMachine>,
+    /// The version of the registry that each node has last reported.
+    versions: Mutex<BTreeMap<NodeId, u64>>,
+    created_at: Instant,
+}
+
+/// Returns the addresses of the nodes of a set.
+pub(crate) fn addrs_of(registry: &Registry, gid: Gid) -> BTreeMap<NodeId, Addr> {
+    let addr = |node| Some((node, registry.nodes.get(&node)?.address.as_str().into()));
+    registry.nodes_of(gid).filter_map(addr).collect()
+}
+
+impl Connections {
+    pub(crate) fn new(network: &Arc<dyn Network>, identity: &Identity) -> Self {
+        fn connect<V: paxosrsm::client_service::RequestValidator>(
+            network: &Arc<dyn Network>,
+            identity: &Identity,
+        ) -> paxosrsm::Connections<V> {
+            let (network, seed) = (Arc::clone(network), net::random_nonce());
+            paxosrsm::Connections::with_identity(network, identity.clone(), BTreeMap::new(), seed)
+        }
+        Self {
+            nodes: message::connect(network, identity.clone(), BTreeMap::new()),
+            groups: connect(network, identity),
+            registry: connect(network, identity),
+            shardmaster: connect(network, identity),
+            locks: connect(network, identity),
+            versions: Mutex::default(),
+            created_at: Instant::now(),
+        }
+    }
+
+    /// Returns connections to the replicas of `group`.
+    pub(crate) fn group(&self, registry: &Registry, group: GroupId) -> paxosrsm::Connections<()> {
+        let (gid, addrs) = (group.gid(), addrs_of(registry, group.set()));
+        match group {
+            GroupId::Shards(_) => self.groups.to_group(gid, &addrs).untyped(),
+            GroupId::Registry => self.registry.to_group(gid, &addrs).untyped(),
+            GroupId::Shardmaster => self.shardmaster.to_group(gid, &addrs).untyped(),
+            GroupId::Locks => self.locks.to_group(gid, &addrs).untyped(),
+        }
+    }
+
+    /// Makes one call to the service of `node` itself.
+    pub(crate) async fn call(
+        &self,
+        registry: &Registry,
+        node: NodeId,
+        request: Request,
+    ) -> Option<Reply> {
+        self.nodes.set_addr(node, registry.nodes.get(&node)?.address.as_str().into());
+        self.nodes.call(node, request).await.ok()
+    }
+
+    /// Returns the status of one replica, if it answers.
+    pub(crate) async fn status(
+        &self,
+        registry: &Registry,
+        group: GroupId,
+        node: NodeId,
+    ) -> Option<ReplicaStatus> {
+        Some(self.group(registry, group).status(node).await.ok()?.replica)
+    }
+
+    /// Returns a client of the registry that asks only `node` or, with `None`, the whole first set.
+    fn registry_client(&self, known: &Registry, node: Option<NodeId>) -> Option<RetryingClient> {
+        let mut addrs = addrs_of(known, FIRST_SET);
+        addrs.retain(|other, _| node.is_none_or(|node| node == *other));
+        let connections = self.registry.to_group(Gid::NONE, &addrs);
+        (!addrs.is_empty()).then(|| RetryingClient::new(connections, net::random_nonce()))
+    }
+
+    /// Reads the registry linearizably, through `node` if the caller knows the leader.
+    pub(crate) async fn read(&self, known: &Registry, node: Option<NodeId>) -> Option<Registry> {
+        let mut client = self.registry_client(known, node)?;
+        Registry::decode(&client.query(Bytes::new(), CALL_TIMEOUT).await.ok()?)
+    }
+
+    /// Submits a command. It may have been applied after `None`, and after [`Refusal::Outdated`].
+    pub(crate) async fn submit(
+        &self,
+        known: &Registry,
+        node: Option<NodeId>,
+        command: &Command,
+    ) -> Option<Result<(), Refusal>> {
+        let mut client = self.registry_client(known, node)?;
+        let response = client.submit_without_session(command.to_bytes(), CALL_TIMEOUT).await;
+        Some(Response::decode(&response.ok()?)?.0)
+    }
+
+    /// Asks every node and replica once, at the addresses of `book`. If the caller is a node, this also
+    /// spreads `registry`.
+    pub(crate) async fn observe(
+        &self,
+        registry: &Registry,
+        book: &Registry,
+        contacts: &mut Contacts,
+    ) -> Overview {
+        let groups = Vec::from_iter(registry.sets.keys().copied().flat_map(GroupId::of_set));
+        let polls = join_all(registry.nodes.keys().map(|node| self.poll(registry, book, *node)));
+        let reports = join_all(groups.iter().map(|group| self.report(book, *group)));
+        let (polls, reports) = join(polls, reports).await;
+        let now = Time::ZERO.plus(self.created_at.elapsed());
+        let contacts = contacts.update(now, &polls.into_iter().collect());
+        let groups = groups.into_iter().zip(reports).collect();
+        let mut view =
+            Overview { registry: registry.clone(), contacts, groups, ..Overview::default() };
+        view.shards = self.shards(&view, book).await;
+        view
+    }
+
+    async fn poll(&self, registry: &Registry, book: &Registry, node: NodeId) -> (NodeId, bool) {
+        let versions = || self.versions.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_behind = versions().get(&node).is_none_or(|version| *version < registry.version);
+        let news = (is_behind && self.nodes.identity().node().is_some()).then(|| registry.clone());
+        let Some(Reply::Version(version)) = self.call(book, node, Request::Poll(news)).await else {
+            return (node, false);
+        };
+        versions().insert(node, version);
+        (node, true)
+    }
+
+    async fn report(&self, registry: &Registry, group: GroupId) -> GroupReport {
+        let nodes = Vec::from_iter(registry.nodes_of(group.set()));
+        let statuses = join_all(nodes.iter().map(|node| self.status(registry, group, *node))).await;
+        let statuses = || statuses.iter().flatten();
+        let replica = |ReplicaStatus { me, consensus, state_bytes, .. }: &ReplicaStatus| {
+            let disk = consensus.member.as_ref().map(|member| member.disk);
+            let has_membership = consensus.membership.is_some();
+            (*me, ReplicaReport { disk, has_membership, bytes: *state_bytes })
+        };
+        // A deposed leader may not know yet of the changes that others have seen.
+        let number =
+            |status: &ReplicaStatus| status.consensus.membership.as_ref().map(|it| it.number);
+        let newest = statuses().map(number).max().flatten();
+        let leaders =
+            statuses().filter(|it| it.consensus.role == Role::Leader && number(it) == newest);
+        let leader = leaders.max_by_key(|status| status.consensus.term).and_then(|status| {
+            let (membership, peers) =
+                (status.consensus.membership.clone()?, status.consensus.peers.clone());
+            Some(LeaderReport { node: status.me, membership, peers })
+        });
+        GroupReport { replicas: statuses().map(replica).collect(), leader }
+    }
+
+    async fn shards(&self, view: &Overview, book: &Registry) -> Option<ShardsReport> {
+        let leader = view.leader(GroupId::Shardmaster)?.node;
+        let shardmaster = self.group(book, GroupId::Shardmaster);
+        let result = shardmaster.query_once(leader, Query::Overview.to_bytes()).await.ok()?;
+        let QueryResult::Overview(overview) = QueryResult::decode(&result)? else { return None };
+        let map = &overview.map;
+        Some(ShardsReport {
+            latest: map.num,
+            joined: map.groups.keys().map(|gid| (*gid, map.shards_of(*gid).count())).collect(),
+            draining: overview.draining_groups(),
+            lost: map.removed.keys().copied().filter(|gid| map.is_lost(*gid)).collect(),
+        })
+    }
+}

@@ -1,0 +1,68 @@
+//! The errors of a node and of an operator's requests. Each names the next step.
+
+use std::io;
+
+use protocol::NodeId;
+use wal::OpenError;
+
+use crate::planner::RemovalRefusal;
+
+/// The reason why a [`Node`](crate::Node) has not started, or has stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    /// The options are invalid, or do not fit the data directory or the cluster.
+    #[error("{0}")]
+    Config(String),
+    /// The listen address, the data directory or a replica's log cannot be opened.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The addresses of `join` lead to two clusters.
+    #[error("{0} and {1} belong to different clusters: list the nodes of only one in --join")]
+    TwoClusters(String, String),
+    /// The empty node at this address would found another cluster than this one.
+    #[error("{0} is new too, but has another --join or --replicas: give all first nodes the same")]
+    OtherSettings(String),
+    /// The nodes of `join` belong to another cluster than the data directory.
+    #[error("{0} belongs to another cluster than this data directory: correct --join or --data")]
+    OtherCluster(String),
+    /// The cluster does not admit this node, for this reason.
+    #[error("{0} does not admit this node: {1}")]
+    NotAdmitted(String, String),
+    /// The data directory is a copy of that of a running node.
+    #[error(
+        "this data directory is a copy of the node at {0}: stop that node, or use an empty directory"
+    )]
+    Copy(String),
+    /// The cluster has removed or replaced the node while it was down.
+    #[error(
+        "node {} was removed from its cluster: to join as a new node, delete the data directory and \
+         start again", .0.0
+    )]
+    Retired(NodeId),
+    /// The data directory is not that of a node, or some of its files are missing or outdated.
+    #[error(
+        "{0}: correct --data or, if the other nodes have the data, delete the directory and start again"
+    )]
+    Damaged(String),
+    /// The disk has failed under this part of the node.
+    #[error(
+        "the disk has failed under {0} ({1}): make space or repair it, and start the node again"
+    )]
+    Disk(String, #[source] io::Error),
+}
+
+/// The reason why a request of an [`Admin`](crate::Admin) has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum AdminError {
+    /// No address leads to a node of a cluster. The text has the cause for each address.
+    #[error("not applied: cannot reach a node of a cluster at {0}")]
+    Unreachable(String),
+    /// The registry has no leader. A removal may have begun, and can be repeated.
+    #[error(
+        "the registry has no leader: start the nodes that `synod node list` names, and repeat the command"
+    )]
+    NoLeader,
+    /// The node cannot be removed now.
+    #[error("not applied: {0}")]
+    Refused(#[from] RemovalRefusal),
+}

@@ -1,0 +1,84 @@
+//! What a node with an empty directory does, once it has asked the addresses of `--join`.
+//!
+//! An empty node cannot tell a new cluster from one whose other nodes are down. So it founds a
+//! cluster only if every address answers, and each of these nodes is empty and has the same list. Of
+//! those nodes, the one at the first address does. The others then register with it like any later node.
+
+#![deny(clippy::disallowed_methods)]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use protocol::{DiskId, NodeId};
+use serde::{Deserialize, Serialize};
+
+use crate::registry::Registry;
+
+/// What a node says about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Description {
+    /// A random number that differs for each start.
+    pub instance: u64,
+    /// The id of its data directory.
+    pub disk: DiskId,
+    /// The addresses of its `--join`.
+    pub join: BTreeSet<String>,
+    /// Its `--replicas`.
+    pub replicas: Option<usize>,
+    /// Its id and its copy of the registry. `None` while its directory is empty.
+    pub member: Option<(NodeId, Registry)>,
+    /// The nodes that it has found at other addresses than the registry's, and its own address.
+    pub addresses: BTreeMap<NodeId, String>,
+}
+
+/// The answer from each address of `--join`, or the reason why there was none.
+pub type Answers = BTreeMap<String, Result<Description, String>>;
+
+/// What an empty node does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// Register through one of the nodes at these addresses.
+    Register(Vec<String>),
+    /// Found a cluster, which waits for this many nodes.
+    Found(usize),
+    /// Ask again. The text names what is missing.
+    Wait(String),
+    /// Exit, because the nodes at these addresses belong to different clusters.
+    TwoClusters(String, String),
+    /// Exit, because the empty node at this address was started for another cluster than this one.
+    OtherSettings(String),
+}
+
+/// Decides for the empty node `me`.
+#[must_use]
+pub fn decide(me: &Description, answers: &Answers) -> Decision {
+    let nodes = || answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)));
+    let members =
+        || nodes().filter_map(|(addr, node)| Some((addr, node.member.as_ref()?.1.cluster)));
+    if let Some((first, cluster)) = members().next() {
+        return match members().find(|(_, other)| *other != cluster) {
+            Some((second, _)) => Decision::TwoClusters(first.clone(), second.clone()),
+            None => Decision::Register(members().map(|(addr, _)| addr.clone()).collect()),
+        };
+    }
+    let is_listed = answers.is_empty() || nodes().any(|(_, node)| node.instance == me.instance);
+    let differs = |node: &Description| (&node.join, node.replicas) != (&me.join, me.replicas);
+    if let Some((addr, _)) = nodes().find(|(_, node)| is_listed && differs(node)) {
+        return Decision::OtherSettings(addr.clone());
+    }
+    let silent = answers
+        .iter()
+        .filter_map(|(addr, answer)| Some(format!("{addr} ({})", answer.as_ref().err()?)));
+    let silent = Vec::from_iter(silent);
+    if !silent.is_empty() {
+        return Decision::Wait(silent.join(", "));
+    }
+    match nodes().next() {
+        Some((addr, first)) if first.instance != me.instance => {
+            Decision::Wait(format!("{addr} (it is empty too, and has not founded a cluster yet)"))
+        }
+        // A node may be listed under two names.
+        _ => Decision::Found(
+            BTreeSet::from_iter(nodes().map(|(_, node)| node.instance)).len().max(1),
+        ),
+    }
+}

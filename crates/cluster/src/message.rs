@@ -1,0 +1,116 @@
+//! The RPC service of a node itself, beside those of its replicas.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use net::{
+    Addr, CallError, ConnectionLimits, Identity, Network, PeerTransport, Peers, PeersConfig,
+    handshake::{INFO_SERVICE, fetch_info},
+    limits::CONNECT_TIMEOUT,
+};
+use protocol::NodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    founding::{Answers, Description},
+    overview::Overview,
+    planner::RemovalRefusal,
+    registry::{NodeEntry, Registry},
+};
+
+/// The name of the service in the handshake. It tells a node of a cluster from a server of one layer.
+pub const SERVICE: &str = "node";
+/// The id that an empty node gives in a handshake.
+pub(crate) const NO_ID: NodeId = NodeId(0);
+/// The time limit of a call that a node answers from its memory.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit of a call that changes the registry.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time limit for finding out who is at an address. It covers a dead name server, which costs 5 s.
+pub(crate) const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Request {
+    /// Asks who the node is. This is the only request that an empty node serves.
+    Describe,
+    /// Asks the node to enter an empty one into the registry.
+    Register(NodeEntry),
+    /// Asks whether the node is up. The registry's leader adds the registry if the node lacks it.
+    Poll(Option<Registry>),
+    /// Asks the registry's leader what it has last seen.
+    Overview,
+    /// Asks the registry's leader to begin the removal of a node.
+    Remove(NodeId),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Reply {
+    Description(Description),
+    /// A registry that lists the new node.
+    Registered(Registry),
+    /// The node will never be registered here, for this reason.
+    NotAdmitted(String),
+    /// The version of the node's registry.
+    Version(u64),
+    Overview(Box<Overview>),
+    Removal(Result<(), RemovalRefusal>),
+    /// The request cannot be served now or here, for this reason.
+    Unavailable(String),
+}
+
+/// Returns connections to this service.
+pub(crate) fn connect(
+    network: &Arc<dyn Network>,
+    identity: Identity,
+    addrs: BTreeMap<NodeId, Addr>,
+) -> Peers<Request, Reply> {
+    let call_timeout = |request: &Request| match request {
+        Request::Register(_) | Request::Remove(_) => CHANGE_TIMEOUT,
+        _ => CALL_TIMEOUT,
+    };
+    let (service, limits, seed) =
+        (SERVICE.to_owned(), ConnectionLimits::CLIENT, net::random_nonce());
+    Peers::new(
+        Arc::clone(network),
+        PeersConfig { identity, service, addrs, limits, call_timeout, seed },
+    )
+}
+
+/// Sends one request to whichever node is at `addr`. An error is the cause, as a phrase.
+pub(crate) async fn ask(
+    network: &Arc<dyn Network>,
+    addr: &str,
+    request: Request,
+    connect_timeout: Duration,
+) -> Result<Reply, String> {
+    let (addr, hello) = (Addr::from(addr), Identity::client().hello(INFO_SERVICE));
+    let info = fetch_info(&**network, &addr, &hello, connect_timeout).await;
+    let info = info.map_err(|error| error.to_string())?;
+    if !info.services.iter().any(|name| name == SERVICE) {
+        return Err("it runs `synod serve`, not `synod start`".to_owned());
+    }
+    // A server without a cluster id admits only callers that name a node.
+    let identity = Identity::caller(info.cluster.is_none().then_some(NO_ID));
+    match connect(network, identity, [(info.node, addr)].into()).call(info.node, request).await {
+        Ok(Reply::Unavailable(reason)) => Err(reason),
+        result => result.map_err(|error| error.to_string()),
+    }
+}
+
+/// Asks whichever node is at `addr` who it is.
+pub(crate) async fn describe(
+    network: &Arc<dyn Network>,
+    addr: &str,
+    connect_timeout: Duration,
+) -> Result<Description, String> {
+    match ask(network, addr, Request::Describe, connect_timeout).await? {
+        Reply::Description(description) => Ok(description),
+        _ => Err(CallError::UnexpectedReply.to_string()),
+    }
+}
+
+/// Asks all `addrs` at the same time.
+pub(crate) async fn describe_all(network: &Arc<dyn Network>, addrs: Vec<String>) -> Answers {
+    let answers = join_all(addrs.iter().map(|addr| describe(network, addr, CONNECT_TIMEOUT))).await;
+    addrs.into_iter().zip(answers).collect()
+}

@@ -1,0 +1,113 @@
+//! A node: it gets an id, and then runs three tasks side by side.
+//!
+//! | task | file | what it does |
+//! |---|---|---|
+//! | replicas | `node/replicas.rs` | creates, runs and deletes replicas as the registry says |
+//! | leader | `node/leader.rs` | while this node leads the registry, polls all nodes and runs the planner |
+//! | search | `node/host.rs` | while no leader polls this node, looks for the others |
+
+mod entry;
+mod host;
+mod leader;
+mod replicas;
+mod service;
+
+use std::sync::Arc;
+
+use net::{Addr, Listener};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use wal::OpenError;
+
+use crate::{
+    Config, NodeError,
+    router::Router,
+    storage::{DataDir, NodeFile},
+};
+use host::Host;
+use replicas::Replicas;
+
+/// A running node. Dropping it stops it as a crash would.
+pub struct Node {
+    addr: Addr,
+    shutdown: CancellationToken,
+    task: AbortOnDropHandle<Result<(), NodeError>>,
+}
+
+impl Node {
+    /// Starts a node on the current runtime. Returns once it listens; it then founds, joins or
+    /// rejoins its cluster in the background, and clients wait for that.
+    ///
+    /// # Errors
+    ///
+    /// If the options are invalid, or the address or the data directory cannot be used.
+    pub async fn start(config: Config) -> Result<Self, NodeError> {
+        config.validate()?;
+        let listener = config.network.listen(&config.listen).await;
+        let listener = listener.map_err(OpenError::listen(&config.listen))?;
+        let addr = listener.addr();
+        entry::check_addresses(&config, &addr)?;
+        let (dir, file) = DataDir::open(Arc::clone(&config.storage))?;
+        let shutdown = CancellationToken::new();
+        let task = tokio::spawn(run(config, listener, dir, file, shutdown.clone()));
+        Ok(Self { addr, shutdown, task: AbortOnDropHandle::new(task) })
+    }
+
+    /// Returns the address on which the node listens, with its actual port.
+    #[must_use]
+    pub fn addr(&self) -> &str {
+        self.addr.as_str()
+    }
+
+    /// Waits until the node stops by itself. `Ok` means that the cluster has removed it.
+    ///
+    /// Cancel safe. Once it has returned, call neither this nor [`shutdown`](Self::shutdown).
+    pub async fn wait(&mut self) -> Result<(), NodeError> {
+        (&mut self.task).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    }
+
+    /// Hands over the leadership of each group, and waits until the port and the files are released.
+    pub async fn shutdown(mut self) -> Result<(), NodeError> {
+        self.shutdown.cancel();
+        self.wait().await
+    }
+}
+
+async fn run(
+    config: Config,
+    listener: Box<dyn Listener>,
+    dir: DataDir,
+    file: Option<NodeFile>,
+    shutdown: CancellationToken,
+) -> Result<(), NodeError> {
+    let (router, bound) = (Arc::new(Router::new(Arc::clone(&config.network))), listener.addr());
+    let live = async {
+        let instance = net::random_nonce();
+        let enter = entry::enter(&config, &router, &bound, instance, file);
+        let Some(file) = shutdown.run_until_cancelled(enter).await.transpose()? else {
+            return Ok(());
+        };
+        // Nobody may learn the id from this node before it is durable.
+        dir.save(&file)?;
+        tracing::info!(
+            "this is node {} of cluster {}, at {}",
+            file.id.0,
+            file.registry.cluster,
+            file.address
+        );
+        let host = Arc::new(Host::new(config.clone(), Arc::clone(&router), instance, &file));
+        let server = service::start(&host);
+        let mut replicas = Replicas::new(Arc::clone(&host), dir, file);
+        let result = tokio::select! {
+            result = replicas.run(&shutdown) => result,
+            error = host.search() => Err(error),
+            never = leader::run(&host) => match never {},
+        };
+        let stopped = replicas.shutdown().await;
+        drop(server.stop().await);
+        result.and(stopped)
+    };
+    tokio::select! {
+        result = live => result,
+        never = Arc::clone(&router).serve(listener) => match never {},
+    }
+}

@@ -1,0 +1,221 @@
+//! How a node enters its cluster: an empty one gets an id, and a restarted one checks its address.
+
+use std::time::Duration;
+
+use net::{Addr, ConnectionLimits, Identity, RpcService, Server};
+use protocol::{ClusterId, NodeId};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    Config, NodeError, SERVICE,
+    config::{DEFAULT_REPLICAS, is_loopback, is_wildcard},
+    founding::{Answers, Decision, Description, decide},
+    message::{NO_ID, Reply, Request, SLOW_CONNECT_TIMEOUT, ask, describe_all},
+    registry::{NodeEntry, Registry},
+    router::Router,
+    storage::NodeFile,
+};
+
+/// The range of the delay between two rounds of an empty node. It grows with the time waited.
+const RETRY_INTERVAL: (Duration, Duration) =
+    (Duration::from_millis(20), Duration::from_millis(500));
+/// The time until a waiting node first says for whom, and between two such lines.
+const REPORT_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+
+fn alone_error(bound: &Addr) -> NodeError {
+    NodeError::Config(format!(
+        "after the loss of its disk, a node on {bound} would found a second cluster: name the other \
+         nodes with --join, or pass --single-node"
+    ))
+}
+
+fn no_address_error(bound: &Addr) -> NodeError {
+    NodeError::Config(format!(
+        "others cannot reach this node at {bound}: add --advertise HOST:PORT"
+    ))
+}
+
+/// Checks what can be known without asking another node. `bound` is the actual listen address.
+pub(super) fn check_addresses(config: &Config, bound: &Addr) -> Result<(), NodeError> {
+    let own = [Some(bound), Some(&config.listen), config.advertise.as_ref()];
+    let has_others = config.join.iter().any(|addr| !own.contains(&Some(addr)));
+    if !has_others && !config.is_single_node && !is_loopback(bound) {
+        return Err(alone_error(bound));
+    }
+    if config.join.is_empty() && own_address(config, bound).is_none() {
+        return Err(no_address_error(bound));
+    }
+    Ok(())
+}
+
+/// Returns the address to advertise, if the options give one.
+fn own_address(config: &Config, bound: &Addr) -> Option<String> {
+    let listen = if config.listen.as_str().ends_with(":0") { bound } else { &config.listen };
+    config.advertise.as_ref().or((!is_wildcard(bound)).then_some(listen)).map(Addr::to_string)
+}
+
+/// Returns the address at which the node `me` has found itself.
+fn listed_address(me: &Description, answers: &Answers) -> Option<String> {
+    let is_me = |node: &Description| node.instance == me.instance;
+    answers
+        .iter()
+        .find(|(_, answer)| answer.as_ref().is_ok_and(is_me))
+        .map(|(addr, _)| addr.clone())
+}
+
+/// Returns the node's file with its present address. Meanwhile the node only says who it is.
+pub(super) async fn enter(
+    config: &Config,
+    router: &Router,
+    bound: &Addr,
+    instance: u64,
+    file: Option<NodeFile>,
+) -> Result<NodeFile, NodeError> {
+    let me = Description {
+        instance,
+        disk: file.as_ref().map_or_else(wal::random_disk_id, |file| file.disk),
+        join: config.join.iter().map(Addr::to_string).collect(),
+        replicas: config.replicas,
+        member: file.as_ref().map(|file| (file.id, file.registry.clone())),
+        addresses: <_>::default(),
+    };
+    let description = me.clone();
+    let service = RpcService::from_fn(ConnectionLimits::CLIENT, move |_, request| {
+        std::future::ready(Ok(match request {
+            Request::Describe => Reply::Description(description.clone()),
+            _ => Reply::Unavailable("it is starting".to_owned()),
+        }))
+    });
+    let (identity, service) = match &file {
+        Some(file) => (Identity::fixed(file.registry.cluster, file.id), service),
+        None => (Identity::founder(NO_ID), service.for_peers()),
+    };
+    let _server = Server::new(identity).mount(SERVICE, service).start(router.listener(SERVICE));
+    match file {
+        Some(file) => reenter(config, bound, &me, file).await,
+        None => get_id(config, bound, &me).await,
+    }
+}
+
+/// Checks that a restarted node fits its options, and is not a copy of one that runs.
+async fn reenter(
+    config: &Config,
+    bound: &Addr,
+    me: &Description,
+    file: NodeFile,
+) -> Result<NodeFile, NodeError> {
+    check_settings(config, &file.registry)?;
+    let mut address = own_address(config, bound);
+    if address.is_none() && !me.join.contains(&file.address) {
+        address = listed_address(
+            me,
+            &describe_all(&config.network, Vec::from_iter(me.join.clone())).await,
+        );
+        address.as_ref().ok_or_else(|| no_address_error(bound))?;
+    }
+    let address = address.unwrap_or_else(|| file.address.clone());
+    // Two replicas with one disk id could each vote once. So this comes before they start.
+    if address != file.address {
+        let mut answers =
+            describe_all(&config.network, vec![file.address.clone()]).await.into_values();
+        if answers
+            .any(|it| it.is_ok_and(|other| other.disk == me.disk && other.instance != me.instance))
+        {
+            return Err(NodeError::Copy(file.address));
+        }
+    }
+    Ok(NodeFile { address, ..file })
+}
+
+fn check_settings(config: &Config, registry: &Registry) -> Result<(), NodeError> {
+    let problem = if config.replicas.is_some_and(|replicas| replicas != registry.replicas) {
+        format!("the cluster was founded with --replicas {}: omit that flag", registry.replicas)
+    } else if config.is_single_node && registry.nodes.len() > 1 {
+        "this node's cluster has other nodes: use --join in place of --single-node".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(NodeError::Config(problem))
+}
+
+/// Founds or joins a cluster.
+async fn get_id(config: &Config, bound: &Addr, me: &Description) -> Result<NodeFile, NodeError> {
+    let started = Instant::now();
+    let mut report_at = started + REPORT_INTERVAL.0;
+    loop {
+        let answers = describe_all(&config.network, Vec::from_iter(me.join.clone())).await;
+        let address = own_address(config, bound).or_else(|| listed_address(me, &answers));
+        if address.is_none() && answers.values().all(Result::is_ok) {
+            return Err(no_address_error(bound));
+        }
+        let zone = config.zone.clone();
+        let entry =
+            address.map(|address| NodeEntry { disk: me.disk, address, zone, is_leaving: false });
+        let missing = match (decide(me, &answers), entry) {
+            (Decision::TwoClusters(first, second), _) => {
+                return Err(NodeError::TwoClusters(first, second));
+            }
+            (Decision::OtherSettings(addr), _) => return Err(NodeError::OtherSettings(addr)),
+            (Decision::Wait(missing), _) => missing,
+            (_, None) => {
+                "its own address in --join to answer, because it has no --advertise".to_owned()
+            }
+            (Decision::Found(1), _) if !config.is_single_node && !is_loopback(bound) => {
+                return Err(alone_error(bound));
+            }
+            (Decision::Found(founders), Some(entry)) => {
+                let replicas = config.replicas.unwrap_or(DEFAULT_REPLICAS);
+                let cluster = ClusterId(net::random_nonce());
+                let registry = Registry::founded(cluster, replicas, founders, entry.clone());
+                return Ok(new_file(NodeId(1), entry, registry));
+            }
+            (Decision::Register(addrs), Some(entry)) => {
+                let members = answers.values().flatten().filter_map(|node| node.member.as_ref());
+                members.take(1).try_for_each(|(_, registry)| check_settings(config, registry))?;
+                match register(config, &addrs, entry).await? {
+                    Ok(file) => return Ok(file),
+                    Err(causes) => causes,
+                }
+            }
+        };
+        if Instant::now() >= report_at {
+            tracing::warn!("this node is new and waits for {missing}");
+            report_at += REPORT_INTERVAL.1;
+        }
+        sleep((started.elapsed() / 10).clamp(RETRY_INTERVAL.0, RETRY_INTERVAL.1)).await;
+    }
+}
+
+/// Asks each of `addrs` in turn. The inner error has the causes, after which a retry may help.
+async fn register(
+    config: &Config,
+    addrs: &[String],
+    entry: NodeEntry,
+) -> Result<Result<NodeFile, String>, NodeError> {
+    let mut causes = Vec::new();
+    for addr in addrs {
+        match ask(&config.network, addr, Request::Register(entry.clone()), SLOW_CONNECT_TIMEOUT)
+            .await
+        {
+            Ok(Reply::Registered(registry)) => {
+                if let Some(id) = registry.node_with(entry.disk) {
+                    return Ok(Ok(new_file(id, entry, registry)));
+                }
+            }
+            Ok(Reply::NotAdmitted(reason)) => {
+                return Err(NodeError::NotAdmitted(addr.clone(), reason));
+            }
+            Ok(_) => {}
+            Err(cause) => causes.push(format!("{addr} ({cause})")),
+        }
+    }
+    Ok(Err(causes.join(", ")))
+}
+
+fn new_file(
+    id: NodeId,
+    NodeEntry { disk, address, .. }: NodeEntry,
+    registry: Registry,
+) -> NodeFile {
+    NodeFile { id, disk, address, replicas: <_>::default(), registry }
+}

@@ -1,0 +1,179 @@
+//! What the tasks of a node share, and how a node finds the others when no leader finds it.
+//!
+//! The registry normally reaches a node with the leader's polls. No poll comes if the node has a new
+//! address, if it is retired, or if so many nodes have new addresses that there is no leader.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use net::{Addr, Identity};
+use protocol::{DiskId, NodeId};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use crate::{
+    Config, NodeError,
+    connections::Connections,
+    founding::{Answers, Description},
+    message::describe_all,
+    overview::Overview,
+    registry::{Change, Command, FIRST_SET, Registry},
+    router::Router,
+    storage::NodeFile,
+};
+
+/// The time without a poll after which a node looks for the others, and the time between two rounds.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) struct Host {
+    pub(super) config: Config,
+    pub(super) id: NodeId,
+    pub(super) identity: Identity,
+    pub(super) router: Arc<Router>,
+    pub(super) connections: Connections,
+    /// The newest registry that this node has seen.
+    pub(super) registry: watch::Sender<Registry>,
+    instance: u64,
+    disk: DiskId,
+    pub(super) address: String,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// The time of the last poll by a leader, in this run.
+    pub(super) polled_at: Option<Instant>,
+    /// What this node has last seen as the registry's leader, while it leads.
+    pub(super) overview: Option<Overview>,
+    /// For a node that has answered at another address than the registry's: those two addresses.
+    moved: BTreeMap<NodeId, (String, String)>,
+}
+
+impl Host {
+    pub(super) fn new(config: Config, router: Arc<Router>, instance: u64, file: &NodeFile) -> Self {
+        let identity = Identity::fixed(file.registry.cluster, file.id);
+        Self {
+            connections: Connections::new(&config.network, &identity),
+            config,
+            id: file.id,
+            identity,
+            router,
+            registry: watch::Sender::new(file.registry.clone()),
+            instance,
+            disk: file.disk,
+            address: file.address.clone(),
+            state: Mutex::default(),
+        }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes a registry if it is a newer one of this cluster.
+    pub(super) fn adopt(&self, other: &Registry) {
+        self.registry.send_if_modified(|own| {
+            let is_newer = other.cluster == own.cluster && other.version > own.version;
+            is_newer.then(|| own.clone_from(other)).is_some()
+        });
+    }
+
+    /// Returns the addresses that are newer than the registry's, and this node's own.
+    fn addresses(&self) -> BTreeMap<NodeId, String> {
+        let (registry, state) = (self.registry.borrow(), self.state());
+        let is_newer =
+            |node, old: &String| registry.nodes.get(node).is_some_and(|it| it.address == *old);
+        let moved = state.moved.iter().filter(|(node, (old, _))| is_newer(*node, old));
+        moved
+            .map(|(node, (_, new))| (*node, new.clone()))
+            .chain([(self.id, self.address.clone())])
+            .collect()
+    }
+
+    /// Returns the registry with the addresses at which the nodes were last found. Use it only to
+    /// reach them.
+    pub(super) fn address_book(&self) -> Registry {
+        let registry = self.registry.borrow().clone();
+        registry.with_addresses(&self.addresses())
+    }
+
+    pub(super) fn describe(&self) -> Description {
+        let addresses = self.addresses();
+        Description {
+            instance: self.instance,
+            disk: self.disk,
+            join: self.config.join.iter().map(Addr::to_string).collect(),
+            replicas: self.config.replicas,
+            addresses,
+            member: Some((self.id, self.registry.borrow().clone())),
+        }
+    }
+
+    /// Looks for the others while no leader polls this node, and registers a new address or zone.
+    /// Returns only if the options lead to another cluster.
+    pub(super) async fn search(&self) -> NodeError {
+        loop {
+            let is_polled = self.state().polled_at.is_some_and(|at| at.elapsed() < SEARCH_INTERVAL);
+            if !is_polled {
+                let book = self.address_book();
+                let sets = [Some(FIRST_SET), book.set_of(self.id)].into_iter().flatten();
+                let nodes = sets
+                    .flat_map(|gid| book.nodes_of(gid))
+                    .filter_map(|node| book.nodes.get(&node));
+                let mut addrs = BTreeSet::from_iter(nodes.map(|entry| entry.address.clone()));
+                addrs.extend(self.config.join.iter().map(Addr::to_string));
+                let answers = describe_all(&self.config.network, Vec::from_iter(addrs)).await;
+                if let Err(error) = self.learn(&answers) {
+                    return error;
+                }
+            }
+            self.register_move().await;
+            sleep(SEARCH_INTERVAL).await;
+        }
+    }
+
+    fn learn(&self, answers: &Answers) -> Result<(), NodeError> {
+        let cluster = self.registry.borrow().cluster;
+        let (mut has_found_own, mut foreign) = (false, None);
+        for (addr, answer) in answers {
+            let Ok(Description { member: Some((node, registry)), addresses, .. }) = answer else {
+                continue;
+            };
+            if registry.cluster != cluster {
+                foreign =
+                    foreign.or(self.config.join.contains(&addr.as_str().into()).then_some(addr));
+            } else if *node != self.id {
+                has_found_own = true;
+                self.adopt(registry);
+                let registered =
+                    self.registry.borrow().nodes.get(node).map(|it| it.address.clone());
+                let both = registered.zip(addresses.get(node).cloned());
+                self.state().moved.extend(both.map(|both| (*node, both)));
+            }
+        }
+        // A node that serves must not stop because a stranger has taken a former address.
+        let is_lost = !has_found_own && self.state().polled_at.is_none();
+        foreign
+            .filter(|_| is_lost)
+            .map_or(Ok(()), |addr| Err(NodeError::OtherCluster(addr.clone())))
+    }
+
+    async fn register_move(&self) -> Option<()> {
+        let has_changed = |registry: &Registry| {
+            let entry = registry.nodes.get(&self.id);
+            entry.is_some_and(|it| it.address != self.address || it.zone != self.config.zone)
+        };
+        has_changed(&self.registry.borrow()).then_some(())?;
+        let book = self.address_book();
+        let registry = self.connections.read(&book, None).await?;
+        self.adopt(&registry);
+        let change = Change::Move(self.id, self.address.clone(), self.config.zone.clone());
+        has_changed(&registry).then_some(())?;
+        self.connections.submit(&book, None, &Command(registry.version, change)).await?.ok()
+    }
+}

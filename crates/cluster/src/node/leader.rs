@@ -1,0 +1,90 @@
+//! The work of the registry's leader: in each round it observes the cluster, and sends the steps that
+//! the [planner](crate::planner) returns. A step that fails is planned again in the next round.
+
+use std::{convert::Infallible, time::Duration};
+
+use futures_util::future::join_all;
+use paxosrsm::{Codec, RetryingClient, consensus::Role};
+use tokio::time::sleep;
+
+use super::host::Host;
+use crate::{
+    message::CALL_TIMEOUT,
+    overview::{Contacts, Overview},
+    planner::{Severity, Step, findings, plan},
+    registry::{Change, Command, FIRST_SET, GroupId, Registry},
+};
+
+/// The time between two rounds while nothing changes.
+const IDLE_INTERVAL: Duration = Duration::from_millis(200);
+/// The time between two rounds during a change, which takes several steps.
+const BUSY_INTERVAL: Duration = Duration::from_millis(25);
+
+pub(super) async fn run(host: &Host) -> Infallible {
+    let (mut term, mut contacts) = (None, Contacts::default());
+    loop {
+        let book = host.address_book();
+        let status = match book.set_of(host.id) == Some(FIRST_SET) {
+            true => host.connections.status(&book, GroupId::Registry, host.id).await,
+            false => None,
+        };
+        let leading =
+            status.map(|it| it.consensus).filter(|it| it.role == Role::Leader).map(|it| it.term);
+        if std::mem::replace(&mut term, leading) != leading {
+            (host.state().overview, contacts) = (None, Contacts::default());
+        }
+        let is_busy = match term {
+            Some(_) => round(host, &mut contacts).await.unwrap_or(true),
+            // The founder is about to lead.
+            None => book.version == 1,
+        };
+        sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
+    }
+}
+
+/// Returns whether a change is in progress, or `None` if the round was cut short.
+async fn round(host: &Host, contacts: &mut Contacts) -> Option<bool> {
+    let (connections, me, book) = (&host.connections, Some(host.id), host.address_book());
+    let registry = connections.read(&book, me).await?;
+    if registry.version == 0 {
+        let found = Change::Found(Box::new(host.registry.borrow().clone()));
+        return connections.submit(&book, me, &Command(0, found)).await.map(|_| true);
+    }
+    host.adopt(&registry);
+    let book = host.address_book();
+    let seen = connections.observe(&registry, &book, contacts).await;
+    // Otherwise the planner could take a group that has drained for one that has yet to join.
+    if connections.read(&book, me).await?.version != registry.version {
+        return None;
+    }
+    let view = Overview { down_after: host.config.down_after, ..seen };
+    let steps = plan(&view);
+    let is_busy = findings(&view).iter().any(|finding| finding.severity == Severity::InProgress);
+    host.state().overview = Some(view);
+    let results = join_all(steps.iter().map(|step| execute(host, &book, step))).await;
+    Some(is_busy || results.contains(&Some(())))
+}
+
+async fn execute(host: &Host, book: &Registry, step: &Step) -> Option<()> {
+    let connections = &host.connections;
+    match step.clone() {
+        Step::Registry(command) => connections.submit(book, Some(host.id), &command).await?.ok()?,
+        Step::Members { group, leader, expected, change } => {
+            connections
+                .group(book, group)
+                .change_membership(leader, expected, change)
+                .await
+                .ok()?
+                .ok()?;
+        }
+        Step::Shardmaster(latest, change) => {
+            let shardmaster = connections.group(book, GroupId::Shardmaster);
+            let command = shardmaster::Command::ChangeIf(latest, change);
+            let mut client = RetryingClient::new(shardmaster, net::random_nonce());
+            let response = client.submit_idempotent(command, CALL_TIMEOUT).await.ok()?;
+            matches!(Codec::decode(&response)?, shardmaster::Response::Changed(_)).then_some(())?;
+        }
+    }
+    tracing::info!("{step}");
+    Some(())
+}

@@ -1,0 +1,248 @@
+//! Runs the replicas of a node.
+//!
+//! The node starts every replica that its file lists, without asking anyone. It creates a replica once,
+//! when the registry puts it into a set, and deletes one only when the registry has dropped its group.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use net::{Addr, IdentityError, Network, RunningNode};
+use paxosrsm::{Members, NetworkConfig, client_service, server::OpenError, storage::NodeStorage};
+use protocol::NodeId;
+use shardmaster::{DEFAULT_SHARDS, ShardMaster};
+use tokio::{
+    sync::watch,
+    time::{MissedTickBehavior, interval},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::host::Host;
+use crate::{
+    NodeError,
+    connections::addrs_of,
+    registry::{FIRST_SET, GroupId, Registry},
+    router::services,
+    storage::{DataDir, NodeFile},
+};
+
+/// The time between two checks whether a replica has lost its peers to new addresses.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) struct Replicas {
+    host: Arc<Host>,
+    dir: DataDir,
+    file: NodeFile,
+    running: BTreeMap<GroupId, Replica>,
+    /// The replicas that their groups have removed. Their files stay.
+    removed: BTreeSet<GroupId>,
+}
+
+struct Replica {
+    /// The handle of a shard group has the shardmaster's members, which that replica follows.
+    server: RunningNode<Option<watch::Receiver<Members>>>,
+    /// The addresses with which it was started.
+    book: Registry,
+}
+
+impl Replicas {
+    pub(super) fn new(host: Arc<Host>, dir: DataDir, file: NodeFile) -> Self {
+        Self { host, dir, file, running: BTreeMap::new(), removed: BTreeSet::new() }
+    }
+
+    /// Follows the registry until the node is retired or shut down, or a replica fails.
+    pub(super) async fn run(&mut self, shutdown: &CancellationToken) -> Result<(), NodeError> {
+        let (mut changes, mut checks) = (self.host.registry.subscribe(), interval(CHECK_INTERVAL));
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let registry = changes.borrow_and_update().clone();
+            self.adopt(registry).await?;
+            if self.file.registry.retired.contains(&self.file.id) {
+                let was_in_contact = self.host.state().polled_at.is_some();
+                return if was_in_contact { Ok(()) } else { Err(NodeError::Retired(self.file.id)) };
+            }
+            self.start_missing().await?;
+            tokio::select! {
+                () = shutdown.cancelled() => return Ok(()),
+                _ = changes.changed() => {}
+                _ = checks.tick() => self.stop_stranded().await?,
+                Some((group, result)) = next_end(&mut self.running) => {
+                    result.map_err(|error| failure(group, error))?;
+                    self.removed.insert(group);
+                    self.stop(group).await?;
+                }
+            }
+        }
+    }
+
+    /// Saves a newer registry, and deletes and creates replicas as it says.
+    async fn adopt(&mut self, registry: Registry) -> Result<(), NodeError> {
+        let own = registry.set_of(self.file.id).filter(|_| registry.is_staying(self.file.id));
+        let mut missing = Vec::from_iter(own.into_iter().flat_map(GroupId::of_set));
+        missing.retain(|group| !self.file.replicas.contains(group));
+        if registry.version == self.file.registry.version && missing.is_empty() {
+            return Ok(());
+        }
+        for group in self.file.replicas.clone() {
+            if registry.dropped.contains(&group.set()) {
+                self.stop(group).await?;
+                self.file.replicas.remove(&group);
+                tracing::info!("deletes its replica of {group}, which holds no shards");
+            }
+        }
+        let (dir, mut file) = (self.dir.clone(), NodeFile { registry, ..self.file.clone() });
+        self.file = blocking(move || {
+            dir.save(&file)?;
+            missing.into_iter().try_for_each(|group| dir.create(&mut file, group)).map(|()| file)
+        })
+        .await?;
+        Ok(())
+    }
+
+    async fn start_missing(&mut self) -> Result<(), NodeError> {
+        let mut storages = Vec::new();
+        // All logs are read first, so that no replica takes part while the node is busy with the next.
+        for &group in self.file.replicas.difference(&self.removed) {
+            if !self.running.contains_key(&group) {
+                let (dir, file) = (self.dir.clone(), self.file.clone());
+                storages.push((group, blocking(move || dir.open_replica(&file, group)).await?));
+            }
+        }
+        for (group, storage) in storages {
+            match open(&self.host, group, storage).await {
+                Ok(replica) => _ = self.running.insert(group, replica),
+                Err(OpenError::Removed) => _ = self.removed.insert(group),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops the replicas that cannot learn of new addresses by themselves. They start again with them.
+    async fn stop_stranded(&mut self) -> Result<(), NodeError> {
+        let book = self.host.address_book();
+        for group in Vec::from_iter(self.running.keys().copied()) {
+            let Replica { server, book: old } = &self.running[&group];
+            let is_new = |node: NodeId, known: Option<&String>| {
+                let [now, before] =
+                    [&book, old].map(|it| it.nodes.get(&node).map(|it| &it.address));
+                now.is_some() && now != before && now != known
+            };
+            let has_lost_shardmaster = server.handle.as_ref().is_some_and(|members| {
+                book.nodes_of(FIRST_SET).all(|node| is_new(node, members.borrow().addrs.get(&node)))
+            });
+            // A group with a leader changes the addresses in its membership.
+            let status = self.host.connections.status(&book, group, self.file.id).await;
+            let leaderless = status.map(|it| it.consensus).filter(|it| it.leader.is_none());
+            let has_lost_peers =
+                leaderless.and_then(|it| it.membership).is_some_and(|membership| {
+                    membership.members().any(|(node, member)| is_new(node, Some(&member.address)))
+                });
+            if has_lost_shardmaster || has_lost_peers {
+                tracing::info!("restarts its replica of {group}, because other nodes have moved");
+                self.stop(group).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn stop(&mut self, group: GroupId) -> Result<(), NodeError> {
+        let Some(replica) = self.running.remove(&group) else { return Ok(()) };
+        replica.server.stop().await.map_err(|error| failure(group, error))
+    }
+
+    /// Lets all replicas hand their leadership over, and stops them.
+    pub(super) async fn shutdown(self) -> Result<(), NodeError> {
+        let (groups, replicas): (Vec<_>, Vec<_>) = self.running.into_iter().unzip();
+        let results = join_all(replicas.into_iter().map(|replica| replica.server.shutdown())).await;
+        groups
+            .into_iter()
+            .zip(results)
+            .try_for_each(|(group, it)| it.map_err(|error| failure(group, error)))
+    }
+}
+
+/// Waits until a replica is removed from its group or fails. Returns `None` if there is none.
+async fn next_end(running: &mut BTreeMap<GroupId, Replica>) -> Option<(GroupId, io::Result<()>)> {
+    let mut ends = FuturesUnordered::new();
+    for (&group, replica) in running {
+        ends.push(async move { (group, replica.server.wait().await) });
+    }
+    ends.next().await
+}
+
+/// Starts the server of a replica's layer, behind the node's router.
+async fn open(host: &Host, group: GroupId, storage: NodeStorage) -> Result<Replica, OpenError> {
+    let (me, book, options) = (host.id, host.address_book(), &host.config);
+    let is_founder = book.sets.get(&group.set()).is_some_and(|set| set.founder == me);
+    let mut engine =
+        if is_founder { paxos::Config::new(me, [me]) } else { paxos::Config::join(me) };
+    engine.leader_lease = options.leader_lease;
+    let (name, peer_service) = services(group);
+    let network: Arc<dyn Network> = host.router.clone();
+    let mut addrs = addrs_of(&book, group.set());
+    addrs.insert(me, Addr::from(host.address.as_str()));
+    let network_config = NetworkConfig {
+        listen: Some(name.into()),
+        peer_service,
+        seed: storage.seed,
+        ..NetworkConfig::new(&network, me, addrs)
+    };
+    let config = paxosrsm::Config { me, snapshot_bytes: options.snapshot_bytes };
+    let server = match group {
+        GroupId::Shards(_) => {
+            let groups =
+                vec![(engine, NodeStorage { quota_bytes: options.quota_bytes, ..storage })];
+            let (master, snapshot_bytes) = (addrs_of(&book, FIRST_SET), config.snapshot_bytes);
+            let resolver = Arc::new(txn2pc::RecoveryRunner);
+            let options =
+                shardkv::server::NodeOptions { network_config, master, snapshot_bytes, resolver };
+            let server = shardkv::server::open(options, groups).await?;
+            let members = server.handle.clone();
+            return Ok(Replica { server: server.with_handle(Some(members)), book });
+        }
+        GroupId::Registry => {
+            let log = storage.wal.clone();
+            let mount = |server, handles: &_| {
+                client_service::mount::<paxos::Config, Registry>(server, handles, log)
+            };
+            paxosrsm::server::open(
+                engine,
+                config,
+                storage,
+                network_config,
+                Registry::default(),
+                mount,
+            )
+            .await?
+            .with_handle(())
+        }
+        GroupId::Shardmaster => {
+            let initial = ShardMaster::new(<_>::default(), DEFAULT_SHARDS);
+            shardmaster::server::open(engine, config, storage, network_config, initial).await?
+        }
+        GroupId::Locks => {
+            lockmgr::server::open(engine, config, storage, network_config, <_>::default())
+                .await?
+                .with_handle(())
+        }
+    };
+    Ok(Replica { server: server.with_handle(None), book })
+}
+
+/// Runs file operations on another thread, so that the node's other replicas go on.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let result = tokio::task::spawn_blocking(work).await;
+    result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+fn failure(group: GroupId, error: io::Error) -> NodeError {
+    match error.get_ref().and_then(|error| error.downcast_ref::<IdentityError>()) {
+        Some(cause) => NodeError::Damaged(format!("{cause} ({group})")),
+        None => NodeError::Disk(format!("the replica of {group}"), error),
+    }
+}

@@ -1,0 +1,82 @@
+//! Serves the requests to a node that has an id.
+
+use std::sync::Arc;
+
+use net::{ConnectionLimits, RpcService, RunningNode, Server, limits::CONNECT_TIMEOUT};
+use protocol::NodeId;
+
+use super::host::Host;
+use crate::{
+    SERVICE,
+    message::{Reply, Request, describe},
+    planner::plan_removal,
+    registry::{Change, Command, NodeEntry, Refusal},
+};
+
+pub(super) fn start(host: &Arc<Host>) -> RunningNode {
+    let shared = Arc::clone(host);
+    let service = RpcService::from_fn(ConnectionLimits::CLIENT, move |caller, request| {
+        let host = Arc::clone(&shared);
+        async move { Ok(serve(&host, caller, request).await.unwrap_or_else(Reply::Unavailable)) }
+    });
+    Server::new(host.identity.clone()).mount(SERVICE, service).start(host.router.listener(SERVICE))
+}
+
+/// An error is the reason why the caller should try again, or elsewhere.
+async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<Reply, String> {
+    let overview = || host.state().overview.clone().ok_or("it does not lead the registry");
+    Ok(match request {
+        Request::Describe => Reply::Description(host.describe()),
+        Request::Register(entry) => register(host, entry).await?,
+        Request::Poll(news) => {
+            if caller.is_some() {
+                news.inspect(|registry| host.adopt(registry));
+                host.state().polled_at = Some(tokio::time::Instant::now());
+            }
+            Reply::Version(host.registry.borrow().version)
+        }
+        Request::Overview => Reply::Overview(Box::new(overview()?)),
+        Request::Remove(node) => {
+            let view = overview()?;
+            let planned = plan_removal(&view, node);
+            if let Ok(Some(change)) = &planned {
+                let (book, command) =
+                    (host.address_book(), Command(view.registry.version, change.clone()));
+                let result = host.connections.submit(&book, Some(host.id), &command).await;
+                result.ok_or(NO_MAJORITY)?.map_err(|refusal| refusal.to_string())?;
+                tracing::info!("began to remove node {}, as the operator has asked", node.0);
+            }
+            Reply::Removal(planned.map(drop))
+        }
+    })
+}
+
+const NO_MAJORITY: &str = "its registry has no majority: see `synod node list`";
+
+/// Enters an empty node into the registry, once it has answered at its address. Only that shows that
+/// an earlier node at the address is gone. The version is read first, so the proof cannot be old.
+async fn register(host: &Host, entry: NodeEntry) -> Result<Reply, String> {
+    if host.config.is_single_node {
+        let reason = "it runs with --single-node; restart it with --join in place of that flag";
+        return Ok(Reply::NotAdmitted(reason.to_owned()));
+    }
+    let book = host.address_book();
+    let version = host.connections.read(&book, None).await.ok_or(NO_MAJORITY)?.version;
+    let found = describe(&host.config.network, &entry.address, CONNECT_TIMEOUT).await;
+    let cause = found
+        .map_or_else(Some, |it| (it.disk != entry.disk).then(|| "another node is there".into()));
+    if let Some(cause) = cause {
+        return Err(format!(
+            "it cannot reach this node at {} ({cause}): check --listen and --advertise",
+            entry.address
+        ));
+    }
+    let command = Command(version, Change::Register(entry));
+    match host.connections.submit(&book, None, &command).await.ok_or(NO_MAJORITY)? {
+        Ok(()) => {
+            Ok(Reply::Registered(host.connections.read(&book, None).await.ok_or(NO_MAJORITY)?))
+        }
+        Err(refusal @ Refusal::Outdated) => Err(refusal.to_string()),
+        Err(refusal) => Ok(Reply::NotAdmitted(refusal.to_string())),
+    }
+}

@@ -1,0 +1,253 @@
+//! The planner: a pure function from an [`Overview`] to the next steps.
+//!
+//! The registry says where the replicas belong. This file decides how it changes, and `members.rs`
+//! brings the membership of each group in line with it. `removal.rs` answers the operator's request to
+//! remove a node, and `findings.rs` explains what is going on.
+//!
+//! The planner remembers nothing, so a new leader simply continues. Each step names the version,
+//! membership or configuration from which it was planned, so the step of an old leader is refused.
+
+#![deny(clippy::disallowed_methods)]
+
+mod findings;
+mod members;
+mod removal;
+
+use std::{cmp::Reverse, collections::BTreeSet, fmt, time::Duration};
+
+use paxos::MembershipChange;
+use protocol::{Gid, NodeId};
+use shardmaster::{ConfigNum, JoiningGroup};
+
+pub use findings::{Finding, Severity, findings};
+pub use removal::{RemovalRefusal, plan_removal};
+
+use crate::{
+    overview::{Contact, Overview},
+    registry::{Change, Command, FIRST_SET, GroupId, Phase},
+};
+
+/// How long spares must be up before they form a set. Nodes that are started together then get the
+/// chance to be spread over zones, or to take the place of a dead one.
+pub const FORM_AFTER: Duration = Duration::from_secs(10);
+
+/// One request that the registry's leader sends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Changes the registry.
+    Registry(Command),
+    /// Changes the members of a group.
+    Members {
+        /// The group.
+        group: GroupId,
+        /// Its leader.
+        leader: NodeId,
+        /// The number of its membership.
+        expected: u64,
+        /// The change.
+        change: MembershipChange,
+    },
+    /// Lets a group join or leave the sharded store, if this is still the latest configuration.
+    Shardmaster(ConfigNum, shardmaster::Change),
+}
+
+/// Returns the next steps, which can run at the same time: at most one for the registry, one for the
+/// shardmaster, and one for the members of each group.
+#[must_use]
+pub fn plan(view: &Overview) -> Vec<Step> {
+    let sets = || view.registry.sets.keys().copied();
+    let change = sets()
+        .find_map(|gid| next_phase(view, gid))
+        .or_else(|| retire(view))
+        .or_else(|| sets().find_map(|gid| fill(view, gid)))
+        .or_else(|| sets().find_map(|gid| replace(view, gid)))
+        .or_else(|| form(view));
+    let registry = change.map(|change| Step::Registry(Command(view.registry.version, change)));
+    let shardmaster = sets().find_map(|gid| join_or_leave(view, gid));
+    let members = sets().flat_map(GroupId::of_set).filter_map(|group| {
+        let leader = view.leader(group)?;
+        let change = members::next_change(view, group, leader)?;
+        Some(Step::Members {
+            group,
+            leader: leader.node,
+            expected: leader.membership.number,
+            change,
+        })
+    });
+    registry.into_iter().chain(shardmaster).chain(members).collect()
+}
+
+/// Gives a spare to a set that has too few nodes.
+fn fill(view: &Overview, gid: Gid) -> Option<Change> {
+    let registry = &view.registry;
+    let has_room = registry.staying(gid).count() < registry.replicas;
+    // The choice of zones needs all founders.
+    if !has_room || registry.sets[&gid].phase == Phase::Draining || registry.missing_founders() > 0
+    {
+        return None;
+    }
+    Some(Change::Assign(choose_spare(view, gid, None)?, gid))
+}
+
+/// Lets a node leave that has been silent for too long, if a spare can take its place. Without one
+/// it stays, since it may return.
+fn replace(view: &Overview, gid: Gid) -> Option<Change> {
+    let memberships = view.memberships(gid)?;
+    let mut nodes = view.registry.staying(gid);
+    // A group that was recovered from one survivor has removed its other nodes by itself.
+    if let Some(node) = nodes.clone().find(|node| memberships.iter().any(|it| it.is_retired(*node)))
+    {
+        return Some(Change::Leave { node, successor: None, drain: None });
+    }
+    let is_down =
+        |node| matches!(view.contact(node), Contact::Silent(time) if time >= view.down_after);
+    let is_needed = view.registry.sets[&gid].phase != Phase::Draining;
+    let node = nodes.find(|node| is_needed && is_down(*node))?;
+    Some(Change::Leave { node, successor: Some(choose_spare(view, gid, Some(node))?), drain: None })
+}
+
+/// Returns the spare whose zone is rarest among the nodes of a set, not counting `leaving`.
+fn choose_spare(view: &Overview, gid: Gid, leaving: Option<NodeId>) -> Option<NodeId> {
+    let others = view.registry.staying(gid).filter(|node| Some(*node) != leaving);
+    view.spares().min_by_key(|spare| count_in_zone(view, others.clone(), *spare))
+}
+
+fn count_in_zone(view: &Overview, nodes: impl Iterator<Item = NodeId>, like: NodeId) -> usize {
+    nodes.filter(|node| view.registry.zone(*node) == view.registry.zone(like)).count()
+}
+
+/// Retires a leaving node once none of its groups needs it.
+fn retire(view: &Overview) -> Option<Change> {
+    let is_unneeded = |node: NodeId| {
+        let Some(gid) = view.registry.set_of(node) else { return true };
+        let is_removed =
+            |all: Vec<&paxos::Membership>| all.iter().all(|it| it.member(node).is_none());
+        // A removed replica stops by itself, once a majority of the new voters has saved the change.
+        let is_running = |group| view.replica(group, node).is_some_and(|it| it.has_membership);
+        view.memberships(gid).is_some_and(is_removed) && !GroupId::of_set(gid).any(is_running)
+    };
+    let mut nodes = view.registry.nodes.iter();
+    nodes
+        .find(|(node, entry)| entry.is_leaving && is_unneeded(**node))
+        .map(|(node, _)| Change::Retire(*node))
+}
+
+/// Makes a new set of spares, keeping one back for each node that may need a successor.
+fn form(view: &Overview) -> Option<Change> {
+    let registry = &view.registry;
+    let is_ready = |node| matches!(view.contact(node), Contact::Up(time) if time >= FORM_AFTER);
+    let mut spares = BTreeSet::from_iter(view.spares().filter(|node| is_ready(*node)));
+    let in_sets = registry.sets.keys().flat_map(|gid| registry.staying(*gid));
+    let silent = in_sets.filter(|node| !view.is_up(*node)).count();
+    let is_settled = registry.sets.values().all(|set| set.phase == Phase::Serving);
+    if !is_settled || spares.len() < registry.replicas + silent {
+        return None;
+    }
+    let mut nodes = BTreeSet::new();
+    while nodes.len() < registry.replicas {
+        // Drawing on the largest zones leaves the best choice for later sets.
+        let rank = |spare: &NodeId| {
+            let count =
+                |nodes: &BTreeSet<NodeId>| count_in_zone(view, nodes.iter().copied(), *spare);
+            (count(&nodes), Reverse(count(&spares)))
+        };
+        let best = spares.iter().copied().min_by_key(rank)?;
+        spares.remove(&best);
+        nodes.insert(best);
+    }
+    Some(Change::Form(nodes))
+}
+
+/// Moves a set on to its next phase, once the present one is over.
+fn next_phase(view: &Overview, gid: Gid) -> Option<Change> {
+    let registry = &view.registry;
+    match registry.sets[&gid].phase {
+        Phase::Founding if gid == FIRST_SET => {
+            has_voters(view, gid, registry.founders.min(registry.replicas))
+                .then_some(Change::Admit(gid))
+        }
+        Phase::Founding
+            if registry.nodes_of(gid).all(|it| registry.is_staying(it) && view.is_up(it)) =>
+        {
+            has_voters(view, gid, registry.replicas).then_some(Change::Admit(gid))
+        }
+        Phase::Founding => Some(Change::Drain(gid)),
+        Phase::Serving => {
+            let is_lost = view.shards.as_ref()?.lost.contains(&gid) && gid != FIRST_SET;
+            is_lost.then_some(Change::Drain(gid))
+        }
+        Phase::Draining => {
+            let shards = view.shards.as_ref()?;
+            let is_needed = shards.joined.contains_key(&gid) || shards.draining.contains(&gid);
+            (!is_needed).then_some(Change::Drop(gid))
+        }
+    }
+}
+
+/// Returns whether each group of a set has as many voters as `nodes` nodes allow: an odd number.
+fn has_voters(view: &Overview, gid: Gid, nodes: usize) -> bool {
+    let voters = if nodes.is_multiple_of(2) { nodes.saturating_sub(1) } else { nodes };
+    view.memberships(gid).is_some_and(|all| all.iter().all(|it| it.voters.len() >= voters))
+}
+
+/// Lets a serving group join the sharded store, and a draining one leave it.
+fn join_or_leave(view: &Overview, gid: Gid) -> Option<Step> {
+    let shards = view.shards.as_ref().filter(|shards| !shards.lost.contains(&gid))?;
+    let change = match (view.registry.sets[&gid].phase, shards.joined.contains_key(&gid)) {
+        (Phase::Serving, false) => {
+            let membership = &view.leader(GroupId::Shards(gid))?.membership;
+            let members =
+                membership.members().map(|(node, it)| (node, it.address.clone())).collect();
+            shardmaster::Change::Join(
+                [(gid, JoiningGroup { members, identity: membership.group })].into(),
+            )
+        }
+        (Phase::Draining, true) => {
+            shardmaster::Change::Leave { gids: [gid].into(), allow_empty: false }
+        }
+        _ => return None,
+    };
+    Some(Step::Shardmaster(shards.latest, change))
+}
+
+/// Describes the step in the past tense, for the leader's log.
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use MembershipChange::{AddLearner, Move, Promote, Remove};
+        match self {
+            Self::Members { group, change, .. } => match change {
+                AddLearner(NodeId(id), _) => write!(f, "{group}: added node {id} as a learner"),
+                Promote(NodeId(id)) => write!(f, "{group}: promoted node {id}"),
+                Remove(NodeId(id)) => write!(f, "{group}: removed node {id}"),
+                Move(NodeId(id), address) => write!(f, "{group}: moved node {id} to {address}"),
+            },
+            Self::Shardmaster(_, shardmaster::Change::Join(groups)) => {
+                groups.keys().try_for_each(|gid| write!(f, "{gid} joined the sharded store"))
+            }
+            Self::Shardmaster(..) => f.write_str("a draining group left the sharded store"),
+            Self::Registry(Command(_, change)) => match change {
+                Change::Assign(NodeId(id), gid) => write!(f, "assigned node {id} to {gid}"),
+                Change::Leave { node: NodeId(id), successor: Some(NodeId(new)), .. } => {
+                    write!(f, "chose node {new} to replace node {id}")
+                }
+                Change::Leave { node: NodeId(id), .. } => write!(f, "began to remove node {id}"),
+                Change::Retire(NodeId(id)) => write!(f, "retired node {id}"),
+                Change::Form(nodes) => {
+                    write!(f, "formed a group of {}", name_nodes(nodes.iter().copied()))
+                }
+                Change::Admit(gid) => write!(f, "{gid} has its voters"),
+                Change::Drain(gid) => write!(f, "gave up {gid}"),
+                Change::Drop(gid) => write!(f, "dissolved {gid}"),
+                Change::Found(_) | Change::Register(_) | Change::Move(..) => {
+                    write!(f, "{change:?}")
+                }
+            },
+        }
+    }
+}
+
+/// Returns `node 2` or `nodes 2, 3`.
+fn name_nodes(nodes: impl Iterator<Item = NodeId>) -> String {
+    let ids = Vec::from_iter(nodes.map(|node| node.0.to_string()));
+    format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, ids.join(", "))
+}

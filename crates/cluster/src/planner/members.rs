@@ -1,0 +1,85 @@
+//! The next change that makes the members of a group those of its replica set.
+//!
+//! A node of the set is added as a learner. It is promoted to replace a voter that leaves, or together
+//! with a second learner. So a group has an even number of voters only between two changes: with two
+//! voters either failure stops it, and with one voter and a learner only one does.
+
+use paxos::{
+    ChangeError, Member, MembershipChange,
+    replace::{Replacement, Step, has_caught_up},
+};
+use protocol::NodeId;
+
+use crate::{
+    overview::{LeaderReport, Overview},
+    registry::GroupId,
+};
+
+pub(super) fn next_change(
+    view: &Overview,
+    group: GroupId,
+    leader: &LeaderReport,
+) -> Option<MembershipChange> {
+    let wanted = Vec::from_iter(view.registry.staying(group.set()));
+    let unwanted_learner = leader.membership.learners.keys().find(|node| !wanted.contains(node));
+    correct_address(view, leader)
+        .or(unwanted_learner.copied().map(MembershipChange::Remove))
+        .or_else(|| wanted.iter().find_map(|node| add(view, group, leader, *node)))
+        .or_else(|| change_voters(view.registry.replicas, &wanted, leader))
+}
+
+fn change_voters(
+    replicas: usize,
+    wanted: &[NodeId],
+    leader: &LeaderReport,
+) -> Option<MembershipChange> {
+    let LeaderReport { membership, peers, .. } = leader;
+    let peer = |node: NodeId| peers.iter().find(|peer| peer.node == node);
+    let learners = membership.learners.keys().copied();
+    let ready = Vec::from_iter(learners.filter(|node| peer(*node).is_some_and(has_caught_up)));
+    let promotion = ready.first().copied().map(MembershipChange::Promote);
+    // Of several voters that leave, a dead one goes first.
+    let unwanted = membership.voters.keys().copied().filter(|node| !wanted.contains(node));
+    let old = unwanted.min_by_key(|node| peer(*node).is_none_or(has_caught_up));
+    let voters = membership.voters.len();
+    if voters.is_multiple_of(2) {
+        let can_grow = voters < replicas && wanted.iter().any(|node| !membership.is_voter(*node));
+        return if can_grow { promotion } else { old.map(MembershipChange::Remove) };
+    }
+    let Some(old) = old else { return promotion.filter(|_| voters < replicas && ready.len() >= 2) };
+    let new = *ready.first()?;
+    match (Replacement { old, new, member: membership.learners[&new].clone() })
+        .next_step(membership, peers)
+    {
+        Ok(Step::Change(change)) => Some(change),
+        _ => None,
+    }
+}
+
+/// Adds `node` once it has created its replica. A leaving member that has its address goes first.
+fn add(
+    view: &Overview,
+    group: GroupId,
+    leader: &LeaderReport,
+    node: NodeId,
+) -> Option<MembershipChange> {
+    let replica = view.replica(group, node).filter(|replica| !replica.has_membership)?;
+    let member = Member::new(replica.disk?, &view.registry.nodes.get(&node)?.address);
+    let change = MembershipChange::AddLearner(node, member);
+    match leader.membership.apply(&change) {
+        Err(ChangeError::AddressInUse(old)) if !view.registry.is_staying(old) => {
+            Some(MembershipChange::Remove(old))
+        }
+        result => result.ok().map(|_| change),
+    }
+}
+
+/// Tells the group of a member that has registered a new address, and answers there.
+fn correct_address(view: &Overview, leader: &LeaderReport) -> Option<MembershipChange> {
+    leader.membership.members().find_map(|(node, member)| {
+        let address = &view.registry.nodes.get(&node)?.address;
+        let has_moved = *address != member.address && view.is_up(node);
+        let change = has_moved.then(|| MembershipChange::Move(node, address.clone()))?;
+        leader.membership.apply(&change).is_ok().then_some(change)
+    })
+}

@@ -1,0 +1,412 @@
+//! The registry: the nodes of a cluster, and the replica set of each.
+//!
+//! It is a replicated state machine. Each [`Command`] names the version from which it was planned,
+//! so it takes effect at most once, and never after another leader's change.
+//!
+//! ```text
+//! node:  Register ─▶ spare ─▶ Assign or Form ─▶ in a set ─▶ Leave ─▶ Retire
+//! set:   Form ─▶ founding ─▶ Admit ─▶ serving ─▶ Drain ─▶ draining ─▶ Drop
+//! ```
+
+#![deny(clippy::disallowed_methods)]
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use bytes::Bytes;
+use paxosrsm::{
+    Codec, LazySnapshot, RequestError, SnapshotReader, StateMachine,
+    client_service::RequestValidator, impl_codec, read_serde,
+};
+use protocol::{ClusterId, DiskId, Gid, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// The set that also holds the registry, the shardmaster and the lock service. It never drains.
+pub const FIRST_SET: Gid = Gid(1);
+/// The maximum number of nodes that are not retired.
+pub const MAX_NODES: usize = 256;
+/// The maximum length of an address or a zone, in bytes.
+pub const MAX_NAME_BYTES: usize = paxos::MAX_ADDRESS_BYTES;
+/// The number of node ids, and of group ids, that [`Registry::skip_ids`] skips.
+const SKIPPED_IDS: u16 = 1_000;
+/// The number of versions that [`Registry::skip_ids`] skips.
+const SKIPPED_VERSIONS: u64 = 1_000_000;
+/// The first byte of a snapshot.
+const FORMAT_VERSION: u8 = 1;
+
+/// The nodes and replica sets of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Registry {
+    /// Rises with each change. It is 0 before [`Change::Found`].
+    pub version: u64,
+    /// The cluster id of all nodes.
+    pub cluster: ClusterId,
+    /// The number of nodes in a complete set: 1, 3 or 5.
+    pub replicas: usize,
+    /// The number of nodes that must register before the store serves.
+    pub founders: usize,
+    /// The nodes that are not retired.
+    pub nodes: BTreeMap<NodeId, NodeEntry>,
+    /// The replica sets, by the id of their group of the sharded store.
+    pub sets: BTreeMap<Gid, ReplicaSet>,
+    /// The nodes that have left for good.
+    pub retired: BTreeSet<NodeId>,
+    /// The groups whose replicas are to be deleted. A mere absence would not do, because a recovered
+    /// registry may lack a group that has data.
+    pub dropped: BTreeSet<Gid>,
+    last_node: NodeId,
+    last_gid: Gid,
+}
+
+/// What the registry knows about one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeEntry {
+    /// The random id of the node's data directory.
+    pub disk: DiskId,
+    /// Where the others reach the node, as `HOST:PORT`.
+    pub address: String,
+    /// The node's failure domain. Empty if it has none.
+    pub zone: String,
+    /// Whether the node is to be taken out of its groups and retired. This is never undone.
+    pub is_leaving: bool,
+}
+
+/// The nodes that hold the replicas of one group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaSet {
+    /// The nodes, including those that are leaving.
+    pub nodes: BTreeSet<NodeId>,
+    /// The node that founds the set's groups alone. The others join them.
+    pub founder: NodeId,
+    /// What the shardmaster is to do with the group.
+    pub phase: Phase,
+}
+
+/// The part of its life that a replica set is in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    /// The group is getting its voters. It has never been offered shards, so it can be abandoned.
+    Founding,
+    /// The group is to own shards.
+    Serving,
+    /// The group is to hand its shards over.
+    Draining,
+}
+
+/// One of the Paxos groups of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum GroupId {
+    /// A group of the sharded store.
+    Shards(Gid),
+    /// The registry.
+    Registry,
+    /// The shardmaster.
+    Shardmaster,
+    /// The lock service.
+    Locks,
+}
+
+/// A change of the registry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    /// Sets the state of a new cluster; see [`Registry::founded`].
+    Found(Box<Registry>),
+    /// Gives a new disk the next node id. If another node has its address, that node's disk is gone:
+    /// it leaves, and the new node takes its place.
+    Register(NodeEntry),
+    /// Sets the address and the zone of a node.
+    Move(NodeId, String, String),
+    /// Adds a spare to a set.
+    Assign(NodeId, Gid),
+    /// Lets a node leave.
+    Leave {
+        /// The node.
+        node: NodeId,
+        /// A spare that takes its place.
+        successor: Option<NodeId>,
+        /// A set that drains, so that the node is no longer needed or gets a successor.
+        drain: Option<Gid>,
+    },
+    /// Forgets a leaving node that no group has as a member.
+    Retire(NodeId),
+    /// Makes a set of these spares, with the next group id.
+    Form(BTreeSet<NodeId>),
+    /// Lets a founding set serve.
+    Admit(Gid),
+    /// Lets a set drain.
+    Drain(Gid),
+    /// Dissolves a set that has drained. Its nodes become spares.
+    Drop(Gid),
+}
+
+/// A [`Change`], and the version to which it applies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Command(pub u64, pub Change);
+
+/// The result of a [`Command`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Response(pub Result<(), Refusal>);
+
+/// The reason why the registry has refused a change. Nothing was changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Refusal {
+    /// The registry has another version by now.
+    #[error("the registry has changed meanwhile")]
+    Outdated,
+    /// There are [`MAX_NODES`] nodes, or all ids are used.
+    #[error("a cluster has at most {MAX_NODES} nodes at a time, and 65535 in its life")]
+    Full,
+    /// The change does not fit the nodes or sets that it names.
+    #[error("the change does not fit the registry")]
+    Invalid,
+}
+
+impl StateMachine for Registry {
+    type Command = Command;
+    type Response = Response;
+    type Query = Bytes;
+    type QueryResult = Self;
+    type Scheduler = ();
+
+    fn apply(&mut self, Command(version, change): Command) -> Response {
+        if version != self.version {
+            return Response(Err(Refusal::Outdated));
+        }
+        let mut next = Self { version: version + 1, ..self.clone() };
+        Response(next.change(change).map(|()| *self = next))
+    }
+
+    fn query(&self, _: Bytes) -> Self {
+        self.clone()
+    }
+
+    fn snapshot(&self) -> LazySnapshot {
+        LazySnapshot::from_serde(FORMAT_VERSION, self.clone())
+    }
+
+    fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self> {
+        read_serde(FORMAT_VERSION, input)
+    }
+}
+
+impl Registry {
+    /// Makes a change. After a refusal, the caller must discard this state.
+    fn change(&mut self, change: Change) -> Result<(), Refusal> {
+        match change {
+            Change::Found(founded) => {
+                require(self.nodes.is_empty() && founded.version == self.version)?;
+                *self = *founded;
+            }
+            Change::Register(entry) => self.register(entry)?,
+            Change::Move(node, address, zone) => {
+                let entry = self.nodes.get_mut(&node).ok_or(Refusal::Invalid)?;
+                (entry.address, entry.zone) = (address, zone);
+                require(entry.is_valid())?;
+            }
+            Change::Assign(node, gid) => self.assign(node, gid)?,
+            Change::Leave { node, successor, drain } => {
+                self.nodes.get_mut(&node).ok_or(Refusal::Invalid)?.is_leaving = true;
+                if let Some(successor) = successor {
+                    self.assign(successor, self.set_of(node).ok_or(Refusal::Invalid)?)?;
+                }
+                drain.map_or(Ok(()), |gid| self.change(Change::Drain(gid)))?;
+            }
+            Change::Retire(node) => {
+                require(self.nodes.remove(&node).is_some_and(|entry| entry.is_leaving))?;
+                self.sets.values_mut().for_each(|set| _ = set.nodes.remove(&node));
+                self.retired.insert(node);
+            }
+            Change::Form(nodes) => {
+                self.last_gid.0 = self.last_gid.0.checked_add(1).ok_or(Refusal::Full)?;
+                let founder = *nodes.first().ok_or(Refusal::Invalid)?;
+                let set = ReplicaSet { nodes: BTreeSet::new(), founder, phase: Phase::Founding };
+                self.sets.insert(self.last_gid, set);
+                nodes.into_iter().try_for_each(|node| self.assign(node, self.last_gid))?;
+            }
+            Change::Admit(gid) => {
+                let set = self.sets.get_mut(&gid).filter(|set| set.phase == Phase::Founding);
+                set.ok_or(Refusal::Invalid)?.phase = Phase::Serving;
+            }
+            Change::Drain(gid) => {
+                let set = self.sets.get_mut(&gid).filter(|_| gid != FIRST_SET);
+                set.ok_or(Refusal::Invalid)?.phase = Phase::Draining;
+            }
+            Change::Drop(gid) => {
+                require(self.sets.remove(&gid).is_some_and(|set| set.phase == Phase::Draining))?;
+                self.dropped.insert(gid);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a node, unless its disk is known.
+    fn register(&mut self, entry: NodeEntry) -> Result<(), Refusal> {
+        require(entry.is_valid() && !entry.is_leaving)?;
+        if self.node_with(entry.disk).is_some() {
+            return Ok(());
+        }
+        let id = self.last_node.0.checked_add(1).filter(|_| self.nodes.len() < MAX_NODES);
+        self.last_node = NodeId(id.ok_or(Refusal::Full)?);
+        let earlier =
+            self.nodes.iter().find(|(_, it)| it.address == entry.address && !it.is_leaving);
+        let earlier = earlier.map(|(node, _)| *node);
+        self.nodes.insert(self.last_node, entry);
+        let Some(node) = earlier else { return Ok(()) };
+        let is_needed =
+            self.set_of(node).is_some_and(|gid| self.sets[&gid].phase != Phase::Draining);
+        self.change(Change::Leave {
+            node,
+            successor: is_needed.then_some(self.last_node),
+            drain: None,
+        })
+    }
+
+    fn assign(&mut self, node: NodeId, gid: Gid) -> Result<(), Refusal> {
+        require(self.is_spare(node) && self.staying(gid).count() < self.replicas)?;
+        self.sets.get_mut(&gid).ok_or(Refusal::Invalid)?.nodes.insert(node);
+        Ok(())
+    }
+
+    /// Returns version 1 of a new cluster, in which `founder` is node 1 and the whole first set.
+    #[must_use]
+    pub fn founded(
+        cluster: ClusterId,
+        replicas: usize,
+        founders: usize,
+        founder: NodeEntry,
+    ) -> Self {
+        let node = NodeId(1);
+        let set = ReplicaSet { nodes: [node].into(), founder: node, phase: Phase::Founding };
+        Self {
+            version: 1,
+            cluster,
+            replicas,
+            founders,
+            nodes: [(node, founder)].into(),
+            sets: [(FIRST_SET, set)].into(),
+            last_node: node,
+            last_gid: FIRST_SET,
+            ..Self::default()
+        }
+    }
+
+    /// Skips the ids and versions that a lost majority may have issued.
+    pub fn skip_ids(&mut self) {
+        self.version += SKIPPED_VERSIONS;
+        self.last_node.0 = self.last_node.0.saturating_add(SKIPPED_IDS);
+        self.last_gid.0 = self.last_gid.0.saturating_add(SKIPPED_IDS.into());
+    }
+
+    /// Returns this state with other addresses for some nodes.
+    #[must_use]
+    pub fn with_addresses(mut self, addresses: &BTreeMap<NodeId, String>) -> Self {
+        for (node, entry) in &mut self.nodes {
+            entry.address = addresses.get(node).unwrap_or(&entry.address).clone();
+        }
+        self
+    }
+
+    /// Returns the node that has this disk.
+    #[must_use]
+    pub fn node_with(&self, disk: DiskId) -> Option<NodeId> {
+        self.nodes.iter().find(|(_, entry)| entry.disk == disk).map(|(node, _)| *node)
+    }
+
+    /// Returns the set that `node` is in.
+    #[must_use]
+    pub fn set_of(&self, node: NodeId) -> Option<Gid> {
+        self.sets.iter().find(|(_, set)| set.nodes.contains(&node)).map(|(gid, _)| *gid)
+    }
+
+    /// Returns whether `node` is listed and not leaving.
+    #[must_use]
+    pub fn is_staying(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|entry| !entry.is_leaving)
+    }
+
+    /// Returns whether `node` stays and is in no set.
+    #[must_use]
+    pub fn is_spare(&self, node: NodeId) -> bool {
+        self.is_staying(node) && self.set_of(node).is_none()
+    }
+
+    /// Iterates over the nodes of a set, including those that are leaving.
+    pub fn nodes_of(&self, gid: Gid) -> impl Iterator<Item = NodeId> + Clone {
+        self.sets.get(&gid).into_iter().flat_map(|set| &set.nodes).copied()
+    }
+
+    /// Iterates over the nodes of a set that are not leaving.
+    pub fn staying(&self, gid: Gid) -> impl Iterator<Item = NodeId> + Clone {
+        self.nodes_of(gid).filter(|node| self.is_staying(*node))
+    }
+
+    /// Returns the zone of `node`, which is empty if it has none.
+    #[must_use]
+    pub fn zone(&self, node: NodeId) -> &str {
+        self.nodes.get(&node).map_or("", |entry| &entry.zone)
+    }
+
+    /// Returns how many of the [`founders`](Self::founders) have yet to register.
+    #[must_use]
+    pub fn missing_founders(&self) -> usize {
+        self.founders.saturating_sub(self.last_node.0.into())
+    }
+}
+
+fn require(condition: bool) -> Result<(), Refusal> {
+    if condition { Ok(()) } else { Err(Refusal::Invalid) }
+}
+
+impl NodeEntry {
+    fn is_valid(&self) -> bool {
+        (1..=MAX_NAME_BYTES).contains(&self.address.len()) && self.zone.len() <= MAX_NAME_BYTES
+    }
+}
+
+impl GroupId {
+    /// Iterates over the groups that a replica set holds.
+    pub fn of_set(gid: Gid) -> impl Iterator<Item = Self> + Clone {
+        let count = if gid == FIRST_SET { 4 } else { 1 };
+        [Self::Shards(gid), Self::Registry, Self::Shardmaster, Self::Locks].into_iter().take(count)
+    }
+
+    /// Returns the set that holds this group.
+    #[must_use]
+    pub fn set(self) -> Gid {
+        if let Self::Shards(gid) = self { gid } else { FIRST_SET }
+    }
+
+    /// Returns the id by which requests name this group. Only those of the sharded store have one.
+    #[must_use]
+    pub fn gid(self) -> Gid {
+        if let Self::Shards(gid) = self { gid } else { Gid::NONE }
+    }
+}
+
+impl fmt::Display for GroupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Shards(gid) => gid.fmt(f),
+            Self::Registry => f.write_str("registry"),
+            Self::Shardmaster => f.write_str("shardmaster"),
+            Self::Locks => f.write_str("locks"),
+        }
+    }
+}
+
+/// Anyone may read the registry. Only nodes change it, because they check what it cannot.
+impl RequestValidator for Registry {
+    const SERVICE: &'static str = "registry";
+
+    fn validate_command(node: Option<NodeId>, command: &Bytes) -> Result<(), RequestError> {
+        node.and(Command::decode(command)).map(drop).ok_or(RequestError::Malformed)
+    }
+
+    fn validate_query(_: Option<NodeId>, _: &Bytes) -> Result<(), RequestError> {
+        Ok(())
+    }
+}
+
+impl_codec!(Registry, Command, Response);

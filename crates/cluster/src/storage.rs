@@ -1,0 +1,185 @@
+//! A node's data directory: one file of its own, and a subdirectory for each replica.
+//!
+//! ```text
+//! node           its id, its copy of the registry, and the list of its replicas
+//! group-1/       a log and snapshots, as under `synod serve`
+//! registry/  shardmaster/  locks/       only on the first set
+//! ```
+//!
+//! The file decides which replicas exist. A subdirectory is complete before the file lists it, and is
+//! deleted after the file has stopped listing it. So a crash never leaves half a replica in use.
+
+use std::{collections::BTreeSet, fs, io, path::PathBuf, sync::Arc};
+
+use protocol::{DiskId, Gid, NodeId, record};
+use serde::{Deserialize, Serialize};
+use wal::{Disk, NodeStorage, OpenError, RealDisk, storage::SnapshotExecutor};
+
+use crate::{
+    NodeError,
+    registry::{FIRST_SET, GroupId, Registry},
+};
+
+/// The name of a node's own file.
+pub const NODE_FILE: &str = "node";
+/// The start of that file, with the version of its format. A CRC32C of the rest follows.
+const MAGIC: &[u8] = b"SYNODNOD\x01";
+/// The size of a log segment of the groups that hold no keys. It keeps the first start short.
+const SMALL_SEGMENT_BYTES: u64 = 2 << 20;
+
+/// A directory with subdirectories. [`Directory`] is the real one; a simulation brings its own.
+pub trait Storage: Send + Sync + 'static {
+    /// Opens the subdirectory `name`, or with `""` the directory itself. Creates it if it is missing.
+    fn disk(&self, name: &str) -> Result<Arc<dyn Disk>, OpenError>;
+
+    /// Returns the names of the subdirectories.
+    fn list(&self) -> io::Result<Vec<String>>;
+
+    /// Deletes a subdirectory. A crash may leave any part of it.
+    fn remove(&self, name: &str) -> io::Result<()>;
+
+    /// Returns the options of a replica's log, and who does its snapshot I/O.
+    fn options(&self, group: GroupId) -> (wal::Config, SnapshotExecutor) {
+        let mut config = wal::Config::default();
+        if !group.gid().is_some() {
+            config.segment_bytes = SMALL_SEGMENT_BYTES;
+        }
+        (config, SnapshotExecutor::Thread)
+    }
+}
+
+/// A directory in the file system.
+pub struct Directory(pub PathBuf);
+
+impl Storage for Directory {
+    fn disk(&self, name: &str) -> Result<Arc<dyn Disk>, OpenError> {
+        let path = if name.is_empty() { self.0.clone() } else { self.0.join(name) };
+        Ok(Arc::new(RealDisk::create(&path)?))
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        let entries = fs::read_dir(&self.0)?.collect::<io::Result<Vec<_>>>()?.into_iter();
+        let dirs = entries.filter(|entry| entry.path().is_dir());
+        Ok(dirs.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        fs::remove_dir_all(self.0.join(name))
+    }
+}
+
+/// Returns the name of the subdirectory of a replica.
+#[must_use]
+pub fn directory_name(group: GroupId) -> String {
+    group.to_string().replace(' ', "-")
+}
+
+/// Returns the group whose replica has a subdirectory of this name.
+#[must_use]
+pub fn group_of_directory(name: &str) -> Option<GroupId> {
+    let gid = name.strip_prefix("group-").and_then(|gid| gid.parse().ok()).map_or(FIRST_SET, Gid);
+    GroupId::of_set(gid).find(|group| directory_name(*group) == name)
+}
+
+/// The contents of a node's own file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeFile {
+    /// The node's id.
+    pub id: NodeId,
+    /// The random id of the data directory.
+    pub disk: DiskId,
+    /// The address that the node has last advertised.
+    pub address: String,
+    /// The groups of which the node has a replica.
+    pub replicas: BTreeSet<GroupId>,
+    /// The newest registry that the node has acted on.
+    pub registry: Registry,
+}
+
+/// A data directory, locked against other processes. All its methods block.
+#[derive(Clone)]
+pub struct DataDir {
+    storage: Arc<dyn Storage>,
+    root: Arc<dyn Disk>,
+}
+
+impl DataDir {
+    /// Locks the directory, and reads its file. There is none before the node has got an id.
+    ///
+    /// # Errors
+    ///
+    /// If the directory is in use or damaged, or belongs to a server of one layer.
+    pub fn open(storage: Arc<dyn Storage>) -> Result<(Self, Option<NodeFile>), NodeError> {
+        let dir = Self { root: storage.disk("")?, storage };
+        let damaged =
+            |problem: &str| NodeError::Damaged(format!("{} {problem}", dir.root.location()));
+        let (files, present) = (dir.root.list().map_err(failed)?, dir.groups()?);
+        if files.iter().any(|name| name == wal::IDENTITY_FILE) {
+            let hint = "use that command, or another --data";
+            let location = dir.root.location();
+            return Err(NodeError::Config(format!("{location} belongs to `synod serve`: {hint}")));
+        }
+        if !files.iter().any(|name| name == NODE_FILE) {
+            return match present.is_empty() {
+                true => Ok((dir, None)),
+                false => Err(damaged("has replicas, but has lost its file `node`")),
+            };
+        }
+        let bytes = wal::read_file(&*dir.root, NODE_FILE).map_err(failed)?;
+        let checked = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk());
+        let checked = checked.filter(|(crc, body)| **crc == crc32c::crc32c(body).to_le_bytes());
+        let file = checked.and_then(|(_, body)| record::decode::<NodeFile>(body).ok());
+        let file =
+            file.ok_or_else(|| damaged("has a file `node` that is corrupt or not Synod's"))?;
+        if let Some(group) = file.replicas.difference(&present).next() {
+            return Err(damaged(&format!("has lost its subdirectory {}", directory_name(*group))));
+        }
+        Ok((dir, Some(file)))
+    }
+
+    /// Replaces the file durably, and then deletes the subdirectories that it does not list.
+    pub fn save(&self, file: &NodeFile) -> Result<(), NodeError> {
+        let mut body = Vec::new();
+        record::encode(file, &mut body);
+        let bytes = [MAGIC, &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
+        wal::write_atomically(&*self.root, NODE_FILE, &bytes).map_err(failed)?;
+        let remove = |group: &GroupId| self.storage.remove(&directory_name(*group));
+        self.groups()?.difference(&file.replicas).try_for_each(remove).map_err(failed)
+    }
+
+    /// Creates an empty replica, and saves `file` with it.
+    pub(crate) fn create(&self, file: &mut NodeFile, group: GroupId) -> Result<(), NodeError> {
+        let (disk, (config, _)) =
+            (self.storage.disk(&directory_name(group))?, self.storage.options(group));
+        wal::init(&*disk, wal::random_disk_id(), file.id, &config)?;
+        file.replicas.insert(group);
+        self.save(file)
+    }
+
+    /// Opens the log and the snapshots of a replica that `file` lists.
+    pub fn open_replica(&self, file: &NodeFile, group: GroupId) -> Result<NodeStorage, NodeError> {
+        let (config, snapshot_executor) = self.storage.options(group);
+        let disk = self.storage.disk(&directory_name(group))?;
+        let storage = NodeStorage::open_on(disk, file.id, config).map_err(|error| match error {
+            OpenError::Empty { dir } => NodeError::Damaged(format!("{dir} has lost its files")),
+            error => error.into(),
+        })?;
+        storage.cluster.save_id(file.registry.cluster).map_err(failed)?;
+        if storage.cluster.id() != Some(file.registry.cluster) {
+            return Err(NodeError::Damaged(format!(
+                "the replica of {group} is from another cluster"
+            )));
+        }
+        // The replica has the log to itself, so its group id need not be a stream id.
+        Ok(NodeStorage { group: group.gid(), snapshot_executor, ..storage })
+    }
+
+    fn groups(&self) -> Result<BTreeSet<GroupId>, NodeError> {
+        let names = self.storage.list().map_err(failed)?;
+        Ok(names.iter().filter_map(|name| group_of_directory(name)).collect())
+    }
+}
+
+fn failed(error: io::Error) -> NodeError {
+    NodeError::Disk("the data directory".to_owned(), error)
+}
