@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::Context;
+use cluster::registry::GroupId;
 use tokio::sync::watch;
 use toml::Table;
 
@@ -30,9 +31,11 @@ pub(crate) const SHARD_SERVICE: &str = "shardkv";
 pub(crate) const LOCKS_SERVICE: &str = "lockmgr";
 pub(crate) const VIEW_SERVICE: &str = "viewservice";
 pub(crate) const PB_SERVICE: &str = "pbservice";
+/// The registry, which only `synod start` runs.
+pub(crate) const REGISTRY_SERVICE: &str = "registry";
 /// The services whose logs hold Paxos records.
-pub(crate) const PAXOS_SERVICES: [&str; 4] =
-    [KV_SERVICE, SHARDMASTER_SERVICE, SHARD_SERVICE, LOCKS_SERVICE];
+pub(crate) const PAXOS_SERVICES: [&str; 5] =
+    [KV_SERVICE, SHARDMASTER_SERVICE, SHARD_SERVICE, LOCKS_SERVICE, REGISTRY_SERVICE];
 
 /// The names of flags, and the values of those that are set.
 pub(crate) type Settings = Vec<(&'static str, Option<String>)>;
@@ -53,7 +56,14 @@ pub(crate) fn read(dir: &Path) -> Result<Table, CliError> {
 /// Returns the service that has claimed the directory, or an empty string if none has.
 pub(crate) fn read_service(dir: &Path) -> String {
     let noted = read(dir).unwrap_or_default();
-    noted.get(SERVICE_KEY).and_then(|service| service.as_str()).unwrap_or_default().to_owned()
+    let service = match data_dir::replica_of_start(dir).map(|(_, group)| group) {
+        Some(GroupId::Shards(_)) => SHARD_SERVICE,
+        Some(GroupId::Registry) => REGISTRY_SERVICE,
+        Some(GroupId::Shardmaster) => SHARDMASTER_SERVICE,
+        Some(GroupId::Locks) => LOCKS_SERVICE,
+        None => noted.get(SERVICE_KEY).and_then(|service| service.as_str()).unwrap_or_default(),
+    };
+    service.to_owned()
 }
 
 /// Returns the flags noted in `dir`. Fails if the directory belongs to another service.

@@ -32,7 +32,7 @@ use wal::{
 
 use crate::{
     commands::wal::inspect_error,
-    data_dir::DataDir,
+    data_dir::{self, DataDir},
     error::{CliError, Exit},
     flags::{ClientFlags, Format},
     output,
@@ -211,6 +211,9 @@ async fn save(flags: &SaveFlags, format: Format) -> Result<(), CliError> {
 
 /// Builds a snapshot from a node's newest intact one and the chosen commands that follow it.
 fn read_directory(dir: &Path) -> Result<(ClusterId, State), CliError> {
+    if data_dir::is_of_start(dir) || data_dir::replica_of_start(dir).is_some() {
+        return Err(store::unsupported_by_sharded("snapshots"));
+    }
     let disk = Arc::new(RealDisk::read_only(dir));
     let missing = OpenError::Empty { dir: dir.display().to_string() };
     let identity = if dir.is_dir() { wal::DiskIdentity::peek(&*disk) } else { Err(missing) };

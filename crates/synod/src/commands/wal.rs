@@ -11,6 +11,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use cluster::storage::{NodeFile, directory_name};
 use histcheck::bytes_to_json;
 use paxos::{Value, agreement::Record, core::NodeRecord};
 use paxosrsm::{Codec, sessions::Command};
@@ -22,6 +23,8 @@ use wal::{
 };
 
 use crate::{
+    commands::start::node_error,
+    data_dir,
     error::{CliError, Exit},
     flags::Format,
     output, settings,
@@ -53,7 +56,9 @@ pub(crate) struct WalFlags {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum WalCommand {
     /// Print every record in log order.
-    #[command(after_help = "Example:\n  synod wal dump data/1 -o json")]
+    #[command(
+        after_help = "Examples:\n  synod wal dump data/1 -o json\n  synod wal dump synod-data/group-1"
+    )]
     Dump {
         /// Read this data directory. The node may be running.
         #[arg(env = "SYNOD_DATA")]
@@ -66,7 +71,7 @@ pub(crate) enum WalCommand {
     ///
     /// Checks the log, the snapshots, the identity, the cluster file and the syntax of the settings.
     /// Does not check whether this version can decode the data, or whether the directory is an old copy.
-    #[command(after_help = "Example:\n  synod wal verify data/1")]
+    #[command(after_help = "Example:\n  synod wal verify synod-data")]
     Verify {
         /// Read this data directory. The node may be running.
         #[arg(env = "SYNOD_DATA")]
@@ -84,10 +89,51 @@ pub(crate) enum WalCommand {
 /// Runs a subcommand of `synod wal`. Fails if the log is missing, unreadable or corrupt.
 pub(crate) fn run(flags: &WalFlags, format: Format) -> Result<(), CliError> {
     match &flags.command {
+        WalCommand::Verify { dir } if data_dir::is_of_start(dir) => verify_replicas(dir, format),
+        WalCommand::Dump { dir, .. } if data_dir::is_of_start(dir) => {
+            let replicas = replica_directories(dir)?;
+            let names = output::comma_separated(replicas.iter().map(|path| path.display()));
+            Err(CliError::usage(match replicas.is_empty() {
+                true => format!("{} belongs to a spare, which has no log", dir.display()),
+                false => format!("each replica has its own log: pass one of {names}"),
+            }))
+        }
         WalCommand::Dump { dir, stream } => dump(dir, *stream, format),
         WalCommand::Verify { dir } => verify(dir, format),
         WalCommand::Export { dir } => export(dir),
     }
+}
+
+/// Returns the subdirectories that the file of a node of `synod start` lists.
+fn replica_directories(dir: &Path) -> Result<Vec<PathBuf>, CliError> {
+    let file = NodeFile::read(&RealDisk::read_only(dir));
+    let file = file.map_err(|error| CliError::new(Exit::CheckFailed, node_error(error, dir)))?;
+    Ok(file.replicas.iter().map(|group| dir.join(directory_name(*group))).collect())
+}
+
+/// Verifies a node of `synod start`, up to its first damaged replica.
+fn verify_replicas(dir: &Path, format: Format) -> Result<(), CliError> {
+    let replicas = replica_directories(dir)?;
+    if replicas.is_empty() {
+        eprintln!("{} belongs to a spare, which has no log", dir.display());
+    }
+    replicas.iter().try_for_each(|replica| {
+        if !replica.is_dir() {
+            let message =
+                format!("{} is missing: {}", replica.display(), data_dir::rebuild_hint(dir));
+            return Err(CliError::new(Exit::CheckFailed, message));
+        }
+        if format != Format::Json {
+            output::print_line(format!("{}:", replica.display()))?;
+        }
+        verify(replica, format)
+    })
+}
+
+/// Returns the next step for a damaged directory: `hint`, unless it is a replica of `synod start`.
+fn repair_hint(dir: &Path, hint: &str) -> String {
+    data_dir::replica_of_start(dir)
+        .map_or(hint.to_owned(), |(data, _)| data_dir::rebuild_hint(&data))
 }
 
 /// Prints the keys and values of a primary/backup server's log as JSON Lines.
@@ -118,8 +164,18 @@ fn export(dir: &Path) -> Result<(), CliError> {
 /// Converts an error from read-only access, where the usual advice to add --bootstrap would
 /// mislead.
 pub(crate) fn inspect_error(dir: &Path, error: OpenError) -> CliError {
-    if let Err(cause) = crate::data_dir::exists(dir) {
+    if let Err(cause) = data_dir::exists(dir) {
         return cause;
+    }
+    if let Some((data, _)) = data_dir::replica_of_start(dir) {
+        let is_empty = matches!(error, OpenError::Empty { .. });
+        let cause = is_empty.then(|| format!("{} has lost its files", dir.display()));
+        if let Some(cause) = cause.or_else(|| data_dir::describe_damage(&error)) {
+            return CliError::new(
+                Exit::CheckFailed,
+                format!("{cause}: {}", data_dir::rebuild_hint(&data)),
+            );
+        }
     }
     match error {
         OpenError::Empty { .. } => {
@@ -143,6 +199,7 @@ fn describe_verdict(dir: &Path, report: &Inspection) -> Result<String, CliError>
         Integrity::Corrupt(corruption) => {
             let hint = "treat its disk as lost (`synod member replace`), and do not start it from \
                 an older copy";
+            let hint = repair_hint(dir, hint);
             let message = format!("the log in {} is corrupt: {corruption}; {hint}", dir.display());
             Err(CliError::new(Exit::CheckFailed, message))
         }
@@ -170,13 +227,14 @@ fn read_cluster_file(dir: &Path, report: &Inspection) -> Result<ClusterFile, Str
     let wal::DiskIdentity { node, disk, .. } = report.identity;
     let problem = match ClusterFile::open(Arc::new(RealDisk::read_only(dir)), node, disk) {
         Err(OpenError::WrongOwner { .. }) => "belongs to another disk",
-        Err(error) => return Err(error.to_string()),
+        Err(error) => return Err(inspect_error(dir, error).message),
         // A service creates the file before its first record.
         Ok(file) if file.exists() || report.streams.is_empty() => return Ok(file),
         Ok(file) if settings::read_service(dir).is_empty() => return Ok(file),
         Ok(_) => "is missing",
     };
-    let hint = "restore this node's file from a backup, or see `synod member replace`";
+    let hint =
+        repair_hint(dir, "restore this node's file from a backup, or see `synod member replace`");
     Err(format!("{} {problem}: {hint}", dir.join(CLUSTER_FILE).display()))
 }
 
@@ -189,8 +247,7 @@ fn check_small_files(dir: &Path, report: &Inspection) -> (SnapshotStore, Option<
     match read_cluster_file(dir, report) {
         Ok(file) => {
             let error = settings::read(dir).err();
-            let damage =
-                error.map(|error| (crate::data_dir::SETTINGS_FILE.to_owned(), error.message));
+            let damage = error.map(|error| (data_dir::SETTINGS_FILE.to_owned(), error.message));
             (store.owned_by(Arc::new(file)), damage)
         }
         Err(message) => (store, Some((CLUSTER_FILE.to_owned(), message))),
@@ -230,8 +287,10 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
             first_lsn.0
         ));
         let mut snapshots = Vec::new();
-        let newest_first = store.list(stream)?;
-        let needed = SnapshotId { stream, index: floors.get(&stream).copied().unwrap_or(0) };
+        // A replica of `synod start` has a log of its own, but names its snapshots by its group.
+        let owner = data_dir::replica_of_start(dir).map_or(stream, |(_, it)| StreamId(it.gid().0));
+        let newest_first = store.list(owner)?;
+        let needed = SnapshotId { stream: owner, index: floors.get(&stream).copied().unwrap_or(0) };
         // A node discards the snapshots of a group that has removed it.
         if records > 0 && newest_first.first().map_or(0, |newest| newest.index) < needed.index {
             damage.get_or_insert(snapshot_damage(dir, &needed, "or a later snapshot is missing"));
@@ -271,6 +330,7 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
         }
     };
     let printed = output::print_json(&json!({
+        "dir": dir.display().to_string(),
         "verdict": verdict,
         "location": location,
         "node": node,
@@ -336,6 +396,7 @@ fn format_record(service: &str, bytes: &[u8]) -> Option<String> {
         }
         settings::SHARD_SERVICE => format_paxos_record::<shardkv::Command>(bytes),
         settings::LOCKS_SERVICE => format_paxos_record::<lockmgr::LogEntry>(bytes),
+        settings::REGISTRY_SERVICE => format_paxos_record::<cluster::registry::Command>(bytes),
         _ => None,
     }
 }

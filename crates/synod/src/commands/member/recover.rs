@@ -5,6 +5,7 @@
 //! as a snapshot, with a [forced](Membership::forced) membership.
 
 mod sharded;
+mod start;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,6 +16,7 @@ use std::{
 };
 
 use clap::Args;
+use cluster::registry::GroupId;
 use futures_util::future::join_all;
 use lockmgr::LockStateMachine;
 use net::{
@@ -34,7 +36,7 @@ use wal::{NodeStorage, OpenError, SnapshotId, StreamId};
 
 use crate::{
     commands::{snapshot::SKIPPED_VERSIONS, status::PROBE_TIMEOUT},
-    data_dir::DataDir,
+    data_dir::{self, DataDir},
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::Format,
@@ -80,6 +82,20 @@ struct Survivor<M> {
 }
 
 pub(super) async fn run(flags: &RecoverFlags, options: Options<'_>) -> Result<(), CliError> {
+    let recovery = Recovery { flags, options };
+    if let Some((data, _)) = data_dir::replica_of_start(&flags.data) {
+        let hint = format!("pass --data {}", data.display());
+        return Err(CliError::usage(format!("a node's replicas are recovered together: {hint}")));
+    }
+    match data_dir::is_of_start(&flags.data) {
+        true => start::run(&recovery).await,
+        false => recover_layer(&recovery).await,
+    }
+}
+
+/// Recovers a node of `synod serve`.
+async fn recover_layer(recovery: &Recovery<'_>) -> Result<(), CliError> {
+    let Recovery { flags, options } = recovery;
     let dir = DataDir::open(&flags.data)?;
     let node = wal::DiskIdentity::peek(&*dir.disk)?.node;
     let (service, noted) = (settings::read_service(&dir.path), settings::read(&dir.path)?);
@@ -103,7 +119,6 @@ pub(super) async fn run(flags: &RecoverFlags, options: Options<'_>) -> Result<()
         );
         return Err(CliError::new(Exit::NotFound, message));
     }
-    let recovery = Recovery { flags, options, node, service: &service };
     match service.as_str() {
         settings::KV_SERVICE => {
             let initial = |_| Sessions::new(kvpaxos::Store::default());
@@ -111,22 +126,19 @@ pub(super) async fn run(flags: &RecoverFlags, options: Options<'_>) -> Result<()
                 store.machine_mut().skip_versions(SKIPPED_VERSIONS);
                 Ok(format!("it has {} keys", store.machine().len()))
             };
-            recovery.run(storages, initial, prepare).await
+            recovery.run(node, storages, initial, prepare).await
         }
         settings::LOCKS_SERVICE => {
             let prepare = async |locks: &mut LockStateMachine, _: &Membership| {
-                locks.revoke_all(SKIPPED_TOKENS);
-                Ok("all sessions end: start it only once the longest lease has run out".to_owned())
+                Ok(prepare_locks(locks).to_owned())
             };
-            recovery.run(storages, |_| LockStateMachine::default(), prepare).await
+            recovery.run(node, storages, |_| LockStateMachine::default(), prepare).await
         }
         settings::SHARDMASTER_SERVICE => {
-            let initial =
-                |_| Sessions::new(ShardMaster::new(<_>::default(), shardmaster::DEFAULT_SHARDS));
             let prepare = async |master: &mut Sessions<ShardMaster>, _: &Membership| {
-                sharded::prepare_master(master.machine_mut()).await
+                sharded::prepare_master(master.machine_mut(), Gid::NONE).await
             };
-            recovery.run(storages, initial, prepare).await
+            recovery.run(node, storages, |_| initial_master(), prepare).await
         }
         _ => {
             let Options { master, timeout, .. } = recovery.options;
@@ -135,16 +147,31 @@ pub(super) async fn run(flags: &RecoverFlags, options: Options<'_>) -> Result<()
             let prepare = async |group: &mut shardkv::Group, membership: &Membership| {
                 sharded::prepare_group(group, membership.group, &master, timeout).await
             };
-            recovery.run(storages, shardkv::Group::new, prepare).await
+            recovery.run(node, storages, shardkv::Group::new, prepare).await
         }
-    }
+    }?;
+    eprintln!(
+        "node {} is now the only member: delete the other directories, start it with `synod serve \
+         {service} --data {}`, and add nodes with `synod member add`",
+        node.0,
+        flags.data.display()
+    );
+    Ok(())
+}
+
+fn initial_master() -> Sessions<ShardMaster> {
+    Sessions::new(ShardMaster::new(<_>::default(), shardmaster::DEFAULT_SHARDS))
+}
+
+/// Ends all sessions, and returns a remark for the operator.
+fn prepare_locks(locks: &mut LockStateMachine) -> &'static str {
+    locks.revoke_all(SKIPPED_TOKENS);
+    "all lock sessions end: start the node only once the longest lease has run out"
 }
 
 struct Recovery<'a> {
     flags: &'a RecoverFlags,
     options: Options<'a>,
-    node: NodeId,
-    service: &'a str,
 }
 
 impl Recovery<'_> {
@@ -152,37 +179,37 @@ impl Recovery<'_> {
     /// remark for the operator.
     async fn run<M: StateMachine>(
         &self,
+        node: NodeId,
         storages: Vec<NodeStorage>,
         initial: impl Fn(Gid) -> M,
         prepare: impl AsyncFn(&mut M, &Membership) -> Result<String, CliError>,
     ) -> Result<(), CliError> {
         let mut survivors = Vec::new();
         for storage in storages {
-            let initial = initial(storage.group);
-            let survivor = Survivor::read(self.node, storage, initial)?;
-            survivor.print(self.options.format)?;
+            let gid = storage.group;
+            let survivor = Survivor::read(node, storage, initial(gid))?;
+            survivor.print(gid.is_some().then_some(GroupId::Shards(gid)), self.options.format)?;
             survivors.push(survivor);
         }
         for survivor in &mut survivors {
             survivor.check_others_are_down().await?;
             eprintln!("{}", prepare(&mut survivor.state.machine, &survivor.membership).await?);
         }
+        self.save(|| survivors.into_iter().try_for_each(Survivor::save))
+    }
+
+    /// Runs `write`, if the operator has accepted the loss.
+    fn save(&self, write: impl FnOnce() -> io::Result<()>) -> Result<(), CliError> {
         if !self.flags.yes {
             let message = "nothing was changed: choose the directory with the most slots and add \
                  --yes; what the group acknowledged after those slots is then lost for good";
             return Err(CliError::new(Exit::Refused, message));
         }
         let data = self.flags.data.display();
-        survivors.into_iter().try_for_each(Survivor::save).map_err(|error| {
+        write().map_err(|error| {
             let hint = "do not start the node until this command has succeeded";
             CliError::new(Exit::Storage, format!("cannot write in {data} ({error}): {hint}"))
-        })?;
-        eprintln!(
-            "node {} is now the only member: delete the other directories, start it with `synod serve {} \
-             --data {data}`, and add nodes with `synod member add`",
-            self.node.0, self.service
-        );
-        Ok(())
+        })
     }
 }
 
@@ -192,8 +219,8 @@ fn refusal(reason: impl std::fmt::Display) -> CliError {
 
 fn node_is_up(NodeId(id): NodeId) -> CliError {
     refusal(format!(
-        "node {id} is up: if the group has a majority, use `synod member replace`; otherwise stop \
-         that node and compare the directories"
+        "node {id} is up: a group with a majority needs no recovery, only a replacement for the lost \
+         node; otherwise stop node {id} and compare the directories"
     ))
 }
 
@@ -244,11 +271,12 @@ impl<M: StateMachine> Survivor<M> {
         Ok(Self { node, storage, state, membership, addresses, promised, log_end, last_record })
     }
 
-    fn print(&self, format: Format) -> Result<(), CliError> {
+    fn print(&self, group: Option<GroupId>, format: Format) -> Result<(), CliError> {
         let (node, gid, slots) = (self.node.0, self.storage.group, self.state.applied.0);
         let object = json!({"node": node, "group": gid.0, "slots": slots,
+            "replica": group.map(|group| group.to_string()),
             "membership": self.membership.number});
-        let of_group = if gid.is_some() { format!(" of {gid}") } else { String::new() };
+        let of_group = group.map_or(String::new(), |group| format!(" of {group}"));
         let text = format!("node {node}{of_group} has {slots} slots, and {}", self.membership);
         output::print_result(format, &object, &text, &text)
     }
@@ -305,6 +333,11 @@ without --yes on each directory that is left, and choose the one with the most s
 GROUP ACKNOWLEDGED AFTER THOSE SLOTS ARE LOST. Recover only one directory, and delete the others: a
 majority of old nodes that cannot reach the new group would serve again.
 
-In a sharded store, recover the shardmaster first, while what is left of the groups runs. A group
-needs the shardmaster: the one in its directory, or the one at --addr. --group selects one of a node's groups. If no directory of a group is left,
-see `synod cluster leave --help`.";
+Under `synod start`, one command recovers all replicas of the node, and its usual line then starts
+it. Keep the nodes of the other groups running, and recover group 1 first.
+
+Under `synod serve`, recover the shardmaster first, while what is left of the groups runs. A group
+needs the shardmaster: the one in its directory, or the one at --addr. --group selects one of a
+node's groups.
+
+If no directory of a group is left, see `synod cluster leave --help`.";

@@ -31,15 +31,18 @@ use crate::{
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Takes back the configurations that the groups have adopted and the shardmaster lacks. It would
-/// otherwise issue their numbers again, with other contents.
-pub(super) async fn prepare_master(master: &mut ShardMaster) -> Result<String, CliError> {
+/// otherwise issue their numbers again, with other contents. The group `stopped` is not asked.
+pub(super) async fn prepare_master(
+    master: &mut ShardMaster,
+    stopped: Gid,
+) -> Result<String, CliError> {
     let store = Connections::new(Arc::new(TcpNetwork), [].into(), std::process::id().into());
     loop {
         let latest = master.latest().clone();
         let gids = latest.groups.keys().chain(latest.removed.keys());
         let (mut newer, mut current, mut silent) = (BTreeMap::new(), Vec::new(), Vec::new());
-        for &gid in gids.filter(|gid| !latest.is_lost(**gid)) {
-            let maps = adopted_maps(&store, gid, &latest).await;
+        for &gid in gids.filter(|gid| **gid != stopped && !latest.is_lost(**gid)) {
+            let maps = adopted_maps(store.group(gid, &latest)).await;
             match maps.iter().map(|map| map.num).max() {
                 _ if !latest.groups.contains_key(&gid) => {}
                 Some(num) => current.push((gid, num.next().max(latest.groups[&gid].since))),
@@ -58,7 +61,7 @@ pub(super) async fn prepare_master(master: &mut ShardMaster) -> Result<String, C
                  directory, or stop that group and later declare it lost"
             )));
         }
-        let mut remark = format!("it goes on from {}", latest.num);
+        let mut remark = format!("the shardmaster goes on from {}", latest.num);
         if !silent.is_empty() {
             let silent = output::comma_separated(silent.iter());
             remark += &format!("; these groups do not answer and may have a later one: {silent}");
@@ -68,8 +71,7 @@ pub(super) async fn prepare_master(master: &mut ShardMaster) -> Result<String, C
 }
 
 /// Returns the configuration of each replica of a group that answers.
-async fn adopted_maps(store: &Connections, gid: Gid, map: &ShardMap) -> Vec<ShardMap> {
-    let group = store.group(gid, map);
+pub(super) async fn adopted_maps(group: paxosrsm::Connections<Group>) -> Vec<ShardMap> {
     let ask = async |node| match QueryResult::decode(
         &group.query_once(node, Query::LocalMap.to_bytes()).await.ok()?,
     )? {
@@ -79,27 +81,67 @@ async fn adopted_maps(store: &Connections, gid: Gid, map: &ShardMap) -> Vec<Shar
     join_all(group.servers().iter().copied().map(ask)).await.into_iter().flatten().collect()
 }
 
-/// Repeats the steps of moves that the group has lost and the others have seen.
-///
-/// The group must not serve a shard that it has handed over. Nor may it wait for one that it has
-/// reported as received, because the old owner has dropped that.
+/// The shardmaster from which a group learns what it has missed.
+pub(super) enum Master<'a> {
+    Running(&'a mut shardmaster::Client),
+    /// The state of one that is recovered together with the group.
+    Recovered(&'a ShardMaster),
+}
+
+impl Master<'_> {
+    async fn overview(&mut self) -> Result<Overview, CliError> {
+        match self {
+            Self::Running(client) => {
+                client.overview().await.map_err(|error| no_master(error.into()))
+            }
+            Self::Recovered(state) => match state.query(shardmaster::Query::Overview) {
+                shardmaster::QueryResult::Overview(overview) => Ok(overview),
+                _ => unreachable!("the query has one kind of result"),
+            },
+        }
+    }
+
+    async fn map(&mut self, num: ConfigNum) -> Result<ShardMap, CliError> {
+        match self {
+            Self::Running(client) => Ok(client.map(Some(num)).await?),
+            Self::Recovered(state) => Ok(state.map(num).expect("the overview covers it").clone()),
+        }
+    }
+}
+
+fn no_master(CliError { exit, message }: CliError) -> CliError {
+    let hint = "a group needs its shardmaster; start or recover that first, or pass --addr";
+    CliError::new(exit, format!("nothing was changed: {hint} ({message})"))
+}
+
+/// Lets a group [`catch_up`] with the shardmaster that runs at `master`.
 pub(super) async fn prepare_group(
     group: &mut Group,
     identity: GroupIdentity,
     master: &Endpoints,
     timeout: Duration,
 ) -> Result<String, CliError> {
-    let (gid, seed) = (group.gid(), std::process::id().into());
-    let no_master = |CliError { exit, message }| {
-        let hint = "a group needs its shardmaster; start or recover that first, or pass --addr";
-        CliError::new(exit, format!("nothing was changed: {hint} ({message})"))
-    };
-    let flags = ClientFlags { addr: Some(master.clone()), timeout };
+    let (flags, seed) =
+        (ClientFlags { addr: Some(master.clone()), timeout }, std::process::id().into());
     let master = StoreAddr::find(&flags, Need::Shardmaster).await.map_err(no_master)?.nodes();
     let store = Connections::new(Arc::new(TcpNetwork), master.0, seed);
     let mut master = shardmaster::Client::new(store.master().clone(), seed);
     master.timeout = timeout;
-    let overview = master.overview().await.map_err(|error| no_master(error.into()))?;
+    catch_up(group, identity, Master::Running(&mut master), &store, timeout).await
+}
+
+/// Repeats the steps of moves that the group has lost and the others have seen.
+///
+/// The group must not serve a shard that it has handed over. Nor may it wait for one that it has
+/// reported as received, because the old owner has dropped that.
+pub(super) async fn catch_up(
+    group: &mut Group,
+    identity: GroupIdentity,
+    mut master: Master<'_>,
+    store: &Connections,
+    timeout: Duration,
+) -> Result<String, CliError> {
+    let (gid, overview) = (group.gid(), master.overview().await?);
     let is_listed = overview.map.group_info(gid).is_some_and(|info| info.identity == identity);
     if group.map().num > overview.map.num {
         let num = group.map().num;
@@ -120,7 +162,7 @@ pub(super) async fn prepare_group(
     }
     let installed = overview.installed.get(&gid).copied().unwrap_or_default();
     let maps = missed_maps(group, &overview, installed, &mut master).await?;
-    let elsewhere = served_elsewhere(group, &maps, &overview, &store, timeout).await?;
+    let elsewhere = served_elsewhere(group, &maps, &overview, store, timeout).await?;
 
     let mut emptied = finish_moves(group, &elsewhere, installed);
     for map in maps {
@@ -150,7 +192,7 @@ async fn missed_maps(
     group: &Group,
     overview: &Overview,
     installed: ConfigNum,
-    master: &mut shardmaster::Client,
+    master: &mut Master<'_>,
 ) -> Result<Vec<ShardMap>, CliError> {
     let first = group.map().num.next().max(overview.map.since(group.gid()).unwrap_or_default());
     let last = installed.next().max(first).min(overview.map.num);
@@ -159,7 +201,7 @@ async fn missed_maps(
     }
     let mut maps = Vec::new();
     for num in first.0..=last.0 {
-        maps.push(master.map(Some(ConfigNum(num))).await?);
+        maps.push(master.map(ConfigNum(num)).await?);
     }
     Ok(maps)
 }
