@@ -11,7 +11,7 @@ use crate::{
     AdminError,
     connections::{Connections, addrs_of},
     founding::Description,
-    message::{Reply, Request, SLOW_CONNECT_TIMEOUT, describe},
+    message::{Reply, Request, SLOW_CONNECT_TIMEOUT, describe, describe_all},
     overview::{Contacts, Overview},
     registry::{FIRST_SET, Registry},
 };
@@ -32,6 +32,22 @@ pub async fn discover(
     timeout: Duration,
 ) -> Result<BTreeMap<NodeId, Addr>, AdminError> {
     Ok(addrs_of(&find_registry(network, addrs, timeout).await?, FIRST_SET))
+}
+
+/// Asks every node for its copy of the registry, and returns the newest with what its nodes report.
+/// This needs no leader, so it serves to recover a cluster from the copy `known` of a stopped node.
+pub async fn survey(network: &Arc<dyn Network>, mut known: Registry) -> Overview {
+    loop {
+        let addrs = known.nodes.values().map(|entry| entry.address.clone()).collect();
+        let nodes = describe_all(network, addrs).await.into_values().flatten();
+        let copies = nodes.filter_map(|node| Some(node.member?.1));
+        let newer = copies.filter(|it| it.cluster == known.cluster && it.version > known.version);
+        // A newer copy may list further nodes.
+        let Some(newest) = newer.max_by_key(|copy| copy.version) else { break };
+        known = newest;
+    }
+    let connections = Connections::new(network, &Identity::client());
+    connections.observe(&known, &known, &mut Contacts::default()).await
 }
 
 /// Returns the registry of the first node that answers with one.

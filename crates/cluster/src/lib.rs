@@ -64,7 +64,7 @@ pub mod registry;
 mod router;
 pub mod storage;
 
-pub use admin::{Admin, discover};
+pub use admin::{Admin, discover, survey};
 pub use bytes::Bytes;
 pub use client::{Client, Error};
 pub use config::{Config, DEFAULT_ADDR};

@@ -96,6 +96,23 @@ pub struct NodeFile {
     pub registry: Registry,
 }
 
+impl NodeFile {
+    /// Reads the file in the directory `root`, which need not be locked.
+    ///
+    /// # Errors
+    ///
+    /// If the file is missing or corrupt.
+    pub fn read(root: &dyn Disk) -> Result<Self, NodeError> {
+        let bytes = wal::read_file(root, NODE_FILE).map_err(failed)?;
+        let checked = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk());
+        let checked = checked.filter(|(crc, body)| **crc == crc32c::crc32c(body).to_le_bytes());
+        checked.and_then(|(_, body)| record::decode(body).ok()).ok_or_else(|| {
+            let problem = "has a file `node` that is corrupt or not Synod's";
+            NodeError::Damaged(format!("{} {problem}", root.location()))
+        })
+    }
+}
+
 /// A data directory, locked against other processes. All its methods block.
 #[derive(Clone)]
 pub struct DataDir {
@@ -125,12 +142,7 @@ impl DataDir {
                 false => Err(damaged("has replicas, but has lost its file `node`")),
             };
         }
-        let bytes = wal::read_file(&*dir.root, NODE_FILE).map_err(failed)?;
-        let checked = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk());
-        let checked = checked.filter(|(crc, body)| **crc == crc32c::crc32c(body).to_le_bytes());
-        let file = checked.and_then(|(_, body)| record::decode::<NodeFile>(body).ok());
-        let file =
-            file.ok_or_else(|| damaged("has a file `node` that is corrupt or not Synod's"))?;
+        let file = NodeFile::read(&*dir.root)?;
         if let Some(group) = file.replicas.difference(&present).next() {
             return Err(damaged(&format!("has lost its subdirectory {}", directory_name(*group))));
         }
