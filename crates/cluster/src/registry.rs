@@ -152,7 +152,7 @@ pub struct Response(pub Result<(), Refusal>);
 /// The reason why the registry has refused a change. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// The registry has another version by now.
+    /// The registry has another version, or is not founded yet. Read it again.
     #[error("the registry has changed meanwhile")]
     Outdated,
     /// There are [`MAX_NODES`] nodes, or all ids are used.
@@ -171,7 +171,9 @@ impl StateMachine for Registry {
     type Scheduler = ();
 
     fn apply(&mut self, Command(version, change): Command) -> Response {
-        if version != self.version {
+        // Other nodes can reach the founder before it has logged the first change.
+        let is_early = self.version == 0 && !matches!(change, Change::Found(_));
+        if version != self.version || is_early {
             return Response(Err(Refusal::Outdated));
         }
         let mut next = Self { version: version + 1, ..self.clone() };

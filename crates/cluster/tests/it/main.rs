@@ -1,1 +1,19 @@
-//! Tests of `cluster`.
+//! Tests of the registry, the planner and the nodes.
+#![allow(unreachable_pub, reason = "a test program exports nothing")]
+
+// Helpers, without tests
+mod model;
+mod simulation;
+
+// The parts that are free of I/O
+mod founding;
+mod planner;
+mod random_plans;
+mod registry;
+
+// Real nodes in virtual time
+mod nodes;
+mod whole_store;
+
+// A node on a real disk and port
+mod embedded;

@@ -1,0 +1,205 @@
+//! A cluster reduced to what the planner sees. The registry and the memberships are the real types;
+//! replicas catch up and shards move when the test says so.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use cluster::{
+    overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
+    planner::{RemovalRefusal, Step, plan, plan_removal},
+    registry::{Change, Command, GroupId, NodeEntry, Registry},
+};
+use paxos::{Member, Membership, MembershipChange, PeerHealth};
+use paxosrsm::StateMachine;
+use protocol::{ClusterId, DiskId, NodeId, Time};
+
+pub const DOWN_AFTER: Duration = Duration::from_secs(30);
+/// The time of one round.
+pub const ROUND: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub struct Model {
+    pub registry: Registry,
+    pub groups: BTreeMap<GroupId, Arc<Membership>>,
+    pub shards: ShardsReport,
+    pub down: BTreeSet<NodeId>,
+    /// The learners that have not caught up.
+    pub lagging: BTreeSet<NodeId>,
+    pub contacts: Contacts,
+    pub now: Time,
+    last_disk: u64,
+}
+
+pub fn entry(disk: u64, address: &str, zone: &str) -> NodeEntry {
+    NodeEntry { disk: DiskId(disk), address: address.into(), zone: zone.into(), is_leaving: false }
+}
+
+impl Model {
+    /// Founds a cluster of one node for each character of `zones`, and lets it settle.
+    pub fn settled(replicas: usize, zones: &str) -> Self {
+        let mut model = Self::founded(replicas, zones);
+        model.settle();
+        model
+    }
+
+    /// Like [`settled`](Self::settled), but before the planner's first step. `-` is no zone.
+    pub fn founded(replicas: usize, zones: &str) -> Self {
+        let zone = |index: usize| zones[index..=index].replace('-', "");
+        let registry =
+            Registry::founded(ClusterId(1), replicas, zones.len(), entry(0, "0", &zone(0)));
+        let mut model = Self { registry, ..Self::default() };
+        (1..zones.len()).for_each(|index| _ = model.join(&zone(index)));
+        model
+    }
+
+    pub fn join(&mut self, zone: &str) -> NodeId {
+        self.register(&(self.last_disk + 1).to_string(), zone)
+    }
+
+    /// Restarts `node` with an empty disk, and returns its new id.
+    pub fn wipe(&mut self, node: NodeId) -> NodeId {
+        let NodeEntry { address, zone, .. } = self.registry.nodes[&node].clone();
+        self.down.insert(node);
+        self.register(&address, &zone)
+    }
+
+    fn register(&mut self, address: &str, zone: &str) -> NodeId {
+        self.last_disk += 1;
+        self.change(Change::Register(entry(self.last_disk, address, zone)));
+        self.registry.node_with(DiskId(self.last_disk)).unwrap()
+    }
+
+    pub fn change(&mut self, change: Change) {
+        self.registry.apply(Command(self.registry.version, change)).0.unwrap();
+    }
+
+    pub fn remove(&mut self, node: NodeId) -> Result<(), RemovalRefusal> {
+        plan_removal(&self.observe(), node)?.into_iter().for_each(|change| self.change(change));
+        Ok(())
+    }
+
+    pub fn is_up(&self, node: NodeId) -> bool {
+        !self.down.contains(&node) && self.registry.nodes.contains_key(&node)
+    }
+
+    pub fn voters(&self, group: GroupId) -> Vec<u16> {
+        self.groups[&group].voters.keys().map(|node| node.0).collect()
+    }
+
+    /// Lets one round pass, and returns what the registry's leader sees.
+    pub fn observe(&mut self) -> Overview {
+        self.now = self.now.plus(ROUND);
+        let round = self.registry.nodes.keys().map(|node| (*node, self.is_up(*node))).collect();
+        let contacts = self.contacts.update(self.now, &round);
+        for (gid, set) in &self.registry.sets {
+            for group in GroupId::of_set(*gid).filter(|_| !self.down.contains(&set.founder)) {
+                self.groups.entry(group).or_insert_with(|| {
+                    let founder = &self.registry.nodes[&set.founder];
+                    let member = Member::new(founder.disk, &founder.address);
+                    Arc::new(Membership::founded([(set.founder, member)].into()))
+                });
+            }
+        }
+        let groups = self.registry.sets.keys().copied().flat_map(GroupId::of_set);
+        let groups: BTreeMap<_, _> = groups.map(|group| (group, self.report(group))).collect();
+        let shards = groups[&GroupId::Shardmaster].leader.as_ref().map(|_| self.shards.clone());
+        Overview {
+            registry: self.registry.clone(),
+            contacts,
+            groups,
+            shards,
+            down_after: DOWN_AFTER,
+        }
+    }
+
+    fn report(&self, group: GroupId) -> GroupReport {
+        let Some(membership) = self.groups.get(&group) else { return GroupReport::default() };
+        let running = self.registry.nodes_of(group.set()).filter(|node| self.is_up(*node));
+        let replica = |node| {
+            let (disk, has_membership) =
+                (self.registry.nodes[&node].disk, membership.member(node).is_some());
+            (node, ReplicaReport { disk: Some(disk), has_membership, bytes: 0 })
+        };
+        let health = |node| {
+            let lag =
+                self.is_up(node).then_some(if self.lagging.contains(&node) { 1000 } else { 0 });
+            PeerHealth { node, last_contact: lag.map(|_| Duration::ZERO), lag, ..<_>::default() }
+        };
+        let leader = membership.voters.keys().copied().find(|node| self.is_up(*node));
+        let leader = leader.filter(|_| self.has_majority(membership)).map(|node| {
+            let peers =
+                membership.members().filter(|(id, _)| *id != node).map(|(id, _)| health(id));
+            LeaderReport { node, membership: Arc::clone(membership), peers: peers.collect() }
+        });
+        let replicas = running.filter(|node| !membership.is_retired(*node)).map(replica).collect();
+        GroupReport { replicas, leader }
+    }
+
+    pub fn has_majority(&self, membership: &Membership) -> bool {
+        membership.is_quorum(|node| self.is_up(node))
+    }
+
+    /// Executes a step with the checks that the real receiver makes. Returns whether it took effect.
+    pub fn execute(&mut self, step: &Step) -> bool {
+        match step {
+            Step::Registry(command) => self.registry.apply(command.clone()).0.is_ok(),
+            Step::Members { group, expected, change, .. } => {
+                let old = &self.groups[group];
+                let new = old.apply(change).ok().filter(|new| {
+                    old.number == *expected && self.has_majority(old) && self.has_majority(new)
+                });
+                if let (Some(_), MembershipChange::AddLearner(node, _)) = (&new, change) {
+                    self.lagging.insert(*node);
+                }
+                new.map(|new| self.groups.insert(*group, Arc::new(new))).is_some()
+            }
+            Step::Shardmaster(latest, _) if *latest != self.shards.latest => false,
+            Step::Shardmaster(_, change) => {
+                match change {
+                    shardmaster::Change::Join(groups) => {
+                        self.shards.joined.extend(groups.keys().map(|gid| (*gid, 1)))
+                    }
+                    shardmaster::Change::Leave { gids, .. } => {
+                        self.shards.joined.retain(|gid, _| !gids.contains(gid));
+                        self.shards.draining.extend(gids);
+                    }
+                    other => panic!("the planner does not make {other:?}"),
+                }
+                self.shards.latest = self.shards.latest.next();
+                true
+            }
+        }
+    }
+
+    /// Lets all learners catch up, and all shards arrive.
+    pub fn finish_copies(&mut self) {
+        self.lagging.clear();
+        self.shards.draining.clear();
+    }
+
+    /// Runs rounds for `time`, and returns the steps that took effect.
+    pub fn run(&mut self, time: Duration) -> Vec<Step> {
+        let (end, mut done) = (self.now.plus(time), Vec::new());
+        while self.now < end {
+            self.finish_copies();
+            let steps = plan(&self.observe());
+            done.extend(steps.into_iter().filter(|step| self.execute(step)));
+        }
+        done
+    }
+
+    /// Runs until no step has taken effect for longer than any timer.
+    pub fn settle(&mut self) -> Vec<Step> {
+        let mut done = Vec::new();
+        for _ in 0..100 {
+            match &mut self.run(DOWN_AFTER + 5 * ROUND) {
+                steps if steps.is_empty() => return done,
+                steps => done.append(steps),
+            }
+        }
+        panic!("the planner does not come to rest: {:?}", done.last());
+    }
+}

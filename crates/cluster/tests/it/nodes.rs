@@ -1,0 +1,195 @@
+//! Founding, joining, restarts and new addresses, with real nodes in virtual time.
+
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+
+use cluster::{Config, Node, NodeError, storage::Storage};
+use net::limits::MAX_HANDSHAKES;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::simulation::{Simulation, TIMEOUT, addr};
+
+/// Returns the error with which a node refuses to start, or stops.
+async fn failure(config: Config) -> NodeError {
+    match Node::start(config).await {
+        Ok(mut node) => timeout(TIMEOUT, node.wait()).await.expect("it stops").unwrap_err(),
+        Err(error) => error,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn three_nodes_found_one_cluster_in_any_order() {
+    for order in [[1, 2, 3, 4], [4, 3, 2, 1], [2, 4, 1, 3]] {
+        let mut simulation = Simulation::new(0);
+        for machine in order {
+            sleep(Duration::from_secs(3)).await;
+            simulation.start(machine).await;
+        }
+        simulation.client().await.put("key", "value").await.unwrap();
+        let view = simulation.wait_for_layout(4, 1).await;
+        assert!(view.memberships(protocol::Gid(1)).unwrap().iter().all(|it| it.voters.len() == 3));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_empty_nodes_wait_for_the_survivor_and_found_nothing() {
+    let mut simulation = Simulation::with(3, 1).await;
+    simulation.kill(3).await;
+    simulation.wipe(1).await;
+    simulation.wipe(2).await;
+    sleep(Duration::from_secs(10)).await;
+    simulation.start(3).await;
+    sleep(Duration::from_secs(10)).await;
+    for machine in [1, 2] {
+        assert_eq!(simulation.storages[&machine].disk("").unwrap().list().unwrap(), [""; 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn group_serves_after_a_power_failure_before_the_registry_is_back() {
+    let mut simulation = Simulation::with(6, 2).await;
+    let view = simulation.wait_for_layout(6, 2).await;
+    let client = simulation.client().await.with_timeout(Duration::from_secs(2));
+    let keys = Vec::from_iter((0..8).map(|key| key.to_string()));
+    for key in &keys {
+        client.put(key.clone(), "value").await.unwrap();
+    }
+    let first_set = Vec::from_iter(view.registry.nodes_of(protocol::Gid(1)));
+    let mut others = Vec::new();
+    for machine in 1..=6 {
+        others.extend((!first_set.contains(&simulation.id(machine).await)).then_some(machine));
+    }
+    for machine in 1..=6 {
+        simulation.kill(machine).await;
+    }
+    for machine in others {
+        simulation.start(machine).await;
+    }
+    let mut found = 0;
+    for key in &keys {
+        found += usize::from(client.get(key.clone()).await.is_ok_and(|value| value.is_some()));
+    }
+    assert!((1..keys.len()).contains(&found), "{found} keys are in group 2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_move_to_new_addresses_one_by_one_and_all_at_once() {
+    let mut simulation = Simulation::with(6, 2).await;
+    let client = simulation.client().await;
+    client.put("key", "value").await.unwrap();
+    let move_machines = async |simulation: &mut Simulation, machines: &[u16]| {
+        for machine in machines {
+            simulation.kill(*machine).await;
+        }
+        for machine in machines {
+            let storage = simulation.storages.remove(machine).unwrap();
+            simulation.storages.insert(machine + 10, storage);
+            simulation.start(machine + 10).await;
+            sleep(Duration::from_secs(2)).await;
+        }
+        simulation.wait_for_layout(6, 2).await
+    };
+    move_machines(&mut simulation, &[1]).await;
+    move_machines(&mut simulation, &[5]).await;
+    assert_eq!(client.get("key").await.unwrap(), Some("value".into()));
+
+    simulation.join = [21, 12, 13].map(addr).into();
+    let view = move_machines(&mut simulation, &[11, 2, 3, 4, 15, 6]).await;
+    assert!(view.registry.retired.is_empty());
+    let client = simulation.client().await;
+    for key in 0..8 {
+        client.put(key.to_string(), "value").await.unwrap();
+    }
+    // This needs the groups to reach the shardmaster and each other.
+    simulation.remove(16).await;
+    assert_eq!(client.get("key").await.unwrap(), Some("value".into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_of_a_running_node_does_not_start() {
+    let mut simulation = Simulation::with(3, 1).await;
+    simulation.storages.insert(4, simulation.storages[&2].crash_image(0));
+    assert!(matches!(failure(simulation.config(4)).await, NodeError::Copy(at) if at == "db2:7001"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn retired_node_that_returns_is_told_and_keeps_its_files() {
+    let mut simulation = Simulation::with(3, 1).await;
+    simulation.start(4).await;
+    simulation.kill(2).await;
+    let view = simulation.wait_for_layout(3, 1).await;
+    for _ in 0..2 {
+        let error = failure(simulation.config(2)).await;
+        assert!(
+            matches!(error, NodeError::Retired(node) if view.registry.retired.contains(&node)),
+            "{error}"
+        );
+    }
+    assert_eq!(simulation.storages[&2].list().unwrap().len(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_replica_stays_gone_after_a_crash_in_its_deletion() {
+    let mut simulation = Simulation::with(3, 1).await;
+    for machine in 4..=6 {
+        simulation.start(machine).await;
+    }
+    simulation.wait_for_layout(6, 2).await;
+    simulation.storages[&5].is_removal_cut_short.store(true, Relaxed);
+    simulation.remove(4).await;
+    assert!(matches!(simulation.exit(5).await, Err(NodeError::Disk(..))));
+    simulation.kill(5).await;
+    assert_eq!(simulation.storages[&5].list().unwrap(), ["group-2"]);
+    simulation.start(5).await;
+    simulation.wait_for_layout(5, 1).await;
+    for machine in [5, 6] {
+        assert_eq!(simulation.storages[&machine].list().unwrap(), [""; 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_without_a_part_of_its_directory_does_not_start() {
+    let mut simulation = Simulation::with(3, 1).await;
+    simulation.kill(2).await;
+    let intact = simulation.storages[&2].crash_image(0);
+    for lost in ["", "locks"] {
+        simulation.storages.insert(2, intact.crash_image(0));
+        simulation.storages[&2].remove(lost).unwrap();
+        assert!(matches!(failure(simulation.config(2)).await, NodeError::Damaged(_)), "{lost}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_could_found_a_second_cluster_does_not_start() {
+    let mut simulation = Simulation::new(0);
+    for join in [vec![], vec![addr(1)]] {
+        let error = failure(Config { join, ..simulation.config(1) }).await;
+        assert!(error.to_string().contains("--single-node"), "{error}");
+    }
+    let single = Config { join: Vec::new(), is_single_node: true, ..simulation.config(1) };
+    let _node = Node::start(single).await.unwrap();
+    assert!(matches!(failure(simulation.config(2)).await, NodeError::NotAdmitted(..)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_of_another_cluster_does_not_start() {
+    let mut simulation = Simulation::with(3, 1).await;
+    let single = Config { join: Vec::new(), is_single_node: true, ..simulation.config(4) };
+    let node = Node::start(single).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    let both = Config { join: vec![addr(1), addr(4)], ..simulation.config(5) };
+    assert!(matches!(failure(both).await, NodeError::TwoClusters(..)));
+    node.shutdown().await.unwrap();
+    assert!(matches!(failure(simulation.config(4)).await, NodeError::OtherCluster(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_callers_do_not_keep_clients_out() {
+    let simulation = Simulation::with(3, 1).await;
+    let (network, mut silent) = (simulation.network("stranger"), Vec::new());
+    for machine in [1, 2, 3].repeat(2 * MAX_HANDSHAKES) {
+        silent.push(network.connect(&addr(machine)).await.unwrap());
+    }
+    let start = Instant::now();
+    simulation.client().await.put("key", "value").await.unwrap();
+    assert!(start.elapsed() < Duration::from_secs(1));
+}

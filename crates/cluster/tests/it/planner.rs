@@ -1,0 +1,224 @@
+//! The planner's rules, one situation at a time.
+
+use std::time::Duration;
+
+use cluster::{
+    overview::Contacts,
+    planner::{FORM_AFTER, RemovalRefusal, Severity, findings},
+    registry::{Change, FIRST_SET, GroupId},
+};
+use protocol::{Gid, NodeId};
+
+use crate::model::{DOWN_AFTER, Model, ROUND};
+
+const GROUP_1: GroupId = GroupId::Shards(FIRST_SET);
+const GROUP_2: GroupId = GroupId::Shards(Gid(2));
+
+/// Settles, and returns the steps that concern `group` or the registry's nodes, as the log has them.
+fn story(model: &mut Model, group: GroupId) -> Vec<String> {
+    let others = Vec::from_iter(
+        GroupId::of_set(FIRST_SET).filter(|it| *it != group).map(|it| format!("{it}:")),
+    );
+    let steps = model.settle().into_iter().map(|step| step.to_string());
+    steps.filter(|step| !others.iter().any(|other| step.starts_with(other))).collect()
+}
+
+#[track_caller]
+fn assert_finding(model: &mut Model, severity: Severity, text: &str) {
+    let found =
+        Vec::from_iter(findings(&model.observe()).into_iter().map(|it| (it.severity, it.text)));
+    assert!(matches!(&found[..], [(s, t)] if *s == severity && t.contains(text)), "{found:?}");
+}
+
+#[test]
+fn two_nodes_are_a_voter_and_a_learner() {
+    let mut model = Model::settled(3, "-");
+    model.join("");
+    assert_eq!(
+        story(&mut model, GROUP_1),
+        ["assigned node 2 to group 1", "group 1: added node 2 as a learner"]
+    );
+    assert_eq!(findings(&model.observe()), []);
+    model.join("");
+    model.settle();
+    GroupId::of_set(FIRST_SET).for_each(|group| assert_eq!(model.voters(group), [1, 2, 3]));
+}
+
+#[test]
+fn store_gets_its_first_group_only_with_all_voters() {
+    let mut model = Model::founded(3, "---");
+    model.down.insert(NodeId(3));
+    model.settle();
+    assert!(model.shards.joined.is_empty());
+    model.down.clear();
+    model.settle();
+    assert!(model.shards.joined.contains_key(&FIRST_SET));
+}
+
+#[test]
+fn three_spares_form_a_group_after_ten_seconds() {
+    let mut model = Model::settled(3, "-----");
+    model.join("");
+    assert_eq!(model.run(FORM_AFTER), []);
+    model.settle();
+    assert_eq!(model.voters(GROUP_2), [4, 5, 6]);
+    assert!(model.shards.joined.contains_key(&Gid(2)));
+}
+
+#[test]
+fn spare_is_kept_back_for_a_silent_node() {
+    let mut model = Model::settled(3, "-----");
+    model.down.insert(NodeId(2));
+    model.join("");
+    model.settle();
+    assert_eq!((model.voters(GROUP_1), model.registry.sets.len()), (vec![1, 3, 4], 1));
+}
+
+#[test]
+fn group_is_abandoned_if_a_node_falls_silent_before_the_join() {
+    let mut model = Model::settled(3, "---");
+    let spares = [(); 3].map(|()| model.join(""));
+    model.run(FORM_AFTER + ROUND);
+    assert_eq!(model.registry.set_of(spares[2]), Some(Gid(2)));
+    model.down.insert(spares[2]);
+    model.settle();
+    assert!(model.registry.dropped.contains(&Gid(2)) && model.shards.joined.len() == 1);
+    model.down.clear();
+    model.settle();
+    assert_eq!(model.registry.set_of(spares[2]), Some(Gid(3)));
+}
+
+#[test]
+fn spare_replaces_a_node_that_stays_down() {
+    let mut model = Model::settled(3, "----");
+    model.down.insert(NodeId(2));
+    assert_eq!(model.run(DOWN_AFTER - 2 * ROUND), []);
+    assert_finding(&mut model, Severity::Waiting, "node 2 is down, and a spare replaces it in 1s");
+    let expected = [
+        "chose node 4 to replace node 2",
+        "group 1: added node 4 as a learner",
+        "group 1: removed node 2",
+        "retired node 2",
+        "group 1: promoted node 4",
+    ];
+    assert_eq!(story(&mut model, GROUP_1), expected);
+}
+
+#[test]
+fn silent_node_stays_without_a_spare() {
+    let mut model = Model::settled(3, "---");
+    model.down.insert(NodeId(2));
+    assert_eq!(model.settle(), []);
+    assert_finding(&mut model, Severity::Blocked, "node 2 is down: start it again, or add a node");
+}
+
+#[test]
+fn new_leader_counts_silence_from_its_election() {
+    let mut model = Model::settled(3, "----");
+    model.down.insert(NodeId(2));
+    assert_eq!(model.run(DOWN_AFTER - ROUND), []);
+    model.contacts = Contacts::default();
+    assert_eq!(model.run(DOWN_AFTER), []);
+    assert_ne!(model.run(ROUND), []);
+}
+
+#[test]
+fn empty_disk_replaces_its_predecessor_at_once() {
+    let mut model = Model::settled(3, "---");
+    model.wipe(NodeId(2));
+    model.run(Duration::from_secs(4));
+    assert_eq!(model.voters(GROUP_1), [1, 3, 4]);
+}
+
+#[test]
+fn nothing_is_removed_without_a_majority() {
+    let mut model = Model::settled(3, "--------");
+    model.down.extend([NodeId(4), NodeId(5)]);
+    assert_eq!(model.settle(), []);
+    assert_finding(&mut model, Severity::Blocked, "group 2 has no majority: start nodes 4, 5");
+    assert_eq!(model.remove(NodeId(4)), Err(RemovalRefusal::NoMajority(Gid(2))));
+}
+
+#[test]
+fn recovered_group_gets_new_nodes() {
+    let mut model = Model::settled(3, "--------");
+    model.down.extend([NodeId(4), NodeId(5)]);
+    model.groups.insert(GROUP_2, model.groups[&GROUP_2].forced(NodeId(6)).into());
+    model.run(DOWN_AFTER / 2);
+    assert_eq!(model.voters(GROUP_2), [6, 7, 8]);
+}
+
+#[test]
+fn removal_promotes_the_spare_before_it_removes_a_live_node() {
+    let mut model = Model::settled(3, "----");
+    model.remove(NodeId(1)).unwrap();
+    let expected = [
+        "group 1: added node 4 as a learner",
+        "group 1: promoted node 4",
+        "group 1: removed node 1",
+        "retired node 1",
+    ];
+    assert_eq!(story(&mut model, GROUP_1), expected);
+    assert_eq!(model.remove(NodeId(1)), Ok(()), "a repeat succeeds");
+    assert_eq!(model.remove(NodeId(9)), Err(RemovalRefusal::NoSuchNode(NodeId(9))));
+}
+
+#[test]
+fn removal_without_a_spare_dissolves_a_group_but_never_the_first() {
+    for (node, voters, spares) in [(5, [1, 2, 3], [4, 6]), (2, [1, 3, 4], [5, 6])] {
+        let mut model = Model::settled(3, "------");
+        model.remove(NodeId(node)).unwrap();
+        model.settle();
+        assert_eq!(model.voters(GROUP_1), voters);
+        assert_eq!(Vec::from_iter(model.observe().spares()), spares.map(NodeId));
+        assert!(model.registry.retired.contains(&NodeId(node)));
+    }
+}
+
+#[test]
+fn removal_that_could_not_finish_is_refused() {
+    let mut model = Model::settled(3, "----");
+    model.remove(NodeId(1)).unwrap();
+    assert_eq!(model.remove(NodeId(2)), Err(RemovalRefusal::NoSpare(NodeId(2))));
+    model.settle();
+    assert_eq!(model.remove(NodeId(2)), Err(RemovalRefusal::NoSpare(NodeId(2))));
+}
+
+#[test]
+fn three_removals_at_once_share_one_draining_group() {
+    let mut model = Model::settled(3, "------");
+    [1, 2, 4].into_iter().for_each(|node| model.remove(NodeId(node)).unwrap());
+    assert_eq!(model.remove(NodeId(5)), Err(RemovalRefusal::NoSpare(NodeId(5))));
+    model.settle();
+    assert_eq!(model.voters(GROUP_1), [3, 5, 6]);
+}
+
+#[test]
+fn either_of_two_nodes_can_be_removed() {
+    for (node, other) in [(1, 2), (2, 1)] {
+        let mut model = Model::settled(3, "--");
+        model.remove(NodeId(node)).unwrap();
+        model.settle();
+        assert_eq!((model.voters(GROUP_1), model.registry.nodes.len()), (vec![other], 1));
+    }
+}
+
+#[test]
+fn sets_span_the_zones_but_repair_does_not_wait_for_one() {
+    let mut model = Model::settled(3, "aabbcc");
+    assert_eq!((model.voters(GROUP_1), model.voters(GROUP_2)), (vec![1, 3, 5], vec![2, 4, 6]));
+    let [_, same_zone] = ["a", "b"].map(|zone| model.join(zone));
+    model.down.insert(NodeId(3));
+    model.settle();
+    assert_eq!(model.registry.set_of(same_zone), Some(FIRST_SET));
+    model.down.insert(NodeId(5));
+    model.settle();
+    assert_finding(&mut model, Severity::Remark, "group 1 has several nodes in zone a");
+}
+
+#[test]
+fn groups_learn_a_new_address() {
+    let mut model = Model::settled(3, "---");
+    model.change(Change::Move(NodeId(2), "new:1".into(), String::new()));
+    assert_eq!(story(&mut model, GROUP_1), ["group 1: moved node 2 to new:1"]);
+}

@@ -1,0 +1,89 @@
+//! The changes that the registry accepts and refuses.
+
+use cluster::registry::{Change, Command, FIRST_SET, MAX_NODES, Refusal, Registry};
+use paxosrsm::{Codec, StateMachine, client_service::RequestValidator};
+use protocol::{ClusterId, DiskId, Gid, NodeId};
+
+use crate::model::{Model, entry};
+
+#[track_caller]
+fn assert_refused(model: &mut Model, change: Change, refusal: Refusal) {
+    let before = model.registry.clone();
+    assert_eq!(model.registry.apply(Command(before.version, change)).0, Err(refusal));
+    assert_eq!(model.registry, before);
+}
+
+#[test]
+fn registry_survives_a_snapshot_and_only_nodes_change_it() {
+    let registry = Model::settled(3, "abcabca").registry;
+    assert_eq!(Registry::restore(&registry.snapshot().into_bytes().into()), Some(registry));
+    let command = Command(1, Change::Register(entry(2, "b:1", "x"))).to_bytes();
+    assert!(Registry::validate_command(Some(NodeId(1)), &command).is_ok());
+    assert!(Registry::validate_command(None, &command).is_err(), "a client has changed it");
+}
+
+#[test]
+fn repeated_registration_gets_the_same_id() {
+    let mut model = Model::settled(3, "---");
+    for _ in 0..2 {
+        model.change(Change::Register(entry(77, "d:1", "")));
+        assert_eq!(model.registry.node_with(DiskId(77)), Some(NodeId(4)));
+        assert_eq!(model.registry.nodes.len(), 4);
+    }
+}
+
+#[test]
+fn command_of_an_earlier_version_is_refused() {
+    let mut model = Model::settled(3, "----");
+    let late = Command(model.registry.version, Change::Form([NodeId(4)].into()));
+    model.join("");
+    assert_eq!(model.registry.apply(late).0, Err(Refusal::Outdated));
+}
+
+#[test]
+fn registration_waits_for_the_founding() {
+    assert_refused(&mut Model::default(), Change::Register(entry(2, "b:1", "")), Refusal::Outdated);
+}
+
+#[test]
+fn spare_is_given_to_one_set_only() {
+    let mut model = Model::settled(3, "-------");
+    let replace =
+        |node| Change::Leave { node: NodeId(node), successor: Some(NodeId(7)), drain: None };
+    model.change(replace(1));
+    assert_refused(&mut model, replace(4), Refusal::Invalid);
+}
+
+#[test]
+fn changes_that_would_lose_data_are_refused() {
+    let mut model = Model::settled(3, "------");
+    for change in [
+        Change::Drain(FIRST_SET),
+        Change::Drop(Gid(2)),
+        Change::Retire(NodeId(2)),
+        Change::Found(Box::new(Registry::founded(ClusterId(2), 3, 1, entry(9, "z:1", "")))),
+        Change::Register(entry(9, "", "")),
+    ] {
+        assert_refused(&mut model, change, Refusal::Invalid);
+    }
+}
+
+#[test]
+fn number_of_nodes_is_bounded() {
+    let mut model = Model::founded(3, &"-".repeat(MAX_NODES));
+    assert_refused(&mut model, Change::Register(entry(9999, "z:1", "")), Refusal::Full);
+}
+
+#[test]
+fn recovered_registry_issues_no_id_that_the_lost_one_has() {
+    let mut lost = Model::settled(3, "---");
+    let mut survivor = lost.registry.clone();
+    let spares = [(); 3].map(|()| lost.join(""));
+    lost.settle();
+    survivor.skip_ids();
+    assert!(survivor.version > lost.registry.version);
+    survivor.apply(Command(survivor.version, Change::Register(entry(99, "z:1", "")))).0.unwrap();
+    let node = survivor.node_with(DiskId(99)).unwrap();
+    survivor.apply(Command(survivor.version, Change::Form([node].into()))).0.unwrap();
+    assert!(node > spares[2] && survivor.set_of(node) > lost.registry.set_of(spares[2]));
+}

@@ -1,0 +1,194 @@
+//! Real nodes on a network and on disks in memory, for tests in virtual time.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use cluster::{
+    Admin, Client, Config, Node, NodeError,
+    overview::Overview,
+    planner::{Severity, findings},
+    registry::GroupId,
+    storage::Storage,
+};
+use net::{Addr, FaultInjector, MemoryNetwork, Network};
+use protocol::{NodeId, Rng};
+use tokio::time::{Instant, sleep, timeout};
+use wal::{Disk, OpenError, SimDisk, storage::SnapshotExecutor};
+
+pub const DOWN_AFTER: Duration = Duration::from_secs(5);
+/// The time limit for any expected event.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub struct SimStorage {
+    pub disks: Mutex<BTreeMap<String, SimDisk>>,
+    /// Whether the deletion of a subdirectory fails after its first file, as if the node had crashed.
+    pub is_removal_cut_short: AtomicBool,
+}
+
+impl SimStorage {
+    /// Returns what a power cut would leave.
+    pub fn crash_image(&self, seed: u64) -> Arc<Self> {
+        let disks = self.disks.lock().unwrap();
+        let disks = disks.iter().map(|(name, disk)| (name.clone(), disk.crash_image(seed)));
+        Arc::new(Self { disks: Mutex::new(disks.collect()), ..Self::default() })
+    }
+}
+
+impl Storage for SimStorage {
+    fn disk(&self, name: &str) -> Result<Arc<dyn Disk>, OpenError> {
+        Ok(Arc::new(self.disks.lock().unwrap().entry(name.to_owned()).or_default().clone()))
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        Ok(self.disks.lock().unwrap().keys().filter(|name| !name.is_empty()).cloned().collect())
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        let mut disks = self.disks.lock().unwrap();
+        if self.is_removal_cut_short.load(Relaxed) {
+            disks[name].remove(wal::IDENTITY_FILE).and_then(|()| disks[name].sync_dir())?;
+            return Err(io::Error::other("the power has failed"));
+        }
+        disks.remove(name);
+        Ok(())
+    }
+
+    fn options(&self, _: GroupId) -> (wal::Config, SnapshotExecutor) {
+        let executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(std::future::ready(()))));
+        (wal::Config { inline: true, ..wal::Config::small() }, executor)
+    }
+}
+
+/// Machines with the names `db1`, `db2` and so on, of which the first three are in `--join`.
+pub struct Simulation {
+    pub faults: FaultInjector,
+    pub rng: Rng,
+    pub join: Vec<Addr>,
+    pub storages: BTreeMap<u16, Arc<SimStorage>>,
+    pub nodes: BTreeMap<u16, Node>,
+    network: Arc<dyn Network>,
+}
+
+pub fn addr(machine: u16) -> Addr {
+    format!("db{machine}:7001").into()
+}
+
+impl Simulation {
+    pub fn new(seed: u64) -> Self {
+        Self {
+            faults: FaultInjector::new(),
+            rng: Rng::new(seed),
+            join: [1, 2, 3].map(addr).into(),
+            storages: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            network: Arc::new(MemoryNetwork::new()),
+        }
+    }
+
+    /// Starts `count` machines, and waits until their layout has `sets` replica sets.
+    pub async fn with(count: u16, sets: usize) -> Self {
+        let mut simulation = Self::new(0);
+        for machine in 1..=count {
+            simulation.start(machine).await;
+        }
+        simulation.wait_for_layout(count.into(), sets).await;
+        simulation
+    }
+
+    pub fn network(&self, label: &str) -> Arc<dyn Network> {
+        Arc::new(self.faults.wrap(Arc::clone(&self.network), label))
+    }
+
+    pub fn config(&mut self, machine: u16) -> Config {
+        Config {
+            listen: addr(machine),
+            join: self.join.clone(),
+            down_after: DOWN_AFTER,
+            snapshot_bytes: 64 << 10,
+            storage: self.storages.entry(machine).or_default().clone(),
+            network: self.network(&format!("db{machine}")),
+            ..Config::new("")
+        }
+    }
+
+    pub async fn start(&mut self, machine: u16) {
+        let node = Node::start(self.config(machine)).await.unwrap();
+        self.nodes.insert(machine, node);
+    }
+
+    /// Cuts the power of a machine.
+    pub async fn kill(&mut self, machine: u16) {
+        let image = self.storages[&machine].crash_image(self.rng.next_u64());
+        self.storages.insert(machine, image);
+        self.nodes.remove(&machine);
+        // Virtual time advances only once the node's tasks have ended.
+        sleep(Duration::from_millis(1)).await;
+    }
+
+    /// Restarts a machine with an empty disk.
+    pub async fn wipe(&mut self, machine: u16) {
+        self.kill(machine).await;
+        self.storages.remove(&machine);
+        self.start(machine).await;
+    }
+
+    /// Waits until a node stops by itself.
+    pub async fn exit(&mut self, machine: u16) -> Result<(), NodeError> {
+        timeout(TIMEOUT, self.nodes.remove(&machine).unwrap().wait()).await.expect("the node stops")
+    }
+
+    fn addrs(&self) -> Vec<Addr> {
+        self.nodes.values().map(|node| node.addr().into()).collect()
+    }
+
+    pub async fn client(&self) -> Client {
+        let addrs = Vec::from_iter(self.addrs().iter().map(Addr::to_string)).join(",");
+        Client::connect_over(self.network("client"), &addrs).await.unwrap()
+    }
+
+    pub async fn admin(&self) -> Admin {
+        Admin::connect(&self.network("admin"), &self.addrs(), TIMEOUT).await.unwrap()
+    }
+
+    /// Returns the id of the node that runs on a machine.
+    pub async fn id(&self, machine: u16) -> NodeId {
+        let nodes = self.admin().await.overview().await.registry.nodes;
+        *nodes.iter().rfind(|(_, entry)| entry.address == addr(machine).as_str()).unwrap().0
+    }
+
+    /// Removes the node on a machine, which must then stop without an error.
+    pub async fn remove(&mut self, machine: u16) {
+        let id = self.id(machine).await;
+        self.admin().await.remove(id).await.unwrap();
+        self.exit(machine).await.unwrap();
+    }
+
+    /// Waits until the registry lists `nodes` running nodes in `sets` sets, and the planner is at rest.
+    pub async fn wait_for_layout(&self, nodes: usize, sets: usize) -> Overview {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            // The leader may not have seen the latest fault yet.
+            sleep(Duration::from_millis(300)).await;
+            let view = self.admin().await.overview().await;
+            let answers = |(group, report): (&GroupId, &cluster::overview::GroupReport)| {
+                report.replicas.keys().copied().eq(view.registry.nodes_of(group.set()))
+            };
+            if (view.registry.nodes.len(), view.registry.sets.len()) == (nodes, sets)
+                && view.groups.iter().all(answers)
+                && view.shards.is_some()
+                && findings(&view).iter().all(|it| it.severity == Severity::Remark)
+            {
+                return view;
+            }
+            assert!(Instant::now() < deadline, "{:?}\n{:?}", findings(&view), view.registry);
+        }
+    }
+}
