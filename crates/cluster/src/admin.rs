@@ -63,6 +63,7 @@ async fn ask_until(
         let cause = match describe(
             network,
             addr.as_str(),
+            None,
             time_left.clamp(RETRY_INTERVAL, SLOW_CONNECT_TIMEOUT),
         )
         .await
@@ -166,7 +167,7 @@ impl Admin {
                 return None;
             }
             // The leader may be a node that has entered the first set since.
-            let call = |node| self.connections.call(&known, node, Request::Describe);
+            let call = |node| self.connections.call(&known, node, Request::Describe(None));
             for reply in futures_util::future::join_all(known.nodes_of(FIRST_SET).map(call)).await {
                 if let Some(Reply::Description(Description { member: Some((_, newer)), .. })) =
                     reply

@@ -1,6 +1,10 @@
 //! The RPC service of a node itself, beside those of its replicas.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use net::{
@@ -31,8 +35,9 @@ pub(crate) const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Asks who the node is. This is the only request that an empty node serves.
-    Describe,
+    /// Asks who the node is. This is the only request that an empty node serves. A node that searches
+    /// for the others gives its own address, so that it is found in turn.
+    Describe(Option<String>),
     /// Asks the node to enter an empty one into the registry.
     Register(NodeEntry),
     /// Asks whether the node is up. The registry's leader adds the registry if the node lacks it.
@@ -101,16 +106,21 @@ pub(crate) async fn ask(
 pub(crate) async fn describe(
     network: &Arc<dyn Network>,
     addr: &str,
+    from: Option<&str>,
     connect_timeout: Duration,
 ) -> Result<Description, String> {
-    match ask(network, addr, Request::Describe, connect_timeout).await? {
+    match ask(network, addr, Request::Describe(from.map(str::to_owned)), connect_timeout).await? {
         Reply::Description(description) => Ok(description),
         _ => Err(CallError::UnexpectedReply.to_string()),
     }
 }
 
 /// Asks all `addrs` at the same time.
-pub(crate) async fn describe_all(network: &Arc<dyn Network>, addrs: Vec<String>) -> Answers {
-    let answers = join_all(addrs.iter().map(|addr| describe(network, addr, CONNECT_TIMEOUT))).await;
-    addrs.into_iter().zip(answers).collect()
+pub(crate) async fn describe_all(
+    network: &Arc<dyn Network>,
+    addrs: &BTreeSet<String>,
+    from: Option<&str>,
+) -> Answers {
+    let calls = addrs.iter().map(|addr| describe(network, addr, from, CONNECT_TIMEOUT));
+    addrs.iter().cloned().zip(join_all(calls).await).collect()
 }

@@ -51,8 +51,8 @@ pub enum Step {
     Shardmaster(ConfigNum, shardmaster::Change),
 }
 
-/// Returns the next steps, which can run at the same time: at most one for the registry, one for the
-/// shardmaster, and one for the members of each group.
+/// Returns the next steps, which can run at the same time. There is at most one for the registry, one
+/// for the shardmaster, and one for the members of each group.
 #[must_use]
 pub fn plan(view: &Overview) -> Vec<Step> {
     let sets = || view.registry.sets.keys().copied();

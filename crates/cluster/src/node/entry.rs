@@ -82,7 +82,7 @@ pub(super) async fn enter(
     let description = me.clone();
     let service = RpcService::from_fn(ConnectionLimits::CLIENT, move |_, request| {
         std::future::ready(Ok(match request {
-            Request::Describe => Reply::Description(description.clone()),
+            Request::Describe(_) => Reply::Description(description.clone()),
             _ => Reply::Unavailable("it is starting".to_owned()),
         }))
     });
@@ -107,17 +107,14 @@ async fn reenter(
     check_settings(config, &file.registry)?;
     let mut address = own_address(config, bound);
     if address.is_none() && !me.join.contains(&file.address) {
-        address = listed_address(
-            me,
-            &describe_all(&config.network, Vec::from_iter(me.join.clone())).await,
-        );
+        address = listed_address(me, &describe_all(&config.network, &me.join, None).await);
         address.as_ref().ok_or_else(|| no_address_error(bound))?;
     }
     let address = address.unwrap_or_else(|| file.address.clone());
     // Two replicas with one disk id could each vote once. So this comes before they start.
     if address != file.address {
         let mut answers =
-            describe_all(&config.network, vec![file.address.clone()]).await.into_values();
+            describe_all(&config.network, &[file.address.clone()].into(), None).await.into_values();
         if answers
             .any(|it| it.is_ok_and(|other| other.disk == me.disk && other.instance != me.instance))
         {
@@ -143,7 +140,7 @@ async fn get_id(config: &Config, bound: &Addr, me: &Description) -> Result<NodeF
     let started = Instant::now();
     let mut report_at = started + REPORT_INTERVAL.0;
     loop {
-        let answers = describe_all(&config.network, Vec::from_iter(me.join.clone())).await;
+        let answers = describe_all(&config.network, &me.join, None).await;
         let address = own_address(config, bound).or_else(|| listed_address(me, &answers));
         if address.is_none() && answers.values().all(Result::is_ok) {
             return Err(no_address_error(bound));

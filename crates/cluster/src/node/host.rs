@@ -22,7 +22,7 @@ use crate::{
     founding::{Answers, Description},
     message::describe_all,
     overview::Overview,
-    registry::{Change, Command, FIRST_SET, Registry},
+    registry::{Change, Command, FIRST_SET, MAX_NAME_BYTES, MAX_NODES, Registry},
     router::Router,
     storage::NodeFile,
 };
@@ -52,6 +52,8 @@ pub(super) struct State {
     pub(super) overview: Option<Overview>,
     /// For a node that has answered at another address than the registry's: those two addresses.
     moved: BTreeMap<NodeId, (String, String)>,
+    /// Addresses that others have named, to be tried in the next search. At most [`MAX_NODES`].
+    candidates: BTreeSet<String>,
 }
 
 impl Host {
@@ -88,7 +90,8 @@ impl Host {
         let (registry, state) = (self.registry.borrow(), self.state());
         let is_newer =
             |node, old: &String| registry.nodes.get(node).is_some_and(|it| it.address == *old);
-        let moved = state.moved.iter().filter(|(node, (old, _))| is_newer(*node, old));
+        let moved =
+            state.moved.iter().filter(|(node, (old, new))| old != new && is_newer(*node, old));
         moved
             .map(|(node, (_, new))| (*node, new.clone()))
             .chain([(self.id, self.address.clone())])
@@ -125,9 +128,10 @@ impl Host {
                 let nodes = sets
                     .flat_map(|gid| book.nodes_of(gid))
                     .filter_map(|node| book.nodes.get(&node));
-                let mut addrs = BTreeSet::from_iter(nodes.map(|entry| entry.address.clone()));
+                let mut addrs = std::mem::take(&mut self.state().candidates);
+                addrs.extend(nodes.map(|entry| entry.address.clone()));
                 addrs.extend(self.config.join.iter().map(Addr::to_string));
-                let answers = describe_all(&self.config.network, Vec::from_iter(addrs)).await;
+                let answers = describe_all(&self.config.network, &addrs, Some(&self.address)).await;
                 if let Err(error) = self.learn(&answers) {
                     return error;
                 }
@@ -135,6 +139,13 @@ impl Host {
             self.register_move().await;
             sleep(SEARCH_INTERVAL).await;
         }
+    }
+
+    /// Lets the next search try `addrs`.
+    pub(super) fn note_addresses(&self, addrs: impl IntoIterator<Item = String>) {
+        let candidates = &mut self.state().candidates;
+        let addrs = addrs.into_iter().filter(|addr| addr.len() <= MAX_NAME_BYTES);
+        candidates.extend(addrs.take(MAX_NODES - candidates.len()));
     }
 
     fn learn(&self, answers: &Answers) -> Result<(), NodeError> {
@@ -150,6 +161,7 @@ impl Host {
             } else if *node != self.id {
                 has_found_own = true;
                 self.adopt(registry);
+                self.note_addresses(addresses.values().cloned());
                 let registered =
                     self.registry.borrow().nodes.get(node).map(|it| it.address.clone());
                 let both = registered.zip(addresses.get(node).cloned());

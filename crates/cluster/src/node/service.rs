@@ -26,7 +26,10 @@ pub(super) fn start(host: &Arc<Host>) -> RunningNode {
 async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<Reply, String> {
     let overview = || host.state().overview.clone().ok_or("it does not lead the registry");
     Ok(match request {
-        Request::Describe => Reply::Description(host.describe()),
+        Request::Describe(from) => {
+            host.note_addresses(from);
+            Reply::Description(host.describe())
+        }
         Request::Register(entry) => register(host, entry).await?,
         Request::Poll(news) => {
             if caller.is_some() {
@@ -62,7 +65,7 @@ async fn register(host: &Host, entry: NodeEntry) -> Result<Reply, String> {
     }
     let book = host.address_book();
     let version = host.connections.read(&book, None).await.ok_or(NO_MAJORITY)?.version;
-    let found = describe(&host.config.network, &entry.address, CONNECT_TIMEOUT).await;
+    let found = describe(&host.config.network, &entry.address, None, CONNECT_TIMEOUT).await;
     let cause = found
         .map_or_else(Some, |it| (it.disk != entry.disk).then(|| "another node is there".into()));
     if let Some(cause) = cause {

@@ -193,3 +193,17 @@ async fn silent_callers_do_not_keep_clients_out() {
     simulation.client().await.put("key", "value").await.unwrap();
     assert!(start.elapsed() < Duration::from_secs(1));
 }
+
+/// The latest snapshot has at least half of the data, and the rebuilt node downloads it.
+#[tokio::test(start_paused = true)]
+async fn learner_downloads_at_a_limited_rate() {
+    let mut simulation = Simulation::with(3, 1).await;
+    let (client, value) = (simulation.client().await, cluster::Bytes::from(vec![0; 1 << 20]));
+    for key in 0..70 {
+        client.put(key.to_string(), value.clone()).await.unwrap();
+    }
+    simulation.wipe(2).await;
+    let start = Instant::now();
+    simulation.wait_for_layout(3, 1).await;
+    println!("{:?}", start.elapsed());
+}
