@@ -105,6 +105,10 @@ fn advise_flag(command: &Command, word: &str) -> Option<&'static str> {
         "peers" | "master" | "view" | "locks" | "host" | "port" | "endpoints" if is_client => {
             Some("use --addr HOST:PORT with any node")
         }
+        "peers" | "master" if has("single-node") => Some("use --join HOST:PORT,... without ids"),
+        "id" | "bootstrap" | "groups" if has("single-node") => {
+            Some("omit it, because the cluster gives a new node its id and its group")
+        }
         "store" if is_client => Some("the node at --addr tells the kind of store"),
         "layer" if has("store") => Some("use --store"),
         "seconds" if has("duration") => Some("use --duration, as in --duration 60s"),

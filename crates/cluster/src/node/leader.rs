@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::host::Host;
 use crate::{
     message::CALL_TIMEOUT,
-    overview::{Contacts, Overview},
+    overview::{Contact, Contacts, MAX_SILENCE, Overview},
     planner::{Severity, Step, findings, plan},
     registry::{Change, Command, FIRST_SET, GroupId, Registry},
 };
@@ -60,9 +60,22 @@ async fn round(host: &Host, contacts: &mut Contacts) -> Option<bool> {
     let view = Overview { down_after: host.config.down_after, ..seen };
     let steps = plan(&view);
     let is_busy = findings(&view).iter().any(|finding| finding.severity == Severity::InProgress);
-    host.state().overview = Some(view);
+    let previous = host.state().overview.replace(view.clone());
+    log_silences(previous.as_ref(), &view);
     let results = join_all(steps.iter().map(|step| execute(host, &book, step))).await;
     Some(is_busy || results.contains(&Some(())))
+}
+
+/// Logs each node that has fallen silent or is back. The leader does so once for all replicas.
+fn log_silences(previous: Option<&Overview>, view: &Overview) {
+    for (&node, entry) in &view.registry.nodes {
+        let is_down = |view: &Overview| matches!(view.contact(node), Contact::Silent(time) if time >= MAX_SILENCE);
+        match (previous.is_some_and(is_down), is_down(view)) {
+            (false, true) => tracing::warn!("node {} at {} is down", node.0, entry.address),
+            (true, false) => tracing::info!("node {} is back", node.0),
+            _ => {}
+        }
+    }
 }
 
 async fn execute(host: &Host, book: &Registry, step: &Step) -> Option<()> {
@@ -85,6 +98,10 @@ async fn execute(host: &Host, book: &Registry, step: &Step) -> Option<()> {
             matches!(Codec::decode(&response)?, shardmaster::Response::Changed(_)).then_some(())?;
         }
     }
-    tracing::info!("{step}");
+    match step {
+        // The other groups of the first set take the same steps as group 1.
+        Step::Members { group, .. } if !group.gid().is_some() => tracing::debug!("{step}"),
+        _ => tracing::info!("{step}"),
+    }
     Some(())
 }

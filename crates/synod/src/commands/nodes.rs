@@ -147,10 +147,7 @@ async fn list(view: &Overview, format: Format) -> Result<(), CliError> {
         // Each line of plain output is a node.
         Format::Plain => texts.iter().for_each(|text| eprintln!("{text}")),
         Format::Table => {
-            texts
-                .iter()
-                .flat_map(|text| wrap(text, " ", MAX_WIDTH))
-                .try_for_each(output::print_line)?;
+            texts.iter().flat_map(|text| wrap(text, MAX_WIDTH)).try_for_each(output::print_line)?;
         }
     }
     Ok(())
@@ -191,7 +188,7 @@ fn fit_width(rows: Vec<Vec<String>>) -> Vec<Vec<String>> {
     let room = MAX_WIDTH.saturating_sub(others.map(|column| width(column) + 2).sum());
     let mut fitted = Vec::new();
     for mut row in rows {
-        for line in wrap(&row[REPLICAS_COLUMN], ", ", room) {
+        for line in wrap(&row[REPLICAS_COLUMN], room) {
             row[REPLICAS_COLUMN] = line;
             fitted.push(std::mem::replace(&mut row, vec![String::new(); COLUMNS.len()]));
         }
@@ -199,10 +196,10 @@ fn fit_width(rows: Vec<Vec<String>>) -> Vec<Vec<String>> {
     fitted
 }
 
-/// Breaks `text` after a `separator` wherever a line would exceed `width`.
-fn wrap(text: &str, separator: &str, width: usize) -> Vec<String> {
+/// Breaks `text` after a comma wherever a line would exceed `width`.
+fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
-    for part in text.split_inclusive(separator) {
+    for part in text.split_inclusive(", ") {
         match lines.last_mut() {
             Some(line) if line.len() + part.trim_end().len() <= width => *line += part,
             _ => lines.push(part.to_owned()),

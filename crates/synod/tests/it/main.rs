@@ -33,6 +33,8 @@ mod rolling_restarts;
 mod sharded;
 mod shell;
 mod snapshots;
+mod start;
+mod start_recovery;
 mod status;
 mod tasks;
 mod transactions;
