@@ -36,7 +36,7 @@ pub enum NodeError {
     /// The cluster has removed or replaced the node while it was down.
     #[error(
         "node {} was removed from its cluster: to join as a new node, delete the data directory and \
-         start again", .0.0
+         start again, with a present node in --join", .0.0
     )]
     Retired(NodeId),
     /// The data directory is not that of a node, or some of its files are missing or outdated.

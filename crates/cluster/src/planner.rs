@@ -179,9 +179,22 @@ fn next_phase(view: &Overview, gid: Gid) -> Option<Change> {
         Phase::Draining => {
             let shards = view.shards.as_ref()?;
             let is_needed = shards.joined.contains_key(&gid) || shards.draining.contains(&gid);
-            (!is_needed).then_some(Change::Drop(gid))
+            let change = shards.lost.contains(&gid).then(|| give_up_node(view, gid)).flatten();
+            change.or((!is_needed).then_some(Change::Drop(gid)))
         }
     }
+}
+
+/// Retires the nodes that may have data of a lost group. They keep their files, which a drop of the
+/// group would delete.
+fn give_up_node(view: &Overview, gid: Gid) -> Option<Change> {
+    let is_empty =
+        |node| view.replica(GroupId::Shards(gid), node).is_some_and(|it| !it.has_membership);
+    let node = view.registry.nodes_of(gid).find(|node| !is_empty(*node))?;
+    Some(match view.registry.is_staying(node) {
+        true => Change::Leave { node, successor: None, drain: None },
+        false => Change::Retire(node),
+    })
 }
 
 /// Returns whether each group of a set has as many voters as `nodes` nodes allow: an odd number.

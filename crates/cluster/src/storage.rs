@@ -142,7 +142,11 @@ impl DataDir {
         let mut body = Vec::new();
         record::encode(file, &mut body);
         let bytes = [MAGIC, &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
-        wal::write_atomically(&*self.root, NODE_FILE, &bytes).map_err(failed)?;
+        // A node must be able to start on a full disk.
+        match wal::read_file(&*self.root, NODE_FILE).is_ok_and(|saved| saved == bytes) {
+            true => self.root.sync_dir().map_err(failed)?,
+            false => wal::write_atomically(&*self.root, NODE_FILE, &bytes).map_err(failed)?,
+        }
         let remove = |group: &GroupId| self.storage.remove(&directory_name(*group));
         self.groups()?.difference(&file.replicas).try_for_each(remove).map_err(failed)
     }

@@ -88,7 +88,9 @@ impl Replicas {
             return Ok(());
         }
         for group in self.file.replicas.clone() {
-            if registry.dropped.contains(&group.set()) {
+            // A retired node keeps its files: they may be all that is left of a lost group.
+            if registry.dropped.contains(&group.set()) && !registry.retired.contains(&self.file.id)
+            {
                 self.stop(group).await?;
                 self.file.replicas.remove(&group);
                 tracing::info!("deletes its replica of {group}, which holds no shards");
@@ -133,7 +135,14 @@ impl Replicas {
                 now.is_some() && now != before && now != known
             };
             let has_lost_shardmaster = server.handle.as_ref().is_some_and(|members| {
-                book.nodes_of(FIRST_SET).all(|node| is_new(node, members.borrow().addrs.get(&node)))
+                let members = members.borrow();
+                let mut first_set = book.nodes_of(FIRST_SET);
+                let is_unknown = |node| is_new(node, members.addrs.get(&node));
+                // A replica that has never heard from the shardmaster may know only dead nodes of it.
+                match members.number == 0 && group.set() != FIRST_SET {
+                    true => first_set.any(is_unknown),
+                    false => first_set.all(is_unknown),
+                }
             });
             // A group with a leader changes the addresses in its membership.
             let status = self.host.connections.status(&book, group, self.file.id).await;

@@ -22,7 +22,7 @@ pub(super) fn next_change(
 ) -> Option<MembershipChange> {
     let wanted = Vec::from_iter(view.registry.staying(group.set()));
     let unwanted_learner = leader.membership.learners.keys().find(|node| !wanted.contains(node));
-    correct_address(view, leader)
+    correct_address(view, group, leader)
         .or(unwanted_learner.copied().map(MembershipChange::Remove))
         .or_else(|| wanted.iter().find_map(|node| add(view, group, leader, *node)))
         .or_else(|| change_voters(view.registry.replicas, &wanted, leader))
@@ -56,7 +56,7 @@ fn change_voters(
     }
 }
 
-/// Adds `node` once it has created its replica. A leaving member that has its address goes first.
+/// Adds `node` once it has created its replica.
 fn add(
     view: &Overview,
     group: GroupId,
@@ -65,21 +65,33 @@ fn add(
 ) -> Option<MembershipChange> {
     let replica = view.replica(group, node).filter(|replica| !replica.has_membership)?;
     let member = Member::new(replica.disk?, &view.registry.nodes.get(&node)?.address);
-    let change = MembershipChange::AddLearner(node, member);
-    match leader.membership.apply(&change) {
-        Err(ChangeError::AddressInUse(old)) if !view.registry.is_staying(old) => {
-            Some(MembershipChange::Remove(old))
-        }
-        result => result.ok().map(|_| change),
-    }
+    claim_address(view, group, leader, MembershipChange::AddLearner(node, member))
 }
 
 /// Tells the group of a member that has registered a new address, and answers there.
-fn correct_address(view: &Overview, leader: &LeaderReport) -> Option<MembershipChange> {
+fn correct_address(
+    view: &Overview,
+    group: GroupId,
+    leader: &LeaderReport,
+) -> Option<MembershipChange> {
     leader.membership.members().find_map(|(node, member)| {
         let address = &view.registry.nodes.get(&node)?.address;
         let has_moved = *address != member.address && view.is_up(node);
         let change = has_moved.then(|| MembershipChange::Move(node, address.clone()))?;
-        leader.membership.apply(&change).is_ok().then_some(change)
+        claim_address(view, group, leader, change)
     })
+}
+
+/// Returns `change` if it is valid. If a dead member that leaves has its address, that one goes first.
+fn claim_address(
+    view: &Overview,
+    group: GroupId,
+    leader: &LeaderReport,
+    change: MembershipChange,
+) -> Option<MembershipChange> {
+    let is_gone = |node| !view.registry.is_staying(node) && view.replica(group, node).is_none();
+    match leader.membership.apply(&change) {
+        Err(ChangeError::AddressInUse(old)) if is_gone(old) => Some(MembershipChange::Remove(old)),
+        result => result.ok().map(|_| change),
+    }
 }

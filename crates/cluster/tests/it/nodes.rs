@@ -19,7 +19,7 @@ async fn failure(config: Config) -> NodeError {
 #[tokio::test(start_paused = true)]
 async fn three_nodes_found_one_cluster_in_any_order() {
     for order in [[1, 2, 3, 4], [4, 3, 2, 1], [2, 4, 1, 3]] {
-        let mut simulation = Simulation::new(0);
+        let mut simulation = Simulation::new(0).await;
         for machine in order {
             sleep(Duration::from_secs(3)).await;
             simulation.start(machine).await;
@@ -33,14 +33,19 @@ async fn three_nodes_found_one_cluster_in_any_order() {
 #[tokio::test(start_paused = true)]
 async fn two_empty_nodes_wait_for_the_survivor_and_found_nothing() {
     let mut simulation = Simulation::with(3, 1).await;
-    simulation.kill(3).await;
-    simulation.wipe(1).await;
-    simulation.wipe(2).await;
+    for machine in 1..=3 {
+        simulation.kill(machine).await;
+    }
+    simulation.storages.retain(|machine, _| *machine == 3);
+    simulation.start(1).await;
+    simulation.start(2).await;
     sleep(Duration::from_secs(10)).await;
     simulation.start(3).await;
     sleep(Duration::from_secs(10)).await;
     for machine in [1, 2] {
         assert_eq!(simulation.storages[&machine].disk("").unwrap().list().unwrap(), [""; 0]);
+        let node = simulation.nodes.get_mut(&machine).unwrap();
+        assert!(timeout(Duration::ZERO, node.wait()).await.is_err(), "it has given up");
     }
 }
 
@@ -160,7 +165,7 @@ async fn node_without_a_part_of_its_directory_does_not_start() {
 
 #[tokio::test(start_paused = true)]
 async fn node_that_could_found_a_second_cluster_does_not_start() {
-    let mut simulation = Simulation::new(0);
+    let mut simulation = Simulation::new(0).await;
     for join in [vec![], vec![addr(1)]] {
         let error = failure(Config { join, ..simulation.config(1) }).await;
         assert!(error.to_string().contains("--single-node"), "{error}");
@@ -205,5 +210,14 @@ async fn learner_downloads_at_a_limited_rate() {
     simulation.wipe(2).await;
     let start = Instant::now();
     simulation.wait_for_layout(3, 1).await;
-    println!("{:?}", start.elapsed());
+    assert!(start.elapsed() > Duration::from_millis(1500), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_starts_although_its_own_file_cannot_be_written() {
+    let mut simulation = Simulation::with(3, 1).await;
+    simulation.kill(2).await;
+    simulation.storages[&2].disks.lock().unwrap()[""].set_quota(Some(0));
+    simulation.start(2).await;
+    simulation.wait_for_layout(3, 1).await;
 }

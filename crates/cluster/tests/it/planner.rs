@@ -9,7 +9,7 @@ use cluster::{
 };
 use protocol::{Gid, NodeId};
 
-use crate::model::{DOWN_AFTER, Model, ROUND};
+use crate::model::{DOWN_AFTER, Model, ROUND, entry};
 
 const GROUP_1: GroupId = GroupId::Shards(FIRST_SET);
 const GROUP_2: GroupId = GroupId::Shards(Gid(2));
@@ -221,4 +221,36 @@ fn groups_learn_a_new_address() {
     let mut model = Model::settled(3, "---");
     model.change(Change::Move(NodeId(2), "new:1".into(), String::new()));
     assert_eq!(story(&mut model, GROUP_1), ["group 1: moved node 2 to new:1"]);
+}
+
+/// Node 2 restarts at the address of node 1, whose machine returns empty at that of node 2.
+#[test]
+fn repair_gets_past_addresses_that_have_changed_hands() {
+    for is_move_first in [true, false] {
+        let mut model = Model::settled(3, "---");
+        let [first, second] =
+            [1, 2].map(|node| model.registry.nodes[&NodeId(node)].address.clone());
+        let mut changes = [
+            Change::Move(NodeId(2), first, String::new()),
+            Change::Register(entry(99, &second, "")),
+        ];
+        changes.rotate_left(usize::from(!is_move_first));
+        model.down.insert(NodeId(1));
+        changes.into_iter().for_each(|change| model.change(change));
+        model.join("");
+        model.settle();
+        assert_eq!(findings(&model.observe()), [], "{:?}", model.groups[&GROUP_1]);
+    }
+}
+
+#[test]
+fn nodes_of_a_lost_group_are_retired_before_it_is_dropped() {
+    let mut model = Model::settled(3, "------");
+    model.down.extend([4, 5].map(NodeId));
+    let empty = model.wipe(NodeId(5));
+    model.shards.joined.remove(&Gid(2));
+    model.shards.lost.insert(Gid(2));
+    assert_eq!(model.settle().last().unwrap().to_string(), "dissolved group 2");
+    assert_eq!(model.registry.retired, [4, 5, 6].map(NodeId).into());
+    assert!(model.registry.is_spare(empty));
 }

@@ -82,7 +82,9 @@ pub fn addr(machine: u16) -> Addr {
 }
 
 impl Simulation {
-    pub fn new(seed: u64) -> Self {
+    pub async fn new(seed: u64) -> Self {
+        // tarpc compares deadlines with the real clock, which a slow run must not let overtake this one.
+        sleep(Duration::from_secs(3600)).await;
         Self {
             faults: FaultInjector::new(),
             rng: Rng::new(seed),
@@ -95,7 +97,7 @@ impl Simulation {
 
     /// Starts `count` machines, and waits until their layout has `sets` replica sets.
     pub async fn with(count: u16, sets: usize) -> Self {
-        let mut simulation = Self::new(0);
+        let mut simulation = Self::new(0).await;
         for machine in 1..=count {
             simulation.start(machine).await;
         }

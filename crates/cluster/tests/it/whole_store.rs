@@ -89,7 +89,7 @@ impl Simulation {
 }
 
 async fn grow_and_shrink(seed: u64) {
-    let mut simulation = Simulation::new(seed);
+    let mut simulation = Simulation::new(seed).await;
     let alone = Config { join: Vec::new(), is_single_node: true, ..simulation.config(1) };
     simulation.nodes.insert(1, Node::start(alone).await.unwrap());
     let (client, is_over) = (simulation.client().await, Arc::<AtomicBool>::default());
