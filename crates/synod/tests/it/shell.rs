@@ -29,7 +29,7 @@ fn script_stops_at_first_failure() {
         ("put k\n", EXIT_USAGE, "line 1: the following required arguments"),
         ("fly\n", EXIT_USAGE, "line 1: unrecognized subcommand 'fly'"),
         ("get k\nput k \"open", EXIT_USAGE, "line 2: a quote is not closed"),
-        ("stauts", EXIT_USAGE, "similar: status"),
+        ("stauts", EXIT_USAGE, "similar: start, status"),
         ("member", EXIT_USAGE, "`member` needs one of: list, "),
         ("lock status", EXIT_USAGE, "use `synod status`"),
         ("serve kvpaxos", EXIT_USAGE, "run `synod serve` in another terminal"),

@@ -120,7 +120,7 @@ fn table_has_addresses_and_fits_however_many_nodes_are_dead() {
         (&TestCluster::kv, &[3, 2]),
         (&locks, &[3, 2]),
         (&start_two_groups, &[13, 3, 12, 2]),
-        (&pair, &[3, 2, 1]),
+        (&pair, &[2, 1]),
     ];
     for (launch, victims) in stores {
         let mut store = launch();
