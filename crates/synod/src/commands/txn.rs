@@ -401,7 +401,7 @@ may still arrive: copy the handle exactly.";
 
 const PENDING_HELP: &str = "\
 Example:
-  synod txn pending
+  synod txn pending -o json
 
 Most transactions are prepared for a few milliseconds. If a group does not answer, the command
 lists the transactions of the others and exits with 6.";
