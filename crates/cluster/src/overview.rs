@@ -13,7 +13,7 @@ use protocol::{DiskId, Gid, NodeId, Time};
 use serde::{Deserialize, Serialize};
 use shardmaster::ConfigNum;
 
-use crate::registry::{GroupId, Registry};
+use crate::registry::{GroupId, Phase, Registry};
 
 /// A node that has not answered for this long is silent. A shorter gap may be a busy machine.
 pub const MAX_SILENCE: Duration = Duration::from_secs(2);
@@ -121,6 +121,14 @@ impl Overview {
     pub fn spares(&self) -> impl Iterator<Item = NodeId> {
         let nodes = self.registry.nodes.keys().copied();
         nodes.filter(|node| self.registry.is_spare(*node) && self.is_up(*node))
+    }
+
+    /// Counts the nodes that answer, and become spares once their sets have drained.
+    #[must_use]
+    pub fn future_spares(&self) -> usize {
+        let draining = self.registry.sets.iter().filter(|(_, set)| set.phase == Phase::Draining);
+        let nodes = draining.flat_map(|(gid, _)| self.registry.staying(*gid));
+        nodes.filter(|node| self.is_up(*node)).count()
     }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use protocol::{Gid, NodeId};
 
-use super::{members, name_nodes, removal::future_spares};
+use super::{members, name_nodes};
 use crate::{
     overview::{Contact, Overview},
     registry::{GroupId, Phase},
@@ -108,7 +108,7 @@ fn progress(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
         }
         _ if has_newcomer => format!("{gid} is being copied to {}", name_nodes(new)),
         (_, Some(NodeId(id))) if !is_changing && is_voter(NodeId(id)) => {
-            if view.spares().next().is_none() && future_spares(view) == 0 {
+            if view.spares().next().is_none() && view.future_spares() == 0 {
                 return Some((
                     Severity::Blocked,
                     format!("node {id} waits for a successor: add a node"),

@@ -25,11 +25,11 @@ pub(super) fn next_change(
     correct_address(view, group, leader)
         .or(unwanted_learner.copied().map(MembershipChange::Remove))
         .or_else(|| wanted.iter().find_map(|node| add(view, group, leader, *node)))
-        .or_else(|| change_voters(view.registry.replicas, &wanted, leader))
+        .or_else(|| change_voters(view, &wanted, leader))
 }
 
 fn change_voters(
-    replicas: usize,
+    view: &Overview,
     wanted: &[NodeId],
     leader: &LeaderReport,
 ) -> Option<MembershipChange> {
@@ -41,9 +41,11 @@ fn change_voters(
     // Of several voters that leave, a dead one goes first.
     let unwanted = membership.voters.keys().copied().filter(|node| !wanted.contains(node));
     let old = unwanted.min_by_key(|node| peer(*node).is_none_or(has_caught_up));
-    let voters = membership.voters.len();
+    let (voters, replicas) = (membership.voters.len(), view.registry.replicas);
     if voters.is_multiple_of(2) {
-        let can_grow = voters < replicas && wanted.iter().any(|node| !membership.is_voter(*node));
+        let has_candidate = wanted.iter().any(|node| !membership.is_voter(*node))
+            || view.spares().count() + view.future_spares() > 0;
+        let can_grow = voters < replicas && has_candidate;
         return if can_grow { promotion } else { old.map(MembershipChange::Remove) };
     }
     let Some(old) = old else { return promotion.filter(|_| voters < replicas && ready.len() >= 2) };

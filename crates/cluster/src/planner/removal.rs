@@ -44,7 +44,7 @@ pub fn plan_removal(view: &Overview, node: NodeId) -> Result<Option<Change>, Rem
         return if is_known { Ok(None) } else { Err(RemovalRefusal::NoSuchNode(node)) };
     }
     let Some(gid) = registry.set_of(node) else { return leave(None, None) };
-    let has_future_spare = future_spares(view) > owed_spares(registry);
+    let has_future_spare = view.future_spares() > owed_spares(registry);
     if registry.sets[&gid].phase == Phase::Draining {
         let is_needed = view.is_up(node) && !has_future_spare;
         return if is_needed { Err(RemovalRefusal::NoSpare(node)) } else { leave(None, None) };
@@ -72,15 +72,6 @@ pub fn plan_removal(view: &Overview, node: NodeId) -> Result<Option<Change>, Rem
         return Err(RemovalRefusal::Joining(drain));
     }
     leave(None, Some(drain))
-}
-
-/// Counts the nodes that become spares once their sets have drained.
-pub(super) fn future_spares(view: &Overview) -> usize {
-    let draining = view.registry.sets.iter().filter(|(_, set)| set.phase == Phase::Draining);
-    draining
-        .flat_map(|(gid, _)| view.registry.staying(*gid))
-        .filter(|node| view.is_up(*node))
-        .count()
 }
 
 /// Counts the spares that the sets lack, which the planner gives out before any other.

@@ -254,3 +254,16 @@ fn nodes_of_a_lost_group_are_retired_before_it_is_dropped() {
     assert_eq!(model.registry.retired, [4, 5, 6].map(NodeId).into());
     assert!(model.registry.is_spare(empty));
 }
+
+#[test]
+fn group_does_not_shrink_while_its_next_node_is_draining() {
+    let mut model = Model::settled(3, "-------");
+    model.down.insert(NodeId(3));
+    model.remove(NodeId(3)).unwrap();
+    model.run(2 * ROUND);
+    assert_eq!(model.voters(GROUP_1), [1, 2]);
+    model.remove(NodeId(7)).unwrap();
+    model.remove(NodeId(2)).unwrap();
+    model.run(2 * ROUND);
+    assert_eq!(model.voters(GROUP_1), [1, 2]);
+}

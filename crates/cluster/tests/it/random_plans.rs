@@ -23,8 +23,8 @@ struct Run {
     planned: Vec<Step>,
     /// The nodes whose disks are gone.
     dead: BTreeSet<NodeId>,
-    /// The number of voters that each group had after its last completed change.
-    voters: BTreeMap<GroupId, usize>,
+    /// The number of voters that each group had after its last completed change, and its latest voters.
+    voters: BTreeMap<GroupId, (usize, BTreeSet<NodeId>)>,
 }
 
 impl Run {
@@ -98,24 +98,28 @@ impl Run {
                     "a voter was retired"
                 );
                 assert!(count <= registry.replicas + 1, "{group} has {membership}");
-                let before = self.voters.entry(group).or_default();
+                let (before, earlier) = self.voters.entry(group).or_default();
+                let voters = BTreeSet::from_iter(membership.voters.keys().copied());
                 // Removing a voter whose disk is gone costs no tolerance.
-                let lost = membership.retired.intersection(&self.dead).count();
+                let is_harmless = earlier.difference(&voters).all(|node| self.dead.contains(node));
                 if count % 2 == 1 {
-                    assert!(count >= *before || lost >= 2, "{group} has shrunk to {membership}");
+                    assert!(count >= *before || is_harmless, "{group} has shrunk to {membership}");
                     *before = count;
                 }
+                *earlier = voters;
             }
         }
         let has_data = |gid| shards.joined.contains_key(gid) || shards.draining.contains(gid);
         assert!(!registry.dropped.iter().any(has_data), "a dropped group has shards");
     }
 
-    /// Ends the faults, and starts a new node for each that is still missing.
+    /// Ends the faults. A node may have died that was to replace another, so one is started for each
+    /// node that is dead or leaving.
     fn settle(&mut self) {
         self.model.down.retain(|node| self.dead.contains(node));
+        let nodes = self.model.registry.nodes.iter();
         let missing =
-            self.model.registry.nodes.keys().filter(|node| self.dead.contains(node)).count();
+            nodes.filter(|(node, entry)| entry.is_leaving || self.dead.contains(node)).count();
         (0..missing).for_each(|_| _ = self.model.join("b"));
         let mut added = BTreeSet::new();
         for step in self.model.settle() {
