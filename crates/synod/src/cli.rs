@@ -77,7 +77,7 @@ pub(crate) enum CliCommand {
     /// List, replace, add or remove the replicas of a group.
     #[command(after_help = member::HELP)]
     Member(MemberArgs),
-    /// Hold a lock while a command runs, or list the locks.
+    /// Run a command while holding a lock, or list the locks.
     #[command(after_help = lock::HELP)]
     Lock(LockFlags),
     /// Read or write keys. [`command`] adds [`ClientFlags`] to these commands.
