@@ -23,7 +23,7 @@ struct Nodes {
 
 impl Nodes {
     fn launch(count: u16) -> Self {
-        let addrs = testbed::free_addresses(1..=6).unwrap().0;
+        let addrs = testbed::free_addresses(1..=7).unwrap().0;
         let mut nodes = Self { running: BTreeMap::new(), addrs, dir: tempdir() };
         (1..=count).for_each(|id| nodes.add(id, ""));
         nodes
@@ -37,7 +37,9 @@ impl Nodes {
         let join = if id == 1 { String::new() } else { format!("--join {}", self.addr(1)) };
         let line = format!("start --listen {} --data {id} {join} {flags}", self.addr(id));
         self.running.insert(id, BackgroundProcess::start(command(&line).current_dir(&self.dir)));
-        wait_until("the node is listed", || stdout(&self.status("")).contains(self.addr(id).as_str()));
+        wait_until("the node is listed", || {
+            stdout(&self.status("")).contains(self.addr(id).as_str())
+        });
     }
 
     fn status(&self, flags: &str) -> Output {
@@ -100,6 +102,17 @@ fn dead_node_is_named_once_with_the_next_step() {
 
     [2, 3].into_iter().for_each(|id| nodes.add(id, ""));
     wait_until("the nodes are back", || nodes.verdict()[0].starts_with("healthy: 4 of 4"));
+}
+
+#[test]
+fn no_repair_is_promised_while_first_set_has_no_majority() {
+    let mut nodes = Nodes::launch(7);
+    wait_until("there are two groups", || nodes.verdict()[0].contains("in each group 1 more"));
+    nodes.running.retain(|id, _| ![1, 2, 5].contains(id));
+    let text = assert_fits(&nodes.status(""));
+    assert!(text.starts_with("not serving: 4 of 7 nodes up\n"), "{text}");
+    assert!(text.contains("`synod member recover --help`") && !text.contains("replaces"), "{text}");
+    assert!(text.contains("\nno reply from node 5 at "), "{text}");
 }
 
 #[test]

@@ -19,6 +19,7 @@ use crate::{
 
 /// The widest line of text, in columns.
 const MAX_WIDTH: usize = 100;
+const NO_BREAK_SPACE: &str = "\u{a0}";
 
 /// The columns that are always shown, and those of `--verbose`.
 type Columns = [&'static str; 2];
@@ -132,7 +133,8 @@ impl Report {
     fn note_reply(&mut self, node: NodeId, addr: &str, reply: Result<Value, &String>) -> Value {
         let is_up = reply.is_ok();
         let mut object = reply.unwrap_or_else(|error| {
-            self.errors.entry((node, addr.to_owned())).or_insert_with(|| error.clone());
+            let cause = error.trim_start_matches(&format!("not connected to {addr}: "));
+            self.errors.entry((node, addr.to_owned())).or_insert_with(|| cause.to_owned());
             json!({"error": error})
         });
         object["node"] = json!(node.0);
@@ -197,7 +199,11 @@ fn wrap(indent: &str, text: &str) -> String {
         .initial_indent(indent)
         .subsequent_indent("    ")
         .word_splitter(textwrap::WordSplitter::NoHyphenation);
-    textwrap::fill(&output::escape_cell(text.as_bytes()), options)
+    // A command in backticks stays on one line, so that it can be copied.
+    let text = output::escape_cell(text.as_bytes());
+    let parts = text.split('`').zip([" ", NO_BREAK_SPACE].into_iter().cycle());
+    let text = Vec::from_iter(parts.map(|(part, space)| part.replace(' ', space))).join("`");
+    textwrap::fill(&text, options).replace(NO_BREAK_SPACE, " ")
 }
 
 /// Adds a member's health to its line of JSON.

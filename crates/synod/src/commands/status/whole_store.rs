@@ -114,6 +114,9 @@ fn judge(
     let outages = Vec::from_iter(alarms.chain(shards.findings()));
     let mut findings =
         Vec::from_iter(planner::findings(view).into_iter().map(|it| (it.severity, it.text)));
+    // No spare replaces a node while the registry has no leader.
+    let can_repair = view.leader(GroupId::Registry).is_some();
+    findings.retain(|(severity, _)| can_repair || *severity != Severity::Waiting);
     findings.extend(replica_findings(view, groups));
     findings.extend(remarks(view));
     findings.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
