@@ -35,7 +35,6 @@ fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
     }
     for (line, addr, cause) in [
         ("get k", lock, "this is a lock service"),
-        ("shell", lock, "this is a lock service"),
         ("get k", shard, "this is a shard node: give the shardmaster's address"),
         ("status", shard, "this is a shard node: give the shardmaster's address"),
         ("member list", shard, "this is a shard node: add --group"),

@@ -86,6 +86,9 @@ fn ctrl_c_ends_locked_command_and_shell_goes_on() {
     shell.wait_for_output("\n42\r\n");
     shell.send_input("\x03");
     shell.wait_for_output("synod> ");
+    shell.send_input("get k\r");
+    shell.wait_for_output("this is a lock service");
+    shell.wait_for_output("synod> ");
     shell.send_input("lock list\r");
     shell.wait_for_output("locks: 0, ");
     shell.wait_for_output("synod> ");

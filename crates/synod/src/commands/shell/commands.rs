@@ -112,7 +112,9 @@ impl Commands {
         if let Some(pointer) = help::pointer(command, error) {
             return pointer;
         }
-        if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
+        if let ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand | ErrorKind::MissingSubcommand =
+            error.kind()
+        {
             let names = Vec::from_iter(command.get_subcommands().map(Command::get_name));
             return format!("`{}` needs one of: {}", command.get_name(), names.join(", "));
         }
