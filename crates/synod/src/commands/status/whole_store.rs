@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use cluster::{
     Admin,
-    overview::{Contact, Overview},
+    overview::{Contact, MAX_SILENCE, Overview},
     planner::{self, Severity},
     registry::{FIRST_SET, GroupId, Registry},
 };
@@ -49,8 +49,13 @@ pub(super) async fn inspect(addrs: &[Addr], time_limit: Duration) -> Result<Repo
     groups.extend(others.into_iter().map(|(group, _)| (id(group.gid), group)));
     groups.extend([(GroupId::Registry, registry_group), (GroupId::Locks, locks)]);
 
+    // A node that has just registered counts as silent until the leader asks it again.
+    let is_new =
+        |contact: &Contact| matches!(contact, Contact::Silent(time) if *time < MAX_SILENCE);
+    let has_new_node = view.contacts.values().any(is_new);
     add_recent_failures(&mut view, &groups);
     let mut report = judge(&view, &groups, counts, store_level);
+    report.is_changing |= has_new_node;
     for (id, group) in &groups {
         let name = if let GroupId::Shards(gid) = id { label(*gid) } else { id.to_string() };
         report.add_group(Some(&name), group);
