@@ -35,10 +35,13 @@ pub async fn discover(
 }
 
 /// Asks every node for its copy of the registry, and returns the newest with what its nodes report.
+///
 /// This needs no leader, so it serves to recover a cluster from the copy `known` of a stopped node.
-pub async fn survey(network: &Arc<dyn Network>, mut known: Registry) -> Overview {
+/// `others` are the addresses of nodes that this copy may lack.
+pub async fn survey(network: &Arc<dyn Network>, mut known: Registry, others: &[Addr]) -> Overview {
     loop {
-        let addrs = known.nodes.values().map(|entry| entry.address.clone()).collect();
+        let listed = known.nodes.values().map(|entry| entry.address.clone());
+        let addrs = listed.chain(others.iter().map(Addr::to_string)).collect();
         let nodes = describe_all(network, &addrs, None).await.into_values().flatten();
         let copies = nodes.filter_map(|node| Some(node.member?.1));
         let newer = copies.filter(|it| it.cluster == known.cluster && it.version > known.version);

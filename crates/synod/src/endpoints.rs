@@ -96,6 +96,14 @@ pub(crate) struct Contact {
 }
 
 impl Endpoints {
+    /// Returns the addresses, without ids.
+    pub(crate) fn addrs(&self) -> Vec<Addr> {
+        match self {
+            Self::Nodes(nodes) => nodes.0.values().cloned().collect(),
+            Self::Seeds(seeds) => seeds.clone(),
+        }
+    }
+
     /// Asks the nodes what they run, and waits up to `time_limit` for the first reply. With
     /// `should_retry`, a node that refuses connections is asked again, since it may be starting.
     pub(crate) async fn contact(
@@ -103,10 +111,7 @@ impl Endpoints {
         time_limit: Duration,
         should_retry: bool,
     ) -> Result<Contact, CliError> {
-        let given = match self {
-            Self::Nodes(nodes) => Vec::from_iter(nodes.0.values().cloned()),
-            Self::Seeds(seeds) => seeds.clone(),
-        };
+        let given = self.addrs();
         let (addr, mut info) = first_reply(&given, time_limit, should_retry).await?;
         let Some(kind) = NodeKind::of(&info) else {
             let message = format!("not applied: {addr} runs no store and no locks: correct --addr");

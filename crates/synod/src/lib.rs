@@ -28,7 +28,8 @@
 //! # Where to start reading
 //!
 //! `cli.rs` lists the commands, and `dispatch.rs` calls their modules in `commands/`.
-//! `commands/node.rs` runs servers, and `store.rs` finds what runs at `--addr` and is its client.
+//! `commands/start.rs` runs a node of the whole store, and `commands/node.rs` one of a single layer.
+//! `store.rs` finds what runs at `--addr` and is its client.
 //! The crate [`testbed`] runs the local clusters of `demo`, `chaos` and `bench`. This crate
 //! contains no protocol logic.
 

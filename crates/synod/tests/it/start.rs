@@ -153,7 +153,7 @@ fn every_client_command_works_through_a_spare() {
     assert_eq!(cluster.node(1)["keys"], 4);
     for workload in ["put", "bank", "lock"] {
         let flags = "--clients 2 --duration 200ms --warmup 0s";
-        cluster.run_ok(&format!("bench --workload {workload} {flags} --addr {}", cluster.addr(4)));
+        cluster.run_ok(&format!("bench {workload} {flags} --addr {}", cluster.addr(4)));
     }
     assert_fails(&cluster.run("snapshot save file"), EXIT_USAGE, "a sharded store");
 }
@@ -214,6 +214,7 @@ fn list_names_what_is_missing_and_removal_does_not_hang_without_a_majority() {
     });
     assert!(!logs().contains("synod member") && !logs().contains("connect"), "{}", logs());
     cluster.kill(&[2]);
+    wait_until("the leader has stepped down", || cluster.list().1.to_string().contains("majority"));
     let table = cluster.run_ok("node list -o table");
     assert!(table.contains("has no majority") && table.matches(" down ").count() == 3, "{table}");
     assert!(table.lines().all(|line| line.len() <= 100), "{table}");

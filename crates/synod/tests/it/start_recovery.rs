@@ -106,7 +106,10 @@ fn survivor_learns_of_nodes_and_a_group_that_it_has_missed() {
         summary["groups"] == 2 && summary["installed"] == true
     });
     cluster.lose(&[1, 2]);
-    recover(&mut cluster, 3);
+    // Nothing in the survivor's directory leads to the other nodes, so it needs `--addr`.
+    let output = cluster.run(&format!("member recover --data data-3 --addr {}", cluster.addr(1)));
+    assert!(stderr(&output).contains("no other node answers"), "{}", stderr(&output));
+    assert!(!recover(&mut cluster, 3).contains("no other node answers"));
     cluster.start([1]);
     wait_until_healthy(&cluster, 6);
     assert_eq!(cluster.run_ok("scan --sorted"), keys);
@@ -154,5 +157,5 @@ fn later_set_goes_on_from_one_node_or_is_given_up() {
     cluster.lose(&[4, 6, 7]);
     cluster.run_ok("cluster leave --group 2 --lost");
     assert_eq!(cluster.run_ok("scan").lines().count() as u64, left);
-    wait_until("the set is dissolved", || cluster.node(6)["group"].is_null());
+    wait_until_healthy(&cluster, 3);
 }

@@ -334,7 +334,7 @@ GROUP ACKNOWLEDGED AFTER THOSE SLOTS ARE LOST. Recover only one directory, and d
 majority of old nodes that cannot reach the new group would serve again.
 
 Under `synod start`, one command recovers all replicas of the node, and its usual line then starts
-it. Keep the nodes of the other groups running, and recover group 1 first.
+it. Recover group 1 first, keep the other nodes running, and pass one of them as --addr.
 
 Under `synod serve`, recover the shardmaster first, while what is left of the groups runs. A group
 needs the shardmaster: the one in its directory, or the one at --addr. --group selects one of a

@@ -7,8 +7,8 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use net::TcpNetwork;
-use paxosrsm::{Codec, StateMachine};
+use net::{Addr, Identity, TcpNetwork};
+use paxosrsm::{Codec, RetryingClient, StateMachine};
 use protocol::NodeId;
 use shardkv::{
     Command, ConfigNum, Connections, Gid, Group, MigratorCommand, Phase, Query, QueryResult,
@@ -84,8 +84,9 @@ pub(super) async fn adopted_maps(group: paxosrsm::Connections<Group>) -> Vec<Sha
 /// The shardmaster from which a group learns what it has missed.
 pub(super) enum Master<'a> {
     Running(&'a mut shardmaster::Client),
-    /// The state of one that is recovered together with the group.
-    Recovered(&'a ShardMaster),
+    /// The state of one that is recovered together with the group, and the identity of their node. It
+    /// may have lost the group's reports of what it has installed.
+    Recovered(&'a ShardMaster, Identity),
 }
 
 impl Master<'_> {
@@ -94,7 +95,7 @@ impl Master<'_> {
             Self::Running(client) => {
                 client.overview().await.map_err(|error| no_master(error.into()))
             }
-            Self::Recovered(state) => match state.query(shardmaster::Query::Overview) {
+            Self::Recovered(state, _) => match state.query(shardmaster::Query::Overview) {
                 shardmaster::QueryResult::Overview(overview) => Ok(overview),
                 _ => unreachable!("the query has one kind of result"),
             },
@@ -104,7 +105,9 @@ impl Master<'_> {
     async fn map(&mut self, num: ConfigNum) -> Result<ShardMap, CliError> {
         match self {
             Self::Running(client) => Ok(client.map(Some(num)).await?),
-            Self::Recovered(state) => Ok(state.map(num).expect("the overview covers it").clone()),
+            Self::Recovered(state, _) => {
+                Ok(state.map(num).expect("the overview covers it").clone())
+            }
         }
     }
 }
@@ -164,10 +167,15 @@ pub(super) async fn catch_up(
     let maps = missed_maps(group, &overview, installed, &mut master).await?;
     let elsewhere = served_elsewhere(group, &maps, &overview, store, timeout).await?;
 
-    let mut emptied = finish_moves(group, &elsewhere, installed);
-    for map in maps {
-        group.apply(Command::Migrator(MigratorCommand::Reconfigure(Box::new(map))));
+    let mut emptied = BTreeSet::new();
+    for map in [None].into_iter().chain(maps.into_iter().map(Some)) {
+        if let Some(map) = map {
+            group.apply(Command::Migrator(MigratorCommand::Reconfigure(Box::new(map))));
+        }
         emptied.extend(finish_moves(group, &elsewhere, installed));
+        if let Master::Recovered(_, node) = &master {
+            emptied.extend(&empty_dropped_shards(group, node, timeout).await - &elsewhere);
+        }
     }
     let is_duplicate = |(shard, owned): (ShardId, &shardkv::OwnedShard)| {
         owned.phase.is_serving() && elsewhere.contains(&shard)
@@ -195,7 +203,10 @@ async fn missed_maps(
     master: &mut Master<'_>,
 ) -> Result<Vec<ShardMap>, CliError> {
     let first = group.map().num.next().max(overview.map.since(group.gid()).unwrap_or_default());
-    let last = installed.next().max(first).min(overview.map.num);
+    let last = match master {
+        Master::Running(_) => installed.next().max(first).min(overview.map.num),
+        Master::Recovered(..) => overview.map.num,
+    };
     if first < overview.oldest {
         return Err(refusal(format!("the shardmaster has discarded {first}: {GIVE_UP}")));
     }
@@ -274,5 +285,33 @@ fn finish_moves(
         }
     }
     commands.into_iter().for_each(|command| _ = group.apply(Command::Migrator(command)));
+    emptied
+}
+
+/// Starts the incoming shards empty that their only old owner has dropped, which shows that the group
+/// had received them. Returns these shards. Only a `node` may ask for a shard's data.
+async fn empty_dropped_shards(
+    group: &mut Group,
+    node: &Identity,
+    timeout: Duration,
+) -> BTreeSet<ShardId> {
+    let (network, seed) = (Arc::new(TcpNetwork), std::process::id().into());
+    let groups =
+        paxosrsm::Connections::<Group>::with_identity(network, node.clone(), [].into(), seed);
+    let mut emptied = BTreeSet::new();
+    for (shard, phase) in Vec::from_iter(group.owned().map(|(shard, owned)| (shard, owned.phase))) {
+        let Phase::Incoming { config, cursor, .. } = phase else { continue };
+        // Between several old owners, the shard may be moving while they are asked.
+        let [from] = Vec::from_iter(group.map().sources(shard))[..] else { continue };
+        let members = group.map().members(from).into_iter().flatten();
+        let addrs = members.map(|(node, addr)| (*node, Addr::from(addr.as_str()))).collect();
+        let mut client = RetryingClient::new(groups.to_group(from, &addrs), seed);
+        let query = Query::Chunk { shard, config, from: cursor };
+        let Ok(result) = client.query(query.to_bytes(), timeout).await else { break };
+        if matches!(QueryResult::decode(&result), Some(QueryResult::NoSuchShard)) {
+            group.apply(Command::Migrator(MigratorCommand::StartEmpty { shard, config }));
+            emptied.insert(shard);
+        }
+    }
     emptied
 }

@@ -12,7 +12,7 @@ use cluster::{
     storage::{DataDir, Directory, NodeFile},
 };
 use lockmgr::LockStateMachine;
-use net::{Addr, Network, TcpNetwork};
+use net::{Addr, Identity, Network, TcpNetwork};
 use paxosrsm::StateMachine;
 use protocol::{Gid, NodeId};
 use shardkv::{Connections, Group};
@@ -23,6 +23,7 @@ use crate::{
     commands::start::node_error,
     endpoints::Endpoints,
     error::{CliError, Exit},
+    output,
 };
 
 /// A stopped node, whose directory is locked.
@@ -78,11 +79,21 @@ impl StoppedNode<'_> {
         let mut locks = self.read(GroupId::Locks, LockStateMachine::default()).await?;
 
         // The copies of the nodes are committed, so they win over a log with the same version.
-        let mut newest = self.survey(FIRST_SET, self.file.registry.clone()).await?.registry;
-        if registry.state.machine.version > newest.version {
-            newest = self.survey(FIRST_SET, registry.state.machine.clone()).await?.registry;
+        let mut view = self.survey(FIRST_SET, self.file.registry.clone()).await?;
+        if registry.state.machine.version > view.registry.version {
+            view = self.survey(FIRST_SET, registry.state.machine.clone()).await?;
         }
-        eprintln!("the registry has {} nodes and {} groups", newest.nodes.len(), newest.sets.len());
+        if !view.registry.nodes.keys().any(|node| view.is_up(*node)) {
+            eprintln!(
+                "no other node answers: if nodes have joined since this one stopped, pass one of them \
+                 as --addr, or THE CLUSTER FORGETS THEM AND THEIR KEYS"
+            );
+        }
+        let mut newest = view.registry;
+        eprintln!(
+            "the registry has the nodes {}",
+            output::comma_separated(newest.nodes.keys().map(|it| it.0))
+        );
 
         // The shardmaster may not know yet of every group that the registry lists.
         let store = Connections::new(Arc::new(TcpNetwork), [].into(), std::process::id().into());
@@ -97,7 +108,8 @@ impl StoppedNode<'_> {
         maps.into_iter().for_each(|map| shardmaster.restore_config(map));
         eprintln!("{}", sharded::prepare_master(shardmaster, FIRST_SET).await?);
         let (identity, timeout) = (group.membership.group, self.recovery.options.timeout);
-        let source = sharded::Master::Recovered(shardmaster);
+        let source =
+            sharded::Master::Recovered(shardmaster, Identity::fixed(newest.cluster, self.file.id));
         let prepare =
             sharded::catch_up(&mut group.state.machine, identity, source, &store, timeout);
         eprintln!("{}", prepare.await?);
@@ -140,7 +152,8 @@ impl StoppedNode<'_> {
     /// node, or with members of which its replicas have never heard.
     async fn survey(&self, gid: Gid, known: Registry) -> Result<Overview, CliError> {
         let network: Arc<dyn Network> = Arc::new(TcpNetwork);
-        let view = cluster::survey(&network, known).await;
+        let others = self.recovery.options.master.map(Endpoints::addrs).unwrap_or_default();
+        let view = cluster::survey(&network, known, &others).await;
         if view.registry.set_of(self.file.id) != Some(gid) {
             return Err(self.was_removed());
         }
