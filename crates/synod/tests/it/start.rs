@@ -137,6 +137,7 @@ fn one_node_keeps_its_data_and_says_what_to_try() {
 #[test]
 fn every_client_command_works_through_a_spare() {
     let cluster = Machines::launch(4);
+    cluster.wait_for_layout(3, 1);
     assert_eq!(cluster.node(4)["state"], "spare");
     fs::write(cluster.path("pairs.tsv"), "a\t1\nb\t2\n").unwrap();
     cluster.run_ok("load pairs.tsv");
@@ -150,7 +151,7 @@ fn every_client_command_works_through_a_spare() {
     for line in ["member list", "member list --group 1"] {
         assert_eq!(cluster.run_ok(line).lines().count(), 3, "{line}");
     }
-    assert_eq!(cluster.node(1)["keys"], 4);
+    wait_until("the list counts the keys", || cluster.node(1)["keys"] == 4);
     for workload in ["put", "bank", "lock"] {
         let flags = "--clients 2 --duration 200ms --warmup 0s";
         cluster.run_ok(&format!("bench {workload} {flags} --addr {}", cluster.addr(4)));
@@ -161,6 +162,7 @@ fn every_client_command_works_through_a_spare() {
 #[test]
 fn commands_that_would_fight_the_planner_name_the_right_one() {
     let cluster = Machines::launch(1);
+    cluster.wait_for_layout(1, 0);
     for (line, pointer) in [
         ("member add 2=h:1", "`synod start --join`"),
         ("member promote 2 --group 1", "`synod start --join`"),
@@ -187,6 +189,7 @@ fn commands_that_would_fight_the_planner_name_the_right_one() {
 #[test]
 fn removed_node_hands_over_to_a_spare_and_exits_with_0() {
     let mut cluster = Machines::launch(4);
+    cluster.wait_for_layout(3, 1);
     cluster.run_ok("put k v");
     let id = cluster.node(2)["node"].clone();
     cluster.run_ok(&format!("node remove {}", cluster.addr(2)));
@@ -197,7 +200,7 @@ fn removed_node_hands_over_to_a_spare_and_exits_with_0() {
     }
     cluster.run_ok(&format!("node remove {id}"));
     cluster.wait_for_layout(3, 0);
-    assert_eq!(cluster.node(4)["keys"], 1);
+    wait_until("the spare has the key", || cluster.node(4)["keys"] == 1);
 }
 
 #[test]
@@ -342,7 +345,8 @@ fn damaged_node_is_told_to_delete_its_directory_and_is_then_rebuilt() {
     cluster.lose(&[3]);
     cluster.start([3]);
     cluster.wait_for_layout(3, 0);
-    assert_eq!((&cluster.node(3)["node"], &cluster.node(3)["keys"]), (&json!(4), &json!(1)));
+    let is_rebuilt = |node: Value| node["node"] == 4 && node["keys"] == 1;
+    wait_until("a new node has the key", || is_rebuilt(cluster.node(3)));
 }
 
 #[test]

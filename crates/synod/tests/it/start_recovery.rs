@@ -63,7 +63,7 @@ fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
     let keys = write_keys(&cluster);
     wait_until_caught_up(&cluster, 1);
     cluster.kill(&[3]);
-    // No node that is left learns of this token and this node.
+    // No node that is left learns of this token, nor of the node on machine 7.
     let lost_token = token(&cluster);
     assert_fails(&cluster.run("member recover --data data-3/locks"), EXIT_USAGE, "together");
     let output = cluster.run("member recover --data data-3 --yes");
@@ -153,9 +153,13 @@ fn later_set_goes_on_from_one_node_or_is_given_up() {
     cluster.start([7]);
     wait_until_healthy(&cluster, 6);
 
-    let left = number(&cluster.node(1)["keys"]);
+    let config = json_lines(&cluster.run_ok("cluster config -o json")).remove(0);
+    let shard_of = |key: &str| shardmaster::Scheme::default().shard_of(key.as_bytes(), 256);
+    let is_kept =
+        |line: &&str| config["shards"][usize::from(shard_of(&line[..line.len() - 2]).0)] == 1;
+    let kept = Vec::from_iter(keys.lines().filter(is_kept)).join("\n");
     cluster.lose(&[4, 6, 7]);
     cluster.run_ok("cluster leave --group 2 --lost");
-    assert_eq!(cluster.run_ok("scan").lines().count() as u64, left);
+    assert_eq!(cluster.run_ok("scan --sorted"), kept);
     wait_until_healthy(&cluster, 3);
 }
