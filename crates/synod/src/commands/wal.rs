@@ -271,9 +271,7 @@ fn snapshot_damage(dir: &Path, snapshot: &SnapshotId, problem: &str) -> Damage {
 fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
     let (report, floors) = scan_log(dir)?;
     let Inspection { identity, segments, unused_segments, position, durable_mark, .. } = report;
-    let node = identity.node.0;
-    let disk = identity.disk;
-    let incarnation = identity.incarnation;
+    let wal::DiskIdentity { node: protocol::NodeId(node), disk, incarnation, .. } = identity;
     let mut lines = vec![
         format!("node {node} on disk {disk}, incarnation {incarnation}"),
         format!("segments: {segments} in use, {unused_segments} spare"),

@@ -154,7 +154,7 @@ fn later_set_goes_on_from_one_node_or_is_given_up() {
     wait_until_healthy(&cluster, 6);
 
     let config = json_lines(&cluster.run_ok("cluster config -o json")).remove(0);
-    let shard_of = |key: &str| shardmaster::Scheme::default().shard_of(key.as_bytes(), 256);
+    let shard_of = |key: &str| shardmaster::Scheme::default().shard(key.as_bytes(), 256);
     let is_kept =
         |line: &&str| config["shards"][usize::from(shard_of(&line[..line.len() - 2]).0)] == 1;
     let kept = Vec::from_iter(keys.lines().filter(is_kept)).join("\n");
