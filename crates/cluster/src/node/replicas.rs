@@ -87,6 +87,13 @@ impl Replicas {
         if registry.version == self.file.registry.version && missing.is_empty() {
             return Ok(());
         }
+        let id = self.file.id;
+        if !registry.nodes.contains_key(&id) && !registry.retired.contains(&id) {
+            tracing::error!(
+                "the cluster was recovered without asking this node, and does not repair its group: \
+                 copy the keys into a new cluster"
+            );
+        }
         for group in self.file.replicas.clone() {
             // A retired node keeps its files: they may be all that is left of a lost group.
             if registry.dropped.contains(&group.set()) && !registry.retired.contains(&self.file.id)

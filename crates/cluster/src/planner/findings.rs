@@ -120,6 +120,9 @@ fn progress(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
         (phase, None) if phase == Phase::Founding || !has_joined => {
             format!("{gid} is joining the store")
         }
+        _ if staying < registry.replicas && view.spares().next().is_some() => {
+            format!("{gid} is getting another node")
+        }
         _ if is_changing => format!("{gid} is changing its members"),
         _ => return None,
     };

@@ -34,6 +34,7 @@ fn assert_finding(model: &mut Model, severity: Severity, text: &str) {
 fn two_nodes_are_a_voter_and_a_learner() {
     let mut model = Model::settled(3, "-");
     model.join("");
+    assert_finding(&mut model, Severity::InProgress, "group 1 is getting another node");
     assert_eq!(
         story(&mut model, GROUP_1),
         ["assigned node 2 to group 1", "group 1: added node 2 as a learner"]

@@ -118,7 +118,7 @@ async fn report_ready(addr: Addr) -> Infallible {
 
 /// Ends a node that its cluster no longer has. A service manager must not restart it.
 fn removed(data: &Path) -> CliError {
-    let hint = format!("to join as a new node, delete {} and start again", data.display());
+    let hint = format!("to join as a new node, delete {} and --join a present one", data.display());
     CliError::new(Exit::Ok, format!("this node was removed from its cluster: {hint}"))
 }
 
