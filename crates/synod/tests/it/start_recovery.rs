@@ -63,7 +63,7 @@ fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
     let keys = write_keys(&cluster);
     wait_until_caught_up(&cluster, 1);
     cluster.kill(&[3]);
-    // No node that is left learns of this token and this node.
+    // No node that is left learns of this token, nor of the node on machine 7.
     let lost_token = token(&cluster);
     assert_fails(&cluster.run("member recover --data data-3/locks"), EXIT_USAGE, "together");
     let output = cluster.run("member recover --data data-3 --yes");
@@ -106,7 +106,10 @@ fn survivor_learns_of_nodes_and_a_group_that_it_has_missed() {
         summary["groups"] == 2 && summary["installed"] == true
     });
     cluster.lose(&[1, 2]);
-    recover(&mut cluster, 3);
+    // Nothing in the survivor's directory leads to the other nodes, so it needs `--addr`.
+    let output = cluster.run(&format!("member recover --data data-3 --addr {}", cluster.addr(1)));
+    assert!(stderr(&output).contains("no other node answers"), "{}", stderr(&output));
+    assert!(!recover(&mut cluster, 3).contains("no other node answers"));
     cluster.start([1]);
     wait_until_healthy(&cluster, 6);
     assert_eq!(cluster.run_ok("scan --sorted"), keys);
@@ -150,9 +153,13 @@ fn later_set_goes_on_from_one_node_or_is_given_up() {
     cluster.start([7]);
     wait_until_healthy(&cluster, 6);
 
-    let left = number(&cluster.node(1)["keys"]);
+    let config = json_lines(&cluster.run_ok("cluster config -o json")).remove(0);
+    let shard_of = |key: &str| shardmaster::Scheme::default().shard(key.as_bytes(), 256);
+    let is_kept =
+        |line: &&str| config["shards"][usize::from(shard_of(&line[..line.len() - 2]).0)] == 1;
+    let kept = Vec::from_iter(keys.lines().filter(is_kept)).join("\n");
     cluster.lose(&[4, 6, 7]);
     cluster.run_ok("cluster leave --group 2 --lost");
-    assert_eq!(cluster.run_ok("scan").lines().count() as u64, left);
-    wait_until("the set is dissolved", || cluster.node(6)["group"].is_null());
+    assert_eq!(cluster.run_ok("scan --sorted"), kept);
+    wait_until_healthy(&cluster, 3);
 }
