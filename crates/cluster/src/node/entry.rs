@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use net::{Addr, ConnectionLimits, Identity, RpcService, Server};
+use net::{Addr, ConnectionLimits, Identity, RpcService, Server, limits::CONNECT_TIMEOUT};
 use protocol::{ClusterId, NodeId};
 use tokio::time::{Instant, sleep};
 
@@ -10,7 +10,7 @@ use crate::{
     Config, NodeError, SERVICE,
     config::{DEFAULT_REPLICAS, is_loopback, is_wildcard},
     founding::{Answers, Decision, Description, decide},
-    message::{NO_ID, Reply, Request, SLOW_CONNECT_TIMEOUT, ask, describe_all},
+    message::{NO_ID, Reply, Request, SLOW_CONNECT_TIMEOUT, ask, describe, describe_all},
     registry::{NodeEntry, Registry},
     router::Router,
     storage::NodeFile,
@@ -106,21 +106,24 @@ async fn reenter(
 ) -> Result<NodeFile, NodeError> {
     check_settings(config, &file.registry)?;
     let mut address = own_address(config, bound);
-    if address.is_none() && !me.join.contains(&file.address) {
-        address = listed_address(me, &describe_all(&config.network, &me.join, None).await);
-        address.as_ref().ok_or_else(|| no_address_error(bound))?;
+    if address.as_ref() == Some(&file.address) {
+        return Ok(file);
     }
-    let address = address.unwrap_or_else(|| file.address.clone());
     // Two replicas with one disk id could each vote once. So this comes before they start.
-    if address != file.address {
-        let mut answers =
-            describe_all(&config.network, &[file.address.clone()].into(), None).await.into_values();
-        if answers
-            .any(|it| it.is_ok_and(|other| other.disk == me.disk && other.instance != me.instance))
-        {
-            return Err(NodeError::Copy(file.address));
+    match describe(&config.network, &file.address, None, CONNECT_TIMEOUT).await {
+        Ok(other) if other.instance == me.instance => {
+            _ = address.get_or_insert(file.address.clone())
+        }
+        Ok(other) if other.disk == me.disk => return Err(NodeError::Copy(file.address)),
+        _ if address.is_some() => {}
+        other => {
+            address = listed_address(me, &describe_all(&config.network, &me.join, None).await);
+            // The node's own name may not resolve yet.
+            let may_be_own = other.is_err() && me.join.contains(&file.address);
+            address = address.or(may_be_own.then(|| file.address.clone()));
         }
     }
+    let address = address.ok_or_else(|| no_address_error(bound))?;
     Ok(NodeFile { address, ..file })
 }
 

@@ -50,7 +50,8 @@ pub(super) struct State {
     pub(super) polled_at: Option<Instant>,
     /// What this node has last seen as the registry's leader, while it leads.
     pub(super) overview: Option<Overview>,
-    /// For a node that has answered at another address than the registry's: those two addresses.
+    /// For each node that a search has found: its address in the registry, and the one that it gave.
+    /// An entry ends when the registry's address changes.
     moved: BTreeMap<NodeId, (String, String)>,
     /// Addresses that others have named, to be tried in the next search. At most [`MAX_NODES`].
     candidates: BTreeSet<String>,
@@ -79,23 +80,21 @@ impl Host {
 
     /// Takes a registry if it is a newer one of this cluster.
     pub(super) fn adopt(&self, other: &Registry) {
-        self.registry.send_if_modified(|own| {
+        let is_adopted = self.registry.send_if_modified(|own| {
             let is_newer = other.cluster == own.cluster && other.version > own.version;
             is_newer.then(|| own.clone_from(other)).is_some()
         });
+        if is_adopted {
+            let address = |node: &NodeId| other.nodes.get(node).map(|entry| &entry.address);
+            self.state().moved.retain(|node, (old, _)| address(node) == Some(old));
+        }
     }
 
     /// Returns the addresses that are newer than the registry's, and this node's own.
     fn addresses(&self) -> BTreeMap<NodeId, String> {
-        let (registry, state) = (self.registry.borrow(), self.state());
-        let is_newer =
-            |node, old: &String| registry.nodes.get(node).is_some_and(|it| it.address == *old);
-        let moved =
-            state.moved.iter().filter(|(node, (old, new))| old != new && is_newer(*node, old));
-        moved
-            .map(|(node, (_, new))| (*node, new.clone()))
-            .chain([(self.id, self.address.clone())])
-            .collect()
+        let state = self.state();
+        let moved = state.moved.iter().map(|(node, (_, new))| (*node, new.clone()));
+        moved.chain([(self.id, self.address.clone())]).collect()
     }
 
     /// Returns the registry with the addresses at which the nodes were last found. Use it only to
@@ -122,7 +121,8 @@ impl Host {
     pub(super) async fn search(&self) -> NodeError {
         loop {
             let is_polled = self.state().polled_at.is_some_and(|at| at.elapsed() < SEARCH_INTERVAL);
-            if !is_polled {
+            // A node that has moved may be polled by a leader whose new address it does not know.
+            if !is_polled || self.has_changed(&self.registry.borrow()) {
                 let book = self.address_book();
                 let sets = [Some(FIRST_SET), book.set_of(self.id)].into_iter().flatten();
                 let nodes = sets
@@ -175,17 +175,19 @@ impl Host {
             .map_or(Ok(()), |addr| Err(NodeError::OtherCluster(addr.clone())))
     }
 
+    /// Returns whether `registry` has another address or zone for this node.
+    fn has_changed(&self, registry: &Registry) -> bool {
+        let entry = registry.nodes.get(&self.id);
+        entry.is_some_and(|it| it.address != self.address || it.zone != self.config.zone)
+    }
+
     async fn register_move(&self) -> Option<()> {
-        let has_changed = |registry: &Registry| {
-            let entry = registry.nodes.get(&self.id);
-            entry.is_some_and(|it| it.address != self.address || it.zone != self.config.zone)
-        };
-        has_changed(&self.registry.borrow()).then_some(())?;
+        self.has_changed(&self.registry.borrow()).then_some(())?;
         let book = self.address_book();
         let registry = self.connections.read(&book, None).await?;
         self.adopt(&registry);
         let change = Change::Move(self.id, self.address.clone(), self.config.zone.clone());
-        has_changed(&registry).then_some(())?;
+        self.has_changed(&registry).then_some(())?;
         self.connections.submit(&book, None, &Command(registry.version, change)).await?.ok()
     }
 }

@@ -153,11 +153,11 @@ impl Replicas {
             });
             // A group with a leader changes the addresses in its membership.
             let status = self.host.connections.status(&book, group, self.file.id).await;
-            let leaderless = status.map(|it| it.consensus).filter(|it| it.leader.is_none());
-            let has_lost_peers =
-                leaderless.and_then(|it| it.membership).is_some_and(|membership| {
-                    membership.members().any(|(node, member)| is_new(node, Some(&member.address)))
-                });
+            let has_lost_peers = status.is_some_and(|it| it.consensus.leader.is_none()) && {
+                let members = self.host.connections.group(&book, group).members(self.file.id).await;
+                members
+                    .is_ok_and(|it| it.addrs.iter().any(|(node, addr)| is_new(*node, Some(addr))))
+            };
             if has_lost_shardmaster || has_lost_peers {
                 tracing::info!("restarts its replica of {group}, because other nodes have moved");
                 self.stop(group).await?;

@@ -1,6 +1,6 @@
 //! Explains for each replica set what the planner is doing, or why it can do nothing.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use protocol::{Gid, NodeId};
 
@@ -72,9 +72,12 @@ fn silence(view: &Overview, gid: Gid, node: NodeId) -> Option<(Severity, String)
         return None;
     }
     Some(match view.spares().next() {
+        _ if view.leader(GroupId::Registry).is_none() => {
+            (Severity::Blocked, format!("node {id} is down"))
+        }
         Some(_) => {
-            let wait = Duration::from_secs(wait.as_secs());
-            (Severity::Waiting, format!("node {id} is down, and a spare replaces it in {wait:?}"))
+            let seconds = wait.as_secs();
+            (Severity::Waiting, format!("node {id} is down, and a spare replaces it in {seconds}s"))
         }
         None => (
             Severity::Blocked,

@@ -76,15 +76,26 @@ fn correct_address(
     group: GroupId,
     leader: &LeaderReport,
 ) -> Option<MembershipChange> {
-    leader.membership.members().find_map(|(node, member)| {
-        let address = &view.registry.nodes.get(&node)?.address;
-        let has_moved = *address != member.address && view.is_up(node);
-        let change = has_moved.then(|| MembershipChange::Move(node, address.clone()))?;
-        claim_address(view, group, leader, change)
-    })
+    let members = leader.membership.members().filter(|(node, _)| has_moved(view, leader, *node));
+    let moves = members.map(|(node, _)| {
+        let change = MembershipChange::Move(node, view.registry.nodes[&node].address.clone());
+        let is_unreached = leader.peers.iter().any(|peer| peer.node == node && peer.lag.is_none());
+        let is_taken = leader.membership.apply(&change).is_err();
+        ((is_taken, is_unreached == is_taken), change)
+    });
+    // A free address goes first. The majority may need the members that the leader reaches, so an
+    // unreached one is the first to get a free address, and the one to give its address up in a swap.
+    let (_, change) = moves.min_by_key(|(rank, _)| *rank)?;
+    claim_address(view, group, leader, change)
+}
+
+fn has_moved(view: &Overview, leader: &LeaderReport, node: NodeId) -> bool {
+    let addresses = view.registry.nodes.get(&node).zip(leader.membership.member(node));
+    view.is_up(node) && addresses.is_some_and(|(entry, member)| entry.address != member.address)
 }
 
 /// Returns `change` if it is valid. If a dead member that leaves has its address, that one goes first.
+/// Of two members that have swapped their addresses, one has none for a moment.
 fn claim_address(
     view: &Overview,
     group: GroupId,
@@ -94,6 +105,9 @@ fn claim_address(
     let is_gone = |node| !view.registry.is_staying(node) && view.replica(group, node).is_none();
     match leader.membership.apply(&change) {
         Err(ChangeError::AddressInUse(old)) if is_gone(old) => Some(MembershipChange::Remove(old)),
+        Err(ChangeError::AddressInUse(other)) if has_moved(view, leader, other) => {
+            Some(MembershipChange::Move(other, String::new()))
+        }
         result => result.ok().map(|_| change),
     }
 }

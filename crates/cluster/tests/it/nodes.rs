@@ -221,3 +221,44 @@ async fn node_starts_although_its_own_file_cannot_be_written() {
     simulation.start(2).await;
     simulation.wait_for_layout(3, 1).await;
 }
+
+/// Restarts the machines 2 and 3 with each other's disks, twice.
+async fn swap_disks_and_back(mut simulation: Simulation) {
+    let ids = [simulation.id(2).await, simulation.id(3).await];
+    for expected in [[ids[1], ids[0]], ids] {
+        simulation.kill(2).await;
+        simulation.kill(3).await;
+        let disks = [2, 3].map(|machine| simulation.storages[&machine].clone());
+        simulation.storages.extend([3, 2].into_iter().zip(disks));
+        simulation.start(2).await;
+        simulation.start(3).await;
+        // The groups are complete again before the nodes have registered their new addresses.
+        sleep(Duration::from_secs(10)).await;
+        let view = simulation.wait_for_layout(3, 1).await;
+        assert_eq!([simulation.id(2).await, simulation.id(3).await], expected);
+        for (node, member) in
+            view.memberships(protocol::Gid(1)).unwrap().iter().flat_map(|it| it.members())
+        {
+            assert_eq!(member.address, view.registry.nodes[&node].address);
+        }
+        simulation.client().await.put("key", "value").await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_nodes_swap_their_addresses() {
+    swap_disks_and_back(Simulation::with(3, 1).await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_on_a_wildcard_address_finds_out_where_it_runs() {
+    let mut simulation = Simulation::new(0).await;
+    simulation.is_on_wildcard = true;
+    for machine in 1..=3 {
+        simulation.start(machine).await;
+    }
+    simulation.wait_for_layout(3, 1).await;
+    simulation.storages.insert(4, simulation.storages[&2].crash_image(0));
+    assert!(matches!(failure(simulation.config(4)).await, NodeError::Copy(at) if at == "db2:7001"));
+    swap_disks_and_back(simulation).await;
+}

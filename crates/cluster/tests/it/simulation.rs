@@ -13,11 +13,12 @@ use std::{
 use cluster::{
     Admin, Client, Config, Node, NodeError,
     overview::Overview,
-    planner::{Severity, findings},
+    planner::{Severity, findings, plan},
     registry::GroupId,
     storage::Storage,
 };
-use net::{Addr, FaultInjector, MemoryNetwork, Network};
+use futures_util::future::BoxFuture;
+use net::{Addr, Connection, FaultInjector, Listener, MemoryNetwork, Network};
 use protocol::{NodeId, Rng};
 use tokio::time::{Instant, sleep, timeout};
 use wal::{Disk, OpenError, SimDisk, storage::SnapshotExecutor};
@@ -25,6 +26,7 @@ use wal::{Disk, OpenError, SimDisk, storage::SnapshotExecutor};
 pub const DOWN_AFTER: Duration = Duration::from_secs(5);
 /// The time limit for any expected event.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
+const WILDCARD: &str = "0.0.0.0:7001";
 
 #[derive(Default)]
 pub struct SimStorage {
@@ -67,11 +69,38 @@ impl Storage for SimStorage {
     }
 }
 
+/// The network of the machine with this address, which is what a node there really listens on.
+struct Machine(Arc<dyn Network>, Addr);
+/// A listener that reports the address that was asked for.
+struct Bound(Box<dyn Listener>, Addr);
+
+impl Network for Machine {
+    fn listen<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
+        Box::pin(async { Ok(Box::new(Bound(self.0.listen(&self.1).await?, addr.clone())) as _) })
+    }
+
+    fn connect<'a>(&'a self, addr: &'a Addr) -> BoxFuture<'a, io::Result<Connection>> {
+        self.0.connect(addr)
+    }
+}
+
+impl Listener for Bound {
+    fn addr(&self) -> Addr {
+        self.1.clone()
+    }
+
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<Connection>> {
+        self.0.accept()
+    }
+}
+
 /// Machines with the names `db1`, `db2` and so on, of which the first three are in `--join`.
 pub struct Simulation {
     pub faults: FaultInjector,
     pub rng: Rng,
     pub join: Vec<Addr>,
+    /// Whether the nodes listen on `0.0.0.0`, and so are not told their addresses.
+    pub is_on_wildcard: bool,
     pub storages: BTreeMap<u16, Arc<SimStorage>>,
     pub nodes: BTreeMap<u16, Node>,
     network: Arc<dyn Network>,
@@ -89,6 +118,7 @@ impl Simulation {
             faults: FaultInjector::new(),
             rng: Rng::new(seed),
             join: [1, 2, 3].map(addr).into(),
+            is_on_wildcard: false,
             storages: BTreeMap::new(),
             nodes: BTreeMap::new(),
             network: Arc::new(MemoryNetwork::new()),
@@ -111,12 +141,12 @@ impl Simulation {
 
     pub fn config(&mut self, machine: u16) -> Config {
         Config {
-            listen: addr(machine),
+            listen: if self.is_on_wildcard { WILDCARD.into() } else { addr(machine) },
             join: self.join.clone(),
             down_after: DOWN_AFTER,
             snapshot_bytes: 64 << 10,
             storage: self.storages.entry(machine).or_default().clone(),
-            network: self.network(&format!("db{machine}")),
+            network: Arc::new(Machine(self.network(&format!("db{machine}")), addr(machine))),
             ..Config::new("")
         }
     }
@@ -148,7 +178,7 @@ impl Simulation {
     }
 
     fn addrs(&self) -> Vec<Addr> {
-        self.nodes.values().map(|node| node.addr().into()).collect()
+        self.nodes.keys().copied().map(addr).collect()
     }
 
     pub async fn client(&self) -> Client {
@@ -190,7 +220,12 @@ impl Simulation {
             {
                 return view;
             }
-            assert!(Instant::now() < deadline, "{:?}\n{:?}", findings(&view), view.registry);
+            assert!(
+                Instant::now() < deadline,
+                "{:?}\n{:?}\n{view:?}",
+                findings(&view),
+                plan(&view)
+            );
         }
     }
 }
