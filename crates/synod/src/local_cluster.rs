@@ -6,7 +6,7 @@ use anyhow::Context;
 use histcheck::Completion;
 use serde_json::json;
 use testbed::{
-    GROUPS, Latencies, RunOptions, RunReport, Testbed, Topology, Workload, longest_outage,
+    Latencies, RunOptions, RunReport, Testbed, Topology, Workload, longest_outage,
 };
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -61,9 +61,11 @@ pub async fn supervise(
     result
 }
 
-/// Configures the cluster of `demo` or `chaos` in `dir`, without starting it.
+/// Configures the cluster of `demo` or `chaos` in `dir`, without starting it. A sharded store
+/// consists of `nodes` nodes of `synod start`.
 pub(crate) fn new_testbed(
     store: StoreKind,
+    nodes: u16,
     flags: &TestbedFlags,
     dir: &Path,
     can_partition: bool,
@@ -71,8 +73,7 @@ pub(crate) fn new_testbed(
     let topology = match store {
         StoreKind::Kv => Topology::Kv,
         StoreKind::Pb => Topology::PrimaryBackup { durable: true },
-        // Groups 1 and 2 share three nodes. The other two groups have three nodes each.
-        StoreKind::Shard => Topology::Sharded(vec![vec![1, 2], vec![3], vec![GROUPS]]),
+        StoreKind::Shard => Topology::Start(nodes),
     };
     let TestbedFlags { clients, seed, max_outage, .. } = *flags;
     Ok(Testbed::new(topology, RunOptions { clients, seed, max_outage, can_partition }, dir)?)

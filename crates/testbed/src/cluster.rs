@@ -1,7 +1,13 @@
 //! Starts and reconfigures a local cluster, waits for its leaders, and checks its replicas.
 
-use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use ::cluster::{
+    Admin,
+    overview::Overview,
+    planner::{Severity, findings},
+    registry::Registry,
+};
 use net::{Network, TcpNetwork};
 use paxosrsm::{Codec, RetryingClient, consensus::Role};
 use pbservice::ServerRole;
@@ -41,11 +47,9 @@ pub async fn wait_for<T>(
 /// Waits until all running nodes listen. Fails if one has exited by itself.
 pub async fn wait_until_up(nodes: &mut Processes) -> Result<(), Error> {
     for node in nodes.running() {
-        let poll = async || match nodes.exit_status(node) {
-            Some(status) => {
-                Some(Err(check_failed(format!("node {} exited with {status}", node.0))))
-            }
-            None => TcpNetwork.connect(nodes.addr(node)).await.is_ok().then_some(Ok(())),
+        let poll = async || match nodes.check_alive(node) {
+            Ok(()) => TcpNetwork.connect(nodes.addr(node)).await.is_ok().then_some(Ok(())),
+            exited => Some(exited),
         };
         wait_for(&format!("node {} to listen", node.0), poll).await??;
     }
@@ -58,8 +62,9 @@ pub fn connect(nodes: &Processes, seed: u64) -> Connections {
     Connections::new(&nodes.topology, nodes.endpoints(), seed)
 }
 
-/// Starts all nodes, waits until the store is available, and returns a summary. In a sharded store,
-/// `groups` is the number of groups that join, and `shards` overrides the default shard count.
+/// Starts all nodes, waits until the store is available, and returns a summary. Only
+/// [`Topology::Sharded`] uses `groups`, the number of groups that join, and `shards`, which overrides
+/// the default shard count.
 pub async fn start(
     nodes: &mut Processes,
     groups: u32,
@@ -70,6 +75,9 @@ pub async fn start(
     if nodes.topology == Topology::Locks {
         return Ok("a lock service".to_owned());
     }
+    if let Topology::Start(_) = nodes.topology {
+        return Ok(describe_layout(&settle(nodes, "the store to serve", |_| true).await?.registry));
+    }
     let seed = 0;
     Ok(match &connect(nodes, seed) {
         Connections::Kv(group) => format!("node {} leads", wait_for_leader(group, None).await?.0),
@@ -79,10 +87,57 @@ pub async fn start(
                 let change = Change::SetSharding(shardmaster::Scheme::HashTag, shards);
                 master_client(store).change(change).await?;
             }
-            let join = join_change(store, nodes, 1..=groups).await?;
-            describe_shard_counts(&reconfigure(store, join).await?)
+            let mut joining = BTreeMap::new();
+            for gid in (1..=groups).map(Gid) {
+                joining.insert(gid, store.identify(gid, nodes.members(gid).0, TIMEOUT).await?);
+            }
+            describe_shard_counts(&reconfigure(store, Change::Join(joining)).await?)
         }
     })
+}
+
+/// Waits until the registry's leader sees `event`, and [renames](Processes::follow) the nodes.
+/// Fails if a node has exited by itself.
+pub async fn observe(
+    nodes: &mut Processes,
+    event: &str,
+    has_happened: impl Fn(&Overview) -> bool,
+) -> Result<Overview, Error> {
+    let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+    let addrs = Vec::from_iter(nodes.running().into_iter().map(|node| nodes.addr(node).clone()));
+    let mut admin = Admin::connect(&network, &addrs, TIMEOUT).await.map_err(check_failed)?;
+    let mut last_findings = Vec::new();
+    let poll = async || {
+        if let Err(error) = nodes.running().into_iter().try_for_each(|it| nodes.check_alive(it)) {
+            return Some(Err(error));
+        }
+        let view = admin.overview().await;
+        last_findings = findings(&view);
+        has_happened(&view).then_some(Ok(view))
+    };
+    let view = wait_for(event, poll).await.map_err(|error| {
+        let causes = last_findings.iter().map(|finding| format!("; {}", finding.text));
+        check_failed(format!("{error}{}", String::from_iter(causes)))
+    })??;
+    nodes.follow(view.registry.clone());
+    Ok(view)
+}
+
+/// Waits until the registry shows `event`, lists just the running nodes, and needs no further step.
+pub async fn settle(
+    nodes: &mut Processes,
+    event: &str,
+    has_happened: impl Fn(&Registry) -> bool,
+) -> Result<Overview, Error> {
+    let count = nodes.running().len();
+    let is_settled = |view: &Overview| {
+        has_happened(&view.registry)
+            && view.registry.nodes.len() == count
+            && view.registry.nodes.keys().all(|node| view.is_up(*node))
+            && view.shards.is_some()
+            && findings(view).iter().all(|finding| finding.severity == Severity::Remark)
+    };
+    observe(nodes, event, is_settled).await
 }
 
 /// Waits until a replica other than `except` leads the group.
@@ -159,17 +214,17 @@ pub fn describe_shard_counts(map: &ShardMap) -> String {
     format!("{} shards: {}", map.assignments.len(), counts.join(", "))
 }
 
-/// Returns the configuration change that adds these groups, which must be running.
-pub async fn join_change(
-    store: &shardkv::Connections,
-    nodes: &Processes,
-    groups: RangeInclusive<u32>,
-) -> Result<Change, Error> {
-    let mut joining = BTreeMap::new();
-    for gid in groups.map(Gid) {
-        joining.insert(gid, store.identify(gid, nodes.members(gid).0, TIMEOUT).await?);
-    }
-    Ok(Change::Join(joining))
+/// Describes where the groups are, and which nodes are spares.
+fn describe_layout(registry: &Registry) -> String {
+    let set = |gid: &Gid| format!("{gid} is on {}", node_names(registry.nodes_of(*gid)));
+    let spares = registry.nodes.keys().filter(|node| registry.is_spare(**node)).count();
+    format!("{}; spares: {spares}", Vec::from_iter(registry.sets.keys().map(set)).join("; "))
+}
+
+/// Returns `node 2` or `nodes 2, 3`.
+pub(crate) fn node_names(nodes: impl IntoIterator<Item = NodeId>) -> String {
+    let ids = Vec::from_iter(nodes.into_iter().map(|node| node.0.to_string()));
+    format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, ids.join(", "))
 }
 
 /// Changes the configuration and waits until all groups have installed it.

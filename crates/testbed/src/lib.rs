@@ -39,7 +39,7 @@ pub use measure::{Latencies, measure};
 pub use processes::{Processes, REPLICAS, Topology, exit_with_parent};
 pub use proxy::Partition;
 pub use recorder::{Recorder, RecordingClient};
-pub use run::{GROUPS, RunOptions, RunReport, Testbed};
+pub use run::{RunOptions, RunReport, Testbed};
 pub use store::Connections;
 pub use verdict::{Check, interruptions, longest_outage, run_checks};
 pub use workload::Workload;

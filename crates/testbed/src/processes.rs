@@ -9,12 +9,13 @@ use std::{
     time::Duration,
 };
 
+use ::cluster::registry::{FIRST_SET, Registry};
 use net::Addr;
 use protocol::{Gid, NodeId};
 use viewservice::SERVICE_NODE;
 
 use crate::{
-    NodeAddrs, free_addresses,
+    Error, NodeAddrs, check_failed, free_addresses,
     proxy::{Partition, Proxy},
 };
 
@@ -23,7 +24,7 @@ pub const REPLICAS: u16 = 3;
 /// The offset between the node ids of consecutive replica sets. A replica set is the nodes that
 /// host the same groups.
 const NODE_ID_STRIDE: u16 = 10;
-/// The id of the first node that joins a running cluster.
+/// The id of the first node that joins a running cluster, or that waits for an id from the registry.
 const FIRST_JOINER: u16 = 1001;
 /// The environment variable that makes a child exit when its standard input, a pipe from the
 /// parent, closes.
@@ -32,6 +33,8 @@ const EXIT_WITH_PARENT_VAR: &str = "SYNOD_EXIT_WITH_PARENT";
 /// The roles of a cluster's nodes.
 #[derive(PartialEq)]
 pub enum Topology {
+    /// This many nodes of `synod start`. Their ids are provisional until [`Processes::follow`].
+    Start(u16),
     /// The replicas of one key/value store.
     Kv,
     /// The replicas of a lock service.
@@ -41,8 +44,8 @@ pub enum Topology {
         /// Whether the servers write a log. The view service always does.
         durable: bool,
     },
-    /// A shardmaster on nodes 1 to 3, and replica sets on nodes 11 to 13, 21 to 23, and so on. Each
-    /// element lists the groups that one replica set hosts.
+    /// A sharded store of `synod serve`: a shardmaster on nodes 1 to 3, and replica sets on nodes 11
+    /// to 13, 21 to 23, and so on. Each element lists the groups that one replica set hosts.
     Sharded(Vec<Vec<u32>>),
 }
 
@@ -57,6 +60,12 @@ pub struct Processes {
     pub peers: NodeAddrs,
     /// Whether Paxos replicas are started with `--leader-lease`.
     pub leader_lease: bool,
+    /// The `--down-after` of `synod start`, if not the default.
+    pub down_after: Option<Duration>,
+    /// The `--join` of `synod start`: the first nodes, at the addresses of their first start.
+    join: Option<String>,
+    /// The registry of `synod start`, as last seen.
+    pub registry: Registry,
     proxy: Option<Proxy>,
     /// The replica set of each node that was not there at the start.
     joiners: BTreeMap<NodeId, u16>,
@@ -72,13 +81,13 @@ impl Processes {
     /// Configures a cluster with `replicas` nodes in each replica set and its data in `dir`. Starts
     /// no node.
     pub fn with_topology(topology: Topology, dir: &Path, replicas: u16) -> io::Result<Self> {
-        let (first_id, last_set) = match &topology {
-            Topology::Kv | Topology::Locks => (1, 0),
-            Topology::PrimaryBackup { .. } => (SERVICE_NODE.0, 0),
-            Topology::Sharded(sets) => (1, sets.len() as u16),
-        };
-        let nodes_of = |set| set * NODE_ID_STRIDE + first_id..=set * NODE_ID_STRIDE + replicas;
-        let peers = free_addresses((0..=last_set).flat_map(nodes_of))?;
+        let replica_set = |set| set * NODE_ID_STRIDE + 1..=set * NODE_ID_STRIDE + replicas;
+        let peers = match &topology {
+            Topology::Start(count) => free_addresses(FIRST_JOINER..FIRST_JOINER + count),
+            Topology::Kv | Topology::Locks => free_addresses(replica_set(0)),
+            Topology::PrimaryBackup { .. } => free_addresses(SERVICE_NODE.0..=replicas),
+            Topology::Sharded(sets) => free_addresses((0..=sets.len() as u16).flat_map(replica_set)),
+        }?;
         let program = std::env::current_exe()?;
         let dir = dir.to_owned();
         Ok(Self {
@@ -87,6 +96,9 @@ impl Processes {
             topology,
             peers,
             leader_lease: false,
+            down_after: None,
+            join: None,
+            registry: Registry::default(),
             proxy: None,
             joiners: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -115,10 +127,14 @@ impl Processes {
         self.proxy.as_ref().expect("partitions need a proxy").partition.send_replace(partition);
     }
 
-    /// Returns the data directory of a node.
+    /// Returns the data directory of a node. Under `synod start` it is named after the address,
+    /// which outlasts the id.
     #[must_use]
     pub fn data_dir(&self, node: NodeId) -> PathBuf {
-        self.dir.join(format!("node-{}", node.0))
+        self.dir.join(match self.topology {
+            Topology::Start(_) => self.all_advertised().0[&node].as_str().replace(['.', ':'], "-"),
+            _ => format!("node-{}", node.0),
+        })
     }
 
     /// Returns the address on which a node listens.
@@ -127,10 +143,26 @@ impl Processes {
         &self.peers.0[&node]
     }
 
-    /// Returns the addresses at which clients and peers reach the selected nodes.
+    /// Gives each node the id that `registry` lists for its address, and notes the replica sets.
+    pub fn follow(&mut self, registry: Registry) {
+        // Of two nodes at one address, the one with the higher id is there now.
+        let ids = BTreeMap::from_iter(registry.nodes.iter().map(|(id, it)| (&*it.address, *id)));
+        for (old, addr) in self.all_advertised().0.clone() {
+            let Some(&new) = ids.get(addr.as_str()) else { continue };
+            rename(&mut self.peers.0, old, new);
+            rename(&mut self.running, old, new);
+            self.proxy.iter_mut().for_each(|proxy| rename(&mut proxy.addresses.0, old, new));
+        }
+        self.registry = registry;
+    }
+
+    /// Returns the addresses at which clients and peers reach the nodes.
+    fn all_advertised(&self) -> &NodeAddrs {
+        self.proxy.as_ref().map_or(&self.peers, |proxy| &proxy.addresses)
+    }
+
     fn advertised(&self, is_selected: &dyn Fn(NodeId) -> bool) -> NodeAddrs {
-        let mut addresses =
-            self.proxy.as_ref().map_or(&self.peers, |proxy| &proxy.addresses).clone();
+        let mut addresses = self.all_advertised().clone();
         addresses.0.retain(|node, _| is_selected(*node));
         addresses
     }
@@ -139,23 +171,33 @@ impl Processes {
     /// nodes.
     #[must_use]
     pub fn endpoints(&self) -> NodeAddrs {
-        self.advertised(&|node| self.set_of(node) == 0)
+        match self.topology {
+            Topology::Start(_) => self.members(FIRST_SET),
+            _ => self.advertised(&|node| self.set_of(node) == 0),
+        }
     }
 
     /// Returns the value of a client's `--addr`.
     #[must_use]
     pub fn client_addr(&self) -> String {
         match self.topology {
+            Topology::Start(_) => self.first_addrs(usize::MAX),
             Topology::PrimaryBackup { .. } => self.endpoints().0[&SERVICE_NODE].to_string(),
             _ => self.endpoints().to_string(),
         }
     }
 
+    /// Returns the addresses of the first `count` nodes, without their ids.
+    fn first_addrs(&self, count: usize) -> String {
+        Vec::from_iter(self.all_advertised().0.values().take(count).map(Addr::as_str)).join(",")
+    }
+
     /// Returns the replicas of a group. [`Gid::NONE`] stands for the [endpoints](Self::endpoints).
     #[must_use]
     pub fn members(&self, gid: Gid) -> NodeAddrs {
-        match gid {
-            Gid::NONE => self.endpoints(),
+        match (gid, &self.topology) {
+            (Gid::NONE, _) => self.endpoints(),
+            (_, Topology::Start(_)) => self.advertised(&|it| self.registry.set_of(it) == Some(gid)),
             _ => self.advertised(&|node| self.groups_of(node).contains(&gid.0)),
         }
     }
@@ -165,52 +207,64 @@ impl Processes {
     }
 
     /// Returns the groups that a shard node hosts. Other nodes have none.
-    #[must_use]
-    pub fn groups_of(&self, node: NodeId) -> &[u32] {
+    fn groups_of(&self, node: NodeId) -> &[u32] {
         match (&self.topology, usize::from(self.set_of(node))) {
             (Topology::Sharded(sets), set @ 1..) => &sets[set - 1],
             _ => &[],
         }
     }
 
-    /// Returns the layer and the flags with which `synod serve` runs a node.
-    fn role_arguments(&self, node: NodeId) -> String {
+    /// Returns the command that runs a node, without the flags for its data directory.
+    pub fn arguments(&mut self, node: NodeId) -> String {
         let id = node.0;
-        let listen = self.addr(node);
+        let listen = self.addr(node).clone();
         let endpoints = self.endpoints();
         let peers = self.advertised(&|other| self.set_of(other) == self.set_of(node));
         let own = if self.proxy.is_some() { format!("--listen {listen}") } else { String::new() };
         let lease = if self.leader_lease { "--leader-lease" } else { "" };
         let replica = format!("--id {id} --peers {peers} {own} {lease}");
         match self.topology {
-            Topology::Kv => format!("kvpaxos {replica}"),
-            Topology::Locks => format!("lockmgr {replica}"),
+            Topology::Start(_) => {
+                let founders = self.first_addrs(REPLICAS.into());
+                let mut line = format!("start --join {}", self.join.get_or_insert(founders));
+                if let Some(proxy) = &self.proxy {
+                    line += &format!(" --advertise {}", proxy.addresses.0[&node]);
+                }
+                if let Some(time) = self.down_after {
+                    line += &format!(" --down-after {}ms", time.as_millis());
+                }
+                format!("{line} --listen {listen} {lease}")
+            }
+            Topology::Kv => format!("serve kvpaxos {replica}"),
+            Topology::Locks => format!("serve lockmgr {replica}"),
             Topology::PrimaryBackup { .. } if node == SERVICE_NODE => {
-                format!("viewservice --listen {listen}")
+                format!("serve viewservice --listen {listen}")
             }
             Topology::PrimaryBackup { durable } => {
                 let advertised = &endpoints.0[&node];
                 let view = &endpoints.0[&SERVICE_NODE];
                 let durable = if durable { "--durable" } else { "" };
                 format!(
-                    "pbservice --id {id} --listen {listen} --advertise {advertised} \
+                    "serve pbservice --id {id} --listen {listen} --advertise {advertised} \
                      --view {view} {durable}"
                 )
             }
-            Topology::Sharded(_) if self.set_of(node) == 0 => format!("shardmaster {replica}"),
+            Topology::Sharded(_) if self.set_of(node) == 0 => format!("serve shardmaster {replica}"),
             Topology::Sharded(_) => {
                 let groups: Vec<_> = self.groups_of(node).iter().map(u32::to_string).collect();
-                format!("shardkv {replica} --groups {} --master {endpoints}", groups.join(","))
+                format!("serve shardkv {replica} --groups {} --master {endpoints}", groups.join(","))
             }
         }
     }
 
-    /// Starts a node, and creates its directory the first time. Its output goes to `node-N.log`.
+    /// Starts a node, and creates its directory the first time. Its output goes to a `.log` file beside that.
     pub fn start(&mut self, node: NodeId) -> io::Result<()> {
         let data = self.data_dir(node);
         let mut command = Command::new(&self.program);
-        command.arg("serve").args(self.role_arguments(node).split_whitespace());
-        if node == SERVICE_NODE || self.topology != (Topology::PrimaryBackup { durable: false }) {
+        command.args(self.arguments(node).split_whitespace());
+        if let Topology::Start(_) = self.topology {
+            command.arg("--data").arg(&data);
+        } else if node == SERVICE_NODE || self.topology != (Topology::PrimaryBackup { durable: false }) {
             command.arg("--data").arg(&data).args((!data.exists()).then_some("--bootstrap"));
             command.args((!data.exists() && self.joiners.contains_key(&node)).then_some("--join"));
         }
@@ -227,13 +281,15 @@ impl Processes {
         Ok(())
     }
 
-    /// Starts a new node with `--join`, for the same groups as `peer`. Returns its id.
+    /// Starts a new node with `--join`, for the same groups as `peer` unless the registry places it.
+    /// Returns its id.
     ///
     /// # Panics
     ///
     /// If the cluster has a proxy.
     pub fn start_joiner(&mut self, peer: NodeId) -> io::Result<NodeId> {
-        let node = NodeId(FIRST_JOINER + self.joiners.len() as u16);
+        let provisional = if let Topology::Start(count) = self.topology { count } else { 0 };
+        let node = NodeId(FIRST_JOINER + provisional + self.joiners.len() as u16);
         self.joiners.insert(node, self.set_of(peer));
         self.assign_new_address(node)?;
         self.start(node).map(|()| node)
@@ -253,8 +309,10 @@ impl Processes {
     /// Kills a node, deletes its data, and forgets its address. Its log file stays.
     pub fn destroy(&mut self, node: NodeId) -> io::Result<()> {
         self.kill(node)?;
+        std::fs::remove_dir_all(self.data_dir(node))?;
         self.peers.0.remove(&node);
-        std::fs::remove_dir_all(self.data_dir(node))
+        self.proxy.iter_mut().for_each(|proxy| _ = proxy.addresses.0.remove(&node));
+        Ok(())
     }
 
     /// Starts every node.
@@ -276,6 +334,12 @@ impl Processes {
         self.running.get_mut(&node)?.try_wait().ok().flatten()
     }
 
+    /// Fails if a node has exited on its own.
+    pub(crate) fn check_alive(&mut self, node: NodeId) -> Result<(), Error> {
+        let exited = |status| Err(check_failed(format!("node {} exited with {status}", node.0)));
+        self.exit_status(node).map_or(Ok(()), exited)
+    }
+
     /// Returns the nodes that were started and not killed.
     #[must_use]
     pub fn running(&self) -> Vec<NodeId> {
@@ -292,6 +356,12 @@ impl Processes {
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
         self.running.values().map(Child::id).collect()
+    }
+}
+
+fn rename<T>(nodes: &mut BTreeMap<NodeId, T>, old: NodeId, new: NodeId) {
+    if let Some(value) = nodes.remove(&old) {
+        nodes.insert(new, value);
     }
 }
 

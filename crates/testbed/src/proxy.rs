@@ -1,7 +1,8 @@
 //! A TCP proxy in front of each node, which delays traffic and creates partitions.
 //!
-//! The proxy identifies the caller by its handshake. A caller that sends no node id counts as a
-//! client; this includes a node that queries the shardmaster.
+//! The proxy identifies both ends by the handshake, because a node of `synod start` gets its id only
+//! while it runs. A caller that sends no node id counts as a client; this includes a node that
+//! queries the shardmaster.
 
 use std::{
     io,
@@ -91,10 +92,10 @@ impl Link {
     async fn relay(mut self, mut caller: TcpStream) -> Result<(), handshake::HandshakeError> {
         caller.set_nodelay(true)?;
         let hello = handshake::read_hello(&mut caller).await?;
-        self.caller = hello.node;
-        self.wait_while_partitioned().await;
         let mut node = TcpNetwork.connect(&self.target).await?;
         let info = handshake::client_handshake(&mut node, &hello).await?;
+        (self.caller, self.node) = (hello.node, info.node);
+        self.wait_while_partitioned().await;
         handshake::write_reply(&mut caller, Ok(info)).await?;
         let (mut from_caller, mut to_caller) = caller.split();
         let (mut from_node, mut to_node) = tokio::io::split(node);

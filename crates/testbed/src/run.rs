@@ -7,16 +7,14 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use ::cluster::registry::Registry;
 use histcheck::{Invocation, MarkKind};
 use protocol::{Gid, NodeId};
 
 use crate::{
     Bank, Check, Connections, Error, Latencies, Processes, REPLICAS, Recorder, Topology, Workload,
-    check_failed, cluster, interruptions, longest_outage, run_checks, store::Client,
+    check_failed, cluster::{self, node_names}, interruptions, longest_outage, run_checks, store::Client,
 };
-
-/// The number of groups that a sharded testbed hosts.
-pub const GROUPS: u32 = 4;
 
 /// The settings of a run.
 #[derive(Clone, Copy, Debug)]
@@ -78,19 +76,16 @@ pub struct Testbed {
 impl Testbed {
     /// Configures a cluster in `dir` without starting it.
     pub fn new(topology: Topology, options: RunOptions, dir: &Path) -> Result<Self, Error> {
-        let roles = match &topology {
+        let mut nodes = Processes::with_topology(topology, dir, REPLICAS)?;
+        let roles = match &nodes.topology {
             Topology::Kv | Topology::Locks => format!("{REPLICAS} replicas"),
             Topology::PrimaryBackup { .. } => format!("a view service and {REPLICAS} servers"),
-            Topology::Sharded(sets) => {
-                let shard_nodes = sets.len() * usize::from(REPLICAS);
-                format!("{REPLICAS} shardmaster nodes and {shard_nodes} shard nodes")
-            }
+            Topology::Start(_) | Topology::Sharded(_) => format!("{} nodes", nodes.peers.0.len()),
         };
         let clock = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let seed = options.seed.unwrap_or(clock.subsec_micros().into());
         let recorder = Recorder::new();
         recorder.log(&format!("seed {seed}, {roles}, each a process, data in {}", dir.display()));
-        let mut nodes = Processes::with_topology(topology, dir, REPLICAS)?;
         if options.can_partition {
             nodes.use_proxy(Duration::ZERO)?;
         }
@@ -110,12 +105,12 @@ impl Testbed {
         })
     }
 
-    /// Starts the nodes and clients. For a sharded store, `groups` is the number of groups that
-    /// join and `accounts` is the number of bank accounts. Other stores ignore both.
-    pub async fn start(&mut self, groups: u32, accounts: u64) -> Result<Workload, Error> {
+    /// Starts the nodes and clients. Only a sharded store has a bank, with this many `accounts`.
+    pub async fn start(&mut self, accounts: u64) -> Result<Workload, Error> {
+        self.recorder.log(&cluster::start(&mut self.nodes, 1, None).await?);
+        self.reconnect();
         let recorder = &self.recorder;
         let clients = u64::from(self.options.clients);
-        recorder.log(&cluster::start(&mut self.nodes, groups, None).await?);
         if let Connections::Shard(store) = &self.connections {
             let txn_clients = clients.div_ceil(2);
             self.bank = Some(Bank::start(recorder, store, self.seed, accounts, txn_clients).await?);
@@ -152,11 +147,9 @@ impl Testbed {
     /// Kills nodes with SIGKILL; `role` describes them in the progress line. Fails if one has
     /// already exited on its own.
     pub fn kill(&mut self, nodes: &[NodeId], role: &str) -> Result<(), Error> {
-        self.recorder.mark(MarkKind::Kill, format!("killed {}, {role}", node_names(nodes)));
+        self.recorder.mark(MarkKind::Kill, format!("killed {}, {role}", node_names(nodes.to_vec())));
         for node in nodes {
-            if let Some(status) = self.nodes.exit_status(*node) {
-                return Err(check_failed(format!("node {} exited with {status}", node.0)));
-            }
+            self.nodes.check_alive(*node)?;
             self.nodes.kill(*node)?;
             self.kills += 1;
         }
@@ -205,6 +198,59 @@ impl Testbed {
         self.connections = cluster::connect(&self.nodes, self.seed);
     }
 
+    /// Waits until a cluster of `synod start` has [settled](cluster::settle) after `event`, and its
+    /// shards have moved.
+    pub async fn settle(
+        &mut self,
+        event: &str,
+        has_happened: impl Fn(&Registry) -> bool,
+    ) -> Result<Registry, Error> {
+        let view = cluster::settle(&mut self.nodes, event, has_happened).await?;
+        self.reconnect();
+        if let (Connections::Shard(store), Some(shards)) = (&self.connections, view.shards) {
+            cluster::wait_until_installed(store, shards.latest).await?;
+        }
+        Ok(view.registry)
+    }
+
+    /// Waits until a cluster of `synod start` has this many groups, each with its shards.
+    pub async fn wait_for_groups(&mut self, count: usize) -> Result<(), Error> {
+        let registry = self.settle("a new group", |registry| registry.sets.len() == count).await?;
+        if let (Connections::Shard(store), Some(&gid)) = (&self.connections, registry.sets.keys().last()) {
+            let counts = cluster::describe_shard_counts(&cluster::shard_map(store).await?);
+            let nodes = node_names(registry.nodes_of(gid));
+            self.recorder.mark(MarkKind::Note, format!("{nodes} formed {gid}; {counts}"));
+        }
+        Ok(())
+    }
+
+    /// Deletes the directory of a killed node of `synod start`, starts the same command again, and
+    /// waits until the node is rebuilt.
+    pub async fn wipe_and_restart(&mut self, old: NodeId) -> Result<(), Error> {
+        std::fs::remove_dir_all(self.nodes.data_dir(old))?;
+        self.nodes.start(old)?;
+        self.wait_for_successor(old, "after a restart with an empty disk").await
+    }
+
+    /// Deletes a killed node of `synod start` for good, and waits until a spare has taken its place.
+    pub async fn leave_dead(&mut self, old: NodeId) -> Result<(), Error> {
+        self.nodes.destroy(old)?;
+        self.wait_for_successor(old, "which stayed down").await
+    }
+
+    async fn wait_for_successor(&mut self, old: NodeId, cause: &str) -> Result<(), Error> {
+        let started = Instant::now();
+        let before = self.nodes.registry.clone();
+        let after = self.settle("a replacement", |registry| registry.retired.contains(&old)).await?;
+        let nodes = before.set_of(old).into_iter().flat_map(|gid| after.nodes_of(gid));
+        let new = node_names(nodes.filter(|node| before.set_of(*node).is_none()));
+        let (old, elapsed_ms) = (old.0, started.elapsed().as_millis());
+        self.recorder.end_mark(&format!("killed node {old},"));
+        let text = format!("{new} replaced node {old}, {cause}, in {elapsed_ms} ms");
+        self.recorder.mark(MarkKind::Restart, text);
+        Ok(())
+    }
+
     /// Exempts the time from `start` until now from the availability check.
     pub fn excuse_outage_since(&mut self, start: u64) {
         self.expected_outages.push(start..self.recorder.now());
@@ -229,8 +275,8 @@ impl Testbed {
     pub async fn restart(&mut self, nodes: &[NodeId]) -> Result<(), Error> {
         nodes.iter().try_for_each(|node| self.nodes.start(*node))?;
         cluster::wait_until_up(&mut self.nodes).await?;
-        self.recorder.end_mark(&format!("killed {},", node_names(nodes)));
-        self.recorder.mark(MarkKind::Restart, format!("restarted {}", node_names(nodes)));
+        self.recorder.end_mark(&format!("killed {},", node_names(nodes.to_vec())));
+        self.recorder.mark(MarkKind::Restart, format!("restarted {}", node_names(nodes.to_vec())));
         Ok(())
     }
 
@@ -270,8 +316,4 @@ impl Testbed {
         };
         ("available", "no tolerable fault caused a long outage", result)
     }
-}
-
-fn node_names(nodes: &[NodeId]) -> String {
-    nodes.iter().map(|node| format!("node {}", node.0)).collect::<Vec<_>>().join(" and ")
 }

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use ::cluster::{overview::Overview, planner::FORM_AFTER, registry::FIRST_SET};
 use clap::{Args, builder::FalseyValueParser};
 use histcheck::MarkKind;
 use protocol::{NodeId, Rng};
 use shardkv::{Gid, ShardId};
 use shardmaster::Change;
-use testbed::{Connections, GROUPS, Recorder, Testbed, cluster};
+use testbed::{Connections, REPLICAS, Recorder, Testbed, cluster};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
@@ -19,6 +20,8 @@ use crate::{
     store::{self, StoreAddr},
 };
 
+/// The number of groups of the sharded store.
+const GROUPS: u16 = 3;
 /// The range of the time between two kills, in milliseconds. A slow restart extends it.
 const KILL_INTERVAL_MS: (u64, u64) = (1000, 3000);
 /// The range of a killed node's downtime, in milliseconds.
@@ -43,7 +46,7 @@ const MOVE_SALT: u64 = 0x407E;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ChaosFlags {
     /// Run the test on this kind of store.
-    #[arg(long, env = "SYNOD_STORE", value_name = "KIND", default_value = "kv")]
+    #[arg(long, env = "SYNOD_STORE", value_name = "KIND", default_value = "shard")]
     store: StoreKind,
     /// Inject faults for this long.
     #[arg(long, env = "SYNOD_DURATION", default_value = "60s", value_parser = parse_duration)]
@@ -67,14 +70,18 @@ pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliErr
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let can_partition = false;
         let reporter = Reporter::new(&flags.testbed, format)?;
-        let mut testbed = new_testbed(store, &flags.testbed, dir, can_partition)?;
+        let nodes = GROUPS * REPLICAS;
+        let mut testbed = new_testbed(store, nodes, &flags.testbed, dir, can_partition)?;
         testbed.nodes.leader_lease = flags.leader_lease;
-        let workload =
-            testbed.start(if flags.replace { GROUPS } else { GROUPS - 1 }, ACCOUNTS).await?;
+        let workload = testbed.start(ACCOUNTS).await?;
         let connections = testbed.connections.clone();
         let recorder = testbed.recorder.clone();
-        if let (Connections::Shard(store), false) = (&connections, flags.replace) {
-            kill_new_group(&mut testbed, store).await?;
+        if let Connections::Shard(store) = &connections {
+            recorder.log(&format!("the spares form groups once they are up for {FORM_AFTER:?}"));
+            if !flags.replace {
+                kill_new_groups(&mut testbed, store).await?;
+            }
+            testbed.wait_for_groups(GROUPS.into()).await?;
         }
         let end = Instant::now() + flags.duration;
         let moves = move_shards(&connections, &recorder, testbed.seed, end);
@@ -99,47 +106,42 @@ fn random_duration(rng: &mut Rng, (low, high): (u64, u64)) -> Duration {
     Duration::from_millis(rng.range(low, high))
 }
 
-/// Lets the last group join twice, and kills all its replicas each time.
-async fn kill_new_group(
+/// Kills all replicas of each further group just after it has joined. It may have taken some shards
+/// over, which are unavailable until it is back.
+async fn kill_new_groups(
     testbed: &mut Testbed,
     store: &shardkv::Connections,
 ) -> Result<(), CliError> {
     let mut rng = Rng::new(testbed.seed);
-    let gid = Gid(GROUPS);
-    let replicas = Vec::from_iter(testbed.nodes.members(gid).0.into_keys());
-    let join = cluster::join_change(store, &testbed.nodes, GROUPS..=GROUPS).await?;
-    let mut master = cluster::master_client(store);
-
-    // The group is dead before it can take over a shard. So the store must stay available, and
-    // the group must be able to leave while it is down.
-    testbed.kill(&replicas, &format!("all of {gid}, as it joins"))?;
-    master.change(join.clone()).await?;
-    sleep(random_duration(&mut rng, DOWNTIME_MS)).await;
-    cluster::reconfigure(store, Change::Leave { gids: [gid].into(), allow_empty: false }).await?;
-    testbed.recorder.mark(MarkKind::Note, format!("{gid} left while it was down"));
-    testbed.restart(&replicas).await?;
-
-    // This time it may have taken some shards over, which are unavailable until it is back.
-    cluster::wait_for_leader(&store.group_at(gid, testbed.nodes.members(gid).0), None).await?;
-    let num = master.change(join).await?;
-    sleep(random_duration(&mut rng, JOIN_KILL_DELAY_MS)).await;
-    let role = format!("all of {gid}, just after it joined again");
-    testbed.cause_outage(&replicas, &role, random_duration(&mut rng, DOWNTIME_MS)).await?;
-    let counts = cluster::describe_shard_counts(&cluster::wait_until_installed(store, num).await?);
-    testbed.recorder.mark(MarkKind::Note, format!("{gid} has its shards; {counts}"));
+    for index in 1..usize::from(GROUPS) {
+        let joined = async || cluster::shard_map(store).await.ok()?.groups.into_keys().nth(index);
+        let gid = cluster::wait_for("a new group", joined).await?;
+        let has_set = |view: &Overview| view.registry.sets.contains_key(&gid);
+        let view = cluster::observe(&mut testbed.nodes, "its nodes", has_set).await?;
+        let replicas = Vec::from_iter(view.registry.nodes_of(gid));
+        sleep(random_duration(&mut rng, JOIN_KILL_DELAY_MS)).await;
+        let role = format!("all of {gid}, just after it joined");
+        testbed.cause_outage(&replicas, &role, random_duration(&mut rng, DOWNTIME_MS)).await?;
+    }
     Ok(())
+}
+
+/// Returns the groups of a sharded store, and [`Gid::NONE`] for any other.
+fn groups(testbed: &Testbed) -> Vec<Gid> {
+    let gids = Vec::from_iter(testbed.nodes.registry.sets.keys().copied());
+    if gids.is_empty() { vec![Gid::NONE] } else { gids }
 }
 
 /// Kills and restarts nodes until `end`, at least once. Only one node is down at a time, so every
 /// group keeps its majority.
 async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
     let mut rng = Rng::new(testbed.seed).fork(KILL_SALT);
-    let nodes = testbed.nodes.running();
+    let (nodes, gids) = (testbed.nodes.running(), groups(testbed));
     sleep_until(end.min(Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS))).await;
     loop {
         let next_kill = Instant::now() + random_duration(&mut rng, KILL_INTERVAL_MS);
         let killed = if rng.chance(LEADER_KILLS_PER_MILLE) {
-            testbed.kill_leader(Gid(1 + rng.below(GROUPS.into()) as u32)).await?
+            testbed.kill_leader(gids[rng.below(gids.len() as u64) as usize]).await?
         } else {
             let node = nodes[rng.below(nodes.len() as u64) as usize];
             testbed.kill(&[node], "chosen at random")?;
@@ -154,25 +156,26 @@ async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError>
     }
 }
 
-/// Destroys and replaces replicas until `end`, at least once. The shardmaster and the groups of a
-/// sharded store take turns, and each group loses its leader one time in three.
+/// Destroys and replaces replicas until `end`, at least once. The groups of a sharded store
+/// take turns, and each group loses its leader one time in three.
 async fn replace_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
     let mut rng = Rng::new(testbed.seed).fork(KILL_SALT);
     let is_sharded = matches!(testbed.connections, Connections::Shard(_));
     sleep_until(end.min(Instant::now() + FIRST_LOSS)).await;
-    for gid in (0..=if is_sharded { GROUPS } else { 0 }).map(Gid).cycle() {
+    for gid in groups(testbed).into_iter().cycle() {
         let next_loss = Instant::now() + REPLACE_INTERVAL;
         let replicas = Vec::from_iter(testbed.nodes.members(gid).0.into_keys());
         let mut old = replicas[rng.below(replicas.len() as u64) as usize];
         testbed.begin_change();
         if old != testbed.wait_for_leader(gid, None).await? {
             testbed.kill(&[old], "a follower")?;
-        } else if is_sharded && gid == Gid::NONE {
-            testbed.kill(&[old], "the leader of the shardmaster")?;
         } else {
             old = testbed.kill_leader(gid).await?;
         }
-        replace_node(testbed, old).await?;
+        match is_sharded {
+            true => testbed.wipe_and_restart(old).await?,
+            false => replace_replica(testbed, old).await?,
+        }
         sleep_until(next_loss.min(end)).await;
         if Instant::now() >= end {
             break;
@@ -181,23 +184,16 @@ async fn replace_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliErr
     Ok(())
 }
 
-/// Deletes the disk of a killed node, and replaces it in all its groups as `synod member replace` does.
-async fn replace_node(testbed: &mut Testbed, old: NodeId) -> Result<(), CliError> {
+/// Deletes the disk of a killed replica of a single group, and replaces it as `synod member replace` does.
+async fn replace_replica(testbed: &mut Testbed, old: NodeId) -> Result<(), CliError> {
     let started = Instant::now();
     testbed.nodes.destroy(old)?;
-    let endpoints = Addresses(testbed.nodes.endpoints().0);
-    let store_addr = match testbed.connections {
-        Connections::Shard(_) => StoreAddr::Shard { master: endpoints },
-        _ => StoreAddr::Kv { peers: endpoints },
-    };
+    let store_addr = StoreAddr::Kv { peers: Addresses(testbed.nodes.endpoints().0) };
     let new = testbed.nodes.start_joiner(old)?;
-    let groups = Vec::from_iter(testbed.nodes.groups_of(new).iter().copied().map(Gid));
-    for gid in if groups.is_empty() { vec![Gid::NONE] } else { groups } {
-        let mut group = member::connect(&store_addr, gid, cluster::TIMEOUT).await?;
-        let recorder = testbed.recorder.clone();
-        group.report = Box::new(move |line| recorder.log(line));
-        group.replace(old, new, testbed.nodes.addr(new), cluster::TIMEOUT).await?;
-    }
+    let mut group = member::connect(&store_addr, Gid::NONE, cluster::TIMEOUT).await?;
+    let recorder = testbed.recorder.clone();
+    group.report = Box::new(move |line| recorder.log(line));
+    group.replace(old, new, testbed.nodes.addr(new), cluster::TIMEOUT).await?;
     testbed.reconnect();
     let (old, new, elapsed_ms) = (old.0, new.0, started.elapsed().as_millis());
     testbed.recorder.end_mark(&format!("killed node {old},"));
@@ -221,8 +217,8 @@ async fn move_shards(
     while Instant::now() < end {
         let shard = ShardId(rng.below(map.assignments.len() as u64) as u16);
         let started = Instant::now();
-        // The next group, wrapping around. Group ids start at 1.
-        let to = Gid(map.owner(shard).0 % GROUPS + 1);
+        // The next group, wrapping around.
+        let to = map.groups.keys().copied().find(|gid| *gid > map.owner(shard)).unwrap_or(FIRST_SET);
         map = cluster::reconfigure(store, Change::Move(shard, to)).await?;
         let elapsed_ms = started.elapsed().as_millis();
         recorder.mark(MarkKind::Note, format!("{shard} moved to {to} in {elapsed_ms} ms"));
@@ -234,7 +230,7 @@ async fn move_shards(
 
 pub(crate) const HELP: &str = "\
 Examples:
-  synod chaos                                    kill nodes of one group for a minute
-  synod chaos --store shard                      also kill a new group and move shards
-  synod chaos --replace                          lose a disk every 5 s and replace its replica
+  synod chaos                                    kill nodes and move shards for a minute
+  synod chaos --replace                          wipe a node's disk every 5 s
+  synod chaos --store kv                         kill the replicas of a single group
   synod chaos --duration 10s --seed 7 --history run.jsonl";

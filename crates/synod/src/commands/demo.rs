@@ -6,11 +6,12 @@ use std::{
 };
 
 use clap::{Args, Parser, builder::FalseyValueParser};
+use ::cluster::registry::{FIRST_SET, GroupId};
 use histcheck::MarkKind;
 use protocol::Gid;
 use shardmaster::Change;
 use testbed::{
-    Connections, GROUPS, Partition, Processes, Testbed, check_failed,
+    Connections, Partition, Processes, REPLICAS, Testbed, check_failed,
     cluster::{self, HealthyView},
 };
 use viewservice::SERVICE_NODE;
@@ -24,6 +25,10 @@ use crate::{
 
 /// The number of accounts in the bank workload.
 const ACCOUNTS: u64 = 1_000;
+/// The number of nodes of the sharded store: two groups, and a spare.
+const NODES: u16 = 2 * REPLICAS + 1;
+/// The silence after which the spare replaces a node.
+const DOWN_AFTER: Duration = Duration::from_secs(5);
 
 /// The flags of `synod demo`.
 #[derive(Args, Clone, Debug)]
@@ -47,9 +52,9 @@ pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliErro
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let can_partition = true;
         let reporter = Reporter::new(&flags.testbed, format)?;
-        let mut testbed = new_testbed(flags.store, &flags.testbed, dir, can_partition)?;
-        // The last group joins during the demo.
-        let workload = testbed.start(GROUPS - 1, ACCOUNTS).await?;
+        let mut testbed = new_testbed(flags.store, NODES, &flags.testbed, dir, can_partition)?;
+        testbed.nodes.down_after = Some(DOWN_AFTER);
+        let workload = testbed.start(ACCOUNTS).await?;
         let connections = testbed.connections.clone();
         let mut demo = Demo { testbed: &mut testbed, pause: flags.pause };
         demo.pause().await;
@@ -91,12 +96,12 @@ struct Demo<'a> {
 
 impl Demo<'_> {
     async fn run_kv_faults(&mut self) -> Result<(), CliError> {
-        self.restart_leader().await?;
+        self.restart_leader(Gid::NONE).await?;
         self.isolate_leader(Gid::NONE, "the leader").await
     }
 
     async fn run_pb_faults(&mut self, store: &pbservice::Connections) -> Result<(), CliError> {
-        self.restart_leader().await?;
+        self.restart_leader(Gid::NONE).await?;
 
         // The old primary still reaches its backup and the clients, but must stop answering.
         let old = self.record_view(cluster::wait_for_healthy_view(store, None).await?).primary;
@@ -139,14 +144,6 @@ impl Demo<'_> {
     }
 
     async fn run_shard_faults(&mut self, store: &shardkv::Connections) -> Result<(), CliError> {
-        let map = cluster::shard_map(store).await?;
-        // One of the keys that all clients of the workload share.
-        let shard = map.shard_of(b"shared/00");
-        let to = if map.owner(shard) == Gid(1) { Gid(2) } else { Gid(1) };
-        let moved = format!("{shard}, which all clients use, moved to {to}");
-        self.reconfigure(store, Change::Move(shard, to), &moved).await?;
-        self.testbed.moves += 1;
-
         if let Some(bank) = &self.testbed.bank {
             let elapsed_ms = bank.abandon_transfer().await?.as_millis();
             self.testbed.recorder.log(&format!(
@@ -155,26 +152,42 @@ impl Demo<'_> {
             ));
             self.pause().await;
         }
-
-        // This node stays down while shards move.
-        let killed = self.testbed.kill_leader(Gid(1)).await?;
+        // This comes before the other faults, so that no spare is left to replace their nodes.
+        self.lose_node().await?;
+        self.testbed.wait_for_groups(2).await?;
         self.pause().await;
-        let join = cluster::join_change(store, &self.testbed.nodes, GROUPS..=GROUPS).await?;
-        self.reconfigure(store, join, &format!("group {GROUPS} joined")).await?;
-        self.reconfigure(
-            store,
-            Change::Leave { gids: [Gid(3)].into(), allow_empty: false },
-            "group 3 left",
-        )
-        .await?;
-        let retired: Vec<_> = self.testbed.nodes.members(Gid(3)).0.into_keys().collect();
-        self.testbed.kill(&retired, "all of group 3, permanently")?;
-        self.testbed.restart(&[killed]).await?;
-        self.isolate_leader(Gid(2), "the leader of group 2").await
+
+        let map = cluster::shard_map(store).await?;
+        // One of the keys that all clients of the workload share.
+        let shard = map.shard_of(b"shared/00");
+        let to = map.groups.keys().copied().find(|gid| *gid != map.owner(shard));
+        let to = to.ok_or_else(|| check_failed("the store has only one group"))?;
+        let started = Instant::now();
+        cluster::reconfigure(store, Change::Move(shard, to)).await?;
+        let elapsed_ms = started.elapsed().as_millis();
+        let text = format!("{shard}, which all clients use, moved to {to} in {elapsed_ms} ms");
+        self.testbed.recorder.mark(MarkKind::Note, text);
+        self.testbed.moves += 1;
+        self.pause().await;
+
+        self.restart_leader(to).await?;
+        let from = map.owner(shard);
+        self.isolate_leader(from, &format!("the leader of {from}")).await
     }
 
-    async fn restart_leader(&mut self) -> Result<(), CliError> {
-        let killed = self.testbed.kill_leader(Gid::NONE).await?;
+    /// Kills a node of the first set for good. It is not the registry's leader, because a new one
+    /// would make the spares wait again before they form a group.
+    async fn lose_node(&mut self) -> Result<(), CliError> {
+        let view = cluster::settle(&mut self.testbed.nodes, "a stable store", |_| true).await?;
+        let leader = view.leader(GroupId::Registry).map(|leader| leader.node);
+        let node = view.registry.nodes_of(FIRST_SET).find(|node| Some(*node) != leader);
+        let node = node.ok_or_else(|| check_failed("the first set has only one node"))?;
+        self.testbed.kill(&[node], &format!("for good: a spare waits for {DOWN_AFTER:?}"))?;
+        Ok(self.testbed.leave_dead(node).await?)
+    }
+
+    async fn restart_leader(&mut self, gid: Gid) -> Result<(), CliError> {
+        let killed = self.testbed.kill_leader(gid).await?;
         self.pause().await;
         self.testbed.restart(&[killed]).await?;
         self.pause().await;
@@ -187,20 +200,6 @@ impl Demo<'_> {
         let new = self.testbed.wait_for_leader(gid, Some(old)).await?;
         self.testbed.recorder.mark(MarkKind::Leader, format!("node {} took over", new.0));
         self.heal().await;
-        Ok(())
-    }
-
-    async fn reconfigure(
-        &self,
-        store: &shardkv::Connections,
-        change: Change,
-        event: &str,
-    ) -> Result<(), CliError> {
-        let started = Instant::now();
-        let counts = cluster::describe_shard_counts(&cluster::reconfigure(store, change).await?);
-        let text = format!("{event} in {} ms; {counts}", started.elapsed().as_millis());
-        self.testbed.recorder.mark(MarkKind::Note, text);
-        self.pause().await;
         Ok(())
     }
 

@@ -140,6 +140,29 @@ fn demo_opens_shell_after_verdict() {
 }
 
 #[test]
+fn shard_moves_and_node_leaves_at_prompt_of_sharded_demo() {
+    let dir = tempdir();
+    let variables = [("TMPDIR", dir.path().to_str().expect("UTF-8"))];
+    let arguments = "demo --clients 2 --pause 100ms";
+    let Some(mut demo) = BackgroundProcess::start_on_terminal(arguments, &variables) else {
+        return;
+    };
+    demo.wait_for_output("formed group 2");
+    demo.wait_for_output("synod> ");
+    let moves = [2, 1].map(|gid| format!("cluster move --shard 0 --group {gid} --wait"));
+    for line in moves.iter().map(String::as_str).chain(["node remove 5", "node list"]) {
+        demo.send_input(&format!("{line}\r"));
+        demo.wait_for_output(line);
+        demo.wait_for_output("\n");
+        demo.wait_for_output("synod> ");
+    }
+    demo.send_input("quit\r");
+    let (exit, output) = demo.wait_for_exit();
+    assert!(exit == 0 && !output.contains("error") && output.contains("spare"), "{output}");
+    assert_cleaned_up(dir.path());
+}
+
+#[test]
 fn bank_workload_survives_kills_and_shard_moves() {
     let dir = tempdir();
     let (seconds, clients) = if sim::is_soak() { (60, 16) } else { (10, 4) };
@@ -150,7 +173,7 @@ fn bank_workload_survives_kills_and_shard_moves() {
         assert_eq!(report["checks"][check], "pass", "{report}");
     }
     for (name, short_minimum, soak_minimum) in [
-        // Six of the kills hit the new group.
+        // Six of the kills hit the new groups.
         ("kills", 7, 16),
         ("moves", 2, 15),
         ("ops", 1001, 1001),
@@ -186,7 +209,7 @@ async fn replica_check_includes_shardmaster() {
 #[test]
 fn chaos_keeps_data_and_history_on_request() {
     let dir = tempdir();
-    let chaos = "chaos --duration 3s --clients 4 --seed 3 --dir data --history history -o json";
+    let chaos = "chaos --store kv --duration 3s --clients 4 --seed 3 --dir data --history history -o json";
     let report = assert_passed(&run(dir.path(), chaos));
     assert!(report["kills"].as_u64() >= Some(1), "{report}");
     assert!(report["ops"].as_u64() >= Some(4 * MIN_OPS_PER_CLIENT), "{report}");
@@ -214,11 +237,11 @@ fn ctrl_c_stops_demo_and_nodes() {
 #[test]
 fn signal_leaves_no_process_and_no_file() {
     let dir = tempdir();
-    for (arguments, signal, exit) in
-        [("chaos", Signal::TERM, 143), ("bench --duration 60s", Signal::HUP, 129)]
+    for (arguments, nodes, signal, exit) in
+        [("chaos", 9, Signal::TERM, 143), ("bench --duration 60s", 3, Signal::HUP, 129)]
     {
         let child = command(dir.path(), arguments).stderr(Stdio::piped()).spawn().expect("started");
-        wait_until("the nodes run", || processes_in(dir.path()).len() == 3);
+        wait_until("the nodes run", || processes_in(dir.path()).len() == nodes);
         kill_process(Pid::from_child(&child), signal).expect("sent");
         assert_eq!(exit_code(&child.wait_with_output().expect("the process exits")), exit);
         assert_cleaned_up(dir.path());
@@ -237,7 +260,7 @@ fn nodes_exit_when_demo_is_killed() {
 #[test]
 fn unexpected_node_exit_fails_run_and_keeps_logs() {
     let dir = tempdir();
-    let child = command(dir.path(), "chaos --clients 1").stderr(Stdio::piped()).spawn();
+    let child = command(dir.path(), "chaos --store kv --clients 1").stderr(Stdio::piped()).spawn();
     wait_until("the nodes run", || processes_in(dir.path()).len() == 3);
     kill_process(processes_in(dir.path())[0], Signal::KILL).expect("sent");
     let output = child.and_then(|child| child.wait_with_output()).expect("the process exits");
@@ -318,7 +341,7 @@ fn replies_for_other_keys_do_not_hide_outage() {
 #[test]
 fn outage_beyond_limit_fails_run() {
     let dir = tempdir();
-    let output = run(dir.path(), "chaos --duration 0s --clients 1 --max-outage 1us -o json");
+    let output = run(dir.path(), "chaos --store kv --duration 0s --clients 1 --max-outage 1us -o json");
     let report: Value = serde_json::from_str(&stdout(&output)).expect("one object");
     assert!(report["checks"]["available"] == "fail" && report["kills"] == 1, "{report}");
     assert_eq!(exit_code(&output), 1);

@@ -10,6 +10,7 @@ use std::{
 
 use testbed::Topology;
 
+use crate::files::paths_below;
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, EXIT_USAGE, NODES, SYNOD, TestCluster,
     assert_fails, program, stderr,
@@ -25,9 +26,9 @@ const SERVICES: [&str; 6] = [
     "serve pbservice --id 1 --view 127.0.0.1:1 --durable --listen ",
 ];
 
-/// Returns the checksum of each file in `dir`.
+/// Returns the checksum of each file below `dir`.
 fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {
-    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let paths = paths_below(dir).into_iter().filter(|path| path.is_file());
     paths.map(|path| (path.clone(), crc32c::crc32c(&fs::read(path).unwrap()))).collect()
 }
 
@@ -53,6 +54,28 @@ fn busy_port_leaves_no_directory_and_changes_no_file() {
         assert_eq!(checksums(&parent.join("node")), before, "{service}");
         fs::remove_dir_all(&parent).unwrap();
     }
+}
+
+#[test]
+fn mistaken_restart_of_a_cluster_node_changes_no_file() {
+    let mut store = TestCluster::launch(Topology::Start(3));
+    let [_, other, node] = NODES;
+    store.run_ok("put k v");
+    store.kill(node).unwrap();
+    let (dir, own, busy) = (store.data_dir(node), store.addr(node), store.addr(other));
+    let before = checksums(&dir);
+    for (flags, exit, message) in [
+        (format!("--listen {busy}"), EXIT_ENVIRONMENT, "cannot listen"),
+        (format!("--listen {own} --replicas 5 --advertise 127.0.0.1:1"), EXIT_USAGE, "--replicas 3"),
+    ] {
+        assert_fails(&store.run(&format!("start --data {dir:?} {flags}")), exit, message);
+        assert_eq!(checksums(&dir), before, "{flags}");
+    }
+    assert_fails(&store.run(&format!("start --data new --listen {busy}")), EXIT_ENVIRONMENT, "cannot listen");
+    assert!(!store.dir.path().join("new").exists());
+    store.start(node).unwrap();
+    store.kill(other).unwrap();
+    store.run_ok("put k w");
 }
 
 #[test]

@@ -1,31 +1,42 @@
 //! The files of a running node: who may read them, and what happens when they change.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::Path};
+use std::{fs, os::unix::fs::PermissionsExt, path::{Path, PathBuf}};
 
 use testbed::Topology;
 
 use crate::harness::{EXIT_ENVIRONMENT, EXIT_STORAGE, NODES, TestCluster, assert_fails};
 
+/// Returns the files and directories below `dir`, at any depth.
+pub(crate) fn paths_below(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
+    paths.flat_map(|path| paths_below(&path).into_iter().chain([path])).collect()
+}
+
 #[test]
 fn second_start_is_refused_after_a_search_for_stale_lock_files() {
-    let store = TestCluster::kv();
-    store.run_ok("put k v");
-    for node in NODES {
-        let files = fs::read_dir(store.data_dir(node)).unwrap().flatten();
-        for file in files.filter(|file| file.file_name().to_string_lossy().contains("lock")) {
-            fs::remove_file(file.path()).unwrap();
+    for (topology, line) in [(Topology::Kv, "serve kvpaxos"), (Topology::Start(3), "start --listen 127.0.0.1:0")] {
+        let mut store = TestCluster::launch(topology);
+        store.run_ok("put k v");
+        for node in NODES {
+            let dir = store.data_dir(node);
+            let is_lock = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().contains("lock");
+            for file in paths_below(&dir).into_iter().filter(|path| path.is_file() && is_lock(path)) {
+                fs::remove_file(file).unwrap();
+            }
+            let second = store.run(&format!("{line} --data {dir:?}"));
+            assert_fails(&second, EXIT_ENVIRONMENT, "in use by another process");
         }
-        let second = store.run(&format!("serve kvpaxos --data node-{}", node.0));
-        assert_fails(&second, EXIT_ENVIRONMENT, "in use by another process");
+        store.run_ok("append k w");
+        NODES.into_iter().try_for_each(|node| store.kill(node)).and_then(|()| store.start_all()).unwrap();
+        assert_eq!(store.run_ok("get k"), "vw");
     }
-    assert_eq!(store.run_ok("get k"), "v");
 }
 
 #[test]
 fn idle_node_of_any_service_stops_when_its_directory_is_moved() {
     let (sharded, pb) =
         (Topology::Sharded(vec![vec![1]]), Topology::PrimaryBackup { durable: true });
-    for topology in [Topology::Kv, Topology::Locks, sharded, pb] {
+    for topology in [Topology::Kv, Topology::Locks, sharded, pb, Topology::Start(3)] {
         let mut store = TestCluster::launch(topology);
         for node in store.running() {
             let dir = store.data_dir(node);
@@ -67,8 +78,11 @@ fn data_is_readable_by_its_owner_alone() {
     store.run_ok("snapshot save saved --node 1");
     store.run_ok("snapshot restore saved --id 1 --data restored");
     store.kill(NODES[0]).unwrap();
-    for dir in [store.data_dir(NODES[0]), store.dir.path().join("restored")] {
+    let mut cluster = TestCluster::launch(Topology::Start(1));
+    cluster.run_ok("put password secret");
+    cluster.kill(NODES[0]).unwrap();
+    for dir in [store.data_dir(NODES[0]), store.dir.path().join("restored"), cluster.data_dir(NODES[0])] {
         assert_private(&dir);
-        fs::read_dir(dir).unwrap().for_each(|file| assert_private(&file.unwrap().path()));
+        paths_below(&dir).iter().for_each(|path| assert_private(path));
     }
 }

@@ -168,6 +168,11 @@ impl TestCluster {
     /// Starts a cluster and waits until all its nodes listen and know their cluster id.
     pub(crate) fn launch(topology: Topology) -> Self {
         let mut cluster = Self::unstarted(topology);
+        if let Topology::Start(_) = cluster.topology {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.unwrap().block_on(testbed::cluster::start(&mut cluster, 1, None)).unwrap();
+            return cluster;
+        }
         cluster.start_all().unwrap();
         for node in cluster.running() {
             wait_until("the node listens", || cluster.log(node).contains("is listening on"));
@@ -190,6 +195,7 @@ impl TestCluster {
         // This variable is for the nodes that a test starts itself.
         let variable = match self.topology {
             Topology::Kv | Topology::Locks => "SYNOD_PEERS",
+            Topology::Start(_) => "SYNOD_JOIN",
             Topology::Sharded(_) => "SYNOD_MASTER",
             Topology::PrimaryBackup { .. } => "SYNOD_VIEW",
         };

@@ -23,7 +23,7 @@ fn start_with(
 ) -> BackgroundProcess {
     let mut command = program("env");
     command.args([signals, SYNOD, "lock", "with", "k"]).args(flags.split_whitespace());
-    command.args(["--addr", &service.endpoints().to_string(), "--", "sh", "-c", script]);
+    command.args(["--addr", &service.client_addr(), "--", "sh", "-c", script]);
     let mut holder = BackgroundProcess::start(command.current_dir(&service.dir));
     holder.wait_for_output("started");
     holder
@@ -60,13 +60,15 @@ impl Drop for Noted {
 
 #[test]
 fn command_and_descendants_end_before_a_killed_holder_is_succeeded() {
-    let service = TestCluster::launch(Topology::Locks);
+    for topology in [Topology::Locks, Topology::Start(3)] {
+    let service = TestCluster::launch(topology);
     let holder = start(&service, "--lease 4s", &format!("{FAMILY}; echo started; wait"));
     let family = Noted::read(&service);
     assert_eq!(family.running().len(), 3);
     signal(holder.child.id(), Signal::KILL);
     service.run_ok("lock with k --wait 1m -- true");
     assert_eq!(family.running(), [0; 0]);
+    }
 }
 
 #[test]

@@ -18,7 +18,7 @@ const SOAK_TIME: Duration = Duration::from_secs(300);
 /// The limit for the 99th percentile of the interruptions in a soak run.
 const MAX_INTERRUPTION_MS: f64 = 1000.0;
 /// The limit for any outage. Other tests can keep a node from running for seconds.
-const MAX_OUTAGE: Duration = Duration::from_secs(20);
+pub(crate) const MAX_OUTAGE: Duration = Duration::from_secs(20);
 /// The number of operations that must succeed after each change.
 const OPS_PER_CHANGE: usize = 200;
 
@@ -30,7 +30,7 @@ async fn check_under_load(round: impl AsyncFn(&mut Testbed)) {
     let mut testbed = Testbed::new(Topology::Kv, options, dir.path()).unwrap();
     testbed.nodes = testbed.nodes.with_program(Path::new(SYNOD));
     let run = async {
-        let workload = testbed.start(0, 0).await.unwrap();
+        let workload = testbed.start(0).await.unwrap();
         let start = Instant::now();
         wait_for_clients(&testbed).await;
         round(&mut testbed).await;
@@ -50,7 +50,7 @@ async fn check_under_load(round: impl AsyncFn(&mut Testbed)) {
     assert!(!sim::is_soak() || p99 < MAX_INTERRUPTION_MS);
 }
 
-async fn wait_for_clients(testbed: &Testbed) {
+pub(crate) async fn wait_for_clients(testbed: &Testbed) {
     let first = testbed.recorder.operations().len();
     let has_progressed = async || {
         let operations = testbed.recorder.operations();
@@ -134,11 +134,11 @@ fn assert_chaos_replaces(flags: &str) {
 
 #[test]
 fn chaos_replaces_replicas_of_single_group() {
-    assert_chaos_replaces("--duration 12s");
+    assert_chaos_replaces("--duration 12s --store kv");
 }
 
-/// The first turn is the shardmaster's, and the second that of a node with two groups.
+/// The first turn is that of the first set, which also holds the registry and the shardmaster.
 #[test]
-fn chaos_replaces_replicas_of_shardmaster_and_groups() {
-    assert_chaos_replaces("--duration 12s --store shard");
+fn chaos_wipes_nodes_of_sharded_store() {
+    assert_chaos_replaces("--duration 12s");
 }

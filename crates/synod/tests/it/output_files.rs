@@ -46,6 +46,20 @@ fn output_goes_into_a_named_pipe() {
 }
 
 #[test]
+fn cluster_of_start_leaves_a_named_pipe_in_place() {
+    let store = TestCluster::launch(Topology::Start(1));
+    store.run_ok("put k secret");
+    let pipe = store.dir.path().join("pipe");
+    assert_ok(&program("mkfifo").arg(&pipe).output().unwrap());
+    let reader = BackgroundProcess::start(program("cat").arg(&pipe));
+    store.run_ok("get k --to pipe");
+    assert_eq!(reader.wait_for_exit().1, "secret");
+    let _reader = BackgroundProcess::start(program("cat").arg(&pipe));
+    assert!(!store.run("snapshot save pipe --force").status.success(), "a sharded store has no snapshot");
+    assert!(fs::metadata(&pipe).unwrap().file_type().is_fifo());
+}
+
+#[test]
 fn output_goes_through_a_link_and_is_private() {
     let store = store_with_history();
     let (link, target) = (store.dir.path().join("sub/link"), store.dir.path().join("sub/target"));

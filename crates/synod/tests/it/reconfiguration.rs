@@ -28,6 +28,39 @@ fn group_of_three_joins_and_wait_can_be_repeated() {
     }
 }
 
+/// Runs two commands at the same time, of which one must be refused. Returns the index of the other.
+fn race(store: &TestCluster, lines: [&str; 2], refusal: &str) -> usize {
+    let results = lines.map(|line| BackgroundProcess::start(&mut store.command(line))).map(BackgroundProcess::wait_for_exit);
+    let winner = usize::from(results[0].0 != 0);
+    let (exit, output) = &results[1 - winner];
+    assert!(results[winner].0 == 0 && *exit == EXIT_REFUSED && output.contains(refusal), "{results:?}");
+    winner
+}
+
+#[test]
+fn only_one_of_the_last_two_groups_leaves() {
+    let store = start(&[1, 2]);
+    let mut absent = 2;
+    for _ in 0..5 {
+        store.run_ok(&format!("cluster join --wait {}", join_flags(&store, absent)));
+        let lines = ["cluster leave --group 1", "cluster leave --group 2"];
+        absent = 1 + race(&store, lines, "--allow-empty") as u32;
+        assert_eq!(store.run_ok("get k"), "v");
+    }
+}
+
+#[test]
+fn only_one_of_two_removals_gets_the_last_spare() {
+    let mut store = TestCluster::launch(Topology::Start(4));
+    store.run_ok("put k v");
+    let nodes = Vec::from_iter(store.endpoints().0.into_keys());
+    let lines = [0, 1].map(|index| format!("node remove {}", nodes[index].0));
+    let winner = race(&store, [&lines[0], &lines[1]], "no spare");
+    assert_eq!(store.wait_for_exit(nodes[winner]), Some(0));
+    store.run_ok("status --wait 1m");
+    assert_eq!(store.run_ok("get k"), "v");
+}
+
 #[test]
 fn members_lists_group_that_left_with_only_copy() {
     let store = start(&[1]);

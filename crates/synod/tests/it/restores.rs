@@ -97,6 +97,24 @@ fn writes_after_restore_of_shardmaster_are_not_taken_for_retries() {
 }
 
 #[test]
+fn writes_after_restore_of_shardmaster_subdirectories_are_not_taken_for_retries() {
+    let mut store = TestCluster::launch(Topology::Start(3));
+    take_copy(&mut store, &NODES);
+    (0..5).for_each(|_| _ = store.run_ok("append k o"));
+    while_stopped(&mut store, &NODES, |dir, copy| {
+        let [dir, copy] = [dir, copy].map(|path| path.join("shardmaster"));
+        fs::remove_dir_all(&dir).and_then(|()| fs::rename(copy, dir)).unwrap();
+    });
+    (0..5).for_each(|_| _ = store.run_ok("append k n"));
+    assert_eq!(store.run_ok("get k"), "ooooonnnnn");
+}
+
+#[test]
+fn client_that_outlives_restore_of_all_nodes_does_not_share_a_session() {
+    assert_sessions_stay_apart(TestCluster::launch(Topology::Start(3)));
+}
+
+#[test]
 fn shardmaster_that_lacks_a_configuration_does_not_issue_its_number_again() {
     let mut store = start_two_groups();
     let owner = Gid(store.run_json("cluster config")["shards"][0].as_u64().unwrap() as u32);
