@@ -9,12 +9,13 @@ use std::{
 };
 
 use anyhow::Context;
+use cluster::registry::GroupId;
 use tokio::sync::watch;
 use toml::Table;
 
 use crate::{
     addresses::Addresses,
-    data_dir::{DataDir, SETTINGS_FILE},
+    data_dir::{self, DataDir, SETTINGS_FILE},
     error::{CliError, Exit},
     output_file::OutputFile,
 };
@@ -30,9 +31,11 @@ pub(crate) const SHARD_SERVICE: &str = "shardkv";
 pub(crate) const LOCKS_SERVICE: &str = "lockmgr";
 pub(crate) const VIEW_SERVICE: &str = "viewservice";
 pub(crate) const PB_SERVICE: &str = "pbservice";
+/// The registry, which only `synod start` runs.
+pub(crate) const REGISTRY_SERVICE: &str = "registry";
 /// The services whose logs hold Paxos records.
-pub(crate) const PAXOS_SERVICES: [&str; 4] =
-    [KV_SERVICE, SHARDMASTER_SERVICE, SHARD_SERVICE, LOCKS_SERVICE];
+pub(crate) const PAXOS_SERVICES: [&str; 5] =
+    [KV_SERVICE, SHARDMASTER_SERVICE, SHARD_SERVICE, LOCKS_SERVICE, REGISTRY_SERVICE];
 
 /// The names of flags, and the values of those that are set.
 pub(crate) type Settings = Vec<(&'static str, Option<String>)>;
@@ -53,11 +56,23 @@ pub(crate) fn read(dir: &Path) -> Result<Table, CliError> {
 /// Returns the service that has claimed the directory, or an empty string if none has.
 pub(crate) fn read_service(dir: &Path) -> String {
     let noted = read(dir).unwrap_or_default();
-    noted.get(SERVICE_KEY).and_then(|service| service.as_str()).unwrap_or_default().to_owned()
+    let service = match data_dir::replica_of_start(dir).map(|(_, group)| group) {
+        Some(GroupId::Shards(_)) => SHARD_SERVICE,
+        Some(GroupId::Registry) => REGISTRY_SERVICE,
+        Some(GroupId::Shardmaster) => SHARDMASTER_SERVICE,
+        Some(GroupId::Locks) => LOCKS_SERVICE,
+        None => noted.get(SERVICE_KEY).and_then(|service| service.as_str()).unwrap_or_default(),
+    };
+    service.to_owned()
 }
 
 /// Returns the flags noted in `dir`. Fails if the directory belongs to another service.
 pub(crate) fn noted_flags(dir: &Path, service: &str) -> Result<Table, CliError> {
+    if data_dir::is_of_start(dir) || data_dir::replica_of_start(dir).is_some() {
+        let hint = "use that command, or another --data";
+        let message = format!("{} belongs to `synod start`: {hint}", dir.display());
+        return Err(CliError::new(Exit::Environment, message));
+    }
     let mut noted = read(dir)?;
     noted.remove(MASTER_MEMBERS_KEY);
     match noted.remove(SERVICE_KEY).as_ref().and_then(|owner| owner.as_str()) {
