@@ -39,7 +39,7 @@ pub async fn discover(
 pub async fn survey(network: &Arc<dyn Network>, mut known: Registry) -> Overview {
     loop {
         let addrs = known.nodes.values().map(|entry| entry.address.clone()).collect();
-        let nodes = describe_all(network, addrs).await.into_values().flatten();
+        let nodes = describe_all(network, &addrs, None).await.into_values().flatten();
         let copies = nodes.filter_map(|node| Some(node.member?.1));
         let newer = copies.filter(|it| it.cluster == known.cluster && it.version > known.version);
         // A newer copy may list further nodes.
