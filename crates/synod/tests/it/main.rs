@@ -38,6 +38,7 @@ mod snapshots;
 mod start;
 mod start_recovery;
 mod status;
+mod status_of_cluster;
 mod tasks;
 mod transactions;
 mod wal_and_snapshot;
