@@ -48,7 +48,7 @@ fn run() -> Result<(), CliError> {
     }
 
     let (matches, noted) = config::parse(cli::command(), std::env::args_os().collect())?;
-    logging::init(matches.subcommand_name() == Some("start")).map_err(CliError::usage)?;
+    logging::init(matches.subcommand_name() != Some("serve")).map_err(CliError::usage)?;
     // These commands serve requests or renew a lease, so they must never block on standard error.
     if let Some("start" | "serve" | "lock") = matches.subcommand_name() {
         logging::write_in_background()?;

@@ -5,9 +5,7 @@ use std::{collections::BTreeMap, path::Path, pin::Pin};
 use anyhow::Context;
 use histcheck::Completion;
 use serde_json::json;
-use testbed::{
-    Latencies, RunOptions, RunReport, Testbed, Topology, Workload, longest_outage,
-};
+use testbed::{Latencies, RunOptions, RunReport, Testbed, Topology, Workload, longest_outage};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{

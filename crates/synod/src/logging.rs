@@ -14,10 +14,11 @@ use tracing_subscriber::{filter::Targets, prelude::*};
 
 use crate::color;
 
-/// The default of `SYNOD_LOG`.
+/// The default of `SYNOD_LOG` for `synod serve`.
 const DEFAULT_FILTER: &str = "info,tarpc=off";
-/// The default for `synod start`. Its several replicas would each report a lost connection, and would
-/// ask for a `synod member add` that the cluster does by itself.
+/// The default for all other commands. The replicas of `synod start` would each report a lost
+/// connection, and ask for a `synod member add` that the cluster does by itself. A client would report
+/// its connections to nodes that have no id yet.
 const BRIEF_FILTER: &str = "warn,cluster=info,tarpc=off,net::peers=error,net::identity=error";
 /// The size of the queue at which further lines are dropped, in bytes.
 const MAX_QUEUED_BYTES: usize = 256 << 10;

@@ -6,7 +6,7 @@ use ::cluster::{
     Admin,
     overview::Overview,
     planner::{Severity, findings},
-    registry::Registry,
+    registry::{FIRST_SET, Registry},
 };
 use net::{Network, TcpNetwork};
 use paxosrsm::{Codec, RetryingClient, consensus::Role};
@@ -76,7 +76,9 @@ pub async fn start(
         return Ok("a lock service".to_owned());
     }
     if let Topology::Start(_) = nodes.topology {
-        return Ok(describe_layout(&settle(nodes, "the store to serve", |_| true).await?.registry));
+        let registry = settle(nodes, "the store to serve", |_| true).await?.registry;
+        let first = node_names(registry.nodes_of(FIRST_SET));
+        return Ok(format!("group 1, the shardmaster and the locks run on {first}"));
     }
     let seed = 0;
     Ok(match &connect(nodes, seed) {
@@ -212,13 +214,6 @@ pub fn describe_shard_counts(map: &ShardMap) -> String {
     let count = |gid: &Gid| format!("{gid} has {}", map.shards_of(*gid).count());
     let counts: Vec<_> = map.groups.keys().map(count).collect();
     format!("{} shards: {}", map.assignments.len(), counts.join(", "))
-}
-
-/// Describes where the groups are, and which nodes are spares.
-fn describe_layout(registry: &Registry) -> String {
-    let set = |gid: &Gid| format!("{gid} is on {}", node_names(registry.nodes_of(*gid)));
-    let spares = registry.nodes.keys().filter(|node| registry.is_spare(**node)).count();
-    format!("{}; spares: {spares}", Vec::from_iter(registry.sets.keys().map(set)).join("; "))
 }
 
 /// Returns `node 2` or `nodes 2, 3`.

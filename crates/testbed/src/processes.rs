@@ -86,7 +86,9 @@ impl Processes {
             Topology::Start(count) => free_addresses(FIRST_JOINER..FIRST_JOINER + count),
             Topology::Kv | Topology::Locks => free_addresses(replica_set(0)),
             Topology::PrimaryBackup { .. } => free_addresses(SERVICE_NODE.0..=replicas),
-            Topology::Sharded(sets) => free_addresses((0..=sets.len() as u16).flat_map(replica_set)),
+            Topology::Sharded(sets) => {
+                free_addresses((0..=sets.len() as u16).flat_map(replica_set))
+            }
         }?;
         let program = std::env::current_exe()?;
         let dir = dir.to_owned();
@@ -249,10 +251,15 @@ impl Processes {
                      --view {view} {durable}"
                 )
             }
-            Topology::Sharded(_) if self.set_of(node) == 0 => format!("serve shardmaster {replica}"),
+            Topology::Sharded(_) if self.set_of(node) == 0 => {
+                format!("serve shardmaster {replica}")
+            }
             Topology::Sharded(_) => {
                 let groups: Vec<_> = self.groups_of(node).iter().map(u32::to_string).collect();
-                format!("serve shardkv {replica} --groups {} --master {endpoints}", groups.join(","))
+                format!(
+                    "serve shardkv {replica} --groups {} --master {endpoints}",
+                    groups.join(",")
+                )
             }
         }
     }
@@ -264,7 +271,9 @@ impl Processes {
         command.args(self.arguments(node).split_whitespace());
         if let Topology::Start(_) = self.topology {
             command.arg("--data").arg(&data);
-        } else if node == SERVICE_NODE || self.topology != (Topology::PrimaryBackup { durable: false }) {
+        } else if node == SERVICE_NODE
+            || self.topology != (Topology::PrimaryBackup { durable: false })
+        {
             command.arg("--data").arg(&data).args((!data.exists()).then_some("--bootstrap"));
             command.args((!data.exists() && self.joiners.contains_key(&node)).then_some("--join"));
         }

@@ -13,7 +13,10 @@ use protocol::{Gid, NodeId};
 
 use crate::{
     Bank, Check, Connections, Error, Latencies, Processes, REPLICAS, Recorder, Topology, Workload,
-    check_failed, cluster::{self, node_names}, interruptions, longest_outage, run_checks, store::Client,
+    check_failed,
+    cluster::{self, node_names},
+    interruptions, longest_outage, run_checks,
+    store::Client,
 };
 
 /// The settings of a run.
@@ -147,7 +150,8 @@ impl Testbed {
     /// Kills nodes with SIGKILL; `role` describes them in the progress line. Fails if one has
     /// already exited on its own.
     pub fn kill(&mut self, nodes: &[NodeId], role: &str) -> Result<(), Error> {
-        self.recorder.mark(MarkKind::Kill, format!("killed {}, {role}", node_names(nodes.to_vec())));
+        self.recorder
+            .mark(MarkKind::Kill, format!("killed {}, {role}", node_names(nodes.to_vec())));
         for node in nodes {
             self.nodes.check_alive(*node)?;
             self.nodes.kill(*node)?;
@@ -216,7 +220,9 @@ impl Testbed {
     /// Waits until a cluster of `synod start` has this many groups, each with its shards.
     pub async fn wait_for_groups(&mut self, count: usize) -> Result<(), Error> {
         let registry = self.settle("a new group", |registry| registry.sets.len() == count).await?;
-        if let (Connections::Shard(store), Some(&gid)) = (&self.connections, registry.sets.keys().last()) {
+        if let (Connections::Shard(store), Some(&gid)) =
+            (&self.connections, registry.sets.keys().last())
+        {
             let counts = cluster::describe_shard_counts(&cluster::shard_map(store).await?);
             let nodes = node_names(registry.nodes_of(gid));
             self.recorder.mark(MarkKind::Note, format!("{nodes} formed {gid}; {counts}"));
@@ -241,7 +247,8 @@ impl Testbed {
     async fn wait_for_successor(&mut self, old: NodeId, cause: &str) -> Result<(), Error> {
         let started = Instant::now();
         let before = self.nodes.registry.clone();
-        let after = self.settle("a replacement", |registry| registry.retired.contains(&old)).await?;
+        let after =
+            self.settle("a replacement", |registry| registry.retired.contains(&old)).await?;
         let nodes = before.set_of(old).into_iter().flat_map(|gid| after.nodes_of(gid));
         let new = node_names(nodes.filter(|node| before.set_of(*node).is_none()));
         let (old, elapsed_ms) = (old.0, started.elapsed().as_millis());

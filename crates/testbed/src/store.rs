@@ -27,7 +27,9 @@ impl Connections {
     pub fn new(topology: &Topology, NodeAddrs(endpoints): NodeAddrs, seed: u64) -> Self {
         let tcp = Arc::new(TcpNetwork);
         match topology {
-            Topology::Start(_) | Topology::Sharded(_) => Self::Shard(shardkv::Connections::new(tcp, endpoints, seed)),
+            Topology::Start(_) | Topology::Sharded(_) => {
+                Self::Shard(shardkv::Connections::new(tcp, endpoints, seed))
+            }
             Topology::PrimaryBackup { .. } => {
                 Self::Pb(pbservice::Connections::new(tcp, endpoints[&SERVICE_NODE].clone(), seed))
             }

@@ -218,7 +218,8 @@ async fn move_shards(
         let shard = ShardId(rng.below(map.assignments.len() as u64) as u16);
         let started = Instant::now();
         // The next group, wrapping around.
-        let to = map.groups.keys().copied().find(|gid| *gid > map.owner(shard)).unwrap_or(FIRST_SET);
+        let to =
+            map.groups.keys().copied().find(|gid| *gid > map.owner(shard)).unwrap_or(FIRST_SET);
         map = cluster::reconfigure(store, Change::Move(shard, to)).await?;
         let elapsed_ms = started.elapsed().as_millis();
         recorder.mark(MarkKind::Note, format!("{shard} moved to {to} in {elapsed_ms} ms"));

@@ -5,8 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::{Args, Parser, builder::FalseyValueParser};
 use ::cluster::registry::{FIRST_SET, GroupId};
+use clap::{Args, Parser, builder::FalseyValueParser};
 use histcheck::MarkKind;
 use protocol::Gid;
 use shardmaster::Change;

@@ -209,7 +209,8 @@ async fn replica_check_includes_shardmaster() {
 #[test]
 fn chaos_keeps_data_and_history_on_request() {
     let dir = tempdir();
-    let chaos = "chaos --store kv --duration 3s --clients 4 --seed 3 --dir data --history history -o json";
+    let chaos =
+        "chaos --store kv --duration 3s --clients 4 --seed 3 --dir data --history history -o json";
     let report = assert_passed(&run(dir.path(), chaos));
     assert!(report["kills"].as_u64() >= Some(1), "{report}");
     assert!(report["ops"].as_u64() >= Some(4 * MIN_OPS_PER_CLIENT), "{report}");
@@ -341,7 +342,8 @@ fn replies_for_other_keys_do_not_hide_outage() {
 #[test]
 fn outage_beyond_limit_fails_run() {
     let dir = tempdir();
-    let output = run(dir.path(), "chaos --store kv --duration 0s --clients 1 --max-outage 1us -o json");
+    let output =
+        run(dir.path(), "chaos --store kv --duration 0s --clients 1 --max-outage 1us -o json");
     let report: Value = serde_json::from_str(&stdout(&output)).expect("one object");
     assert!(report["checks"]["available"] == "fail" && report["kills"] == 1, "{report}");
     assert_eq!(exit_code(&output), 1);

@@ -66,12 +66,20 @@ fn mistaken_restart_of_a_cluster_node_changes_no_file() {
     let before = checksums(&dir);
     for (flags, exit, message) in [
         (format!("--listen {busy}"), EXIT_ENVIRONMENT, "cannot listen"),
-        (format!("--listen {own} --replicas 5 --advertise 127.0.0.1:1"), EXIT_USAGE, "--replicas 3"),
+        (
+            format!("--listen {own} --replicas 5 --advertise 127.0.0.1:1"),
+            EXIT_USAGE,
+            "--replicas 3",
+        ),
     ] {
         assert_fails(&store.run(&format!("start --data {dir:?} {flags}")), exit, message);
         assert_eq!(checksums(&dir), before, "{flags}");
     }
-    assert_fails(&store.run(&format!("start --data new --listen {busy}")), EXIT_ENVIRONMENT, "cannot listen");
+    assert_fails(
+        &store.run(&format!("start --data new --listen {busy}")),
+        EXIT_ENVIRONMENT,
+        "cannot listen",
+    );
     assert!(!store.dir.path().join("new").exists());
     store.start(node).unwrap();
     store.kill(other).unwrap();

@@ -1,6 +1,10 @@
 //! The files of a running node: who may read them, and what happens when they change.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::{Path, PathBuf}};
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
 
 use testbed::Topology;
 
@@ -14,20 +18,28 @@ pub(crate) fn paths_below(dir: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn second_start_is_refused_after_a_search_for_stale_lock_files() {
-    for (topology, line) in [(Topology::Kv, "serve kvpaxos"), (Topology::Start(3), "start --listen 127.0.0.1:0")] {
+    for (topology, line) in
+        [(Topology::Kv, "serve kvpaxos"), (Topology::Start(3), "start --listen 127.0.0.1:0")]
+    {
         let mut store = TestCluster::launch(topology);
         store.run_ok("put k v");
         for node in NODES {
             let dir = store.data_dir(node);
-            let is_lock = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().contains("lock");
-            for file in paths_below(&dir).into_iter().filter(|path| path.is_file() && is_lock(path)) {
+            let is_lock =
+                |path: &PathBuf| path.file_name().unwrap().to_string_lossy().contains("lock");
+            for file in paths_below(&dir).into_iter().filter(|path| path.is_file() && is_lock(path))
+            {
                 fs::remove_file(file).unwrap();
             }
             let second = store.run(&format!("{line} --data {dir:?}"));
             assert_fails(&second, EXIT_ENVIRONMENT, "in use by another process");
         }
         store.run_ok("append k w");
-        NODES.into_iter().try_for_each(|node| store.kill(node)).and_then(|()| store.start_all()).unwrap();
+        NODES
+            .into_iter()
+            .try_for_each(|node| store.kill(node))
+            .and_then(|()| store.start_all())
+            .unwrap();
         assert_eq!(store.run_ok("get k"), "vw");
     }
 }
@@ -81,7 +93,9 @@ fn data_is_readable_by_its_owner_alone() {
     let mut cluster = TestCluster::launch(Topology::Start(1));
     cluster.run_ok("put password secret");
     cluster.kill(NODES[0]).unwrap();
-    for dir in [store.data_dir(NODES[0]), store.dir.path().join("restored"), cluster.data_dir(NODES[0])] {
+    for dir in
+        [store.data_dir(NODES[0]), store.dir.path().join("restored"), cluster.data_dir(NODES[0])]
+    {
         assert_private(&dir);
         paths_below(&dir).iter().for_each(|path| assert_private(path));
     }

@@ -16,7 +16,8 @@ fn one_node_serves_keys_transactions_and_locks() {
     let addr = &addrs.0[&NodeId(1)];
     let run_ok = |verb: &str, rest: &str| assert_ok(&run(&format!("{verb} --addr {addr} {rest}")));
     let spawned = Instant::now();
-    let _node = BackgroundProcess::start(command(&format!("start --listen {addr}")).current_dir(&dir));
+    let _node =
+        BackgroundProcess::start(command(&format!("start --listen {addr}")).current_dir(&dir));
     run_ok("put", "a 5");
     let time = spawned.elapsed();
     println!("the first put was acknowledged {time:.0?} after the start");
@@ -33,7 +34,8 @@ fn named_hosts_listen_on_all_interfaces_and_change_their_addresses() {
     let mut unshare = program("unshare");
     unshare.args(["--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc"]);
     unshare.args(["sh", "-c", include_str!("hosts.sh"), SYNOD]).current_dir(&dir);
-    let Some(output) = unshare.output().ok().filter(|it| it.stdout.starts_with(b"connected")) else {
+    let Some(output) = unshare.output().ok().filter(|it| it.stdout.starts_with(b"connected"))
+    else {
         return eprintln!("skipped: network namespaces are not available");
     };
     assert!(assert_ok(&output).ends_with("abcd"));

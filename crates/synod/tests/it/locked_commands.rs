@@ -61,13 +61,13 @@ impl Drop for Noted {
 #[test]
 fn command_and_descendants_end_before_a_killed_holder_is_succeeded() {
     for topology in [Topology::Locks, Topology::Start(3)] {
-    let service = TestCluster::launch(topology);
-    let holder = start(&service, "--lease 4s", &format!("{FAMILY}; echo started; wait"));
-    let family = Noted::read(&service);
-    assert_eq!(family.running().len(), 3);
-    signal(holder.child.id(), Signal::KILL);
-    service.run_ok("lock with k --wait 1m -- true");
-    assert_eq!(family.running(), [0; 0]);
+        let service = TestCluster::launch(topology);
+        let holder = start(&service, "--lease 4s", &format!("{FAMILY}; echo started; wait"));
+        let family = Noted::read(&service);
+        assert_eq!(family.running().len(), 3);
+        signal(holder.child.id(), Signal::KILL);
+        service.run_ok("lock with k --wait 1m -- true");
+        assert_eq!(family.running(), [0; 0]);
     }
 }
 

@@ -55,7 +55,10 @@ fn cluster_of_start_leaves_a_named_pipe_in_place() {
     store.run_ok("get k --to pipe");
     assert_eq!(reader.wait_for_exit().1, "secret");
     let _reader = BackgroundProcess::start(program("cat").arg(&pipe));
-    assert!(!store.run("snapshot save pipe --force").status.success(), "a sharded store has no snapshot");
+    assert!(
+        !store.run("snapshot save pipe --force").status.success(),
+        "a sharded store has no snapshot"
+    );
     assert!(fs::metadata(&pipe).unwrap().file_type().is_fifo());
 }
 

@@ -30,10 +30,15 @@ fn group_of_three_joins_and_wait_can_be_repeated() {
 
 /// Runs two commands at the same time, of which one must be refused. Returns the index of the other.
 fn race(store: &TestCluster, lines: [&str; 2], refusal: &str) -> usize {
-    let results = lines.map(|line| BackgroundProcess::start(&mut store.command(line))).map(BackgroundProcess::wait_for_exit);
+    let results = lines
+        .map(|line| BackgroundProcess::start(&mut store.command(line)))
+        .map(BackgroundProcess::wait_for_exit);
     let winner = usize::from(results[0].0 != 0);
     let (exit, output) = &results[1 - winner];
-    assert!(results[winner].0 == 0 && *exit == EXIT_REFUSED && output.contains(refusal), "{results:?}");
+    assert!(
+        results[winner].0 == 0 && *exit == EXIT_REFUSED && output.contains(refusal),
+        "{results:?}"
+    );
     winner
 }
 

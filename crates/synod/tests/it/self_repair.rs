@@ -26,7 +26,12 @@ async fn run_ok(testbed: &Testbed, line: &str) -> String {
 }
 
 /// Runs `change`, whose repair is due after `delay`. The store must then be healthy and serve.
-async fn step(testbed: &mut Testbed, name: &str, delay: Duration, change: impl AsyncFnOnce(&mut Testbed)) {
+async fn step(
+    testbed: &mut Testbed,
+    name: &str,
+    delay: Duration,
+    change: impl AsyncFnOnce(&mut Testbed),
+) {
     let trigger = Instant::now() + delay;
     testbed.begin_change();
     change(testbed).await;
@@ -43,7 +48,8 @@ async fn grow(testbed: &mut Testbed, nodes: usize, groups: usize) {
     while testbed.nodes.running().len() < nodes {
         testbed.nodes.start_joiner(NodeId(1)).unwrap();
     }
-    let registry = testbed.settle("growth", |registry| registry.sets.len() == groups).await.unwrap();
+    let registry =
+        testbed.settle("growth", |registry| registry.sets.len() == groups).await.unwrap();
     assert!(registry.sets.values().all(|set| set.nodes.len() == 3), "{registry:?}");
 }
 
@@ -53,7 +59,10 @@ async fn wipe(testbed: &mut Testbed, node: NodeId) {
     testbed.wipe_and_restart(node).await.unwrap();
     let registry = testbed.nodes.registry.clone();
     let (&new, _) = registry.nodes.last_key_value().unwrap();
-    assert!(registry.retired.iter().all(|old| *old < new) && !registry.is_spare(new), "{registry:?}");
+    assert!(
+        registry.retired.iter().all(|old| *old < new) && !registry.is_spare(new),
+        "{registry:?}"
+    );
     assert_eq!(testbed.nodes.arguments(new), line);
 }
 
@@ -91,14 +100,18 @@ async fn grow_repair_and_shrink(testbed: &mut Testbed) {
     let registry = &testbed.nodes.registry;
     let spare = *registry.nodes.keys().find(|node| registry.is_spare(**node)).unwrap();
     step(testbed, "removal of a spare", now, async |it| remove(it, spare).await).await;
-    assert_eq!(testbed.nodes.endpoints().0.into_keys().collect::<Vec<_>>(), testbed.nodes.running());
+    assert_eq!(
+        testbed.nodes.endpoints().0.into_keys().collect::<Vec<_>>(),
+        testbed.nodes.running()
+    );
     assert_eq!(testbed.nodes.running().len(), 3);
 }
 
 #[tokio::test]
 async fn store_grows_repairs_itself_and_shrinks_under_load() {
     let dir = tempdir();
-    let options = RunOptions { clients: 4, seed: None, max_outage: MAX_OUTAGE, can_partition: false };
+    let options =
+        RunOptions { clients: 4, seed: None, max_outage: MAX_OUTAGE, can_partition: false };
     let mut testbed = Testbed::new(Topology::Start(1), options, dir.path()).unwrap();
     testbed.nodes = testbed.nodes.with_program(Path::new(SYNOD));
     testbed.nodes.down_after = Some(DOWN_AFTER);

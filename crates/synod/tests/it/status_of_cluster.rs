@@ -37,7 +37,9 @@ impl Nodes {
         let join = if id == 1 { String::new() } else { format!("--join {}", self.addr(1)) };
         let line = format!("start --listen {} --data {id} {join} {flags}", self.addr(id));
         self.running.insert(id, BackgroundProcess::start(command(&line).current_dir(&self.dir)));
-        wait_until("the node is listed", || stdout(&self.status("")).contains(self.addr(id).as_str()));
+        wait_until("the node is listed", || {
+            stdout(&self.status("")).contains(self.addr(id).as_str())
+        });
     }
 
     fn status(&self, flags: &str) -> Output {
