@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use ::cluster::{
     Admin,
     overview::Overview,
-    planner::{Severity, findings},
+    planner::{Severity, findings, plan},
     registry::{FIRST_SET, Registry},
 };
 use net::{Network, TcpNetwork};
@@ -137,6 +137,7 @@ pub async fn settle(
             && view.registry.nodes.len() == count
             && view.registry.nodes.keys().all(|node| view.is_up(*node))
             && view.shards.is_some()
+            && plan(view).is_empty()
             && findings(view).iter().all(|finding| finding.severity == Severity::Remark)
     };
     observe(nodes, event, is_settled).await

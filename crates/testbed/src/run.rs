@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use ::cluster::registry::Registry;
+use ::cluster::{overview::Overview, registry::Registry};
 use histcheck::{Invocation, MarkKind};
 use protocol::{Gid, NodeId};
 
@@ -126,23 +126,16 @@ impl Testbed {
         Ok(Workload::start(recorder, &self.connections, self.seed, clients))
     }
 
-    /// Waits for a leader or primary other than `except`. Only a sharded store uses `gid`, where
-    /// [`Gid::NONE`] is the shardmaster.
+    /// Waits for a leader or primary other than `except`. Only a sharded store uses `gid`.
     pub async fn wait_for_leader(&self, gid: Gid, except: Option<NodeId>) -> Result<NodeId, Error> {
         match &self.connections {
             Connections::Kv(group) => cluster::wait_for_leader(group, except).await,
             Connections::Pb(store) => {
                 Ok(cluster::wait_for_healthy_view(store, except).await?.primary)
             }
-            Connections::Shard(store) if gid == Gid::NONE => {
-                cluster::wait_for_leader(store.master(), except).await
-            }
             Connections::Shard(store) => {
-                cluster::wait_for_leader(
-                    &store.group(gid, &cluster::shard_map(store).await?),
-                    except,
-                )
-                .await
+                let group = store.group_at(gid, self.nodes.members(gid).0);
+                cluster::wait_for_leader(&group, except).await
             }
         }
     }
@@ -247,10 +240,15 @@ impl Testbed {
     async fn wait_for_successor(&mut self, old: NodeId, cause: &str) -> Result<(), Error> {
         let started = Instant::now();
         let before = self.nodes.registry.clone();
-        let after =
-            self.settle("a replacement", |registry| registry.retired.contains(&old)).await?;
-        let nodes = before.set_of(old).into_iter().flat_map(|gid| after.nodes_of(gid));
-        let new = node_names(nodes.filter(|node| before.set_of(*node).is_none()));
+        let gid = before.set_of(old).ok_or_else(|| check_failed("a spare has no successor"))?;
+        // Other changes may go on meanwhile, so this looks at one set only.
+        let is_replaced = |view: &Overview| {
+            let voters = view.memberships(gid).into_iter().flatten().map(|it| it.voters.len());
+            view.registry.retired.contains(&old) && voters.min() == Some(before.replicas)
+        };
+        let after = cluster::observe(&mut self.nodes, "a replacement", is_replaced).await?.registry;
+        self.reconnect();
+        let new = node_names(after.nodes_of(gid).filter(|node| before.set_of(*node).is_none()));
         let (old, elapsed_ms) = (old.0, started.elapsed().as_millis());
         self.recorder.end_mark(&format!("killed node {old},"));
         let text = format!("{new} replaced node {old}, {cause}, in {elapsed_ms} ms");
