@@ -1,5 +1,7 @@
-//! Runs the documented commands: the code blocks after `<!-- session: NAME -->` in `README.md` and
-//! `docs/operations.md`.
+//! Runs the documented commands: the code blocks after `<!-- session: NAME -->` in `README.md`,
+//! `docs/operations.md` and `docs/serve.md`.
+//!
+//! A line that ends in `# on db1` runs in a directory `db1`, and `db1:7001` stands for a free address.
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
@@ -11,24 +13,41 @@ use crate::harness::{
     BackgroundProcess, SYNOD, assert_ok, command, program, signal, stdout, tempdir, wait_until,
 };
 
-const PAGES: &str =
-    concat!(include_str!("../../../../README.md"), include_str!("../../../../docs/operations.md"));
+const PAGES: &str = concat!(
+    include_str!("../../../../README.md"),
+    include_str!("../../../../docs/operations.md"),
+    include_str!("../../../../docs/serve.md"),
+);
 
 /// Runs before a session. Stubs out `cargo`, and records the process id and the arguments of each
-/// node. The nodes exit when the shell's standard input closes.
-const PROLOGUE: &str = r#"set -e; exec 3<&0; trap 'echo "session ended with $?"' EXIT
+/// node. The nodes exit when the shell's standard input closes. As the manual says, a removal waits
+/// until the newest node is a spare.
+const PROLOGUE: &str = r#"set -e; exec 3<&0; top=$PWD; trap 'echo "session ended with $?"' EXIT
 cargo() { :; }
 synod() {
     case "$1" in
-    serve)
-        echo "$BASHPID $*" >>nodes
-        SYNOD_EXIT_WITH_PARENT=1 exec "$0" "$@" <&3 >/dev/null 2>>nodes.log ;;
+    serve | start)
+        echo "$BASHPID $*" >>"$top/nodes"
+        SYNOD_EXIT_WITH_PARENT=1 exec "$0" "$@" <&3 >/dev/null 2>>"$top/nodes.log" ;;
+    node)
+        until [ -z "$newest" ] || "$0" node list | grep -q "$newest\s.*spare"; do sleep 0.1; done
+        "$0" "$@" ;;
     *) "$0" "$@" ;;
     esac
 }"#;
 const EPILOGUE: &str = "env | grep ^SYNOD_ >variables; echo 'session ended with 0'; read end";
 /// The start of each documented address. Four digits follow.
 const DOCUMENTED_HOST: &str = "127.0.0.1:";
+/// The number of documented machines, which are named from `db1` on.
+const MACHINES: u16 = 6;
+
+/// Turns a line with the comment `# on MACHINE` into commands for one shell.
+fn on_machine(line: &str) -> String {
+    let Some((command, machine)) = line.split_once("# on ") else { return format!("{line}\n") };
+    let is_node = command.starts_with("synod start");
+    let end = if is_node { format!("& newest={machine}:7001") } else { String::new() };
+    format!("mkdir -p {machine}; cd {machine}; {command} {end}; cd ..\n")
+}
 
 /// A node that a session has started.
 pub(crate) struct Node {
@@ -92,7 +111,8 @@ impl Manual {
     #[track_caller]
     pub(crate) fn run_session(&mut self, name: &str, new_nodes: usize) -> String {
         let (_, rest) = PAGES.split_once(&format!("<!-- session: {name} -->\n```text")).unwrap();
-        let block = self.with_free_addresses(rest.split_once("```").unwrap().0);
+        let block = String::from_iter(rest.split_once("```").unwrap().0.lines().map(on_machine));
+        let block = self.with_free_addresses(&block);
         let bin = Path::new(SYNOD).parent().unwrap();
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
         let mut bash = self.in_session(program("bash"));
@@ -117,6 +137,9 @@ impl Manual {
 
     /// Replaces the documented addresses in `text`.
     pub(crate) fn with_free_addresses(&mut self, text: &str) -> String {
+        let text = (1..=MACHINES).fold(text.to_owned(), |text, machine| {
+            text.replace(&format!("db{machine}:7001"), &format!("{DOCUMENTED_HOST}700{machine}"))
+        });
         let mut parts = text.split(DOCUMENTED_HOST);
         let mut text = parts.next().unwrap().to_owned();
         for (port, rest) in parts.map(|part| part.split_at(4)) {
@@ -164,6 +187,18 @@ impl Manual {
     /// Returns the node that was last started with this `--id`.
     pub(crate) fn node(&mut self, id: u16) -> &mut Node {
         self.nodes.iter_mut().rfind(|node| node.id() == Some(id)).unwrap()
+    }
+
+    /// Returns the node that was last started on a machine, such as `db1`.
+    pub(crate) fn node_on(&mut self, machine: &str) -> &mut Node {
+        let addr = self.with_free_addresses(&format!("{machine}:7001"));
+        self.nodes.iter_mut().rfind(|node| node.flag("--listen") == Some(&addr)).unwrap()
+    }
+
+    /// Kills the node on a machine, and deletes the machine's files.
+    pub(crate) fn lose_machine(&mut self, machine: &str) {
+        self.node_on(machine).kill();
+        fs::remove_dir_all(self.dir.path().join(machine)).unwrap();
     }
 
     /// Kills a node and deletes its data directory.

@@ -1,4 +1,4 @@
-//! The tasks at the top of `docs/operations.md`, with the commands that it gives.
+//! The changes of members in `docs/serve.md`, with the commands that it gives.
 
 use serde_json::json;
 

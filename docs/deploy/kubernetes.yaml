@@ -1,0 +1,106 @@
+# Three nodes on three machines. Clients in the cluster use --addr synod.NAMESPACE.svc:7001.
+apiVersion: v1
+kind: Service
+metadata:
+  name: synod
+spec:
+  clusterIP: None
+  # The nodes must find each other before any of them is ready.
+  publishNotReadyAddresses: true
+  selector:
+    app: synod
+  ports:
+    - name: synod
+      port: 7001
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: synod
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app: synod
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: synod
+spec:
+  serviceName: synod
+  replicas: 3
+  # The store is founded only while all three are up.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      app: synod
+  template:
+    metadata:
+      labels:
+        app: synod
+    spec:
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app: synod
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: synod
+          # Build the Containerfile, push it, and name it here.
+          image: registry.example.com/synod:0.1.0
+          args:
+            - start
+            - --listen=0.0.0.0:7001
+            - --advertise=$(POD).synod.$(NAMESPACE).svc:7001
+            - --join=synod-0.synod:7001,synod-1.synod:7001,synod-2.synod:7001
+            - --data=/var/lib/synod
+          env:
+            - name: POD
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
+          ports:
+            - name: synod
+              containerPort: 7001
+          # Ready means that the store survives a failure, so updates and evictions wait for that.
+          # There is no liveness probe: a restart does not help a node that waits for the others.
+          readinessProbe:
+            exec:
+              command: [sh, -c, "synod status | grep -q ^healthy"]
+            timeoutSeconds: 10
+          resources:
+            # All data must fit in memory.
+            requests:
+              cpu: "1"
+              memory: 2Gi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: data
+              mountPath: /var/lib/synod
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests:
+            storage: 10Gi
