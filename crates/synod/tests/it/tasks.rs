@@ -1,0 +1,103 @@
+//! `synod start` in the README, and the tasks of `docs/operations.md`, with the commands they give.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use crate::{
+    harness::{json_lines, wait_until},
+    manual::Manual,
+};
+
+fn start_store() -> Manual {
+    let mut manual = Manual::new();
+    manual.run_session("first nodes", 3);
+    manual.wait_for_verdict("healthy");
+    manual
+}
+
+/// Waits until the store has `groups` groups, and a voter on each of these machines and no other node.
+#[track_caller]
+fn wait_for_layout(manual: &mut Manual, machines: &[&str], groups: usize) {
+    let addr = |machine| manual.with_free_addresses(&format!("{machine}:7001"));
+    let expected = BTreeSet::from_iter(machines.iter().map(addr));
+    wait_until(&format!("the nodes are on {machines:?}"), || {
+        let mut nodes = json_lines(&manual.run("node list -o json"));
+        let is_final = nodes.pop().unwrap()["findings"] == Value::Array(Vec::new());
+        let addrs = nodes.iter().map(|node| node["address"].as_str().unwrap().to_owned());
+        is_final
+            && nodes.iter().all(|node| node["state"] == "up")
+            && BTreeSet::from_iter(addrs) == expected
+            && BTreeSet::from_iter(nodes.iter().map(|node| node["group"].as_u64())).len() == groups
+    });
+}
+
+/// Asserts that three machines hold the store, and that two of them have the data and accept a write.
+#[track_caller]
+fn assert_store_is_on(manual: &mut Manual, machines: [&str; 3]) {
+    wait_for_layout(manual, &machines, 1);
+    manual.wait_for_verdict("healthy");
+    manual.node_on(machines[0]).kill();
+    manual.run("put key value");
+    assert_eq!(manual.run("get greeting"), "good morning");
+}
+
+#[test]
+fn readme_starts_one_node() {
+    let mut manual = Manual::new();
+    // The default port may be in use on this machine.
+    manual.variables = manual.with_free_addresses("SYNOD_LISTEN=db1:7001\nSYNOD_ADDR=db1:7001");
+    manual.run_session("one node", 1);
+    assert_eq!(manual.run("get greeting"), "hello");
+}
+
+#[test]
+fn readme_starts_three_machines() {
+    let mut manual = Manual::new();
+    manual.variables = manual.with_free_addresses("SYNOD_ADDR=db1:7001");
+    manual.run_session("three machines", 3);
+    manual.run("put greeting 'good morning'");
+    assert_store_is_on(&mut manual, ["db2", "db3", "db1"]);
+}
+
+#[test]
+fn dead_node_is_replaced() {
+    let mut manual = start_store();
+    manual.lose_machine("db3");
+    manual.run_session("replace a node", 1);
+    assert_store_is_on(&mut manual, ["db1", "db2", "db4"]);
+}
+
+#[test]
+fn store_moves_to_new_machines() {
+    let mut manual = start_store();
+    manual.run_session("move the nodes", 3);
+    ["db1", "db2", "db3"].into_iter().for_each(|machine| manual.node_on(machine).wait_for_exit());
+    assert_store_is_on(&mut manual, ["db4", "db5", "db6"]);
+}
+
+#[test]
+fn store_grows_to_two_groups_and_shrinks() {
+    let mut manual = start_store();
+    manual.run_session("add nodes", 3);
+    wait_for_layout(&mut manual, &["db1", "db2", "db3", "db4", "db5", "db6"], 2);
+    // Enough keys that each group has some.
+    manual.run(&format!("mset{}", String::from_iter((0..20).map(|key| format!(" k/{key} v")))));
+    manual.run_session("remove nodes", 0);
+    ["db4", "db5", "db6"].into_iter().for_each(|machine| manual.node_on(machine).wait_for_exit());
+    assert_store_is_on(&mut manual, ["db1", "db2", "db3"]);
+    assert_eq!(manual.run("scan --prefix k/").lines().count(), 20);
+}
+
+#[test]
+fn first_nodes_recover_from_a_lost_majority() {
+    let mut manual = start_store();
+    manual.lose_machine("db1");
+    // This write needs db3, which then has all earlier ones too.
+    manual.run("put last write");
+    manual.lose_machine("db2");
+    manual.node_on("db3").kill();
+    manual.run_session("recover a node", 3);
+    assert_store_is_on(&mut manual, ["db3", "db1", "db2"]);
+    assert_eq!(manual.run("get last"), "write");
+}
