@@ -35,6 +35,8 @@ mod serve_tasks;
 mod sharded;
 mod shell;
 mod snapshots;
+mod start;
+mod start_recovery;
 mod status;
 mod tasks;
 mod transactions;

@@ -7,8 +7,8 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use net::TcpNetwork;
-use paxosrsm::{Codec, StateMachine};
+use net::{Addr, Identity, TcpNetwork};
+use paxosrsm::{Codec, RetryingClient, StateMachine};
 use protocol::NodeId;
 use shardkv::{
     Command, ConfigNum, Connections, Gid, Group, MigratorCommand, Phase, Query, QueryResult,
@@ -31,15 +31,18 @@ use crate::{
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Takes back the configurations that the groups have adopted and the shardmaster lacks. It would
-/// otherwise issue their numbers again, with other contents.
-pub(super) async fn prepare_master(master: &mut ShardMaster) -> Result<String, CliError> {
+/// otherwise issue their numbers again, with other contents. The group `stopped` is not asked.
+pub(super) async fn prepare_master(
+    master: &mut ShardMaster,
+    stopped: Gid,
+) -> Result<String, CliError> {
     let store = Connections::new(Arc::new(TcpNetwork), [].into(), std::process::id().into());
     loop {
         let latest = master.latest().clone();
         let gids = latest.groups.keys().chain(latest.removed.keys());
         let (mut newer, mut current, mut silent) = (BTreeMap::new(), Vec::new(), Vec::new());
-        for &gid in gids.filter(|gid| !latest.is_lost(**gid)) {
-            let maps = adopted_maps(&store, gid, &latest).await;
+        for &gid in gids.filter(|gid| **gid != stopped && !latest.is_lost(**gid)) {
+            let maps = adopted_maps(store.group(gid, &latest)).await;
             match maps.iter().map(|map| map.num).max() {
                 _ if !latest.groups.contains_key(&gid) => {}
                 Some(num) => current.push((gid, num.next().max(latest.groups[&gid].since))),
@@ -58,7 +61,7 @@ pub(super) async fn prepare_master(master: &mut ShardMaster) -> Result<String, C
                  directory, or stop that group and later declare it lost"
             )));
         }
-        let mut remark = format!("it goes on from {}", latest.num);
+        let mut remark = format!("the shardmaster goes on from {}", latest.num);
         if !silent.is_empty() {
             let silent = output::comma_separated(silent.iter());
             remark += &format!("; these groups do not answer and may have a later one: {silent}");
@@ -68,8 +71,7 @@ pub(super) async fn prepare_master(master: &mut ShardMaster) -> Result<String, C
 }
 
 /// Returns the configuration of each replica of a group that answers.
-async fn adopted_maps(store: &Connections, gid: Gid, map: &ShardMap) -> Vec<ShardMap> {
-    let group = store.group(gid, map);
+pub(super) async fn adopted_maps(group: paxosrsm::Connections<Group>) -> Vec<ShardMap> {
     let ask = async |node| match QueryResult::decode(
         &group.query_once(node, Query::LocalMap.to_bytes()).await.ok()?,
     )? {
@@ -79,27 +81,70 @@ async fn adopted_maps(store: &Connections, gid: Gid, map: &ShardMap) -> Vec<Shar
     join_all(group.servers().iter().copied().map(ask)).await.into_iter().flatten().collect()
 }
 
-/// Repeats the steps of moves that the group has lost and the others have seen.
-///
-/// The group must not serve a shard that it has handed over. Nor may it wait for one that it has
-/// reported as received, because the old owner has dropped that.
+/// The shardmaster from which a group learns what it has missed.
+pub(super) enum Master<'a> {
+    Running(&'a mut shardmaster::Client),
+    /// The state of one that is recovered together with the group, and the identity of their node. It
+    /// may have lost the group's reports of what it has installed.
+    Recovered(&'a ShardMaster, Identity),
+}
+
+impl Master<'_> {
+    async fn overview(&mut self) -> Result<Overview, CliError> {
+        match self {
+            Self::Running(client) => {
+                client.overview().await.map_err(|error| no_master(error.into()))
+            }
+            Self::Recovered(state, _) => match state.query(shardmaster::Query::Overview) {
+                shardmaster::QueryResult::Overview(overview) => Ok(overview),
+                _ => unreachable!("the query has one kind of result"),
+            },
+        }
+    }
+
+    async fn map(&mut self, num: ConfigNum) -> Result<ShardMap, CliError> {
+        match self {
+            Self::Running(client) => Ok(client.map(Some(num)).await?),
+            Self::Recovered(state, _) => {
+                Ok(state.map(num).expect("the overview covers it").clone())
+            }
+        }
+    }
+}
+
+fn no_master(CliError { exit, message }: CliError) -> CliError {
+    let hint = "a group needs its shardmaster; start or recover that first, or pass --addr";
+    CliError::new(exit, format!("nothing was changed: {hint} ({message})"))
+}
+
+/// Lets a group [`catch_up`] with the shardmaster that runs at `master`.
 pub(super) async fn prepare_group(
     group: &mut Group,
     identity: GroupIdentity,
     master: &Endpoints,
     timeout: Duration,
 ) -> Result<String, CliError> {
-    let (gid, seed) = (group.gid(), std::process::id().into());
-    let no_master = |CliError { exit, message }| {
-        let hint = "a group needs its shardmaster; start or recover that first, or pass --addr";
-        CliError::new(exit, format!("nothing was changed: {hint} ({message})"))
-    };
-    let flags = ClientFlags { addr: Some(master.clone()), timeout };
+    let (flags, seed) =
+        (ClientFlags { addr: Some(master.clone()), timeout }, std::process::id().into());
     let master = StoreAddr::find(&flags, Need::Shardmaster).await.map_err(no_master)?.nodes();
     let store = Connections::new(Arc::new(TcpNetwork), master.0, seed);
     let mut master = shardmaster::Client::new(store.master().clone(), seed);
     master.timeout = timeout;
-    let overview = master.overview().await.map_err(|error| no_master(error.into()))?;
+    catch_up(group, identity, Master::Running(&mut master), &store, timeout).await
+}
+
+/// Repeats the steps of moves that the group has lost and the others have seen.
+///
+/// The group must not serve a shard that it has handed over. Nor may it wait for one that it has
+/// reported as received, because the old owner has dropped that.
+pub(super) async fn catch_up(
+    group: &mut Group,
+    identity: GroupIdentity,
+    mut master: Master<'_>,
+    store: &Connections,
+    timeout: Duration,
+) -> Result<String, CliError> {
+    let (gid, overview) = (group.gid(), master.overview().await?);
     let is_listed = overview.map.group_info(gid).is_some_and(|info| info.identity == identity);
     if group.map().num > overview.map.num {
         let num = group.map().num;
@@ -120,12 +165,17 @@ pub(super) async fn prepare_group(
     }
     let installed = overview.installed.get(&gid).copied().unwrap_or_default();
     let maps = missed_maps(group, &overview, installed, &mut master).await?;
-    let elsewhere = served_elsewhere(group, &maps, &overview, &store, timeout).await?;
+    let elsewhere = served_elsewhere(group, &maps, &overview, store, timeout).await?;
 
-    let mut emptied = finish_moves(group, &elsewhere, installed);
-    for map in maps {
-        group.apply(Command::Migrator(MigratorCommand::Reconfigure(Box::new(map))));
+    let mut emptied = BTreeSet::new();
+    for map in [None].into_iter().chain(maps.into_iter().map(Some)) {
+        if let Some(map) = map {
+            group.apply(Command::Migrator(MigratorCommand::Reconfigure(Box::new(map))));
+        }
         emptied.extend(finish_moves(group, &elsewhere, installed));
+        if let Master::Recovered(_, node) = &master {
+            emptied.extend(&empty_dropped_shards(group, node, timeout).await - &elsewhere);
+        }
     }
     let is_duplicate = |(shard, owned): (ShardId, &shardkv::OwnedShard)| {
         owned.phase.is_serving() && elsewhere.contains(&shard)
@@ -150,16 +200,19 @@ async fn missed_maps(
     group: &Group,
     overview: &Overview,
     installed: ConfigNum,
-    master: &mut shardmaster::Client,
+    master: &mut Master<'_>,
 ) -> Result<Vec<ShardMap>, CliError> {
     let first = group.map().num.next().max(overview.map.since(group.gid()).unwrap_or_default());
-    let last = installed.next().max(first).min(overview.map.num);
+    let last = match master {
+        Master::Running(_) => installed.next().max(first).min(overview.map.num),
+        Master::Recovered(..) => overview.map.num,
+    };
     if first < overview.oldest {
         return Err(refusal(format!("the shardmaster has discarded {first}: {GIVE_UP}")));
     }
     let mut maps = Vec::new();
     for num in first.0..=last.0 {
-        maps.push(master.map(Some(ConfigNum(num))).await?);
+        maps.push(master.map(ConfigNum(num)).await?);
     }
     Ok(maps)
 }
@@ -232,5 +285,33 @@ fn finish_moves(
         }
     }
     commands.into_iter().for_each(|command| _ = group.apply(Command::Migrator(command)));
+    emptied
+}
+
+/// Starts the incoming shards empty that their only old owner has dropped, which shows that the group
+/// had received them. Returns these shards. Only a `node` may ask for a shard's data.
+async fn empty_dropped_shards(
+    group: &mut Group,
+    node: &Identity,
+    timeout: Duration,
+) -> BTreeSet<ShardId> {
+    let (network, seed) = (Arc::new(TcpNetwork), std::process::id().into());
+    let groups =
+        paxosrsm::Connections::<Group>::with_identity(network, node.clone(), [].into(), seed);
+    let mut emptied = BTreeSet::new();
+    for (shard, phase) in Vec::from_iter(group.owned().map(|(shard, owned)| (shard, owned.phase))) {
+        let Phase::Incoming { config, cursor, .. } = phase else { continue };
+        // Between several old owners, the shard may be moving while they are asked.
+        let [from] = Vec::from_iter(group.map().sources(shard))[..] else { continue };
+        let members = group.map().members(from).into_iter().flatten();
+        let addrs = members.map(|(node, addr)| (*node, Addr::from(addr.as_str()))).collect();
+        let mut client = RetryingClient::new(groups.to_group(from, &addrs), seed);
+        let query = Query::Chunk { shard, config, from: cursor };
+        let Ok(result) = client.query(query.to_bytes(), timeout).await else { break };
+        if matches!(QueryResult::decode(&result), Some(QueryResult::NoSuchShard)) {
+            group.apply(Command::Migrator(MigratorCommand::StartEmpty { shard, config }));
+            emptied.insert(shard);
+        }
+    }
     emptied
 }
