@@ -5,8 +5,8 @@ use std::{fs, os::unix::fs::PermissionsExt};
 use testbed::Topology;
 
 use crate::harness::{
-    BackgroundProcess, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, EXIT_USAGE, TestCluster,
-    assert_fails, assert_ok, json_lines, stderr, wait_until,
+    BackgroundProcess, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, EXIT_USAGE, NODES, TestCluster,
+    assert_fails, assert_ok, command, exit_code, json_lines, stderr, stdout, wait_until,
 };
 
 #[test]
@@ -29,6 +29,11 @@ fn script_stops_at_first_failure() {
         ("put k\n", EXIT_USAGE, "line 1: the following required arguments"),
         ("fly\n", EXIT_USAGE, "line 1: unrecognized subcommand 'fly'"),
         ("get k\nput k \"open", EXIT_USAGE, "line 2: a quote is not closed"),
+        ("stauts", EXIT_USAGE, "similar: start, status"),
+        ("member", EXIT_USAGE, "`member` needs one of: list, "),
+        ("lock status", EXIT_USAGE, "use `synod status`"),
+        ("serve kvpaxos", EXIT_USAGE, "run `synod serve` in another terminal"),
+        ("-o json demo", EXIT_USAGE, "run `synod demo` in another terminal"),
         ("txn 'get k'", EXIT_USAGE, "only a sharded store"),
         ("cas k x --if-value y\n", EXIT_REFUSED, "line 1: not applied"),
     ] {
@@ -46,6 +51,46 @@ fn script_stops_at_first_failure() {
         ["scan", "timing", "Write this value"].iter().all(|word| help.contains(word)),
         "{help}"
     );
+}
+
+#[test]
+fn script_runs_client_commands_with_settings_of_shell() {
+    let (store, other) = (TestCluster::kv(), TestCluster::kv());
+    fs::write(store.dir.path().join("pairs"), "a\t1\n").unwrap();
+    let line = format!("shell -o json --addr {}", store.addr(NODES[0]));
+    let script = format!(
+        "load pairs\nload -\nsnapshot save copy\nsynod member list\nput a 2 --addr {}\n\
+         get a -o plain\nmember promote 9\nput a 3\n",
+        other.client_addr()
+    );
+    fs::write(store.dir.path().join("script"), script).unwrap();
+    let script = fs::File::open(store.dir.path().join("script")).unwrap();
+    let output = command(&line).current_dir(&store.dir).stdin(script).output().unwrap();
+    let (printed, errors) = (stdout(&output), stderr(&output));
+    let code = exit_code(&store.run("member promote 9"));
+    assert_eq!(exit_code(&output), code, "{errors}");
+    assert!(errors.ends_with(&format!("line 7: the command exited with {code}")), "{errors}");
+    let json = json_lines(printed.strip_suffix("\n1").expect(&printed));
+    assert_eq!(json.iter().filter(|line| line["state"] == "up").count(), 3, "{printed}");
+    assert_eq!([store.run_ok("get a"), other.run_ok("get a")], ["1", "2"]);
+    store.run_ok("snapshot info copy");
+}
+
+#[test]
+fn ctrl_c_ends_locked_command_and_shell_goes_on() {
+    let service = TestCluster::launch(Topology::Locks);
+    let line = format!("shell --addr {}", service.client_addr());
+    let Some(mut shell) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
+    shell.wait_for_output("synod> ");
+    shell.send_input("lo\tw\tl -- sh -c 'echo $((6*7)); exec sleep 600'\r");
+    shell.wait_for_output("\n42\r\n");
+    shell.send_input("\x03");
+    shell.wait_for_output("synod> ");
+    shell.send_input("lock list\r");
+    shell.wait_for_output("locks: 0, ");
+    shell.wait_for_output("synod> ");
+    shell.send_input("quit\r");
+    assert_eq!(shell.wait_for_exit().0, 0);
 }
 
 #[test]
@@ -133,14 +178,14 @@ fn help_offers_only_commands_of_store() {
     for (topology, expected) in [
         (Topology::PrimaryBackup { durable: false }, "put"),
         (Topology::Kv, "put cas scan"),
-        (Topology::Sharded(Vec::new()), "put cas scan txn"),
+        (Topology::Sharded(Vec::new()), "put cas scan txn cluster"),
     ] {
         let mut store = TestCluster::unstarted(topology);
         store.start_all().unwrap();
         let mut shell = BackgroundProcess::start(&mut store.command("shell"));
         shell.send_input("help\nquit\n");
         let (_, help) = shell.wait_for_exit();
-        let mut offered = vec!["put", "cas", "scan", "txn"];
+        let mut offered = vec!["put", "cas", "scan", "txn", "cluster", "serve", "demo"];
         offered.retain(|name| help.lines().any(|line| line.trim().starts_with(name)));
         assert_eq!(offered.join(" "), expected, "{help}");
     }

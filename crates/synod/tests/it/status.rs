@@ -1,5 +1,7 @@
 //! `synod status`: its verdict and its exit code.
 
+use std::process::Output;
+
 use paxos::{Member, Membership, PeerHealth};
 use paxosrsm::{consensus::Role, message::NodeStatus};
 use protocol::{DiskId, Gid, NodeId};
@@ -9,7 +11,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::{
     harness::{
-        BackgroundProcess, EXIT_CHECK_FAILED, NODES, TestCluster, assert_fails, json_lines, stdout,
+        BackgroundProcess, EXIT_CHECK_FAILED, NODES, TestCluster, assert_fails, assert_not_serving,
+        json_lines, stderr, stdout,
     },
     primary_backup::{IN_MEMORY, start_pb_store},
     sharded::start_two_groups,
@@ -48,7 +51,8 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
         }
         (node, if "d?".contains(letter) { Err("refused".to_owned()) } else { Ok(status) })
     });
-    GroupStatus { gid: Gid(gid), nodes: nodes.collect(), can_read: !letters.starts_with('d') }
+    let can_read = !letters.starts_with('d');
+    GroupStatus { gid: Gid(gid), nodes: nodes.collect(), addrs: [].into(), can_read }
 }
 
 #[test]
@@ -96,6 +100,56 @@ fn dead_group_stops_store_only_if_shards_are_unserved() {
     }
 }
 
+/// Asserts that `status` gives one verdict, and has no line of more than 100 columns. Returns its
+/// table.
+#[track_caller]
+pub(crate) fn assert_fits(output: &Output) -> String {
+    let text = stdout(output);
+    assert_eq!(stderr(output), "", "{text}");
+    assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
+    let verdicts = ["healthy:", "degraded:", "not serving:", "alarm:"];
+    assert_eq!(verdicts.map(|it| text.matches(it).count()).iter().sum::<usize>(), 1, "{text}");
+    text
+}
+
+#[test]
+fn table_has_addresses_and_fits_however_many_nodes_are_dead() {
+    let locks = || TestCluster::launch(Topology::Locks);
+    let pair = || start_pb_store(IN_MEMORY);
+    let stores: [(&dyn Fn() -> TestCluster, &[u16]); 4] = [
+        (&TestCluster::kv, &[3, 2]),
+        (&locks, &[3, 2]),
+        (&start_two_groups, &[13, 3, 12, 2]),
+        (&pair, &[2, 1]),
+    ];
+    for (launch, victims) in stores {
+        let mut store = launch();
+        store.wait_for_status("healthy");
+        for &id in victims {
+            store.kill(NodeId(id)).unwrap();
+            let text = assert_fits(&store.run("status -o table"));
+            let addr = store.addr(NodeId(id)).as_str();
+            let row = text.lines().find(|line| line.ends_with(addr)).expect(&text);
+            assert!(row.contains(" unreachable "), "{text}");
+            let cause = format!("\nno reply from node {id} at {addr}: ");
+            assert_eq!(text.matches(&cause).count(), 1, "{text}");
+        }
+        store.running().into_iter().for_each(|node| store.kill(node).unwrap());
+        assert!(
+            assert_fits(&store.run("status -o table")).starts_with("not serving: cannot reach")
+        );
+    }
+}
+
+#[test]
+fn log_columns_need_verbose() {
+    let store = TestCluster::kv();
+    assert!(!store.run_ok("status --wait 1m -o table").contains("HASH"));
+    let text = store.run_ok("status --wait 1m -o table --verbose");
+    let cells = Vec::from_iter(text.lines().skip(1).map(|line| line.split_whitespace().count()));
+    assert!(text.contains("HASH") && cells == [16; 4], "{text}");
+}
+
 #[test]
 fn exit_code_tells_whether_store_serves() {
     let mut store = TestCluster::kv();
@@ -109,7 +163,7 @@ fn exit_code_tells_whether_store_serves() {
     assert_eq!(store.run_json("status --wait 1m")["state"], "degraded");
     store.kill(NODES[1]).unwrap();
     let waiting = BackgroundProcess::start(&mut store.command("status --wait 1m"));
-    assert_fails(&store.run("status --wait 300ms"), EXIT_CHECK_FAILED, "not serving: no majority");
+    assert_not_serving(&store.run("status --wait 300ms"), "not serving: no majority");
     let output = store.run_with_closed_stdout("status", "");
     assert_fails(&output, EXIT_CHECK_FAILED, "not serving");
     store.start(NODES[0]).unwrap();
@@ -121,8 +175,8 @@ fn nodes_are_listed_while_shardmaster_has_no_majority() {
     let mut store = start_two_groups();
     NODES[..2].iter().for_each(|node| store.kill(*node).unwrap());
     let output = store.run("status");
-    assert_fails(&output, EXIT_CHECK_FAILED, "not serving: the shardmaster has no majority");
-    for row in ["\nmaster\t1\t-\tunreachable", "\nmaster\t3\t", "\n2\t13\t"] {
+    assert_not_serving(&output, "not serving: the shardmaster has no majority");
+    for row in ["\nshardmaster\t1\t-\tunreachable", "\nshardmaster\t3\t", "\n2\t13\t"] {
         assert!(stdout(&output).contains(row), "{}", stdout(&output));
     }
 }
@@ -152,13 +206,13 @@ fn group_created_again_on_empty_disks_raises_alarm() {
 }
 
 #[test]
-fn lock_status_tells_whether_service_serves() {
+fn exit_code_tells_whether_lock_service_serves() {
     let mut service = TestCluster::launch(Topology::Locks);
-    assert_eq!(service.run_ok("lock status --wait 1m").lines().count(), 1 + NODES.len());
+    assert_eq!(service.run_ok("status --wait 1m").lines().count(), 1 + NODES.len());
     service.kill(NODES[0]).unwrap();
-    assert_eq!(service.run_json("lock status --wait 1m")["state"], "degraded");
+    assert_eq!(service.run_json("status --wait 1m")["state"], "degraded");
     service.kill(NODES[1]).unwrap();
-    assert_fails(&service.run("lock status"), EXIT_CHECK_FAILED, "not serving: no majority");
+    assert_not_serving(&service.run("status"), "not serving: no majority");
 }
 
 #[test]
