@@ -20,7 +20,7 @@ fn one_node_serves_keys_transactions_and_locks() {
         BackgroundProcess::start(command(&format!("start --listen {addr}")).current_dir(&dir));
     run_ok("put", "a 5");
     let time = spawned.elapsed();
-    println!("the first put was acknowledged {time:.0?} after the start");
+    println!("the first put was acknowledged {time:.2?} after the start");
     assert!(!sim::is_soak() || time < MAX_START_TIME, "{time:?}");
     run_ok("txn run", "'add a -2' 'add b 2'");
     assert_eq!([run_ok("get", "a"), run_ok("get", "b")], ["3", "2"]);

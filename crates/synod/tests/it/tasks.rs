@@ -1,95 +1,103 @@
-//! The tasks at the top of `docs/operations.md`, with the commands that it gives.
+//! `synod start` in the README, and the tasks of `docs/operations.md`, with the commands they give.
 
-use serde_json::json;
+use std::collections::BTreeSet;
+
+use serde_json::Value;
 
 use crate::{
-    harness::{EXIT_REFUSED, assert_fails, json_lines},
+    harness::{json_lines, wait_until},
     manual::Manual,
 };
 
-fn start_cluster() -> Manual {
+fn start_store() -> Manual {
     let mut manual = Manual::new();
-    manual.run_session("cluster", 3);
+    manual.run_session("first nodes", 3);
+    manual.wait_for_verdict("healthy");
     manual
 }
 
-/// Asserts that the group that `flags` select has exactly these voters, and no learners.
+/// Waits until the store has `groups` groups, and a voter on each of these machines and no other node.
 #[track_caller]
-fn assert_voters(manual: &Manual, flags: &str, voters: &[u16]) {
-    let summary = json_lines(&manual.run(&format!("member list {flags} -o json"))).pop().unwrap();
-    assert_eq!((&summary["voters"], &summary["learners"]), (&json!(voters), &json!([])));
+fn wait_for_layout(manual: &mut Manual, machines: &[&str], groups: usize) {
+    let addr = |machine| manual.with_free_addresses(&format!("{machine}:7001"));
+    let expected = BTreeSet::from_iter(machines.iter().map(addr));
+    wait_until(&format!("the nodes are on {machines:?}"), || {
+        let mut nodes = json_lines(&manual.run("node list -o json"));
+        let is_final = nodes.pop().unwrap()["findings"] == Value::Array(Vec::new());
+        let addrs = nodes.iter().map(|node| node["address"].as_str().unwrap().to_owned());
+        is_final
+            && nodes.iter().all(|node| node["state"] == "up")
+            && BTreeSet::from_iter(addrs) == expected
+            && BTreeSet::from_iter(nodes.iter().map(|node| node["group"].as_u64())).len() == groups
+    });
 }
 
-/// Kills nodes, and asserts that the others have the data and accept a write.
+/// Asserts that three machines hold the store, and that two of them have the data and accept a write.
 #[track_caller]
-fn assert_survives_loss_of(manual: &mut Manual, nodes: &[u16]) {
+fn assert_store_is_on(manual: &mut Manual, machines: [&str; 3]) {
+    wait_for_layout(manual, &machines, 1);
     manual.wait_for_verdict("healthy");
-    nodes.iter().for_each(|id| manual.node(*id).kill());
+    manual.node_on(machines[0]).kill();
     manual.run("put key value");
     assert_eq!(manual.run("get greeting"), "good morning");
 }
 
 #[test]
-fn dead_node_is_replaced() {
-    let mut manual = start_cluster();
-    manual.lose_disk(3);
-    let output = manual.run_session("replace", 1);
-    assert!(output.contains("removed node 3 (membership 2)\npromoted node 4"), "{output}");
-    assert_voters(&manual, "", &[1, 2, 4]);
-    assert_survives_loss_of(&mut manual, &[1]);
-}
-
-#[test]
-fn dead_nodes_of_sharded_store_are_replaced() {
+fn readme_starts_one_node() {
     let mut manual = Manual::new();
-    manual.run_session("shards", 9);
-    [3, 13].into_iter().for_each(|id| manual.lose_disk(id));
-    manual.run_session("replace in shards", 2);
-    let mut with_id_of_group_2 = manual.command("member add 21=127.0.0.1:1 --group 1 --timeout 5s");
-    assert_fails(&with_id_of_group_2.output().unwrap(), EXIT_REFUSED, "an id of its own");
-    assert_voters(&manual, "", &[1, 2, 4]);
-    assert_voters(&manual, "--group 1", &[11, 12, 14]);
-    assert_survives_loss_of(&mut manual, &[1, 11]);
-    manual.wait_for_verdict("degraded");
+    // The default port may be in use on this machine.
+    manual.variables = manual.with_free_addresses("SYNOD_LISTEN=db1:7001\nSYNOD_ADDR=db1:7001");
+    manual.run_session("one node", 1);
+    assert_eq!(manual.run("get greeting"), "hello");
 }
 
 #[test]
-fn group_moves_to_new_machines() {
-    let mut manual = start_cluster();
-    manual.run_session("new machines", 3);
-    (1..=3).for_each(|id| manual.node(id).wait_for_exit());
-    assert_voters(&manual, "", &[4, 5, 6]);
-    assert_survives_loss_of(&mut manual, &[4]);
+fn readme_starts_three_machines() {
+    let mut manual = Manual::new();
+    manual.variables = manual.with_free_addresses("SYNOD_ADDR=db1:7001");
+    manual.run_session("three machines", 3);
+    manual.run("put greeting 'good morning'");
+    assert_store_is_on(&mut manual, ["db2", "db3", "db1"]);
 }
 
 #[test]
-fn nodes_move_with_their_directories() {
-    let mut manual = start_cluster();
-    manual.node(2).kill();
-    manual.run_session("new address", 1);
-    assert_survives_loss_of(&mut manual, &[1]);
-    [2, 3].into_iter().for_each(|id| manual.node(id).kill());
-    manual.run_session("new addresses", 3);
-    let listed = json_lines(&manual.run("member list -o json")).pop().unwrap();
-    let exported = format!("SYNOD_PEERS={}", listed["peers"].as_str().unwrap());
-    assert!(manual.variables.lines().any(|line| line == exported), "{listed}");
-    assert_survives_loss_of(&mut manual, &[3]);
+fn dead_node_is_replaced() {
+    let mut manual = start_store();
+    manual.lose_machine("db3");
+    manual.run_session("replace a node", 1);
+    assert_store_is_on(&mut manual, ["db1", "db2", "db4"]);
 }
 
 #[test]
-fn grown_group_survives_two_failures() {
-    let mut manual = start_cluster();
-    manual.run_session("grow", 2);
-    assert_voters(&manual, "", &[1, 2, 3, 4, 5]);
-    assert_survives_loss_of(&mut manual, &[1, 2]);
+fn store_moves_to_new_machines() {
+    let mut manual = start_store();
+    manual.run_session("move the nodes", 3);
+    ["db1", "db2", "db3"].into_iter().for_each(|machine| manual.node_on(machine).wait_for_exit());
+    assert_store_is_on(&mut manual, ["db4", "db5", "db6"]);
 }
 
 #[test]
-fn shrunk_group_needs_only_two_nodes() {
-    let mut manual = start_cluster();
-    manual.run_session("grow", 2);
-    manual.run_session("shrink", 0);
-    [1, 2].into_iter().for_each(|id| manual.node(id).wait_for_exit());
-    assert_voters(&manual, "", &[3, 4, 5]);
-    assert_survives_loss_of(&mut manual, &[3]);
+fn store_grows_to_two_groups_and_shrinks() {
+    let mut manual = start_store();
+    manual.run_session("add nodes", 3);
+    wait_for_layout(&mut manual, &["db1", "db2", "db3", "db4", "db5", "db6"], 2);
+    // Enough keys that each group has some.
+    manual.run(&format!("mset{}", String::from_iter((0..20).map(|key| format!(" k/{key} v")))));
+    manual.run_session("remove nodes", 0);
+    ["db4", "db5", "db6"].into_iter().for_each(|machine| manual.node_on(machine).wait_for_exit());
+    assert_store_is_on(&mut manual, ["db1", "db2", "db3"]);
+    assert_eq!(manual.run("scan --prefix k/").lines().count(), 20);
+}
+
+#[test]
+fn first_nodes_recover_from_a_lost_majority() {
+    let mut manual = start_store();
+    manual.lose_machine("db1");
+    // This write needs db3, which then has all earlier ones too.
+    manual.run("put last write");
+    manual.lose_machine("db2");
+    manual.node_on("db3").kill();
+    manual.run_session("recover a node", 3);
+    assert_store_is_on(&mut manual, ["db3", "db1", "db2"]);
+    assert_eq!(manual.run("get last"), "write");
 }
