@@ -264,7 +264,8 @@ impl Processes {
         }
     }
 
-    /// Starts a node, and creates its directory the first time. Its output goes to a `.log` file beside that.
+    /// Starts a node, and creates its directory the first time. Its output goes to a `.log` file
+    /// beside that.
     pub fn start(&mut self, node: NodeId) -> io::Result<()> {
         let data = self.data_dir(node);
         let mut command = Command::new(&self.program);
