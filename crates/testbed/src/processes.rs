@@ -44,7 +44,7 @@ pub enum Topology {
         /// Whether the servers write a log. The view service always does.
         durable: bool,
     },
-    /// A sharded store of `synod serve`: a shardmaster on nodes 1 to 3, and replica sets on nodes 11
+    /// A sharded store of `synod serve`. The shardmaster is on nodes 1 to 3, and replica sets on 11
     /// to 13, 21 to 23, and so on. Each element lists the groups that one replica set hosts.
     Sharded(Vec<Vec<u32>>),
 }
