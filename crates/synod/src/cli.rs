@@ -17,8 +17,8 @@ use crate::{
         load::{self, LoadFlags},
         lock::{self, LockFlags},
         member::{self, MemberArgs},
-        node::Layer,
-        nodes::NodesFlags,
+        node::NodeArgs,
+        serve::Layer,
         shell::{self, ShellFlags},
         snapshot::SnapshotFlags,
         start::{self, StartFlags},
@@ -78,7 +78,7 @@ pub(crate) enum CliCommand {
         layer: Layer,
     },
     /// List the nodes of a cluster, or remove one.
-    Node(NodesFlags),
+    Node(NodeArgs),
     /// Show or change the groups and shards of a sharded store.
     Cluster(ClusterFlags),
     /// List, replace, add or remove the replicas of a group.

@@ -10,7 +10,7 @@ pub(crate) mod load;
 pub(crate) mod lock;
 pub(crate) mod member;
 pub(crate) mod node;
-pub(crate) mod nodes;
+pub(crate) mod serve;
 pub(crate) mod shell;
 pub(crate) mod snapshot;
 pub(crate) mod start;

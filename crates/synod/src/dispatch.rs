@@ -14,7 +14,7 @@ use crate::{
     commands::{
         bench, chaos,
         check::{self, CheckCommand},
-        cluster, demo, kv, load, lock, member, node, nodes, shell, snapshot, start, status, txn,
+        cluster, demo, kv, load, lock, member, node, serve, shell, snapshot, start, status, txn,
         wal,
     },
     config,
@@ -66,9 +66,9 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
     let cli = Cli::from_arg_matches(matches).map_err(CliError::usage)?;
     let format = output::resolve_format(cli.output);
     match cli.command {
-        CliCommand::Serve { layer } => block_on(pin!(node::run(&layer, format))),
+        CliCommand::Serve { layer } => block_on(pin!(serve::run(&layer, format))),
         CliCommand::Start(flags) => block_on(pin!(start::run(&flags, format))),
-        CliCommand::Node(flags) => block_on(pin!(nodes::run(&flags, format))),
+        CliCommand::Node(flags) => block_on(pin!(node::run(&flags, format))),
         CliCommand::Cluster(flags) => block_on(pin!(cluster::run(flags, format))),
         CliCommand::Member(flags) => block_on(pin!(member::run(&flags, format))),
         CliCommand::Lock(flags) => block_on(pin!(lock::run(&flags, format))),

@@ -28,7 +28,7 @@
 //! # Where to start reading
 //!
 //! `cli.rs` lists the commands, and `dispatch.rs` calls their modules in `commands/`.
-//! `commands/start.rs` runs a node of the whole store, and `commands/node.rs` one of a single layer.
+//! `commands/start.rs` runs a node of the whole store, and `commands/serve.rs` one of a single layer.
 //! `store.rs` finds what runs at `--addr` and is its client.
 //! The crate [`testbed`] runs the local clusters of `demo`, `chaos` and `bench`. This crate
 //! contains no protocol logic.
@@ -64,7 +64,7 @@ mod supervisor;
 
 pub use addresses::Addresses;
 pub use cli::command;
-pub use commands::{node::NodeFlags, status::health};
+pub use commands::{serve::NodeFlags, status::health};
 pub use dispatch::main;
 pub use endpoints::Endpoints;
 pub use error::{CliError, Exit};

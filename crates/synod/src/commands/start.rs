@@ -35,20 +35,20 @@ pub(crate) struct StartFlags {
     /// Keep the node's data in this directory, which is created if it is missing.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR", default_value = "./synod-data")]
     data: PathBuf,
-    /// Tell the others to use this address [default: --listen or, if that is 0.0.0.0, the node's own
+    /// Advertise this address to the others [default: --listen or, if that is 0.0.0.0, the node's own
     /// one in --join].
     #[arg(long, env = "SYNOD_ADVERTISE", value_name = "ADDR")]
     advertise: Option<HostPort>,
     /// Run alone, and admit no other nodes. Without this or --join, the node must be on loopback.
     #[arg(long, env = "SYNOD_SINGLE_NODE", value_parser = FalseyValueParser::new())]
     single_node: bool,
-    /// Name the node's rack or data center. The replicas of a group are spread over zones.
+    /// Set the node's rack or data center. The replicas of a group are spread over zones.
     #[arg(long, env = "SYNOD_ZONE")]
     zone: Option<String>,
     /// Keep 1, 3 or 5 replicas of each group. This is fixed when the cluster is founded [default: 3].
     #[arg(long, env = "SYNOD_REPLICAS", value_name = "COUNT")]
     replicas: Option<usize>,
-    /// Let a spare replace a node that has been down for this long.
+    /// Replace a node by a spare once it has been down for this long.
     #[arg(long, env = "SYNOD_DOWN_AFTER", default_value = "5m")]
     #[arg(value_name = "DURATION", value_parser = parse_duration)]
     down_after: Duration,

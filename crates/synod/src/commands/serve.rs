@@ -1,0 +1,673 @@
+//! `synod serve`: runs a node of one layer.
+//!
+//! A start that fails changes nothing. It checks the flags, the directory and the address before it
+//! opens the log, and notes its settings only once the server listens.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    io,
+    net::SocketAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use clap::{
+    Args, Subcommand,
+    builder::{BoolishValueParser, FalseyValueParser},
+};
+use net::{Addr, IdentityError, Network, RunningNode, TcpNetwork};
+use paxosrsm::{Config, NetworkConfig, storage::NodeStorage};
+use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
+use protocol::{Gid, NodeId};
+use tokio::time::{Instant, sleep};
+use viewservice::{MAX_SERVERS, Outage, RequestError, SERVICE_NODE};
+
+use crate::{
+    addresses::{Addresses, HostPort, check_reachable},
+    data_dir::DataDir,
+    error::{CliError, Exit},
+    flags::{Format, format_size, parse_size},
+    settings::{self, Settings},
+    signals::Signals,
+};
+
+/// The default of `--snapshot-size` for each group of a sharded store.
+const SHARD_SNAPSHOT_BYTES: u64 = 64 << 20;
+/// The interval at which a primary/backup server's role is polled for changes.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// The delay before warning that a server has not registered with the view service. After a crash,
+/// its id is briefly still held by the dead process.
+const REGISTRATION_GRACE: Duration = Duration::from_secs(1);
+
+/// The layers that can run alone, each under the name of its crate.
+#[derive(Subcommand)]
+pub(crate) enum Layer {
+    /// Run a replica of a key/value store with one group.
+    #[command(after_help = KV_HELP)]
+    Kvpaxos(ReplicaFlags),
+    /// Run a replica of a sharded store's shardmaster.
+    #[command(after_help = MASTER_HELP)]
+    Shardmaster(ReplicaFlags),
+    /// Run a node of a sharded store, with a replica of one or more groups.
+    #[command(after_help = SHARD_HELP)]
+    Shardkv(ShardFlags),
+    /// Run the view service, which assigns the primary and the backup.
+    #[command(after_help = VIEW_HELP)]
+    Viewservice(ViewFlags),
+    /// Run one server of a primary/backup store.
+    #[command(after_help = PB_HELP)]
+    Pbservice(PbFlags),
+    /// Run a replica of a lock service.
+    #[command(after_help = LOCKS_HELP)]
+    Lockmgr(LocksFlags),
+}
+
+/// The flags that all node roles share.
+#[derive(Args)]
+pub struct NodeFlags {
+    /// Use this data directory, created by --bootstrap. After the first start,
+    /// the directory supplies the id, the addresses and the size limits.
+    #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
+    pub data: Option<PathBuf>,
+    /// Create the data directory first. Fails if it already holds a node.
+    #[arg(long, env = "SYNOD_BOOTSTRAP", value_parser = FalseyValueParser::new())]
+    pub bootstrap: bool,
+}
+
+/// The flags of a role that is replicated by one Paxos group.
+#[derive(Args)]
+pub(crate) struct ReplicaFlags {
+    #[command(flatten)]
+    member: MemberFlags,
+    /// Join a running group instead of founding one. --peers then lists this node and at least one
+    /// member. Add the node with `synod member add` or `replace`.
+    #[arg(long, env = "SYNOD_JOIN_GROUP", value_parser = FalseyValueParser::new())]
+    join: bool,
+}
+
+/// The flags of every role that is replicated by Paxos.
+#[derive(Args)]
+struct MemberFlags {
+    /// Set the node id, which must be unique in the cluster.
+    #[arg(long, env = "SYNOD_ID")]
+    id: u16,
+    /// Set the replicas of the group, including this one: 1=127.0.0.1:7001,2=... After the first
+    /// start, this only changes addresses; `synod member` changes the members.
+    #[arg(long, env = "SYNOD_PEERS")]
+    peers: Addresses,
+    /// Listen on this address instead of the node's own one in --peers, for example 0.0.0.0:7001.
+    #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR")]
+    listen: Option<HostPort>,
+    #[command(flatten)]
+    node: NodeFlags,
+    /// Take a snapshot whenever the commands since the last one reach this size, such as 64MiB.
+    #[arg(long, env = "SYNOD_SNAPSHOT_SIZE", value_name = "SIZE", value_parser = parse_size)]
+    snapshot_size: Option<u64>,
+    /// Set the size of a group's data beyond which writes are refused [default: 8GiB].
+    #[arg(long, env = "SYNOD_QUOTA", value_name = "SIZE", value_parser = parse_size)]
+    quota: Option<u64>,
+    /// Use a leader lease to read without asking a majority. This relies on clocks and
+    /// slows down failover. Turn it off again with --leader-lease=false.
+    #[arg(long, env = "SYNOD_LEADER_LEASE", value_name = "BOOL", hide_possible_values = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_parser = BoolishValueParser::new())]
+    leader_lease: Option<bool>,
+}
+
+/// The flags of `synod serve shardkv`.
+#[derive(Args)]
+pub(crate) struct ShardFlags {
+    #[command(flatten)]
+    replica: MemberFlags,
+    /// Host a replica of each of these groups: 1,2. They share the node's log.
+    #[arg(long, env = "SYNOD_GROUPS", required = true, value_delimiter = ',')]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=paxosrsm::storage::MAX_GROUP.0.into()))]
+    groups: Vec<u32>,
+    /// Join these running groups instead of founding them; all of --groups if none is given. Add the
+    /// node with `synod member add` or `replace`.
+    #[arg(long, env = "SYNOD_JOIN_GROUPS", value_name = "GROUPS")]
+    #[arg(num_args = 0..=1, value_delimiter = ',')]
+    join: Option<Vec<u32>>,
+    /// Connect to these shardmaster replicas: 1=127.0.0.1:7001,2=...
+    #[arg(long, env = "SYNOD_MASTER")]
+    master: Addresses,
+}
+
+/// The flags of `synod serve viewservice`.
+#[derive(Args)]
+pub(crate) struct ViewFlags {
+    /// Listen on this address: HOST:PORT.
+    #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR")]
+    listen: HostPort,
+    #[command(flatten)]
+    node: NodeFlags,
+}
+
+/// The flags of `synod serve pbservice`.
+#[derive(Args)]
+pub(crate) struct PbFlags {
+    /// Set the node id, 1 or higher.
+    #[arg(long, env = "SYNOD_ID", value_parser = clap::value_parser!(u16).range(1..))]
+    id: u16,
+    /// Connect to this view service: HOST:PORT.
+    #[arg(long, env = "SYNOD_VIEW", value_name = "ADDR")]
+    view: HostPort,
+    /// Listen on this address: HOST:PORT.
+    #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:0")]
+    listen: HostPort,
+    /// Advertise this address to peers and clients. Required when listening on 0.0.0.0 or ::.
+    #[arg(long, env = "SYNOD_ADVERTISE", value_name = "ADDR")]
+    advertise: Option<HostPort>,
+    /// Sync every write to the data directory before replying.
+    #[arg(long, env = "SYNOD_DURABLE", value_parser = FalseyValueParser::new())]
+    durable: bool,
+    #[command(flatten)]
+    node: NodeFlags,
+}
+
+/// The flags of `synod serve lockmgr`.
+#[derive(Args)]
+pub(crate) struct LocksFlags {
+    #[command(flatten)]
+    replica: ReplicaFlags,
+    /// Set the deadlock policy of a new service: detect, wound-wait or wait-die.
+    #[arg(long, env = "SYNOD_POLICY", default_value = "detect")]
+    policy: lockmgr::Policy,
+}
+
+/// Runs a node until it fails, is removed, or receives a signal.
+pub(crate) async fn run(layer: &Layer, format: Format) -> Result<(), CliError> {
+    match layer {
+        Layer::Kvpaxos(flags) => run_kv(flags, format).await,
+        Layer::Shardmaster(flags) => run_master(flags, format).await,
+        Layer::Shardkv(flags) => run_shard(flags, format).await,
+        Layer::Viewservice(flags) => run_view(flags, format).await,
+        Layer::Pbservice(flags) => run_pb(flags, format).await,
+        Layer::Lockmgr(flags) => run_locks(flags, format).await,
+    }
+}
+
+/// Explains why a node of `service` was refused, and how the operator can recover.
+fn identity_error(error: &IdentityError, service: &str) -> CliError {
+    let hint = match (error, service) {
+        (IdentityError::Foreign(_), settings::PB_SERVICE) => {
+            "correct --view or --data or, if the view service has lost its directory, see \
+             `synod wal export --help`"
+        }
+        (IdentityError::Foreign(_), _) => {
+            "correct the addresses or --data; to enter a running group, a new node needs --join \
+             (and no --bootstrap, now that its directory exists)"
+        }
+        (IdentityError::AddressInUse, _) => {
+            "use the original --data or, if it is lost, stop these servers, run `synod wal export` on \
+             the directory of the last primary, and `synod load` the output into a new store; \
+             servers without --durable cannot be exported"
+        }
+        (IdentityError::ReplacedWhileFounding(_), _) => {
+            "use the original --data; if that is lost, create all nodes again if the group has \
+             never served, and otherwise see `synod member replace`"
+        }
+        (IdentityError::IdUsed, _) => {
+            "start a node with an unused --id in a new directory, and run `synod member replace`"
+        }
+        (IdentityError::Replaced(_) | IdentityError::OlderCopy, _) => {
+            "if the original is lost, start a node with --bootstrap --join and an unused --id in a \
+             new directory, and run `synod member replace`"
+        }
+    };
+    CliError::new(Exit::Environment, format!("{error}: {hint}"))
+}
+
+/// What a node is started as.
+struct Role<'a> {
+    id: NodeId,
+    service: &'a str,
+    listen: &'a Addr,
+    groups: BTreeSet<Gid>,
+    settings: Settings,
+}
+
+impl<'a> Role<'a> {
+    /// Returns the role of a node that has one log stream.
+    fn single(id: NodeId, service: &'a str, listen: &'a Addr, settings: Settings) -> Self {
+        Self { id, service, listen, groups: [Gid::NONE].into(), settings }
+    }
+}
+
+/// A node whose storage is open. Dropping it before [`run`](Self::run) undoes `--bootstrap`.
+pub(crate) struct StartingNode<'a> {
+    flags: &'a NodeFlags,
+    id: NodeId,
+    dir: DataDir,
+    settings: toml::Table,
+}
+
+impl StartingNode<'_> {
+    /// Notes the settings, and runs the server like [`NodeFlags::run_until_signal`].
+    pub(crate) async fn run(mut self, server: RunningNode, format: Format) -> Result<(), CliError> {
+        // The server's tasks have not run yet, because the runtime has only this thread.
+        let previous = settings::read(&self.dir.path).unwrap_or_default();
+        if let Err(error) = settings::write(&self.dir, &self.settings) {
+            let _ = server.stop().await;
+            return Err(error);
+        }
+        self.dir.keep();
+        let Err(error) = self.flags.serve(self.id.0, server, format).await? else { return Ok(()) };
+        // Only the peers can reveal that the new addresses are those of another cluster.
+        let cause = error.get_ref().and_then(|error| error.downcast_ref());
+        if matches!(cause, Some(IdentityError::Foreign(_))) && !previous.is_empty() {
+            let _ = settings::write(&self.dir, &previous).inspect_err(CliError::report);
+        }
+        Err(self.flags.explain_failure(self.id.0, &error))
+    }
+}
+
+impl NodeFlags {
+    /// Opens the storage of each group. Creates the directory first if `--bootstrap` is set.
+    async fn open(&self, role: Role<'_>) -> Result<(StartingNode<'_>, Vec<NodeStorage>), CliError> {
+        let Role { id, service, listen, groups, settings } = role;
+        let missing = || CliError::usage("--data is missing: pass the node's data directory");
+        let data = self.data.as_deref().ok_or_else(missing)?;
+        let mut dir = if self.bootstrap { DataDir::create(data) } else { DataDir::open(data) }?;
+        settings::noted_flags(data, service)?;
+        // A wrong directory is reported below, in preference to a busy port.
+        let is_right_dir = match self.bootstrap {
+            true => dir.is_empty(),
+            false => wal::DiskIdentity::peek(&*dir.disk)?.node == id,
+        };
+        if is_right_dir {
+            // The port is closed again: during a long recovery, clients should try another node.
+            drop(TcpNetwork.listen(listen).await.map_err(wal::OpenError::listen(listen))?);
+        }
+        if self.bootstrap {
+            dir.init(id)?;
+        }
+        let config = wal::Config::default();
+        let storages = NodeStorage::open_shared_on(dir.disk.clone(), id, config, &groups)?;
+        let settings = settings::to_table(service, settings);
+        Ok((StartingNode { flags: self, id, dir, settings }, storages))
+    }
+
+    /// Runs a server until it fails or receives SIGTERM or SIGINT. A second signal exits
+    /// immediately.
+    pub async fn run_until_signal(
+        &self,
+        id: u16,
+        server: RunningNode,
+        format: Format,
+    ) -> Result<(), CliError> {
+        self.serve(id, server, format).await?.map_err(|error| self.explain_failure(id, &error))
+    }
+
+    /// Runs a server, and returns the result with which it has ended.
+    async fn serve(
+        &self,
+        id: u16,
+        mut server: RunningNode,
+        format: Format,
+    ) -> Result<io::Result<()>, CliError> {
+        let signals = Signals::install(Some(id))?;
+        signals.announce(server.addr.as_str(), format)?;
+        Ok(tokio::select! {
+            result = server.wait() => result.inspect(|()| eprintln!("{}", wal::OpenError::Removed)),
+            () = signals.wait() => server.shutdown().await,
+        })
+    }
+
+    fn explain_failure(&self, id: u16, error: &io::Error) -> CliError {
+        if error.get_ref().is_some_and(|error| error.is::<pbservice::Superseded>()) {
+            let message =
+                format!("a newer server with --id {id} has replaced this one: use unique ids");
+            return CliError::new(Exit::Environment, message);
+        }
+        let data = self.data.clone().unwrap_or_default();
+        if let Some(error) = error.get_ref().and_then(|error| error.downcast_ref()) {
+            return identity_error(error, &settings::read_service(&data));
+        }
+        let hint = if crate::error::is_disk_full(error.kind()) {
+            "nothing acknowledged is lost; make space and start the node again"
+        } else {
+            "it may lack acknowledged writes; check it with `synod wal verify`, and start the node \
+             only from its original files, or see `synod member replace`"
+        };
+        let message = format!("the log in {} failed ({error}): {hint}", data.display());
+        CliError::new(Exit::Storage, message)
+    }
+}
+
+impl MemberFlags {
+    fn paxos_config(&self, service: &str, is_joining: bool) -> Result<paxos::Config, CliError> {
+        let id = self.id;
+        let Some(own) = self.peers.0.get(&NodeId(id)) else {
+            return Err(CliError::usage(format!("--peers lacks node {id}: add {id}=HOST:PORT")));
+        };
+        if self.listen.is_none() {
+            check_reachable(
+                own,
+                &Vec::from_iter(self.peers.0.values()),
+                "add --listen 0.0.0.0:PORT",
+            )?;
+        }
+        let mut paxos_config = match is_joining {
+            true => paxos::Config::join(NodeId(id)),
+            false => paxos::Config::new(NodeId(id), self.peers.0.keys().copied()),
+        };
+        // Only nodes with the same origin found a group, so this keeps different services apart.
+        paxos_config.origin = format!("synod serve {service}");
+        paxos_config.leader_lease = self.leader_lease.unwrap_or_default();
+        paxos_config.validate().map_err(CliError::usage)?;
+        Ok(paxos_config)
+    }
+
+    fn network_config(&self, seed: u64) -> NetworkConfig {
+        let (me, addrs) = (NodeId(self.id), self.peers.0.clone());
+        let listen = self.listen.clone().map(|listen| listen.0);
+        NetworkConfig {
+            listen,
+            seed,
+            ..NetworkConfig::new(&(Arc::new(TcpNetwork) as _), me, addrs)
+        }
+    }
+
+    /// Returns the role of a replica with one log stream. `settings` are the service's own flags.
+    fn role<'a>(&'a self, service: &'a str, mut settings: Settings) -> Role<'a> {
+        let id = NodeId(self.id);
+        settings.extend([
+            ("id", Some(self.id.to_string())),
+            ("peers", Some(self.peers.to_string())),
+            ("listen", self.listen.as_ref().map(|listen| listen.0.to_string())),
+            ("snapshot-size", self.snapshot_size.map(format_size)),
+            ("quota", self.quota.map(format_size)),
+            ("leader-lease", self.leader_lease.map(|is_enabled| is_enabled.to_string())),
+        ]);
+        let listen = self.listen.as_ref().map_or(&self.peers.0[&id], |listen| &listen.0);
+        Role::single(id, service, listen, settings)
+    }
+
+    fn with_quota(&self, storage: NodeStorage) -> NodeStorage {
+        NodeStorage { quota_bytes: self.quota.unwrap_or(storage.quota_bytes), ..storage }
+    }
+}
+
+impl ReplicaFlags {
+    /// Opens the data directory of a single-group node and returns the arguments for starting its
+    /// server. `settings` are the service's own flags, which the directory notes too.
+    async fn open(
+        &self,
+        service: &str,
+        mut settings: Settings,
+    ) -> Result<(StartingNode<'_>, paxos::Config, Config, NodeStorage, NetworkConfig), CliError>
+    {
+        let Self { member, join } = self;
+        let paxos_config = member.paxos_config(service, *join)?;
+        if *join && member.peers.0.len() < 2 {
+            return Err(CliError::usage("--join needs a member of the group in --peers: add one"));
+        }
+        settings.push(("join", join.then(|| true.to_string())));
+        let (node, mut storages) = member.node.open(member.role(service, settings)).await?;
+        let storage = storages.remove(0);
+        let mut config = Config::new(NodeId(member.id));
+        let network = member.network_config(storage.seed);
+        config.snapshot_bytes = member.snapshot_size.unwrap_or(config.snapshot_bytes);
+        Ok((node, paxos_config, config, member.with_quota(storage), network))
+    }
+}
+
+async fn run_kv(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
+    let (node, paxos_config, config, storage, network) =
+        flags.open(settings::KV_SERVICE, Vec::new()).await?;
+    let server = kvpaxos::server::open(paxos_config, config, storage, network).await?;
+    node.run(server.with_handle(()), format).await
+}
+
+async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
+    let (node, paxos_config, config, storage, network) =
+        flags.open(settings::SHARDMASTER_SERVICE, Vec::new()).await?;
+    let initial_state =
+        shardmaster::ShardMaster::new(shardmaster::Scheme::default(), shardmaster::DEFAULT_SHARDS);
+    let server =
+        shardmaster::server::open(paxos_config, config, storage, network, initial_state).await?;
+    node.run(server, format).await
+}
+
+async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
+    let ShardFlags { replica, groups, join, master } = flags;
+    let id = NodeId(replica.id);
+    let join = join.as_ref().map_or(&[][..], |join| if join.is_empty() { groups } else { join });
+    let paxos_config = |group| replica.paxos_config(settings::SHARD_SERVICE, join.contains(group));
+    let configs = groups.iter().map(|group| Ok((Gid(*group), paxos_config(group)?)));
+    let mut configs = configs.collect::<Result<BTreeMap<_, _>, CliError>>()?;
+    if replica.listen.is_none() {
+        check_reachable(
+            &replica.peers.0[&id],
+            &Vec::from_iter(master.0.values()),
+            "add --listen 0.0.0.0:PORT",
+        )?;
+    }
+    let list = |groups: &[u32]| Vec::from_iter(groups.iter().map(u32::to_string)).join(",");
+    let seen = replica.node.data.as_ref().and_then(|dir| settings::master_members(dir, master));
+    let settings = vec![
+        ("groups", Some(list(groups))),
+        ("join", (!join.is_empty()).then(|| list(join))),
+        ("master", Some(master.to_string())),
+        (settings::MASTER_MEMBERS_KEY, seen.as_ref().map(Addresses::to_string)),
+    ];
+    let groups = configs.keys().copied().collect();
+    let role = Role { groups, ..replica.role(settings::SHARD_SERVICE, settings) };
+    let (node, storages) = replica.node.open(role).await?;
+    // The noted --join may still name a group that has removed the node since.
+    let is_known = |gid| configs.contains_key(&gid) || storages[0].cluster.is_removed(gid);
+    if let Some(group) = join.iter().find(|group| !is_known(Gid(**group))) {
+        return Err(CliError::usage(format!("--join names group {group}: add it to --groups")));
+    }
+    let seed = storages.first().map_or(0, |storage| storage.seed);
+    let options = shardkv::server::NodeOptions {
+        network_config: replica.network_config(seed),
+        master: seen.unwrap_or_else(|| master.clone()).0,
+        snapshot_bytes: replica.snapshot_size.unwrap_or(SHARD_SNAPSHOT_BYTES),
+        resolver: Arc::new(txn2pc::RecoveryRunner),
+    };
+    let groups = storages
+        .into_iter()
+        .filter_map(|storage| Some((configs.remove(&storage.group)?, replica.with_quota(storage))))
+        .collect();
+    let mut server = shardkv::server::open(options, groups).await?;
+    server.tasks.spawn(settings::follow_master(node.dir.path.clone(), server.handle.clone()));
+    node.run(server.with_handle(()), format).await
+}
+
+async fn run_locks(flags: &LocksFlags, format: Format) -> Result<(), CliError> {
+    let LocksFlags { replica, policy } = flags;
+    let (node, paxos_config, config, storage, network) =
+        replica.open(settings::LOCKS_SERVICE, vec![("policy", Some(policy.to_string()))]).await?;
+    let server = lockmgr::server::open(paxos_config, config, storage, network, *policy).await?;
+    node.run(server.with_handle(()), format).await
+}
+
+async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {
+    let me = SERVICE_NODE;
+    let addr = flags.listen.0.clone();
+    let settings = vec![("listen", Some(addr.to_string()))];
+    let role = Role::single(me, settings::VIEW_SERVICE, &addr, settings);
+    let (node, mut storages) = flags.node.open(role).await?;
+    let storage = storages.remove(0);
+    let options = viewservice::NodeOptions { network: Arc::new(TcpNetwork), me, addr, storage };
+    let server = viewservice::server::open(options).await?;
+    node.run(server.with_handle(()), format).await
+}
+
+async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
+    let id = NodeId(flags.id);
+    let node = &flags.node;
+    let advertised = flags.advertise.as_ref().unwrap_or(&flags.listen).0.as_str();
+    if advertised.parse().is_ok_and(|addr: SocketAddr| addr.ip().to_canonical().is_unspecified()) {
+        return Err(CliError::usage(format!("peers cannot reach {advertised}: set --advertise")));
+    }
+    if flags.advertise.is_none() {
+        check_reachable(&flags.listen.0, &[&flags.view.0], "set --listen and --advertise")?;
+    }
+    let (durable, storage) = if flags.durable {
+        let settings = vec![
+            ("id", Some(flags.id.to_string())),
+            ("view", Some(flags.view.0.to_string())),
+            ("listen", Some(flags.listen.0.to_string())),
+            ("advertise", flags.advertise.as_ref().map(|addr| addr.0.to_string())),
+            ("durable", Some(true.to_string())),
+        ];
+        let role = Role::single(id, settings::PB_SERVICE, &flags.listen.0, settings);
+        let (durable, mut storages) = node.open(role).await?;
+        (Some(durable), storages.remove(0))
+    } else if node.data.is_some() || node.bootstrap {
+        return Err(CliError::usage("--data and --bootstrap need --durable"));
+    } else {
+        eprintln!("server {} keeps its data in memory only", id.0);
+        let seed = u64::from(std::process::id()) << 16 | u64::from(id.0);
+        (None, NodeStorage::in_memory(seed))
+    };
+    let advertise = flags.advertise.as_ref().map_or(String::new(), |addr| addr.0.to_string());
+    let addr = flags.listen.0.clone();
+    let view_addr = flags.view.0.clone();
+    let options =
+        pbservice::NodeOptions { network: Arc::new(TcpNetwork), addr, view_addr, storage };
+    let server = pbservice::server::open(pbservice::Config::new(id, advertise), options).await?;
+    let report = report_role_changes(flags, server.handle.clone());
+    let run = async {
+        match durable {
+            Some(durable) => durable.run(server.with_handle(()), format).await,
+            None => node.run_until_signal(id.0, server.with_handle(()), format).await,
+        }
+    };
+    tokio::select! {
+        result = run => result,
+        never = report => match never {},
+    }
+}
+
+/// Prints a line whenever a primary/backup server changes its role or view.
+async fn report_role_changes(flags: &PbFlags, handle: ReplicaHandle) -> Infallible {
+    let seed = 1;
+    let connections = Connections::new(Arc::new(TcpNetwork), flags.view.0.clone(), seed);
+    let start = Instant::now();
+    let mut last_text = String::new();
+    loop {
+        sleep(REPORT_INTERVAL).await;
+        let Ok(Reply::Status(status)) = handle.request(None, Request::Status).await else {
+            continue;
+        };
+        let text = match status.server.member {
+            Some(_) => format!("is {:?} in {}", status.server.role, status.server.view),
+            None if start.elapsed() < REGISTRATION_GRACE => continue,
+            None => {
+                format!(
+                    "has not registered: {}",
+                    unregistered_reason(NodeId(flags.id), &connections).await
+                )
+            }
+        };
+        if text != last_text {
+            eprintln!("server {} {text}", flags.id);
+            last_text = text;
+        }
+    }
+}
+
+/// Returns the reason why the view service has not registered this server.
+async fn unregistered_reason(id: NodeId, connections: &Connections) -> String {
+    let servers = match connections.view_status().await {
+        Ok(viewservice::Status { outage: Some(outage @ Outage::OutdatedLog { .. }), .. }) => {
+            return outage.to_string();
+        }
+        Ok(status) => status.servers,
+        Err(error) => return format!("cannot reach the view service ({error})"),
+    };
+    match servers.iter().find(|entry| entry.server.member.node == id) {
+        Some(entry) => format!("another server with this id is alive at {}", entry.server.addr),
+        None if servers.len() >= MAX_SERVERS => {
+            format!("{}; stop an idle one", RequestError::TooManyServers)
+        }
+        None => "the view service has not replied yet".to_owned(),
+    }
+}
+
+const KV_HELP: &str = "\
+Examples:
+  synod serve kvpaxos --id 1 --data data/1 --bootstrap \\
+      --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+  synod serve kvpaxos --data data/1          after the first start
+  synod serve kvpaxos --config node-1.toml
+  synod serve kvpaxos --id 4 --data data/4 --bootstrap --join \\
+      --peers 4=127.0.0.1:7004,1=127.0.0.1:7001
+
+A new group serves once all its nodes have been up together. From then on a majority is enough.
+A node that joins waits for `synod member add` or `replace`. A removed node exits with 0.
+
+A config file:
+  id = 1
+  data = \"data/1\"
+  [peers]
+  1 = \"127.0.0.1:7001\"
+  2 = \"127.0.0.1:7002\"
+  3 = \"127.0.0.1:7003\"
+
+The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+
+const MASTER_HELP: &str = "\
+Examples:
+  synod serve shardmaster --id 1 --data data/master-1 --bootstrap \\
+      --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+
+The shardmaster assigns shards to groups. While it is down, the groups keep serving their
+shards, but the configuration cannot change. New clients can read while one of its replicas is
+up. To write, they need a majority.
+
+The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+
+const SHARD_HELP: &str = "\
+Examples:
+  synod serve shardkv --id 11 --groups 1 --data data/11 --bootstrap \\
+      --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 \\
+      --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+
+A group serves no keys until it is added with `synod cluster join`.
+
+To add a running group to a node, restart the node with --groups 1,2 --join 2, and run `synod
+member add`. A node drops a group that removes it, and exits with 0 once it has none left.
+
+The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+
+const VIEW_HELP: &str = "\
+Examples:
+  synod serve viewservice --listen 127.0.0.1:7100 --data data/view --bootstrap
+  synod status --addr 127.0.0.1:7100
+
+The view service is node 0 of its cluster. It stores each view durably, so it can be restarted
+at any time. While it is down, there is no failover.
+
+The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+
+const PB_HELP: &str = "\
+Examples:
+  synod serve pbservice --id 1 --view 127.0.0.1:7100
+  synod serve pbservice --id 2 --view 127.0.0.1:7100 --durable \\
+      --data data/2 --bootstrap
+  synod status --addr 127.0.0.1:7100
+  synod put greeting hello --addr 127.0.0.1:7100
+
+The first server to register becomes the primary, and the second the backup; the rest are
+spares. Without --durable, data is kept in memory and survives as long as the primary or the
+backup does. With --durable, it also survives a crash of both.
+
+A server waits to register while another server with its id is alive. It exits with 6 if a newer
+server with its id replaces it.
+
+The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
+
+const LOCKS_HELP: &str = "\
+Example:
+  synod serve lockmgr --id 1 --data data/locks-1 --bootstrap \\
+      --peers 1=127.0.0.1:7201,2=127.0.0.1:7202,3=127.0.0.1:7203
+
+Locks, sessions and tokens survive restarts. A service of three replicas stays available while
+one is down. A replica runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
