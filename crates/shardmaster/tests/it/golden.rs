@@ -33,6 +33,7 @@ fn commands() -> Vec<Command> {
         }),
         Command::Register { nonce: 0 },
         Command::Tick,
+        Command::ChangeIf(installed, Change::Rebalance),
     ]
 }
 
@@ -59,6 +60,7 @@ fn responses() -> Vec<Response> {
         Refusal::NoRebalance(NoRebalance::NoUsefulMove),
         Refusal::LastGroup,
         Refusal::OldCopy(gid, num),
+        Refusal::Outdated(num),
     ];
     let mut responses =
         vec![Response::Changed(num), Response::Ok, Response::Registered(ClientId::lowest(300))];
@@ -141,6 +143,7 @@ fn encodings_match_golden_bytes() {
         "report" => Command::Report(_),
         "register" => Command::Register { .. },
         "tick" => Command::Tick,
+        "change if" => Command::ChangeIf(..),
     );
     golden.add_messages(&commands(), variants);
     golden.section("responses, as cached in the session table of a snapshot");
@@ -169,6 +172,7 @@ fn encodings_match_golden_bytes() {
         "group lost" => Response::Refused(Refusal::GroupLost(_)),
         "last group" => Response::Refused(Refusal::LastGroup),
         "old copy" => Response::Refused(Refusal::OldCopy(..)),
+        "outdated change" => Response::Refused(Refusal::Outdated(_)),
         // `ConfigDiscarded` is created by the client and never encoded, so it has no sample.
         "members changed" =>
             Response::Refused(Refusal::MembersChanged(_) | Refusal::ConfigDiscarded(_)),
