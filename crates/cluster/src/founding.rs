@@ -73,6 +73,10 @@ pub fn decide(me: &Description, answers: &Answers) -> Decision {
         return Decision::Wait(silent.join(", "));
     }
     match nodes().next() {
+        Some((addr, _)) if !is_listed => Decision::Wait(format!(
+            "{addr} (it is empty too; to found a cluster, give each node the same --join, which \
+             includes its own address)"
+        )),
         Some((addr, first)) if first.instance != me.instance => {
             Decision::Wait(format!("{addr} (it is empty too, and has not founded a cluster yet)"))
         }

@@ -172,7 +172,7 @@ async fn first_reply(
     }
     let hint = match addrs {
         [addr] if addr.as_str() == DEFAULT_ADDR => "run `synod start`, or pass --addr",
-        _ => "is it running?",
+        _ => "is the address right, and is it running?",
     };
     let message = format!("not applied: cannot reach {}: {hint}", causes.join(", "));
     Err(CliError::new(Exit::Environment, message))

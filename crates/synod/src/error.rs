@@ -125,7 +125,9 @@ fn from_client_error<R: std::error::Error>(
 ) -> CliError {
     let exit = match error {
         ClientError::OutcomeUnknown => Exit::Unknown,
-        ClientError::Unreachable(_) => Exit::Environment,
+        ClientError::Unreachable(_) => {
+            return CliError::new(Exit::Environment, format!("{error}; see `synod status`"));
+        }
         ClientError::Refused(refusal) if is_not_found(refusal) => Exit::NotFound,
         _ => Exit::Refused,
     };

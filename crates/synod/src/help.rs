@@ -72,7 +72,10 @@ pub(crate) fn pointer(command: &Command, error: &clap::Error) -> Option<String> 
         }
         ErrorKind::UnknownArgument => {
             let word = word(ContextKind::InvalidArg)?;
-            Some(format!("there is no flag {word} here: {}", advise_flag(command, &word)?))
+            Some(match word.starts_with('-') {
+                true => format!("there is no flag {word} here: {}", advise_flag(command, &word)?),
+                false => format!("`{word}` is one word too many: {}", advise_word(command)?),
+            })
         }
         _ => None,
     }
@@ -93,8 +96,37 @@ fn advise_command(parent: &str, word: &str) -> Option<String> {
             "`synod start` creates its directory, and `synod serve` does with --bootstrap"
                 .to_owned()
         }
-        ("synod", "run" | "up" | "server" | "join", _) => "use `synod start`".to_owned(),
-        ("synod", "list" | "ls" | "keys", _) => "use `synod scan`".to_owned(),
+        _ => synonym(parent, word)?.to_owned(),
+    })
+}
+
+/// Returns the advice for a command that other stores have.
+fn synonym(parent: &str, word: &str) -> Option<&'static str> {
+    Some(match (parent, word) {
+        ("synod", "run" | "up" | "server" | "join") => "use `synod start`",
+        ("synod", "stop" | "shutdown") => "send the node SIGTERM, or press Ctrl-C",
+        ("synod", "list" | "ls" | "keys") => "use `synod scan`",
+        ("synod", "rm") => "use `synod delete`",
+        ("synod", "incr") => "use `synod txn run 'add KEY 1'`",
+        ("synod", "backup") => "use `synod scan -o json`, which `synod load` reads back",
+        ("synod", "ping" | "health" | "endpoint") | ("cluster" | "node", "status") => {
+            "use `synod status`"
+        }
+        ("synod" | "node", "recover") => "use `synod member recover`",
+        ("node", "add" | "join") => "run `synod start --join ADDR` on the new machine",
+        ("txn", step) if step.contains(' ') => "put `run` before the steps",
+        _ => return None,
+    })
+}
+
+/// Returns the advice for a surplus argument.
+fn advise_word(command: &Command) -> Option<&'static str> {
+    Some(match command.get_name() {
+        "put" | "append" => "quote a value that has spaces",
+        "get" => "use `mget` for several keys",
+        "delete" => "it takes one key, and `txn run 'delete a' 'delete b'` several",
+        "scan" => "use --prefix",
+        "start" => "write --listen ADDR, or --join ADDR,ADDR without spaces",
         _ => return None,
     })
 }
@@ -111,6 +143,9 @@ fn advise_flag(command: &Command, word: &str) -> Option<&'static str> {
             Some("omit it, because the cluster gives a new node its id and its group")
         }
         "store" if is_client => Some("the node at --addr tells the kind of store"),
+        "json" => Some("use -o json"),
+        "prefix" if command.get_name() == "get" => Some("use `synod scan --prefix`"),
+        "ttl" if command.get_name() == "put" => Some("keys do not expire, only locks do"),
         "layer" if has("store") => Some("use --store"),
         "seconds" if has("duration") => Some("use --duration, as in --duration 60s"),
         "addr" | "port" if has("listen") => Some("a node takes --listen HOST:PORT"),

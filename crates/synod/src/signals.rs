@@ -42,7 +42,7 @@ impl Signals {
     /// Waits for SIGTERM or SIGINT. A second signal then exits immediately.
     pub(crate) async fn wait(mut self) {
         self.next().await;
-        eprintln!("{} waits for its disk and then exits; signal again to exit now", self.name());
+        eprintln!("{} is stopping; signal again to exit at once", self.name());
         // Closing the log on a stalled disk blocks this thread, so another thread waits for the
         // second signal. Shutdown proceeds even if that thread cannot be spawned.
         let _ = std::thread::Builder::new().spawn(move || {

@@ -187,14 +187,6 @@ impl fmt::Display for StoreAddr {
     }
 }
 
-/// Returns the usage error for a feature that requires a single-group store.
-#[must_use]
-pub(crate) fn unsupported_by_sharded(feature: &str) -> CliError {
-    let message =
-        format!("a sharded store does not support {feature}: only a store with one group does");
-    CliError::new(Exit::Usage, message)
-}
-
 /// Returns the usage error for a feature that a primary/backup store lacks.
 #[must_use]
 pub(crate) fn unsupported_by_pb(feature: &str) -> CliError {

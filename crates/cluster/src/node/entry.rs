@@ -109,6 +109,14 @@ async fn reenter(
     if address.as_ref() == Some(&file.address) {
         return Ok(file);
     }
+    // Most likely the flags were forgotten, and the others could not reach the default address.
+    if config.join.is_empty() && file.registry.nodes.len() > 1 {
+        return Err(NodeError::Config(format!(
+            "this node ran at {} and has other nodes: start it with its usual line or, to move it, \
+             add --join",
+            file.address
+        )));
+    }
     // Two replicas with one disk id could each vote once. So this comes before they start.
     match describe(&config.network, &file.address, None, CONNECT_TIMEOUT).await {
         Ok(other) if other.instance == me.instance => {

@@ -34,6 +34,12 @@ fn only_the_first_of_the_empty_nodes_founds() {
 }
 
 #[test]
+fn node_that_is_not_on_its_own_list_is_told() {
+    let decision = decide_for(&empty(4), [1, 2, 3].map(|instance| Some(empty(instance))));
+    assert!(matches!(decision, Decision::Wait(text) if text.contains("its own address")));
+}
+
+#[test]
 fn nobody_founds_while_one_is_silent() {
     let decision = decide_for(&empty(1), [Some(empty(1)), Some(empty(2)), None]);
     assert_eq!(decision, Decision::Wait("c (down)".into()));

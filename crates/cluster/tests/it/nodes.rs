@@ -117,6 +117,15 @@ async fn copy_of_a_running_node_does_not_start() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_that_is_restarted_without_its_options_does_not_move() {
+    let mut simulation = Simulation::with(3, 1).await;
+    simulation.kill(2).await;
+    let listen = cluster::DEFAULT_ADDR.into();
+    let error = failure(Config { listen, join: Vec::new(), ..simulation.config(2) }).await;
+    assert!(error.to_string().contains("ran at db2:7001"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn retired_node_that_returns_is_told_and_keeps_its_files() {
     let mut simulation = Simulation::with(3, 1).await;
     simulation.start(4).await;

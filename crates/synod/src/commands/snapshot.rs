@@ -209,10 +209,17 @@ async fn save(flags: &SaveFlags, format: Format) -> Result<(), CliError> {
     SnapshotExport::new(cluster, state).print_summary(&flags.file, format)
 }
 
+fn unsupported_by_sharded() -> CliError {
+    CliError::usage(
+        "only `synod serve kvpaxos` has snapshots: export a sharded store, such as that of `synod \
+         start`, with `synod scan -o json`",
+    )
+}
+
 /// Builds a snapshot from a node's newest intact one and the chosen commands that follow it.
 fn read_directory(dir: &Path) -> Result<(ClusterId, State), CliError> {
     if data_dir::is_of_start(dir) || data_dir::replica_of_start(dir).is_some() {
-        return Err(store::unsupported_by_sharded("snapshots"));
+        return Err(unsupported_by_sharded());
     }
     let disk = Arc::new(RealDisk::read_only(dir));
     let missing = OpenError::Empty { dir: dir.display().to_string() };
@@ -272,7 +279,7 @@ async fn download(flags: &SaveFlags, scratch_dir: &Path) -> Result<(ClusterId, S
     let peers = match StoreAddr::find(&flags.client, Need::Keys).await? {
         StoreAddr::Pb { .. } => return Err(store::unsupported_by_pb("snapshots")),
         StoreAddr::Shard { .. } | StoreAddr::Cluster { .. } => {
-            return Err(store::unsupported_by_sharded("snapshots"));
+            return Err(unsupported_by_sharded());
         }
         store_addr => store_addr.nodes(),
     };

@@ -356,7 +356,7 @@ fn parse_op(words: &[&str]) -> Result<(Bytes, Op), String> {
         ["add", key, delta, min] => (key, add(delta, parse_number(min)?, i64::MAX)?),
         ["add", key, delta, min, max] => (key, add(delta, parse_number(min)?, parse_number(max)?)?),
         ["token", key, token] => (key, Op::Token(Token(parse_number(token)?))),
-        _ => return Err("not a step: see synod help txn run".into()),
+        _ => return Err("not a step: quote each one, as in 'put a 1' 'get b'".into()),
     };
     Ok((bytes(key), op))
 }

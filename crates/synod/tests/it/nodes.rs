@@ -232,7 +232,7 @@ async fn shutdown_reports_log_failure_and_second_signal_forces_exit() {
         let mut node = BackgroundProcess::start(this_test.env("SYNOD_STOP_HANGS", hangs));
         node.wait_for_output("is listening on");
         signal(node.child.id(), Signal::TERM);
-        node.wait_for_output("waits for its disk");
+        node.wait_for_output("is stopping");
         node.wait_for_output("stopping");
         match second {
             Some(second) => signal(node.child.id(), second),

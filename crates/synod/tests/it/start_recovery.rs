@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use crate::{
     harness::{
-        EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_USAGE, assert_fails, exit_code, json_lines, stderr,
-        stdout, wait_until,
+        EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_USAGE, assert_fails, exit_code,
+        json_lines, stderr, stdout, wait_until,
     },
     start::Machines,
 };
@@ -66,6 +66,7 @@ fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
     // No node that is left learns of this token, nor of the node on machine 7.
     let lost_token = token(&cluster);
     assert_fails(&cluster.run("member recover --data data-3/locks"), EXIT_USAGE, "together");
+    assert_fails(&cluster.run("member recover --data absent"), EXIT_ENVIRONMENT, "surviving node");
     let output = cluster.run("member recover --data data-3 --yes");
     assert!(exit_code(&output) == EXIT_REFUSED && stderr(&output).contains("is up"));
     cluster.kill(&[4, 5, 6]);

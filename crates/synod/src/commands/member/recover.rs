@@ -87,10 +87,15 @@ pub(super) async fn run(flags: &RecoverFlags, options: Options<'_>) -> Result<()
         let hint = format!("pass --data {}", data.display());
         return Err(CliError::usage(format!("a node's replicas are recovered together: {hint}")));
     }
-    match data_dir::is_of_start(&flags.data) {
-        true => start::run(&recovery).await,
-        false => recover_layer(&recovery).await,
+    if data_dir::is_of_start(&flags.data) {
+        return start::run(&recovery).await;
     }
+    if !flags.data.join(wal::IDENTITY_FILE).exists() {
+        let hint = "run this on a surviving node, with its --data";
+        let message = format!("{} holds no node: {hint}", flags.data.display());
+        return Err(CliError::new(Exit::Environment, message));
+    }
+    recover_layer(&recovery).await
 }
 
 /// Recovers a node of `synod serve`.

@@ -52,8 +52,8 @@ pub(super) async fn run(recovery: &Recovery<'_>) -> Result<(), CliError> {
         node.recover_group(gid).await?
     }
     eprintln!(
-        "node {id} is now the only member of {gid}: start it with its usual line; delete the \
-         directories of the group's other nodes, and start them with their usual lines or add new ones"
+        "node {id} is now the only node of its set: start it with its usual line; delete the \
+         directories of the set's other nodes, and start them with their usual lines or add new ones"
     );
     Ok(())
 }
