@@ -44,7 +44,9 @@ impl Addresses {
     /// Returns the address that counts for `node`, which must be a member.
     pub(super) fn get<'a>(&'a self, node: NodeId, membership: &'a Membership) -> &'a str {
         let member = membership.member(node).expect("the node is a member");
-        let noted = self.0.get(&node).filter(|(_, number)| *number >= member.moved_in);
+        // A member gives its address up while it swaps with another, and must stay reachable.
+        let counts = |number| number >= member.moved_in || member.address.is_empty();
+        let noted = self.0.get(&node).filter(|(_, number)| counts(*number));
         noted.map_or(&member.address, |(address, _)| address)
     }
 

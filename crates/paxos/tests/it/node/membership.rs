@@ -203,6 +203,8 @@ fn newer_of_the_configured_and_the_moved_address_counts() {
     assert_eq!(address(&mut group), "new", "the address is noted");
     assert_eq!(group.change(leader, MembershipChange::Move(id(leader), "again".into())), Ok(3));
     assert_eq!(address(&mut group), "again");
+    assert_eq!(group.change(leader, MembershipChange::Move(id(leader), String::new())), Ok(4));
+    assert_eq!(address(&mut group), "new", "an empty address never counts");
 }
 
 #[test]
