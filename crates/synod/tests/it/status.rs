@@ -144,6 +144,7 @@ fn table_has_addresses_and_fits_however_many_nodes_are_dead() {
 #[test]
 fn log_columns_need_verbose() {
     let store = TestCluster::kv();
+    store.wait_for_status("healthy");
     assert!(!store.run_ok("status --wait 1m -o table").contains("HASH"));
     let text = store.run_ok("status --wait 1m -o table --verbose");
     let cells = Vec::from_iter(text.lines().skip(1).map(|line| line.split_whitespace().count()));
@@ -208,7 +209,8 @@ fn group_created_again_on_empty_disks_raises_alarm() {
 #[test]
 fn exit_code_tells_whether_lock_service_serves() {
     let mut service = TestCluster::launch(Topology::Locks);
-    assert_eq!(service.run_ok("status --wait 1m").lines().count(), 1 + NODES.len());
+    service.wait_for_status("healthy");
+    assert_eq!(service.run_ok("status").lines().count(), 1 + NODES.len());
     service.kill(NODES[0]).unwrap();
     assert_eq!(service.run_json("status --wait 1m")["state"], "degraded");
     service.kill(NODES[1]).unwrap();
