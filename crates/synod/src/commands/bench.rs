@@ -1,6 +1,6 @@
 //! `synod bench`: measures throughput, latency and CPU time of one workload.
 
-use std::{collections::BTreeMap, path::Path, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, collections::BTreeMap, path::Path, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum, builder::FalseyValueParser, value_parser};
@@ -72,6 +72,15 @@ pub(crate) enum CommitProtocol {
     Classic,
 }
 
+/// The way in which the workload `contended` reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ReadMode {
+    /// Lock each key when it is read.
+    ForUpdate,
+    /// Read without locks, so that conflicts show at the commit.
+    Plain,
+}
+
 /// The flags of `synod bench`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct BenchFlags {
@@ -106,6 +115,9 @@ pub(crate) struct BenchFlags {
     /// Use this commit protocol [default: votes].
     #[arg(long, env = "SYNOD_COMMIT")]
     commit: Option<CommitProtocol>,
+    /// Read in this way in the workload `contended` [default: for-update].
+    #[arg(long, env = "SYNOD_READ", value_name = "MODE")]
+    read: Option<ReadMode>,
     /// Add this round-trip time, such as 2ms, to all peer and client connections.
     #[arg(long, env = "SYNOD_ROUND_TRIP", default_value = "0ms")]
     #[arg(value_name = "DURATION", value_parser = parse_duration)]
@@ -229,6 +241,10 @@ fn topology(flags: &BenchFlags, store: Option<StoreKind>) -> Result<Topology, Cl
         ),
         (flags.in_memory && !is_pb, "--in-memory needs --store pb"),
         (flags.commit.is_some() && !is_txn, "--commit needs a workload of transactions"),
+        (
+            flags.read.is_some() && flags.workload != WorkloadKind::Contended,
+            "--read needs the workload contended",
+        ),
         (flags.cross.is_some() && !can_cross, "--cross needs the workload txn or bank"),
         (flags.cross > Some(0) && flags.groups == Some(1), "--cross needs two groups or more"),
     ];
@@ -313,6 +329,11 @@ async fn run_workload(
     let mut report = report?;
     report["groups"] = workload.map.as_ref().map_or(1, |map| map.groups.len()).into();
     report["shards"] = workload.map.as_ref().map(|map| map.shards().count()).into();
+    if flags.workload == WorkloadKind::Contended {
+        report["read"] = value_name(&flags.read.unwrap_or(ReadMode::ForUpdate)).into();
+        report["attempts_per_commit"] =
+            (workload.attempts.get() as f64 / workload.commits.get() as f64).into();
+    }
     Ok(report)
 }
 
@@ -333,6 +354,10 @@ struct Workload {
     keys_by_group: Vec<Vec<u64>>,
     /// For `contended`: the cumulative weight of each key.
     cumulative_weights: Vec<f64>,
+    /// For `contended`: the attempts that have begun, including those of the warm-up.
+    attempts: Cell<u64>,
+    /// The number of these attempts that have committed.
+    commits: Cell<u64>,
 }
 
 /// Returns key `number`. Each workload has its own prefix, because `bank` needs numeric values.
@@ -362,7 +387,8 @@ impl Workload {
         }
         let value = vec![b'v'; flags.size as usize].into();
         let keys_by_group = by_group.into_values().collect();
-        Ok(Self { flags: flags.clone(), value, map, keys_by_group, cumulative_weights })
+        let (flags, (attempts, commits)) = (flags.clone(), Default::default());
+        Ok(Self { flags, value, map, keys_by_group, cumulative_weights, attempts, commits })
     }
 
     /// Configures and connects a client. Writes its share of the keys if the workload reads them.
@@ -412,13 +438,18 @@ impl Workload {
         let keys = &self.pick_two_keys(rng).map(|number| key(self.flags.workload, number));
         if self.flags.workload == WorkloadKind::Contended {
             let update = |txn: txn2pc::Txn| async move {
+                self.attempts.update(|count| count + 1);
                 for key in keys {
-                    txn.get_for_update(key.clone()).await?;
+                    match self.flags.read {
+                        Some(ReadMode::Plain) => txn.get(key.clone()).await?,
+                        _ => txn.get_for_update(key.clone()).await?,
+                    };
                     txn.put(key.clone(), self.value.clone());
                 }
                 Ok(())
             };
             client.run(update).await?;
+            self.commits.update(|count| count + 1);
         } else {
             let ops = [-1, 1].map(|delta| match self.flags.workload {
                 WorkloadKind::Bank => Op::Add { delta, min: i64::MIN, max: i64::MAX },

@@ -81,6 +81,9 @@ fn cross_flag_sets_share_of_cross_group_transactions() {
 #[test]
 fn contended_transactions_commit() {
     bench("contended --groups 2 --colocated --keys 20", 10);
+    // Without locks, clients that have read the same version conflict.
+    let report = bench("contended --groups 1 --keys 1 --read plain", 10);
+    assert!(report["attempts_per_commit"].as_f64() > Some(1.0), "{report}");
 }
 
 /// A round of consensus takes two round trips: client to leader, and leader to followers.
@@ -102,6 +105,7 @@ fn flags_without_effect_are_refused() {
         ("lock --groups 2", "no groups"),
         ("put --in-memory", "needs --store pb"),
         ("put --cross 10", "txn or bank"),
+        ("txn --read plain", "workload contended"),
         ("put --commit classic", "of transactions"),
         ("txn --groups 1 --cross 10", "two groups"),
         ("put --addr 1=host:1 --round-trip 2ms", "cannot be used with"),
