@@ -29,6 +29,7 @@ mod proxy;
 mod recorder;
 mod run;
 mod store;
+mod txn_keys;
 mod verdict;
 mod workload;
 
@@ -41,5 +42,6 @@ pub use proxy::Partition;
 pub use recorder::{Recorder, RecordingClient};
 pub use run::{RunOptions, RunReport, Testbed};
 pub use store::Connections;
+pub use txn_keys::{TxnKeys, TxnMix};
 pub use verdict::{Check, interruptions, longest_outage, run_checks};
 pub use workload::Workload;

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io,
+    num::NonZeroU64,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     time::Duration,
@@ -114,10 +115,21 @@ impl Processes {
         self
     }
 
-    /// Routes all traffic through a proxy that adds `round_trip`. Call it before starting a node.
-    pub fn use_proxy(&mut self, round_trip: Duration) -> io::Result<()> {
-        self.proxy = Some(Proxy::start(&self.peers, round_trip / 2)?);
+    /// Routes all traffic through a proxy that adds `round_trip`, and lets each node send
+    /// `bandwidth` bytes in a second. Call it before starting a node.
+    pub fn use_proxy(
+        &mut self,
+        round_trip: Duration,
+        bandwidth: Option<NonZeroU64>,
+    ) -> io::Result<()> {
+        self.proxy = Some(Proxy::start(&self.peers, round_trip / 2, bandwidth)?);
         Ok(())
+    }
+
+    /// Returns how long each node has been sending. Empty unless a proxy limits the bandwidth.
+    #[must_use]
+    pub fn sending_times(&self) -> BTreeMap<NodeId, Duration> {
+        self.proxy.as_ref().map(Proxy::sending_times).unwrap_or_default()
     }
 
     /// Cuts the network links that `partition` names, and restores all others.

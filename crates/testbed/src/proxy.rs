@@ -1,11 +1,14 @@
-//! A TCP proxy in front of each node, which delays traffic and creates partitions.
+//! A TCP proxy in front of each node, which delays traffic, limits it, and creates partitions.
 //!
 //! The proxy identifies both ends by the handshake, because a node of `synod start` gets its id only
 //! while it runs. A caller that sends no node id counts as a client; this includes a node that
 //! queries the shardmaster.
 
 use std::{
+    collections::BTreeMap,
     io,
+    num::NonZeroU64,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -37,16 +40,47 @@ pub enum Partition {
     FromClients(NodeId),
 }
 
+/// Limits what each node sends over all its connections together. Clients have no limit.
+struct Throttle {
+    /// In bytes per second.
+    bandwidth: NonZeroU64,
+    /// For each node, the end of its queued transmissions, and the total time of all of them.
+    senders: Mutex<BTreeMap<NodeId, (Instant, Duration)>>,
+}
+
+impl Throttle {
+    fn senders(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, Duration)>> {
+        self.senders.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues `bytes` behind the earlier ones of `sender`, and returns when they will be sent.
+    fn reserve(&self, sender: NodeId, bytes: usize) -> Instant {
+        let time = Duration::from_secs_f64(bytes as f64 / self.bandwidth.get() as f64);
+        let (mut senders, now) = (self.senders(), Instant::now());
+        let (busy_until, total) = senders.entry(sender).or_insert((now, Duration::ZERO));
+        (*busy_until, *total) = (now.max(*busy_until) + time, *total + time);
+        *busy_until
+    }
+}
+
 /// The proxies of a cluster. They run on their own thread until this is dropped.
 pub(crate) struct Proxy {
     /// The address of each node's proxy.
     pub(crate) addresses: NodeAddrs,
     pub(crate) partition: watch::Sender<Partition>,
+    throttle: Option<Arc<Throttle>>,
 }
 
 impl Proxy {
-    /// Starts a proxy for each node, which adds `delay` in each direction.
-    pub(crate) fn start(nodes: &NodeAddrs, delay: Duration) -> io::Result<Self> {
+    /// Starts a proxy for each node, which adds `delay` in each direction, and lets the node send
+    /// `bandwidth` bytes in a second.
+    pub(crate) fn start(
+        nodes: &NodeAddrs,
+        delay: Duration,
+        bandwidth: Option<NonZeroU64>,
+    ) -> io::Result<Self> {
+        let throttle =
+            bandwidth.map(|bandwidth| Arc::new(Throttle { bandwidth, senders: Mutex::default() }));
         let (partition, mut changes) = watch::channel(Partition::None);
         let mut addresses = nodes.clone();
         let mut tasks = Vec::new();
@@ -54,8 +88,8 @@ impl Proxy {
             let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
             listener.set_nonblocking(true)?;
             let target = std::mem::replace(addr, listener.local_addr()?.to_string().into());
-            let link =
-                Link { caller: None, node: *node, target, delay, partition: changes.clone() };
+            let (throttle, partition) = (throttle.clone(), changes.clone());
+            let link = Link { caller: None, node: *node, target, delay, throttle, partition };
             tasks.push(link.accept(listener));
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -66,7 +100,14 @@ impl Proxy {
             // Runs until the `Proxy`, which owns the sender, is dropped.
             runtime.block_on(async { while changes.changed().await.is_ok() {} });
         });
-        Ok(Self { addresses, partition })
+        Ok(Self { addresses, partition, throttle })
+    }
+
+    /// Returns how long each node has been sending, without what is still queued.
+    pub(crate) fn sending_times(&self) -> BTreeMap<NodeId, Duration> {
+        let Some(throttle) = &self.throttle else { return BTreeMap::new() };
+        let (senders, now) = (throttle.senders(), Instant::now());
+        senders.iter().map(|(node, (until, total))| (*node, *total - (*until - now))).collect()
     }
 }
 
@@ -77,6 +118,7 @@ struct Link {
     node: NodeId,
     target: Addr,
     delay: Duration,
+    throttle: Option<Arc<Throttle>>,
     partition: watch::Receiver<Partition>,
 }
 
@@ -100,15 +142,16 @@ impl Link {
         let (mut from_caller, mut to_caller) = caller.split();
         let (mut from_node, mut to_node) = tokio::io::split(node);
         tokio::select! {
-            result = self.copy(&mut from_caller, &mut to_node) => Ok(result?),
-            result = self.copy(&mut from_node, &mut to_caller) => Ok(result?),
+            result = self.copy(self.caller, &mut from_caller, &mut to_node) => Ok(result?),
+            result = self.copy(Some(self.node), &mut from_node, &mut to_caller) => Ok(result?),
         }
     }
 
     /// Forwards one direction of a connection, delaying each chunk and holding it during a
-    /// partition.
+    /// partition. `source` is the sending node, or `None` for a client.
     async fn copy(
         &self,
+        source: Option<NodeId>,
         from: &mut (dyn AsyncRead + Send + Unpin),
         to: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> io::Result<()> {
@@ -116,7 +159,11 @@ impl Link {
         let read = async move {
             let mut buffer = vec![0; CHUNK_BYTES];
             while let Ok(length @ 1..) = from.read(&mut buffer).await {
-                let chunk = (Instant::now() + self.delay, buffer[..length].to_vec());
+                let sent_at = match (&self.throttle, source) {
+                    (Some(throttle), Some(source)) => throttle.reserve(source, length),
+                    _ => Instant::now(),
+                };
+                let chunk = (sent_at + self.delay, buffer[..length].to_vec());
                 sender.send(chunk).await.map_err(io::Error::other)?;
             }
             io::Result::Ok(())

@@ -90,7 +90,7 @@ impl Testbed {
         let recorder = Recorder::new();
         recorder.log(&format!("seed {seed}, {roles}, each a process, data in {}", dir.display()));
         if options.can_partition {
-            nodes.use_proxy(Duration::ZERO)?;
+            nodes.use_proxy(Duration::ZERO, None)?;
         }
         let connections = cluster::connect(&nodes, seed);
         Ok(Self {

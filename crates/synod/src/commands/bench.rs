@@ -1,17 +1,16 @@
 //! `synod bench`: measures throughput, latency and CPU time of one workload.
 
-use std::{cell::Cell, collections::BTreeMap, path::Path, rc::Rc, sync::Arc, time::Duration};
+mod workload;
 
-use bytes::Bytes;
+use std::{num::NonZeroU64, path::Path, rc::Rc, sync::Arc, time::Duration};
+
 use clap::{Args, ValueEnum, builder::FalseyValueParser, value_parser};
 use lockmgr::{LockMode, LockSpec, Name, OwnerOptions, Session};
 use net::TcpNetwork;
 use protocol::Rng;
 use serde_json::{Value, json};
-use shardkv::ShardMap;
-use testbed::{NodeAddrs, Processes, REPLICAS, Topology, check_failed, cluster, measure};
+use testbed::{NodeAddrs, Processes, REPLICAS, Topology, TxnMix, check_failed, cluster, measure};
 use tokio::task::JoinSet;
-use txn2pc::{AckAt, MiniTransaction, Op};
 
 use crate::{
     endpoints::Endpoints,
@@ -21,20 +20,23 @@ use crate::{
     output,
     store::{Client, Connections, Need, StoreAddr, unsupported_by_pb},
 };
+use workload::{Workload, key, prefix};
 
 /// The default number of clients that share a connection. A server allows this many requests in
 /// flight on one connection.
-const CLIENTS_PER_CONNECTION: u16 = 64;
+const CLIENTS_PER_CONNECTION: u32 = 64;
 /// The time limit for a request, including retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The prefix of all keys and locks, which keeps them apart from the user's own keys and locks.
 const KEY_PREFIX: &str = "synod-bench/";
 /// The default of `--groups`.
 const DEFAULT_GROUPS: u32 = 3;
-/// The skew of the workload `contended`, as in YCSB.
+/// The default of `--zipf` for the workload `contended`, as in YCSB.
 const ZIPF_EXPONENT: f64 = 0.99;
-/// The share of gets in the workload `mixed`.
-const MIXED_GETS_PER_MILLE: u64 = 500;
+/// The highest `--zipf`. With it, the first key is drawn in 999 of 1,000 cases.
+const MAX_ZIPF_EXPONENT: f64 = 10.0;
+/// The highest `--keys` for transactions. The benchmark needs 16 bytes of memory for each key.
+const MAX_TXN_KEYS: u64 = 10_000_000;
 
 /// A benchmark workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -94,7 +96,8 @@ pub(crate) struct BenchFlags {
     /// `synod-bench/`, even for the workload `get`, and deletes them after the run.
     // No environment variable: a benchmark must not write to a real store by accident.
     #[arg(long, value_name = "HOST:PORT,...")]
-    #[arg(conflicts_with_all = ["store", "groups", "shards", "colocated", "round_trip"])]
+    #[arg(conflicts_with_all = ["store", "groups", "shards", "colocated"])]
+    #[arg(conflicts_with_all = ["round_trip", "bandwidth"])]
     addr: Option<Endpoints>,
     /// Start a sharded store with this many groups of three replicas [default: 3].
     // No environment variable: `SYNOD_GROUPS` lists a node's group ids, and this is a count.
@@ -107,11 +110,21 @@ pub(crate) struct BenchFlags {
     /// Host all groups on the same three nodes.
     #[arg(long, env = "SYNOD_COLOCATED", value_parser = FalseyValueParser::new())]
     colocated: bool,
-    /// Make this percentage of transactions span two groups. By default keys are picked
+    /// Make this percentage of transactions span several groups. By default keys are picked
     /// independently.
     #[arg(long, env = "SYNOD_CROSS", value_name = "PERCENT")]
     #[arg(value_parser = value_parser!(u64).range(..=100))]
     cross: Option<u64>,
+    /// Make such a transaction span this many groups [default: 2].
+    #[arg(long, value_name = "N", requires = "cross", value_parser = value_parser!(u8).range(1..))]
+    span: Option<u8>,
+    /// Write this many keys in each transaction [default: 2].
+    #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..=64))]
+    writes: Option<u8>,
+    /// Draw the keys of transactions from a Zipf distribution with this exponent [default: 0, which
+    /// is uniform; 0.99 for the workload `contended`].
+    #[arg(long, value_name = "EXPONENT")]
+    zipf: Option<f64>,
     /// Use this commit protocol [default: votes].
     #[arg(long, env = "SYNOD_COMMIT")]
     commit: Option<CommitProtocol>,
@@ -122,6 +135,9 @@ pub(crate) struct BenchFlags {
     #[arg(long, env = "SYNOD_ROUND_TRIP", default_value = "0ms")]
     #[arg(value_name = "DURATION", value_parser = parse_duration)]
     round_trip: Duration,
+    /// Let each node send this much in a second, such as 256KiB, over all its connections together.
+    #[arg(long, env = "SYNOD_BANDWIDTH", value_name = "SIZE", value_parser = parse_size)]
+    bandwidth: Option<u64>,
     /// Run primary and backup without a log.
     #[arg(long, env = "SYNOD_IN_MEMORY", value_parser = FalseyValueParser::new())]
     in_memory: bool,
@@ -133,6 +149,9 @@ pub(crate) struct BenchFlags {
     #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 64)]
     #[arg(value_parser = value_parser!(u16).range(1..))]
     clients: u16,
+    /// Run this many clients for each group, instead of --clients.
+    #[arg(long, value_name = "N", requires = "groups", value_parser = value_parser!(u16).range(1..))]
+    clients_per_group: Option<u16>,
     /// Use this many connections [default: one per 64 clients].
     #[arg(long, env = "SYNOD_CONNECTIONS")]
     connections: Option<u16>,
@@ -153,6 +172,22 @@ pub(crate) struct BenchFlags {
     /// Use this seed for all random choices.
     #[arg(long, env = "SYNOD_SEED", default_value_t = 1)]
     seed: u64,
+}
+
+impl BenchFlags {
+    /// Returns the total number of clients.
+    fn clients(&self) -> u32 {
+        let per_group = self.clients_per_group.zip(self.groups);
+        per_group.map_or(self.clients.into(), |(clients, groups)| u32::from(clients) * groups)
+    }
+
+    fn txn_mix(&self) -> TxnMix {
+        let default_zipf =
+            if self.workload == WorkloadKind::Contended { ZIPF_EXPONENT } else { 0.0 };
+        let [writes, span] = [self.writes, self.span].map(|count| count.unwrap_or(2).into());
+        let zipf = self.zipf.unwrap_or(default_zipf);
+        TxnMix { keys: self.keys, zipf, writes, cross: self.cross, span }
+    }
 }
 
 /// Runs the benchmark. Fails if any request does.
@@ -178,7 +213,7 @@ pub(crate) async fn run(flags: &BenchFlags, format: Format) -> Result<(), CliErr
             "checks": {},
             "max_unavailable_ms": report["max_ms"],
             "mix": value_name(&flags.workload),
-            "clients": flags.clients,
+            "clients": flags.clients(),
             "size": flags.size,
             "store": value_name(&store),
             "keys": flags.keys,
@@ -189,6 +224,7 @@ pub(crate) async fn run(flags: &BenchFlags, format: Format) -> Result<(), CliErr
             "cross": flags.cross,
             "commit": value_name(&flags.commit.unwrap_or(CommitProtocol::Votes)),
             "round_trip_ms": flags.round_trip.as_secs_f64() * 1e3,
+            "bandwidth": flags.bandwidth,
         });
         for (name, value) in fields.as_object().into_iter().flatten() {
             report[name] = value.clone();
@@ -226,6 +262,8 @@ fn topology(flags: &BenchFlags, store: Option<StoreKind>) -> Result<Topology, Cl
     let is_pb = store == Some(StoreKind::Pb);
     let is_lock = flags.workload == WorkloadKind::Lock;
     let can_cross = matches!(flags.workload, WorkloadKind::Txn | WorkloadKind::Bank);
+    let mix = flags.txn_mix();
+    let span = if mix.cross > Some(0) { mix.span } else { 1 };
     let conflicts = [
         (is_pb && is_sharded, "a primary/backup store has no groups and no transactions"),
         (
@@ -246,7 +284,19 @@ fn topology(flags: &BenchFlags, store: Option<StoreKind>) -> Result<Topology, Cl
             "--read needs the workload contended",
         ),
         (flags.cross.is_some() && !can_cross, "--cross needs the workload txn or bank"),
-        (flags.cross > Some(0) && flags.groups == Some(1), "--cross needs two groups or more"),
+        (
+            flags.groups.is_some_and(|groups| span > groups as usize),
+            "--cross needs two groups or more, and as many as --span",
+        ),
+        (
+            flags.writes.is_some() && flags.workload != WorkloadKind::Txn,
+            "--writes needs the workload txn",
+        ),
+        (span > mix.writes, "--writes must be at least --span"),
+        (flags.zipf.is_some() && !is_txn, "--zipf needs a workload of transactions"),
+        (!(0.0..=MAX_ZIPF_EXPONENT).contains(&mix.zipf), "--zipf must be from 0 to 10"),
+        (is_txn && flags.keys > MAX_TXN_KEYS, "transactions take at most 10,000,000 --keys"),
+        (flags.bandwidth == Some(0), "--bandwidth must be more than 0B"),
     ];
     if let Some((_, message)) = conflicts.iter().find(|(applies, _)| *applies) {
         return Err(CliError::new(Exit::Usage, message));
@@ -270,18 +320,17 @@ async fn run_workload(
 ) -> Result<Value, CliError> {
     let mut nodes = Processes::with_topology(topology, dir, REPLICAS)?;
     nodes.leader_lease = flags.leader_lease;
-    if !flags.round_trip.is_zero() {
-        nodes.use_proxy(flags.round_trip)?;
+    if !flags.round_trip.is_zero() || flags.bandwidth.is_some() {
+        nodes.use_proxy(flags.round_trip, flags.bandwidth.and_then(NonZeroU64::new))?;
     }
     if flags.addr.is_none() {
         cluster::start(&mut nodes, flags.groups.unwrap_or(DEFAULT_GROUPS), flags.shards).await?;
     }
     let endpoints = running.map_or_else(|| nodes.endpoints(), |store| NodeAddrs(store.nodes().0));
     let connection_count =
-        flags.connections.unwrap_or(flags.clients.div_ceil(CLIENTS_PER_CONNECTION));
+        flags.connections.map_or(flags.clients().div_ceil(CLIENTS_PER_CONNECTION), u32::from);
     let seeds = (0..connection_count.max(1)).map(|number| flags.seed ^ u64::from(number));
-    let client_numbers = 0..u64::from(flags.clients);
-    let durations = (flags.warmup, flags.duration);
+    let client_numbers = 0..u64::from(flags.clients());
     if flags.workload == WorkloadKind::Lock {
         let mut clients = Vec::new();
         let connect =
@@ -302,7 +351,7 @@ async fn run_workload(
                 Ok("lock")
             });
         }
-        return Ok(measure(clients, durations, &nodes.pids()).await?);
+        return measure_with_load(clients, flags, &nodes).await;
     }
     let connect = |seed| testbed::Connections::new(&nodes.topology, endpoints.clone(), seed);
     let connections: Vec<_> = seeds.map(connect).map(Connections::from).collect();
@@ -322,7 +371,7 @@ async fn run_workload(
         });
     }
     let clients = setup_tasks.join_all().await.into_iter().collect::<Result<_, CliError>>()?;
-    let report = measure(clients, durations, &nodes.pids()).await;
+    let report = measure_with_load(clients, flags, &nodes).await;
     if flags.addr.is_some() {
         delete_keys(&connections[0], flags.workload).await;
     }
@@ -331,155 +380,41 @@ async fn run_workload(
     report["shards"] = workload.map.as_ref().map(|map| map.shards().count()).into();
     if flags.workload == WorkloadKind::Contended {
         report["read"] = value_name(&flags.read.unwrap_or(ReadMode::ForUpdate)).into();
-        report["attempts_per_commit"] =
-            (workload.attempts.get() as f64 / workload.commits.get() as f64).into();
+        report["attempts_per_commit"] = workload.attempts_per_commit().into();
     }
+    Ok(report)
+}
+
+/// Measures the clients, and adds how busy the machine's CPUs and the nodes' links were.
+async fn measure_with_load(
+    clients: Vec<impl AsyncFnMut() -> Result<&'static str, testbed::Error> + 'static>,
+    flags: &BenchFlags,
+    nodes: &Processes,
+) -> Result<Value, CliError> {
+    let busiest_link = async {
+        tokio::time::sleep(flags.warmup).await;
+        let (started, before) = (std::time::Instant::now(), nodes.sending_times());
+        tokio::time::sleep(flags.duration).await;
+        let times = nodes.sending_times().into_iter();
+        let times = times.map(|(node, time)| time - before.get(&node).copied().unwrap_or_default());
+        times.max().map(|time| time.div_duration_f64(started.elapsed()))
+    };
+    let pids = nodes.pids();
+    let (report, busiest_link) =
+        tokio::join!(measure(clients, (flags.warmup, flags.duration), &pids), busiest_link);
+    let mut report = report?;
+    let [rate, servers, client] = ["per_second", "server_cpu_us_per_op", "client_cpu_us_per_op"]
+        .map(|name| report[name].as_f64().unwrap_or_default());
+    let cores = std::thread::available_parallelism()?.get() as f64;
+    report["cpu_percent"] = (100.0 * rate * (servers + client) / 1e6 / cores).into();
+    report["busiest_link_percent"] = busiest_link.map(|share| 100.0 * share).into();
     Ok(report)
 }
 
 /// Deletes the keys of a workload from the user's store.
 async fn delete_keys(connections: &Connections, kind: WorkloadKind) {
-    let prefix = format!("{KEY_PREFIX}{}/", kind as u8);
-    if connections.delete_prefix(prefix.into(), REQUEST_TIMEOUT).await.is_err() {
+    if connections.delete_prefix(prefix(kind).into(), REQUEST_TIMEOUT).await.is_err() {
         eprintln!("cannot delete the benchmark's keys: run synod delete --prefix {KEY_PREFIX}");
-    }
-}
-
-/// The request generator that all clients share.
-struct Workload {
-    flags: BenchFlags,
-    value: Bytes,
-    map: Option<ShardMap>,
-    /// With `--cross`: for each group, the indexes of the keys that it owns.
-    keys_by_group: Vec<Vec<u64>>,
-    /// For `contended`: the cumulative weight of each key.
-    cumulative_weights: Vec<f64>,
-    /// For `contended`: the attempts that have begun, including those of the warm-up.
-    attempts: Cell<u64>,
-    /// The number of these attempts that have committed.
-    commits: Cell<u64>,
-}
-
-/// Returns key `number`. Each workload has its own prefix, because `bank` needs numeric values.
-fn key(kind: WorkloadKind, number: u64) -> Bytes {
-    Bytes::from(format!("{KEY_PREFIX}{}/{number}", kind as u8))
-}
-
-impl Workload {
-    fn new(flags: &BenchFlags, map: Option<ShardMap>) -> Result<Self, CliError> {
-        let mut by_group = BTreeMap::<_, Vec<_>>::new();
-        if let (Some(map), Some(cross)) = (&map, flags.cross) {
-            for number in 0..flags.keys {
-                let gid = map.owner(map.shard_of(&key(flags.workload, number)));
-                by_group.entry(gid).or_default().push(number);
-            }
-            if cross > 0 && by_group.len() < 2 {
-                return Err(CliError::new(Exit::Usage, "--cross needs keys in two groups or more"));
-            }
-        }
-        let mut cumulative_weights = Vec::new();
-        if flags.workload == WorkloadKind::Contended {
-            for rank in 1..=flags.keys {
-                cumulative_weights.push(
-                    cumulative_weights.last().unwrap_or(&0.0) + (rank as f64).powf(-ZIPF_EXPONENT),
-                );
-            }
-        }
-        let value = vec![b'v'; flags.size as usize].into();
-        let keys_by_group = by_group.into_values().collect();
-        let (flags, (attempts, commits)) = (flags.clone(), Default::default());
-        Ok(Self { flags, value, map, keys_by_group, cumulative_weights, attempts, commits })
-    }
-
-    /// Configures and connects a client. Writes its share of the keys if the workload reads them.
-    async fn prepare(&self, client: &mut Client, client_number: u64) -> Result<(), CliError> {
-        let BenchFlags { workload, keys, clients, commit, .. } = self.flags;
-        if let (Client::Shard(client), Some(CommitProtocol::Classic)) = (&mut *client, commit) {
-            client.ack_at = AckAt::DecisionLogged;
-        }
-        if matches!(workload, WorkloadKind::Get | WorkloadKind::Mixed) {
-            for number in (client_number..keys).step_by(clients.into()) {
-                client.put(key(workload, number), self.value.clone()).await?;
-            }
-        }
-        client.get(key(workload, 0)).await.map(drop)
-    }
-
-    /// Sends one request and returns its kind.
-    async fn request(&self, client: &mut Client, rng: &mut Rng) -> Result<&'static str, CliError> {
-        let kind = self.flags.workload;
-        let value = self.value.clone();
-        if let Client::Shard(client) = client
-            && kind.is_transactional()
-        {
-            return Box::pin(self.transaction(client, rng)).await;
-        }
-        let key = key(kind, rng.below(self.flags.keys));
-        if kind == WorkloadKind::Append {
-            client.append(key, value).await?;
-            Ok("append")
-        } else if kind == WorkloadKind::Get
-            || (kind == WorkloadKind::Mixed && rng.chance(MIXED_GETS_PER_MILLE))
-        {
-            client.get(key).await?.ok_or_else(|| check_failed("a key is missing"))?;
-            Ok("get")
-        } else {
-            client.put(key, value).await?;
-            Ok("put")
-        }
-    }
-
-    /// Runs a transaction on two keys and returns its kind: `one_group` or `cross_group`.
-    async fn transaction(
-        &self,
-        client: &txn2pc::Client,
-        rng: &mut Rng,
-    ) -> Result<&'static str, CliError> {
-        let keys = &self.pick_two_keys(rng).map(|number| key(self.flags.workload, number));
-        if self.flags.workload == WorkloadKind::Contended {
-            let update = |txn: txn2pc::Txn| async move {
-                self.attempts.update(|count| count + 1);
-                for key in keys {
-                    match self.flags.read {
-                        Some(ReadMode::Plain) => txn.get(key.clone()).await?,
-                        _ => txn.get_for_update(key.clone()).await?,
-                    };
-                    txn.put(key.clone(), self.value.clone());
-                }
-                Ok(())
-            };
-            client.run(update).await?;
-            self.commits.update(|count| count + 1);
-        } else {
-            let ops = [-1, 1].map(|delta| match self.flags.workload {
-                WorkloadKind::Bank => Op::Add { delta, min: i64::MIN, max: i64::MAX },
-                _ => Op::Put(self.value.clone()),
-            });
-            let ops = keys.iter().cloned().zip(ops).collect();
-            client.txn(MiniTransaction { compares: Vec::new(), ops }).await?;
-        }
-        let owner = |key: &Bytes| self.map.as_ref().map(|map| map.owner(map.shard_of(key)));
-        Ok(if owner(&keys[0]) == owner(&keys[1]) { "one_group" } else { "cross_group" })
-    }
-
-    /// Picks the indexes of a transaction's two keys.
-    fn pick_two_keys(&self, rng: &mut Rng) -> [u64; 2] {
-        // Only `contended` has weights: sample its Zipf distribution.
-        if let Some(total) = self.cumulative_weights.last() {
-            let points = [(); 2].map(|()| rng.next_u64() as f64 / u64::MAX as f64 * total);
-            return points
-                .map(|point| self.cumulative_weights.partition_point(|sum| *sum < point) as u64);
-        }
-        let Some(cross) = self.flags.cross else {
-            return [(); 2].map(|()| rng.below(self.flags.keys));
-        };
-        let groups = self.keys_by_group.len() as u64;
-        let first = rng.below(groups);
-        let offset = if rng.below(100) < cross { 1 + rng.below(groups - 1) } else { 0 };
-        [first, (first + offset) % groups].map(|group| {
-            let keys = &self.keys_by_group[group as usize];
-            keys[rng.below(keys.len() as u64) as usize]
-        })
     }
 }
 
@@ -490,12 +425,16 @@ fn format_report(flags: &BenchFlags, report: &Value) -> String {
     let [servers, client] = ["server_cpu_us_per_op", "client_cpu_us_per_op"]
         .map(|name| report[name].as_f64().map_or("unknown".into(), |us| format!("{us:.1} us")));
     let kind = value_name(&flags.workload);
-    let BenchFlags { clients, size, .. } = flags;
+    let (clients, size) = (flags.clients(), flags.size);
+    let load = report["busiest_link_percent"].as_f64().map_or(String::new(), |link| {
+        let cpu = report["cpu_percent"].as_f64().unwrap_or_default();
+        format!("\nin use: {link:.0} % of the busiest link, {cpu:.0} % of this machine's CPUs")
+    });
     let errors = &report["errors"];
     format!(
         "{kind}: {rate:.0}/s with {clients} clients and {size}-byte values; p50 {p50:.2} ms, \
          p90 {p90:.2}, p99 {p99:.2}, max {max:.2}; {errors} errors\n\
-         CPU time per operation: servers {servers}, client {client}"
+         CPU time per operation: servers {servers}, client {client}{load}"
     )
 }
 

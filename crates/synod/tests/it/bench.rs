@@ -79,6 +79,28 @@ fn cross_flag_sets_share_of_cross_group_transactions() {
 }
 
 #[test]
+fn span_flag_sets_number_of_groups_in_transaction() {
+    let flags = "txn --groups 3 --colocated --cross 100 --writes 4 --zipf 0.99";
+    assert_eq!(kinds(&bench(&format!("{flags} --span 1"), 20)), ["one_group"]);
+    assert_eq!(kinds(&bench(&format!("{flags} --span 3"), 20)), ["cross_group"]);
+}
+
+/// The leader sends each value to two followers. With a limit for each connection, or only for the
+/// connections that a node accepts, the rate would be twice as high or more.
+#[test]
+fn bandwidth_is_shared_by_all_connections_of_node() {
+    for workload in ["put", "get --keys 4"] {
+        let report =
+            bench(&format!("{workload} --size 4KiB --bandwidth 256KiB --connections 4"), 8);
+        let limit = if workload == "put" { 32.0 } else { 64.0 };
+        // The margin is for a follower that lags behind.
+        assert!(report["per_second"].as_f64() < Some(1.25 * limit), "{report}");
+        let busy = report["busiest_link_percent"].as_f64().expect("a number");
+        assert!(0.0 < busy && busy < 101.0, "{report}");
+    }
+}
+
+#[test]
 fn contended_transactions_commit() {
     bench("contended --groups 2 --colocated --keys 20", 10);
     // Without locks, clients that have read the same version conflict.
@@ -105,6 +127,10 @@ fn flags_without_effect_are_refused() {
         ("lock --groups 2", "no groups"),
         ("put --in-memory", "needs --store pb"),
         ("put --cross 10", "txn or bank"),
+        ("txn --groups 2 --cross 100 --span 3 --writes 3", "as many as --span"),
+        ("txn --groups 4 --cross 100 --span 3", "at least --span"),
+        ("put --zipf 1", "of transactions"),
+        ("put --bandwidth 0B", "more than 0B"),
         ("txn --read plain", "workload contended"),
         ("put --commit classic", "of transactions"),
         ("txn --groups 1 --cross 10", "two groups"),

@@ -316,7 +316,7 @@ async fn unrecorded_write_fails_checks() {
 async fn partition_stalls_clients_until_it_heals() {
     let dir = tempdir();
     let mut nodes = Processes::new(dir.path(), 1).expect("a port").with_program(Path::new(SYNOD));
-    nodes.use_proxy(Duration::ZERO).expect("a proxy");
+    nodes.use_proxy(Duration::ZERO, None).expect("a proxy");
     cluster::start(&mut nodes, 1, None).await.expect("a store");
     let mut client = Client::new(&cluster::connect(&nodes, SEED).into(), SEED, cluster::TIMEOUT);
     client.get("key".into()).await.expect("connected");
