@@ -1,8 +1,8 @@
-//! The speed of links and disks. Unlike faults, these limits apply for a whole run.
+//! The speed of links, disks and CPUs. Unlike faults, these limits apply for a whole run.
 
 use std::time::Duration;
 
-use protocol::{NodeId, Rng};
+use protocol::{NodeId, Rng, Time};
 
 /// Derives the hardware's random stream from the seed. The number is arbitrary.
 const HARDWARE_STREAM: u64 = 0x4A_2D;
@@ -24,6 +24,54 @@ pub struct Hardware {
     pub slowest_disk: Option<NodeId>,
     /// Whether calls to a crashed node time out, as after a power cut, instead of being refused.
     pub has_silent_crashes: bool,
+    /// If set, each node has one CPU with these costs, and one link for all that it sends to peers
+    /// and clients. Otherwise work takes no time, and each pair of nodes has a link of its own.
+    pub machine: Option<CpuCosts>,
+}
+
+/// The CPU time that a node needs for its work. The node handles no other input meanwhile.
+#[derive(Clone, Copy, Debug)]
+pub struct CpuCosts {
+    /// To receive a client's request and to answer it.
+    pub client_request: Duration,
+    /// To answer a peer's call, or to make a call and handle its reply.
+    pub peer_message: Duration,
+    /// To write and apply 1 KiB of records.
+    pub saved_kib: Duration,
+    /// To start a sync and to learn of its end.
+    pub sync: Duration,
+}
+
+/// How long the CPU and the link of a node have been in use.
+#[derive(Clone, Copy, Debug)]
+pub struct BusyTime {
+    /// The time spent on [`CpuCosts`].
+    pub cpu: Duration,
+    /// The time spent sending.
+    pub link: Duration,
+}
+
+/// A CPU or a link, which does its work in the order of arrival.
+#[derive(Default)]
+pub(crate) struct Resource {
+    /// The time at which the queued work ends.
+    pub(crate) busy_until: Time,
+    /// The duration of all work, queued or done.
+    total: Duration,
+}
+
+impl Resource {
+    /// Queues work, and returns the time of its end.
+    pub(crate) fn reserve(&mut self, now: Time, work: Duration) -> Time {
+        self.total += work;
+        self.busy_until = self.busy_until.max(now).plus(work);
+        self.busy_until
+    }
+
+    /// Returns the duration of the work that is done by `now`.
+    pub(crate) fn busy_time(&self, now: Time) -> Duration {
+        self.total - self.busy_until.since(now)
+    }
 }
 
 impl Hardware {
@@ -40,6 +88,7 @@ impl Hardware {
             // `None` in half of the runs.
             slowest_disk: nodes.get(rng.below(2 * nodes.len() as u64) as usize).copied(),
             has_silent_crashes: rng.chance(500),
+            machine: None,
         }
     }
 

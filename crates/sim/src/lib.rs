@@ -63,7 +63,7 @@ pub use fault_plan::{
     Fault, FaultPlan, LONG_DELAY, LinkProfile, SLOWDOWN, random_partition, shrink,
 };
 pub use golden::Golden;
-pub use hardware::Hardware;
+pub use hardware::{BusyTime, CpuCosts, Hardware};
 pub use runner::{
     in_own_process, is_replay, is_soak, is_tracing, panic_message, panic_text, run_test,
     seed_range, seeds,

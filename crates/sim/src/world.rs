@@ -17,7 +17,7 @@ use std::{
 
 use protocol::{Action, CallId, Core, DurableCore, Lsn, NodeId, Rng, Time};
 
-use crate::{Fault, FaultPlan};
+use crate::{BusyTime, CpuCosts, Fault, FaultPlan};
 
 pub use nodes::FaultStats;
 pub(crate) use nodes::SimNode;
@@ -77,6 +77,7 @@ enum Event<C: Core> {
     DiskStalled { node: NodeId, incarnation: u64 },
     Wake { node: NodeId, incarnation: u64 },
     ClientRequest { node: NodeId, request_id: u64, request: C::Request },
+    ClientReply { request_id: u64, reply: C::Reply },
     Timer(u64),
     Fault(Fault),
 }
@@ -343,6 +344,21 @@ impl<S: SystemUnderTest> World<S> {
         self.nodes.get(&node).map_or(0, |state| state.durable.len())
     }
 
+    /// Returns how long each node has worked, if the hardware makes it a
+    /// [`machine`](crate::Hardware::machine).
+    #[must_use]
+    pub fn busy_times(&self) -> BTreeMap<NodeId, BusyTime> {
+        let busy_time = |SimNode { cpu, link, .. }: &SimNode<_>| BusyTime {
+            cpu: cpu.busy_time(self.now),
+            link: link.busy_time(self.now),
+        };
+        self.nodes.iter().map(|(node, state)| (*node, busy_time(state))).collect()
+    }
+
+    fn cpu_costs(&self) -> Option<CpuCosts> {
+        self.plan.hardware.as_ref()?.machine
+    }
+
     /// Returns the event if it can run now. Otherwise holds it back, queues it again or drops it.
     fn postpone(&mut self, entry: ScheduledEvent<S::Core>) -> Option<ScheduledEvent<S::Core>> {
         let entry = self.hold_back(entry)?;
@@ -399,6 +415,10 @@ impl<S: SystemUnderTest> World<S> {
                 state
                     .is_some_and(|state| state.on_request(now, request_id, None, request))
                     .then_some(node)
+            }
+            Event::ClientReply { request_id, reply } => {
+                self.with_io(|system, io| system.on_reply(request_id, reply, io));
+                None
             }
             Event::Timer(token) => {
                 self.with_io(|system, io| system.on_timer(token, io));
@@ -480,6 +500,7 @@ impl<S: SystemUnderTest> World<S> {
             Event::ClientRequest { node, .. } => (7, node.0),
             Event::Timer(_) => (8, 0),
             Event::Fault(_) => (9, 0),
+            Event::ClientReply { .. } => (10, 0),
         };
         for part in [entry.at.0, entry.seq, kind, u64::from(node)] {
             self.hash = (self.hash ^ part).wrapping_mul(FNV_PRIME);
@@ -496,6 +517,7 @@ impl<S: SystemUnderTest> World<S> {
                 Event::ClientRequest { node, request, .. } => {
                     format!("{node} <- client  {request:?}")
                 }
+                Event::ClientReply { reply, .. } => format!("client <- {reply:?}"),
                 Event::Timer(token) => format!("timer {token}"),
                 Event::Fault(fault) => format!("{fault:?}"),
             };
@@ -512,14 +534,21 @@ impl<S: SystemUnderTest> World<S> {
             .is_none_or(|state| state.wake_at.is_none_or(|wake_at| wake_at > self.now))
     }
 
-    /// Requeues an event for a slow node behind that node's earlier work. Returns the event if it
-    /// can run now.
+    /// Requeues an event for a slow or busy node behind that node's earlier work. Returns the event
+    /// if it can run now.
     fn delay_if_slow(&mut self, entry: ScheduledEvent<S::Core>) -> Option<ScheduledEvent<S::Core>> {
+        let cpu_time = self.cpu_costs().map(|costs| match entry.event {
+            Event::ClientRequest { .. } => costs.client_request,
+            Event::Request { .. } | Event::Reply { .. } => costs.peer_message,
+            _ => Duration::ZERO,
+        });
         let node = target_node(&entry.event).filter(|_| !entry.is_slowed);
         let Some(state) = node.and_then(|node| self.nodes.get_mut(&node)) else {
             return Some(entry);
         };
-        if state.durable_core.is_none() || (state.slowdown == 1 && state.busy_until <= self.now) {
+        let is_instant =
+            cpu_time.is_none() && state.slowdown == 1 && state.cpu.busy_until <= self.now;
+        if state.durable_core.is_none() || is_instant {
             return Some(entry);
         }
         // Queue at most one wake-up, and none of an earlier incarnation.
@@ -529,9 +558,9 @@ impl<S: SystemUnderTest> World<S> {
         {
             return None;
         }
-        state.busy_until = state.busy_until.max(self.now).plus(EVENT_COST * state.slowdown);
+        let at = state.cpu.reserve(self.now, cpu_time.unwrap_or(EVENT_COST) * state.slowdown);
         self.stats.slowed += 1;
-        let entry = ScheduledEvent { at: state.busy_until, is_slowed: true, ..entry };
+        let entry = ScheduledEvent { at, is_slowed: true, ..entry };
         self.queue.push(Reverse(entry));
         None
     }
@@ -739,8 +768,10 @@ fn target_node<C: Core>(event: &Event<C>) -> Option<NodeId> {
         | Event::CallFailed { node, .. }
         | Event::Wake { node, .. }
         | Event::ClientRequest { node, .. } => Some(*node),
-        Event::Synced { .. } | Event::DiskStalled { .. } | Event::Timer(_) | Event::Fault(_) => {
-            None
-        }
+        Event::Synced { .. }
+        | Event::DiskStalled { .. }
+        | Event::ClientReply { .. }
+        | Event::Timer(_)
+        | Event::Fault(_) => None,
     }
 }

@@ -25,6 +25,7 @@ fn start(seed: u64, round_trip_millis: u64, link_mbits: u64, sync_millis: u64) -
         disk_rate: 200_000_000,
         slowest_disk: None,
         has_silent_crashes: true,
+        machine: None,
     });
     let mut group = SimCluster::new(3, Mode::Append).into_world(plan);
     group.start();

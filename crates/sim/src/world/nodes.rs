@@ -10,7 +10,7 @@ use super::{
     DISK_STALL_TIMEOUT, Event, PEER_REQUEST_BASE, Payload, Record, SystemUnderTest, Violation,
     World, target_node,
 };
-use crate::Fault;
+use crate::{Fault, hardware::Resource};
 
 /// A node's local clock. It may run slow, but never jumps or goes backward.
 #[derive(Clone, Copy, Debug)]
@@ -83,8 +83,10 @@ pub(crate) struct SimNode<C: Core> {
     pub(super) slow_disk_until: Time,
     /// The slowdown factor; 1 is normal speed.
     pub(super) slowdown: u32,
-    /// The time at which a slow node finishes its queued events.
-    pub(super) busy_until: Time,
+    /// The events of a slow node or of a machine queue here.
+    pub(super) cpu: Resource,
+    /// The messages that a machine sends queue here.
+    pub(super) link: Resource,
     pub(super) clock: Clock,
 }
 
@@ -108,7 +110,8 @@ impl<C: Core> SimNode<C> {
             paused_until: Time::ZERO,
             slow_disk_until: Time::ZERO,
             slowdown: 1,
-            busy_until: Time::ZERO,
+            cpu: Resource::default(),
+            link: Resource::default(),
             clock: Clock {
                 changed_at: Time::ZERO,
                 local_at_change: Time::ZERO,
@@ -256,6 +259,8 @@ pub struct FaultStats {
 
 /// A message of at most this size skips its link's queue, as if it had a connection of its own.
 const PACKET_BYTES: u64 = 1500;
+/// The mean size of the length prefix and the header with which `net` sends a message, in bytes.
+const FRAME_HEADER_BYTES: u64 = 11;
 /// The longest time that a reply may wait in its link's queue. Beyond that, the reply is dropped.
 const MAX_REPLY_WAIT: Duration = Duration::from_secs(10);
 /// The chance that a node gets a twin when it starts, if the system under test provides twins.
@@ -420,6 +425,10 @@ impl<S: SystemUnderTest> World<S> {
         state.syncing_bytes = std::mem::take(&mut state.queued_bytes);
         if let Some(hardware) = &self.plan.hardware {
             latency += hardware.write_time(node, state.syncing_bytes);
+            if let Some(costs) = hardware.machine {
+                let saving = costs.saved_kib.mul_f64(state.syncing_bytes as f64 / 1024.0);
+                state.cpu.reserve(self.now, costs.sync + saving);
+            }
         }
         latency *= state.slowdown;
         self.schedule(latency, Event::Synced { node, incarnation, count });
@@ -472,6 +481,14 @@ impl<S: SystemUnderTest> World<S> {
                     );
                 }
             }
+            Action::Reply { request_id, reply } if self.cpu_costs().is_some() => {
+                // A machine's link does not depend on the receiver.
+                if let Some(delay) =
+                    self.transmit(node, node, Payload::Reply(&reply), MAX_REPLY_WAIT)
+                {
+                    self.schedule(delay, Event::ClientReply { request_id, reply });
+                }
+            }
             Action::Reply { request_id, reply } => {
                 self.with_io(|system, io| system.on_reply(request_id, reply, io));
             }
@@ -501,6 +518,11 @@ impl<S: SystemUnderTest> World<S> {
     ) -> Option<Duration> {
         let Some(hardware) = &self.plan.hardware else { return Some(Duration::ZERO) };
         let bytes = self.system.size(message);
+        if hardware.machine.is_some() {
+            let time = hardware.transmission_time(FRAME_HEADER_BYTES + bytes);
+            let sent_at = self.nodes.get_mut(&from)?.link.reserve(self.now, time);
+            return Some(sent_at.since(self.now) + hardware.round_trip / 2);
+        }
         if bytes <= PACKET_BYTES {
             return Some(hardware.round_trip / 2);
         }
@@ -595,7 +617,7 @@ impl<S: SystemUnderTest> World<S> {
         state.wake_at = Some(self.now);
         // A pause does not outlast a restart.
         state.paused_until = self.now;
-        state.busy_until = self.now;
+        state.cpu.busy_until = self.now;
         state.is_wake_queued = false;
         let incarnation = state.incarnation;
         self.schedule(Duration::ZERO, Event::Wake { node, incarnation });

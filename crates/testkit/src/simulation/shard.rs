@@ -12,6 +12,7 @@ pub mod network;
 pub mod node;
 pub mod params;
 pub mod script;
+pub mod throughput;
 pub mod txn_script;
 pub mod txn_workload;
 
@@ -68,6 +69,8 @@ pub struct ShardedStore {
     workload: Workload,
     txn_workload: txn_workload::TxnWorkload,
     scripted_txns: txn_script::ScriptedTxns,
+    /// While this is set, the invariants are not checked, because that takes most of a run's time.
+    measurement: Option<throughput::Measurement>,
     groups: BTreeMap<Gid, ReplicaGroup>,
     tasks: BTreeMap<NodeId, BackgroundTasks>,
     migration_checker: invariants::MigrationChecker,
@@ -105,6 +108,7 @@ impl ShardedStore {
             ),
             txn_workload: Default::default(),
             scripted_txns: Default::default(),
+            measurement: None,
             groups: (0..=params.groups).map(group).collect(),
             tasks: BTreeMap::new(),
             migration_checker: Default::default(),
@@ -312,34 +316,41 @@ impl SystemUnderTest for ShardedStore {
         action: &Action<Node>,
         durable: &[Record<Node>],
     ) -> CheckResult {
+        if self.measurement.is_some() {
+            return Ok(());
+        }
         let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
         group.check_action(node, action, durable, &mut self.probes)
     }
 
     fn check_invariants(&mut self, node: NodeId, view: &ClusterView<'_, Node>) -> CheckResult {
         let Some(core) = view.core(node) else { return Ok(()) };
+        let is_leader = core.consensus().is_leader();
+        if is_leader {
+            self.leaders.insert(node);
+        } else {
+            self.leaders.remove(&node);
+        }
+        if self.measurement.is_some() {
+            return Ok(());
+        }
         let gid = gid_of(node);
         let group = self.groups.get_mut(&gid).expect("a known group");
         let deposed = group.check(node, view, &mut self.probes)?;
-        if core.consensus().is_leader() {
-            self.leaders.insert(node);
-            if deposed.is_some_and(|old| old != node) {
-                if self.migration_checker.is_receiving(gid) {
-                    self.probes.hit("leader replaced while receiving a shard");
-                }
-                if self.migration_checker.is_sending(gid) {
-                    self.probes.hit("leader replaced while sending a shard");
-                }
-                if core
-                    .machine()
-                    .and_then(Machine::group)
-                    .is_some_and(|group| !group.prepared().is_empty())
-                {
-                    self.probes.hit("leader replaced with a prepared transaction");
-                }
+        if is_leader && deposed.is_some_and(|old| old != node) {
+            if self.migration_checker.is_receiving(gid) {
+                self.probes.hit("leader replaced while receiving a shard");
             }
-        } else {
-            self.leaders.remove(&node);
+            if self.migration_checker.is_sending(gid) {
+                self.probes.hit("leader replaced while sending a shard");
+            }
+            if core
+                .machine()
+                .and_then(Machine::group)
+                .is_some_and(|group| !group.prepared().is_empty())
+            {
+                self.probes.hit("leader replaced with a prepared transaction");
+            }
         }
         self.check_migration(node, core)
     }

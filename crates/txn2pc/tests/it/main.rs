@@ -18,6 +18,7 @@ mod shared_client;
 
 // Simulated scenarios
 mod scenarios;
+mod throughput;
 
 // Simulated random faults
 mod random_runs;
