@@ -1,4 +1,4 @@
-//! `cargo xtask bench TOPIC`: measures one table of `docs/performance.md`, and draws its charts.
+//! `cargo xtask bench TOPIC`: measures tables of `docs/performance.md`, and draws their charts.
 //!
 //! A measurement is one run of a program that takes flags and prints a JSON object: `synod bench`,
 //! or a program of `xtask/peers`. The compared systems (*sides*) alternate in each round, so that
@@ -9,9 +9,10 @@ mod report;
 mod topics;
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::Path,
-    process::{Command, Stdio},
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, bail, ensure};
@@ -21,15 +22,16 @@ use topics::{TOPICS, Topic};
 
 use crate::{
     Workspace,
-    process::{cargo, isolated, run_inherited, stdout},
+    process::{cargo, isolated, run_inherited},
 };
 
 /// The page that `--write` updates.
 const PAGE: &str = "docs/performance.md";
-/// The default number of rounds, and the minimum for `--write`.
-const ROUNDS: usize = 3;
+/// The least number of rounds, and their least duration, for `--write`.
+const MIN_ROUNDS: usize = 3;
+const MIN_DURATION: Duration = Duration::from_secs(5);
 
-/// The flags and values of one benchmark case, which becomes one row of the table.
+/// The flags and values of one benchmark case, which is measured on all sides.
 type Case<'a> = Vec<(&'a str, &'a str)>;
 
 /// The part of a topic (one table) that the command line selects.
@@ -38,129 +40,157 @@ struct Plan<'a> {
     /// The name and the arguments of each compared system.
     sides: Vec<(&'a str, &'a str)>,
     cases: Vec<Case<'a>>,
-    rounds: usize,
     writes_page: bool,
 }
 
-/// Measures a topic. If the first argument is not a topic, runs `synod bench`.
+/// Measures the topics that the first argument names. If it names none, runs `synod bench`.
 pub(crate) fn run(workspace: &Workspace, arguments: &[String]) -> Result<bool> {
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let Some(topic) = TOPICS.iter().find(|topic| words.first() == Some(&topic.name)) else {
+    let plans = plans(&words)?;
+    if plans.is_empty() {
         return workspace.synod("bench", arguments);
-    };
-    let plan = Plan::parse(topic, &words[1..])?;
-    build(workspace, topic)?;
-    let folder = workspace.target.join("bench");
-    fs::create_dir_all(&folder)?;
-    let rows = plan.measure(&mut |arguments| {
-        let mut program = program(workspace, topic);
-        // The system's temporary folder may be in memory.
-        program.args(arguments).env("TMPDIR", &folder).stderr(Stdio::inherit());
-        let report: Value = serde_json::from_str(&stdout(&mut program)?)?;
-        let rate = report["per_second"].as_f64().context("the report has no rate")?;
-        eprintln!("{}: {rate:.0}/s", arguments.join(" "));
-        Ok(report)
-    })?;
-    let measured = report::environment(workspace)?;
-    let file = folder.join(topic.name).with_extension("json");
-    fs::write(
-        &file,
-        json!({ "topic": topic.name, "measured": measured, "rows": rows }).to_string(),
-    )?;
-    let section = format!("{measured} {}", report::table(&plan, &rows)?);
-    println!("{section}");
-    eprintln!("the report of every round: {}", file.display());
-    if plan.writes_page {
-        let page = workspace.root.join(PAGE);
-        fs::write(&page, report::replace(&fs::read_to_string(&page)?, topic.name, &section)?)?;
-        let charts = workspace.root.join("docs/charts");
-        fs::create_dir_all(&charts)?;
-        for chart in CHARTS.iter().filter(|chart| chart.topic == topic.name) {
-            fs::write(charts.join(chart.file), chart.render(&rows)?)?;
+    }
+    build(workspace, &plans)?;
+    let mut has_passed = true;
+    for plan in plans {
+        // One missing program must not cost the other tables.
+        if let Err(error) = plan.run(workspace) {
+            eprintln!("{} was not measured: {error:#}", plan.topic.name);
+            has_passed = false;
         }
     }
-    Ok(true)
+    Ok(has_passed)
 }
 
-fn build(workspace: &Workspace, topic: &Topic) -> Result<()> {
+/// Parses a command line. Its first word names a topic, the program of several, or `all`.
+fn plans<'a>(words: &[&'a str]) -> Result<Vec<Plan<'a>>> {
+    let [name, flags @ ..] = words else { return Ok(Vec::new()) };
+    let is_named = |topic: &&Topic| {
+        ["all", topic.name].contains(name) || topic.program.is_some_and(|it| it.0 == *name)
+    };
+    TOPICS.iter().filter(is_named).map(|topic| Plan::parse(topic, flags)).collect()
+}
+
+fn build(workspace: &Workspace, plans: &[Plan<'_>]) -> Result<()> {
     let build = |root: &Path, target: &Path, arguments: &[&str]| {
         let mut cargo = cargo(root);
         cargo.args(["build", "--release", "--target-dir"]).arg(target).args(arguments);
         run_inherited(&mut cargo)?.then_some(()).context("the build failed")
     };
     let Workspace { root, target } = workspace;
-    // The `peers` program starts `synod` servers, so it needs both builds.
-    if topic.feature.is_none() || topic.name == "peers" {
+    let features = plans.iter().map(|plan| plan.topic.program.map(|(_, feature)| feature));
+    let features = BTreeSet::from_iter(features);
+    if features.contains(&None) || features.contains(&Some("stack")) {
         build(root, target, &["--package", "synod", "--bin", "synod"])?;
     }
-    if let Some(feature) = topic.feature {
-        let arguments = ["--bin", topic.name, "--features", feature];
-        build(&root.join("xtask/peers"), &target.join("peers"), &arguments)?;
+    let features = Vec::from_iter(features.into_iter().flatten()).join(",");
+    if !features.is_empty() {
+        build(&root.join("xtask/peers"), &target.join("peers"), &["--features", &features])?;
     }
     Ok(())
 }
 
-fn program(workspace: &Workspace, topic: &Topic) -> Command {
-    let synod = workspace.target.join("release/synod");
-    let peer = workspace.target.join("peers/release").join(topic.name);
-    let mut program = isolated(if topic.feature.is_some() { &peer } else { &synod });
-    match topic.feature {
+/// Makes one measurement, with the data of its servers in `folder`.
+fn measure_once(target: &Path, folder: &Path, topic: &Topic, arguments: &[&str]) -> Result<Value> {
+    let synod = target.join("release/synod");
+    let peer = topic.program.map(|(name, _)| target.join("peers/release").join(name));
+    let mut program = isolated(peer.as_ref().unwrap_or(&synod));
+    match peer {
         Some(_) => program.arg("--synod").arg(synod),
         None => program.args(["bench", "--output", "json"]),
     };
-    program
+    // The system's temporary folder may be in memory.
+    let output = program.args(arguments).env("TMPDIR", folder).output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    let report: Value = serde_json::from_slice(&output.stdout)?;
+    let figures = topic.columns.iter().map(|field| {
+        format!("{field} {}", report[field].as_f64().map_or("?".into(), report::three_digits))
+    });
+    eprintln!("{}: {}", arguments.join(" "), Vec::from_iter(figures).join(", "));
+    Ok(report)
 }
 
 impl<'a> Plan<'a> {
     fn parse(topic: &'a Topic, words: &[&'a str]) -> Result<Self> {
         let writes_page = words.contains(&"--write");
-        let (mut sides, mut rounds, mut overrides) = (topic.sides.to_vec(), ROUNDS, Vec::new());
+        let (mut sides, mut overrides) = (topic.sides.to_vec(), Vec::new());
         let mut words = words.iter().copied().filter(|word| *word != "--write");
         while let Some(flag) = words.next() {
             let is_grid_flag = topic.grids[0].split(' ').step_by(2).any(|name| name == flag);
             match (flag, words.next()) {
-                ("--rounds", Some(count)) => rounds = count.parse().context("--rounds")?,
                 ("--only", Some(side)) => sides.retain(|(name, _)| *name == side),
                 (_, Some(values)) if is_grid_flag => overrides.push((flag, values)),
-                _ => bail!("the flags are: --write --rounds N --only SIDE {}", topic.grids[0]),
+                _ => bail!("{} takes: --write --only SIDE {}", topic.name, topic.grids[0]),
             }
-            let keeps_whole_table = rounds >= ROUNDS && matches!(flag, "--rounds" | "--duration");
-            ensure!(
-                keeps_whole_table || !writes_page,
-                "--write needs the whole table and {ROUNDS} rounds"
-            );
+            let keeps_whole_table = matches!(flag, "--rounds" | "--duration");
+            ensure!(keeps_whole_table || !writes_page, "--write needs whole tables: omit {flag}");
         }
         let names: Vec<_> = topic.sides.iter().map(|(name, _)| name).collect();
         ensure!(!sides.is_empty(), "--only takes one of {names:?}");
-        ensure!(rounds > 0, "--rounds must be at least 1");
         let mut cases = Vec::new();
         for case in topic.grids.iter().flat_map(|grid| combinations(grid, &overrides)) {
+            let duration = humantime::parse_duration(value_of(&case, "--duration")?);
+            let (duration, rounds) = (duration.context("--duration")?, rounds(&case)?);
+            ensure!(
+                !writes_page || (rounds >= MIN_ROUNDS && duration >= MIN_DURATION),
+                "--write needs at least {MIN_ROUNDS} rounds of at least {MIN_DURATION:?}"
+            );
             if !cases.contains(&case) {
                 cases.push(case);
             }
         }
-        Ok(Self { topic, sides, cases, rounds, writes_page })
+        Ok(Self { topic, sides, cases, writes_page })
     }
 
-    /// Returns one object for each row: its flags, and for each side the report of every round.
+    /// Measures and prints the table. Keeps the reports and the charts in `target/bench`.
+    fn run(&self, workspace: &Workspace) -> Result<()> {
+        let (topic, folder, started) = (self.topic, workspace.target.join("bench"), Instant::now());
+        fs::create_dir_all(&folder)?;
+        let rows =
+            self.measure(&mut |words| measure_once(&workspace.target, &folder, topic, words))?;
+        let measured = report::environment(workspace)?;
+        let file = folder.join(topic.name).with_extension("json");
+        let reports = json!({ "topic": topic.name, "measured": measured, "rows": rows });
+        fs::write(&file, reports.to_string())?;
+        let section = format!("{measured} {}", report::table(self, &rows)?);
+        println!("{section}\n");
+        let seconds = started.elapsed().as_secs();
+        eprintln!("{} took {seconds} s; every round's report: {}", topic.name, file.display());
+        if self.writes_page {
+            let page = workspace.root.join(PAGE);
+            fs::write(&page, report::replace(&fs::read_to_string(&page)?, topic.name, &section)?)?;
+        }
+        for chart in CHARTS.iter().filter(|chart| chart.topic == topic.name) {
+            let svg = chart.render(&rows);
+            if self.writes_page {
+                fs::write(workspace.root.join("docs/charts").join(chart.file), svg?)?;
+            } else if let Ok(svg) = svg {
+                // A part of a table may lack the chart's rows.
+                fs::write(folder.join(chart.file), svg)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns one row for each case: its flags, and for each side the report of every round.
     fn measure(&self, run: &mut dyn FnMut(&[&str]) -> Result<Value>) -> Result<Vec<Value>> {
         let mut rows = Vec::new();
         for case in &self.cases {
             let mut row: Value =
                 case.iter().map(|(flag, value)| (flag.trim_start_matches('-'), *value)).collect();
             for (side, _) in &self.sides {
-                row[side] = vec![Value::Null; self.rounds].into();
+                row[side] = vec![Value::Null; rounds(case)?].into();
             }
-            for round in 0..self.rounds {
+            for round in 0..rounds(case)? {
                 // Each round starts with a different side.
                 for (side, side_arguments) in
                     self.sides.iter().cycle().skip(round).take(self.sides.len())
                 {
-                    let flags = case.iter().flat_map(|(flag, value)| [*flag, *value]);
+                    let flags = case.iter().filter(|(flag, _)| *flag != "--rounds");
+                    let flags = flags.flat_map(|(flag, value)| [*flag, *value]);
                     let arguments: Vec<_> = side_arguments.split(' ').chain(flags).collect();
                     row[side][round] = run(&arguments).or_else(|error| {
-                        eprintln!("{error:#}\ntrying once more");
-                        run(&arguments)
+                        run(&arguments).inspect(|_| eprintln!("repeated after: {error:#}"))
                     })?;
                 }
             }
@@ -168,6 +198,15 @@ impl<'a> Plan<'a> {
         }
         Ok(rows)
     }
+}
+
+fn value_of<'a>(case: &Case<'a>, flag: &str) -> Result<&'a str> {
+    Ok(case.iter().find(|(name, _)| *name == flag).context(format!("a grid lacks {flag}"))?.1)
+}
+
+fn rounds(case: &Case<'_>) -> Result<usize> {
+    let rounds = value_of(case, "--rounds")?.parse().ok().filter(|rounds| *rounds > 0);
+    rounds.context("--rounds must be at least 1")
 }
 
 /// Expands `--a 1,2 --b 3` into `--a 1 --b 3` and `--a 2 --b 3`. A flag given on the command line
@@ -188,38 +227,42 @@ fn combinations<'a>(grid: &'a str, overrides: &[(&'a str, &'a str)]) -> Vec<Case
 mod tests {
     use super::*;
 
+    fn parse(line: &str) -> Result<Vec<Plan<'_>>> {
+        plans(&Vec::from_iter(line.split(' ')))
+    }
+
     fn plan(line: &str) -> Result<Plan<'_>> {
-        let words: Vec<_> = line.split(' ').collect();
-        Plan::parse(
-            TOPICS.iter().find(|topic| topic.name == words[0]).context("a topic")?,
-            &words[1..],
-        )
+        parse(line)?.pop().context("no topic")
     }
 
     #[test]
-    fn flags_select_rows_and_only_whole_tables_are_written() -> Result<()> {
-        assert_eq!(plan("core --write --duration 1s")?.cases.len(), 8);
-        assert_eq!(plan("txn --clients 8 --cross 5")?.cases.len(), 2);
+    fn flags_select_rows_and_only_whole_tables_of_long_rounds_are_written() -> Result<()> {
+        assert_eq!(parse("all --write")?.len(), TOPICS.len());
+        let peers = parse("peers --write --duration 9s")?;
+        assert_eq!(Vec::from_iter(peers.iter().map(|it| it.topic.name)), ["etcd", "postgres"]);
+        assert_eq!(plan("txn --clients 8 --rounds 1")?.cases.len(), 2);
         for flags in ["--writers 3", "--size", "--only x", "--rounds 0"] {
-            assert!(plan(&format!("peers {flags}")).is_err(), "{flags}");
+            assert!(plan(&format!("etcd {flags}")).is_err(), "{flags}");
         }
-        for flags in ["--rounds 2", "--clients 1", "--only synod"] {
-            plan(&format!("peers {flags}"))?;
-            assert!(plan(&format!("peers {flags} --write")).is_err(), "{flags}");
+        for flags in ["--rounds 2", "--duration 4.9s", "--clients 1", "--only synod"] {
+            plan(&format!("etcd {flags}"))?;
+            assert!(plan(&format!("etcd {flags} --write")).is_err(), "{flags}");
         }
         Ok(())
     }
 
     #[test]
     fn sides_take_turns_and_the_table_shows_medians() -> Result<()> {
-        let plan = plan("core --replicas 3 --window 1 --batch 1 --size 8B,64B")?;
+        let plan = plan("core --window 1 --size 8B,64B")?;
         let mut rates = [2e6, 1e3, 4e3, 1e6, 3e6, 2e3].into_iter().cycle();
-        let mut run =
-            |_: &[&str]| Ok(json!({ "per_second": rates.next(), "messages_per_entry": 0.04 }));
+        let mut run = |_: &[&str]| {
+            Ok(json!({ "per_second": rates.next(), "messages_per_entry": 0.04, "version": "x 1" }))
+        };
         let mut rows = plan.measure(&mut run)?;
         let table = report::table(&plan, &rows)?;
-        let last = "| 64B | 2.00 M / 2.00 k | 0.0400 / 0.0400 | 1000.00 (250.00-2000.00) |";
-        assert_eq!(table.lines().last(), Some(last), "{table}");
+        let end = "| 64B | synod | 2.00 M | 0.0400 | 1000.00 (250.00-2000.00) |\n\
+                   |  | omnipaxos | 2.00 k | 0.0400 |  |";
+        assert!(table.starts_with("With x 1. ") && table.ends_with(end), "{table}");
         rows[1]["synod"][2]["messages_per_entry"].take();
         assert!(report::table(&plan, &rows).is_err());
         Ok(())

@@ -69,7 +69,7 @@ enum Command {
     Mutants(mutants::Options),
     /// Run servers and clients in virtual time: `--seeds A..B`, or `--seed N --trace`.
     Virtual(Arguments),
-    /// Measure a table of docs/performance.md, such as `peers`, or run `synod bench`.
+    /// Measure tables of docs/performance.md, such as `peers` or `all`, or run `synod bench`.
     Bench(Arguments),
     /// Kill real processes at random under load: `--duration 60s`, `--seed N`.
     Chaos(Arguments),

@@ -1,4 +1,4 @@
-//! The command line of the programs in this package.
+//! The parts that the programs in this package share: flags, and a directory for servers.
 //!
 //! Each program makes one measurement and prints it as a JSON object. `cargo xtask bench` passes
 //! all flags, repeats the measurement and builds the table.
@@ -42,4 +42,15 @@ pub async fn run(
         Ok(())
     });
     Ok(measuring.await?)
+}
+
+/// Configures a cluster of the binary at `--synod`. Starts no node.
+#[cfg(feature = "stack")]
+pub fn testbed(topology: testbed::Topology, dir: &std::path::Path) -> Result<testbed::Testbed> {
+    // The programs bring their own clients, and run none of the testbed's checks.
+    let (clients, max_outage) = (0, Duration::MAX);
+    let options = testbed::RunOptions { clients, seed: None, max_outage, can_partition: false };
+    let mut testbed = testbed::Testbed::new(topology, options, dir)?;
+    testbed.nodes = testbed.nodes.with_program(&flag::<std::path::PathBuf>("--synod")?);
+    Ok(testbed)
 }

@@ -1,6 +1,6 @@
 //! Turns measurements into a section of `docs/performance.md`.
 
-use std::{fs, process::Command};
+use std::{collections::BTreeSet, fs, process::Command};
 
 use anyhow::{Context, Result};
 use serde_json::Value;
@@ -34,40 +34,54 @@ pub(super) fn environment(workspace: &Workspace) -> Result<String> {
     ))
 }
 
-/// Renders the medians of the compared systems (*sides*) as Markdown. Flags that are equal in all
-/// rows go into the caption.
+/// Renders the medians as Markdown, with one line for each case and side. Flags that are equal in
+/// all cases go into the caption, and so do the versions that the programs report.
 pub(super) fn table(plan: &Plan<'_>, rows: &[Value]) -> Result<String> {
     let is_fixed = |flag: &&(&str, &str)| plan.cases.iter().all(|case| case.contains(flag));
     let sides: Vec<_> = plan.sides.iter().map(|(name, _)| *name).collect();
-    let mut lines = Vec::new();
+    let (mut lines, mut versions) = (Vec::new(), BTreeSet::new());
     for (case, row) in plan.cases.iter().zip(rows) {
-        let rounds = |side: &str, field: &str| -> Result<Vec<f64>> {
-            let values = (0..plan.rounds).map(|round| row[side][round][field].as_f64());
-            values.collect::<Option<_>>().with_context(|| format!("{side} reported no {field}"))
-        };
-        let mut columns = Vec::new();
-        for (flag, value) in case.iter().filter(|flag| !is_fixed(flag)) {
-            columns.push((flag.trim_start_matches('-').to_owned(), value.to_string()));
+        for side in &sides {
+            versions.extend(row[side][0]["version"].as_str());
+            let mut columns = Vec::new();
+            for (flag, value) in case.iter().filter(|flag| !is_fixed(flag)) {
+                let value = if *side == sides[0] { value } else { "" };
+                columns.push((flag.trim_start_matches('-').to_owned(), value.to_owned()));
+            }
+            columns.extend((sides.len() > 1).then(|| ("side".to_owned(), side.to_string())));
+            for field in plan.topic.columns {
+                columns.push((field.to_string(), three_digits(median(&rounds(row, side, field)?))));
+            }
+            for field in plan.topic.ratios.iter().filter(|_| sides.len() > 1) {
+                let last = sides[sides.len() - 1];
+                let ratio = ratio(&rounds(row, side, field)?, &rounds(row, last, field)?);
+                let ratio = if *side == last { String::new() } else { ratio };
+                columns.push((format!("{} over {last}", field.trim_end_matches("_ms")), ratio));
+            }
+            let (headings, values): (Vec<_>, Vec<_>) = columns.into_iter().unzip();
+            if lines.is_empty() {
+                lines.push(format!("| {} |", headings.join(" | ").replace('_', " ")));
+                lines.push(format!("|{}", "---|".repeat(headings.len())));
+            }
+            lines.push(format!("| {} |", values.join(" | ")));
         }
-        for field in ["per_second"].iter().chain(plan.topic.columns) {
-            let medians = sides.iter().map(|side| Ok(three_digits(median(&rounds(side, field)?))));
-            columns
-                .push((field.replace('_', " "), medians.collect::<Result<Vec<_>>>()?.join(" / ")));
-        }
-        for other in &sides[1..] {
-            let ratio = ratio(&rounds(sides[0], "per_second")?, &rounds(other, "per_second")?);
-            columns.push((format!("rate, {} over {other}", sides[0]), ratio));
-        }
-        let (headings, values): (Vec<_>, Vec<_>) = columns.into_iter().unzip();
-        if lines.is_empty() {
-            lines.push(format!("| {} |\n|{}", headings.join(" | "), "---|".repeat(headings.len())));
-        }
-        lines.push(format!("| {} |", values.join(" | ")));
     }
+    let versions = String::from_iter(versions.iter().map(|version| format!("With {version}. ")));
     let fixed: Vec<_> =
         plan.cases[0].iter().filter(is_fixed).flat_map(|(flag, value)| [*flag, *value]).collect();
-    let (fixed, sides, lines) = (fixed.join(" "), sides.join(" / "), lines.join("\n"));
-    Ok(format!("Medians of {} rounds with `{fixed}`, as {sides}.\n\n{lines}", plan.rounds))
+    Ok(format!("{versions}Medians with `{}`.\n\n{}", fixed.join(" "), lines.join("\n")))
+}
+
+/// Returns a field of the report of each round.
+pub(super) fn rounds(row: &Value, side: &str, field: &str) -> Result<Vec<f64>> {
+    let reports = row[side].as_array().with_context(|| format!("{side} was not measured"))?;
+    let values = reports.iter().map(|report| report[field].as_f64());
+    values.collect::<Option<_>>().with_context(|| format!("{side} reported no {field}"))
+}
+
+/// Returns the least and the greatest value.
+pub(super) fn range(values: impl IntoIterator<Item = f64>) -> (f64, f64) {
+    values.into_iter().fold((f64::MAX, f64::MIN), |(min, max), it| (min.min(it), max.max(it)))
 }
 
 /// Returns the median, or the lower of the two middle values.
@@ -77,16 +91,16 @@ pub(super) fn median(values: &[f64]) -> f64 {
 
 /// Formats the ratio of the medians, followed by the range of the per-round ratios.
 fn ratio(first: &[f64], second: &[f64]) -> String {
-    let ratios = first.iter().zip(second).map(|(first, second)| first / second);
-    let (min, max) = (ratios.clone().fold(f64::INFINITY, f64::min), ratios.fold(0.0, f64::max));
+    let (min, max) = range(first.iter().zip(second).map(|(first, second)| first / second));
     format!("{:.2} ({min:.2}-{max:.2})", median(first) / median(second))
 }
 
-/// Formats `value` with three significant digits, as in `1.23 k`.
-fn three_digits(value: f64) -> String {
+/// Formats `value` with three significant digits, as in `1.23 k`. A small count has no fraction.
+pub(super) fn three_digits(value: f64) -> String {
     let (value, unit) = match value {
         1e6.. => (value / 1e6, " M"),
         1e3.. => (value / 1e3, " k"),
+        _ if value.fract() == 0.0 => return value.to_string(),
         _ => (value, ""),
     };
     let decimals = (2.0 - value.log10().floor()).clamp(0.0, 4.0) as usize;

@@ -3,105 +3,139 @@
 /// One table.
 pub(super) struct Topic {
     pub(super) name: &'static str,
-    /// The cargo feature with which `xtask/peers` builds the program `name`. If `None`, the topic
-    /// runs `synod bench` instead.
-    pub(super) feature: Option<&'static str>,
-    /// The name and the arguments of each compared system. The table divides the first one's rate
-    /// by each other's.
+    /// The program of `xtask/peers` that makes one measurement, and the cargo feature that it
+    /// needs. If `None`, the topic runs `synod bench` instead.
+    pub(super) program: Option<(&'static str, &'static str)>,
+    /// The name and the arguments of each compared system.
     pub(super) sides: &'static [(&'static str, &'static str)],
-    /// Flags with lists of values. Each combination within one grid is a row.
+    /// Flags with lists of values. Each combination within one grid is a case, which is measured
+    /// on all sides. All grids have the same flags. The program gets all but `--rounds`.
     pub(super) grids: &'static [&'static str],
-    /// The fields of the program's report that the table shows beside `per_second`.
+    /// The fields of the program's report that the table shows.
     pub(super) columns: &'static [&'static str],
+    /// The fields that the table also divides by those of the last side.
+    pub(super) ratios: &'static [&'static str],
 }
 
-const STORE_COLUMNS: &[&str] =
-    &["p50_ms", "p99_ms", "server_cpu_us_per_op", "client_cpu_us_per_op"];
+const PEERS: Option<(&str, &str)> = Some(("peers", "stack"));
+const FAULTS: Option<(&str, &str)> = Some(("faults", "stack"));
+const RATE: &[&str] = &["per_second"];
+const RATE_AND_LATENCY: &[&str] = &["per_second", "p50_ms", "p99_ms"];
+const WITH_CPU: &[&str] = &["per_second", "p50_ms", "p99_ms", "server_cpu_us_per_op"];
+const WAITS: &[&str] = &["events", "p50_ms", "max_ms"];
 
 pub(super) const TOPICS: &[Topic] = &[
     Topic {
-        name: "peers",
-        feature: Some("stack"),
-        sides: &[("synod", "--side synod"), ("etcd", "--side etcd")],
+        name: "etcd",
+        program: PEERS,
+        sides: &[("synod", "--side synod --groups 1"), ("etcd", "--side etcd")],
         grids: &[
-            "--op put,get,lease-get --clients 1,16,64,256 --size 256B --keys 10000 --warmup 1.5s --duration 4s",
+            "--workload put --clients 1,64 --size 256B --keys 10000 \
+             --warmup 1s --duration 5s --rounds 3",
+            "--workload get --clients 64 --size 256B --keys 10000 \
+             --warmup 1s --duration 5s --rounds 3",
         ],
-        columns: STORE_COLUMNS,
+        columns: RATE_AND_LATENCY,
+        ratios: RATE,
     },
     Topic {
-        name: "core",
-        feature: Some("core"),
-        sides: &[("synod", "--side synod"), ("omnipaxos", "--side omnipaxos")],
+        name: "postgres",
+        program: PEERS,
+        sides: &[
+            ("one-group", "--side synod --groups 1"),
+            ("two-groups", "--side synod --groups 2"),
+            ("postgres", "--side postgres"),
+        ],
         grids: &[
-            "--replicas 3,5 --window 1,100 --batch 1 --size 64B --duration 0.2s",
-            "--replicas 3 --window 1,100 --batch 1 --size 1024B --duration 0.2s",
-            "--replicas 3 --window 1000 --batch 100 --size 64B,1024B --duration 0.2s",
+            "--workload txn --keys 10000 --clients 1 --size 256B \
+             --warmup 1s --duration 5s --rounds 3",
+            "--workload txn --keys 10000 --clients 64 --size 256B \
+             --warmup 1s --duration 5s --rounds 5",
+            "--workload contended --keys 1000 --clients 64 --size 256B \
+             --warmup 1s --duration 5s --rounds 5",
         ],
-        columns: &["messages_per_entry"],
-    },
-    Topic {
-        name: "wal",
-        feature: Some("stack"),
-        sides: &[("wal", "--side wal"), ("append", "--side append"), ("zeroed", "--side zeroed")],
-        grids: &["--size 256B,4096B --writers 1,16,64 --warmup 0.2s --duration 0.7s"],
-        columns: &["records_per_sync"],
-    },
-    Topic {
-        name: "swaps",
-        feature: Some("swaps"),
-        sides: &[("synod", "--side synod"), ("raft", "--side raft"), ("redb", "--side redb")],
-        grids: &["--op put,txn --clients 1,64 --warmup 1s --duration 2s"],
-        columns: &["p50_ms", "p99_ms"],
-    },
-    Topic {
-        name: "rpc",
-        feature: Some("stack"),
-        sides: &[("net", "--side net"), ("tarpc", "--side tarpc")],
-        grids: &["--size 64B,1024B --in-flight 1,16,64,256 --warmup 0.2s --duration 0.7s"],
-        columns: &["p50_ms", "p99_ms", "cpu_us_per_op"],
-    },
-    Topic {
-        name: "pb",
-        feature: None,
-        sides: &[("pair", "--store pb"), ("memory", "--store pb --in-memory"), ("paxos", "put")],
-        grids: &["--clients 1,64 --duration 3s"],
-        columns: STORE_COLUMNS,
-    },
-    Topic {
-        name: "shards",
-        feature: None,
-        sides: &[("put", "put"), ("txn", "txn")],
-        grids: &[
-            "--round-trip 0ms,2ms --shards 2,256,1024,4096 --groups 2 --clients 64 --duration 3s",
-        ],
-        columns: STORE_COLUMNS,
-    },
-    Topic {
-        name: "groups",
-        feature: None,
-        sides: &[("colocated", "put --colocated"), ("separate", "put")],
-        grids: &["--round-trip 0ms,2ms --groups 1,2,4,8 --clients 256 --duration 3s"],
-        columns: STORE_COLUMNS,
+        columns: RATE_AND_LATENCY,
+        ratios: RATE,
     },
     Topic {
         name: "txn",
-        feature: None,
+        program: None,
         sides: &[
-            ("votes", "txn"),
-            ("classic", "txn --commit classic"),
-            ("colocated", "txn --colocated"),
+            ("two-groups", "txn --cross 100"),
+            ("classic", "txn --cross 100 --commit classic"),
+            ("one-group", "txn --cross 0"),
         ],
         grids: &[
-            "--clients 1 --round-trip 0ms,2ms --cross 0,100 --groups 2 --duration 3s",
-            "--clients 64 --round-trip 0ms,2ms --cross 0,10,50,100 --groups 2 --duration 3s",
+            "--round-trip 0ms --clients 1 --groups 2 --warmup 0.5s --duration 5s --rounds 5",
+            "--round-trip 0ms --clients 64 --groups 2 --warmup 0.5s --duration 5s --rounds 3",
+            "--round-trip 2ms --clients 1,64 --groups 2 --warmup 0.5s --duration 5s --rounds 3",
         ],
-        columns: STORE_COLUMNS,
+        columns: WITH_CPU,
+        ratios: &["per_second", "p50_ms"],
     },
     Topic {
-        name: "lock",
-        feature: None,
-        sides: &[("lock", "lock")],
-        grids: &["--keys 10000,1 --clients 1,64 --duration 3s"],
-        columns: STORE_COLUMNS,
+        name: "contention",
+        program: None,
+        sides: &[("two-groups", "contended --groups 2"), ("one-group", "contended --groups 1")],
+        grids: &["--keys 10,1000,100000 --clients 64 --warmup 0.5s --duration 5s --rounds 3"],
+        columns: RATE_AND_LATENCY,
+        ratios: RATE,
+    },
+    Topic {
+        name: "sharding",
+        program: None,
+        sides: &[("sharded", "put --groups 1"), ("kvpaxos", "put --store kv")],
+        grids: &["--clients 256 --warmup 0.5s --duration 5s --rounds 5"],
+        columns: WITH_CPU,
+        ratios: RATE,
+    },
+    Topic {
+        name: "shards",
+        program: None,
+        sides: &[("4096-shards", "txn --shards 4096"), ("2-shards", "txn --shards 2")],
+        grids: &["--groups 2 --clients 64 --warmup 0.5s --duration 5s --rounds 3"],
+        columns: WITH_CPU,
+        ratios: RATE,
+    },
+    Topic {
+        name: "failover",
+        program: FAULTS,
+        sides: &[("sharded", "--store shard"), ("kvpaxos", "--store kv")],
+        grids: &["--event failover --keys 0 --duration 5s --rounds 5"],
+        columns: WAITS,
+        ratios: &[],
+    },
+    Topic {
+        name: "transfers",
+        program: FAULTS,
+        sides: &[("during", "--side during"), ("without", "--side without")],
+        grids: &["--event move,rebuild --keys 100000 --clients 64 \
+                  --warmup 0.5s --duration 5s --rounds 3"],
+        columns: &["events", "per_second", "p50_ms", "p99_ms"],
+        ratios: RATE,
+    },
+    Topic {
+        name: "restart",
+        program: FAULTS,
+        sides: &[("synod", "--event restart")],
+        grids: &["--keys 10000,1000000 --duration 5s --rounds 3"],
+        columns: WAITS,
+        ratios: &[],
+    },
+    Topic {
+        name: "core",
+        program: Some(("core", "core")),
+        sides: &[("synod", "--side synod"), ("omnipaxos", "--side omnipaxos")],
+        grids: &["--replicas 3 --window 1,100 --batch 1 --size 64B --duration 5s --rounds 3"],
+        columns: &["per_second", "messages_per_entry"],
+        ratios: RATE,
+    },
+    Topic {
+        name: "swaps",
+        program: Some(("swaps", "swaps")),
+        sides: &[("raft", "--side raft"), ("redb", "--side redb"), ("synod", "--side synod")],
+        grids: &["--clients 64 --warmup 0.5s --duration 5s --rounds 3"],
+        columns: RATE_AND_LATENCY,
+        ratios: RATE,
     },
 ];

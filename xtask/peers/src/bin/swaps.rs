@@ -1,4 +1,4 @@
-//! The stores on Synod's own parts, on raft-rs, or with their logs on redb.
+//! Puts of `kvpaxos` on Synod's own parts, on raft-rs, or with its logs on redb.
 //!
 //! All nodes and clients share one thread of this process, with real files and TCP.
 
@@ -12,7 +12,6 @@ use serde_json::Value;
 use swaps::{raft::RaftEngine, redb_log::RedbLog};
 use testbed::measure;
 use testkit::{Parts, TestCluster};
-use txn2pc::{MiniTransaction, Op};
 use wal::NodeStorage;
 
 #[global_allocator]
@@ -33,12 +32,7 @@ async fn main() -> Result<()> {
         }),
         _ => bail!("--side takes synod, raft or redb"),
     };
-    let tasks = tokio::task::LocalSet::new();
-    let report = match &flag::<String>("--op")?[..] {
-        "put" => tasks.run_until(measure_puts(parts)).await?,
-        "txn" => tasks.run_until(measure_txns(parts)).await?,
-        _ => bail!("--op takes put or txn"),
-    };
+    let report = tokio::task::LocalSet::new().run_until(measure_puts(parts)).await?;
     ensure!(report["errors"] == 0, "a request failed: {}", report["first_error"]);
     println!("{report}");
     Ok(())
@@ -56,23 +50,6 @@ async fn measure_puts(parts: Parts) -> Result<Value> {
         let (mut client, mut rng) =
             (kvpaxos::Client::new(connections.clone(), seed), Rng::new(seed));
         async move || Ok(client.put(random_key(&mut rng), VALUE).await.map(|_| "put")?)
-    });
-    Ok(measure(clients.collect(), (duration("--warmup")?, duration("--duration")?), &[]).await?)
-}
-
-/// Each transaction writes two random keys, so about half of them span both groups.
-async fn measure_txns(parts: Parts) -> Result<Value> {
-    let resolver = Arc::new(txn2pc::RecoveryRunner);
-    let cluster = TestCluster::sharded_on(parts, &[&[1], &[2]], resolver).await;
-    cluster.join(1).await;
-    cluster.join(2).await;
-    let connections = cluster.shard_connections(0);
-    let clients = (0..flag("--clients")?).map(|seed| {
-        let (client, mut rng) = (txn2pc::Client::new(connections.clone(), seed), Rng::new(seed));
-        async move || {
-            let ops = [(); 2].map(|()| (random_key(&mut rng), Op::Put(VALUE))).into();
-            Ok(client.txn(MiniTransaction { compares: Vec::new(), ops }).await.map(|_| "txn")?)
-        }
     });
     Ok(measure(clients.collect(), (duration("--warmup")?, duration("--duration")?), &[]).await?)
 }

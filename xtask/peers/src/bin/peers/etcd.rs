@@ -1,74 +1,100 @@
-//! Runs three etcd nodes with their default settings, which sync every write.
+//! Puts and gets on three etcd nodes with their default settings, which sync every write.
 
-use std::{
-    net::TcpListener,
-    path::Path,
-    process::{Child, Command, Stdio},
+use std::{path::Path, process::Command};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use peers::{duration, flag};
+use protocol::Rng;
+use serde_json::Value;
+use testbed::{check_failed, cluster::wait_for};
+use tokio::task::JoinSet;
+
+use crate::{
+    grpc::{self, Connection},
+    servers::{self, NODES, Servers},
 };
 
-use anyhow::{Context, Result};
-use serde_json::Value;
-use testbed::cluster::wait_for;
+/// The number of clients that share a connection, as in `synod bench`.
+const CLIENTS_PER_CONNECTION: usize = 64;
+/// The number of clients that write the keys before gets are measured.
+const FILLERS: u64 = 256;
 
-use crate::grpc::{self, Connection};
-
-const NODES: usize = 3;
-
-/// Child processes that are killed on drop.
-struct Nodes(Vec<Child>);
-
-impl Drop for Nodes {
-    fn drop(&mut self) {
-        for child in &mut self.0 {
-            // An error means that the child has already exited.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
-/// Starts three nodes, finds the leader, measures, and stops the nodes.
-pub(crate) async fn measure(dir: &Path, count: u64) -> Result<Value> {
-    let urls = urls()?;
+/// Starts three nodes, measures the leader, and stops the nodes.
+pub(crate) async fn measure(dir: &Path) -> Result<Value> {
+    let version = servers::version(Command::new("etcd"))
+        .context("etcd is not on the PATH: install it (Debian: etcd-server)")?;
+    let ports = servers::free_ports(2 * NODES)?;
+    let urls = Vec::from_iter(ports.iter().map(|port| format!("http://127.0.0.1:{port}")));
     let (peer, client) = urls.split_at(NODES);
-    let nodes = start(dir, peer, client)?;
+    let _servers = start(dir, peer, client)?;
     let mut candidates = client.iter().cycle();
     let poll = async || {
         let url = candidates.next()?;
         grpc::is_leader(url).await.ok()?.then_some(url)
     };
-    let leader = wait_for("a leader", poll).await?;
-    let mut connections = Vec::new();
-    for _ in 0..count {
-        connections.push(Connection::open(leader).await?);
-    }
-    let ids: Vec<u32> = nodes.0.iter().map(Child::id).collect();
-    let client = |number: u64| connections[number as usize % connections.len()].clone();
-    crate::load(&ids, client).await
+    let mut report = load(wait_for("a leader", poll).await?).await?;
+    report["version"] = format!("etcd {version}").into();
+    Ok(report)
 }
 
-/// Returns loopback URLs with ports that were just free.
-fn urls() -> Result<Vec<String>> {
-    let listeners: Vec<TcpListener> =
-        (0..2 * NODES).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-    listeners.iter().map(|at| Ok(format!("http://{}", at.local_addr()?))).collect()
-}
-
-fn start(folder: &Path, peer: &[String], client: &[String]) -> Result<Nodes> {
+fn start(dir: &Path, peer: &[String], client: &[String]) -> Result<Servers> {
     let all: Vec<String> = (0..NODES).map(|n| format!("n{n}={}", peer[n])).collect();
-    let mut nodes = Nodes(Vec::new());
+    let mut servers = Servers::default();
     for (number, (peer, client)) in peer.iter().zip(client).enumerate() {
-        let log = std::fs::File::create(folder.join(format!("n{number}.log")))?;
+        let data = dir.join(format!("n{number}"));
         let mut command = Command::new("etcd");
-        command.args(["--name", &format!("n{number}"), "--data-dir"]);
-        command.arg(folder.join(format!("n{number}")));
+        command.args(["--name", &format!("n{number}"), "--data-dir"]).arg(&data);
         command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
         command.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
         command.args(["--initial-cluster", &all.join(","), "--initial-cluster-state", "new"]);
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        nodes.0.push(command.spawn().context(
-            "cannot start etcd: install it (Debian: etcd-server), or pass --only synod",
-        )?);
+        servers.start(&mut command, &data.with_extension("log"))?;
     }
-    Ok(nodes)
+    Ok(servers)
+}
+
+/// Sends the requests of `synod bench put` or `synod bench get`, with the same load generator.
+async fn load(leader: &str) -> Result<Value> {
+    let (workload, clients): (String, usize) = (flag("--workload")?, flag("--clients")?);
+    let (size, keys, is_put) = (peers::size()?, flag::<u64>("--keys")?, workload == "put");
+    ensure!(is_put || workload == "get", "the workloads of etcd are put and get");
+    let mut connections = Vec::new();
+    for _ in 0..clients.div_ceil(CLIENTS_PER_CONNECTION).max(1) {
+        connections.push(Connection::open(leader).await?);
+    }
+    let key = |number: u64| Bytes::from(format!("synod-bench/0/{number}"));
+    let value = Bytes::from(vec![b'v'; size]);
+    let mut fillers = JoinSet::new();
+    for filler in (0..FILLERS).filter(|_| !is_put) {
+        let (mut client, value) = (connections[0].clone(), value.clone());
+        fillers.spawn_local(async move {
+            for number in (filler..keys).step_by(FILLERS as usize) {
+                client.put(key(number), value.clone()).await?;
+            }
+            Ok(())
+        });
+    }
+    fillers.join_all().await.into_iter().collect::<Result<()>>()?;
+    let clients =
+        connections.into_iter().cycle().take(clients).zip(0..).map(|(mut client, seed)| {
+            let (mut rng, value) = (Rng::new(seed), value.clone());
+            async move || {
+                let key = key(rng.below(keys));
+                if is_put {
+                    return client
+                        .put(key, value.clone())
+                        .await
+                        .map(|()| "put")
+                        .map_err(check_failed);
+                }
+                let found = client.get(key).await.map_err(check_failed)?;
+                if found == size {
+                    Ok("get")
+                } else {
+                    Err(check_failed("a value has the wrong size"))
+                }
+            }
+        });
+    let times = (duration("--warmup")?, duration("--duration")?);
+    Ok(testbed::measure(clients.collect(), times, &[]).await?)
 }

@@ -12,8 +12,6 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::Client;
-
 /// The timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -92,17 +90,17 @@ impl Connection {
         let codec = ProstCodec::<Q, A>::default();
         Ok(self.0.unary(Request::new(request), path, codec).await?.into_inner())
     }
-}
 
-impl Client for Connection {
-    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<()> {
+    /// Returns once the value is durable on a majority.
+    pub(crate) async fn put(&mut self, key: Bytes, value: Bytes) -> Result<()> {
         let done: PutResponse =
             self.call("/etcdserverpb.KV/Put", PutRequest { key, value }).await?;
         done.header.filter(|header| header.revision > 1).context("an answer without a revision")?;
         Ok(())
     }
 
-    async fn get(&mut self, key: Bytes) -> Result<usize> {
+    /// Reads linearizably and returns the size of the value.
+    pub(crate) async fn get(&mut self, key: Bytes) -> Result<usize> {
         let found: RangeResponse =
             self.call("/etcdserverpb.KV/Range", RangeRequest { key }).await?;
         Ok(found.kvs.first().context("a key that was written is gone")?.value.len())

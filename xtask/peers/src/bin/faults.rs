@@ -1,0 +1,143 @@
+//! What a failover, a restart, a shard move or the rebuild of a replica costs the clients.
+//!
+//! A measurement starts a cluster, writes `--keys` keys, and repeats one event for `--duration`.
+
+use std::{
+    cell::Cell,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail};
+use bytes::Bytes;
+use peers::{duration, flag};
+use protocol::{Gid, Rng};
+use serde_json::Value;
+use shardmaster::{Change, ShardId};
+use synod::Client;
+use testbed::{Connections, Latencies, REPLICAS, Testbed, Topology, cluster, measure};
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
+/// The number of keys in one of the requests that fill the store.
+const FILL_BATCH_KEYS: usize = 1000;
+/// The time for which the client writes before each kill.
+const TIME_BETWEEN_KILLS: Duration = Duration::from_millis(300);
+/// The number of shards in a store whose shard moves. With few shards, much data moves at once.
+const SHARDS: u16 = 4;
+const MOVING_SHARD: ShardId = ShardId(0);
+
+fn main() -> Result<()> {
+    peers::run(async |dir| {
+        let event: String = flag("--event")?;
+        let topology = match &event[..] {
+            "failover" if flag::<String>("--store")? == "kv" => Topology::Kv,
+            "failover" | "restart" | "rebuild" => Topology::Start(REPLICAS),
+            "move" => Topology::Sharded(vec![vec![1], vec![2]]),
+            _ => bail!("--event takes failover, restart, move or rebuild"),
+        };
+        let mut testbed = peers::testbed(topology, dir)?;
+        cluster::start(&mut testbed.nodes, 2, Some(SHARDS)).await?;
+        testbed.reconnect();
+        let key = |number| Bytes::from(format!("key-{number:08}"));
+        let keys = Vec::from_iter((0..flag::<u64>("--keys")?).map(key));
+        let mut filler = client(&testbed, 0);
+        for batch in keys.chunks(FILL_BATCH_KEYS) {
+            filler.put_batch(batch.iter().map(|key| (key.clone(), VALUE)).collect()).await?;
+        }
+        match &event[..] {
+            "failover" => measure_waits(async || fail_over(&mut testbed, &mut filler).await).await,
+            "restart" => measure_waits(async || restart(&mut testbed).await).await,
+            _ => measure_other_clients(&mut testbed, keys, event == "move").await,
+        }
+    })
+}
+
+fn client(testbed: &Testbed, seed: u64) -> Client {
+    Client::new(&testbed.connections.clone().into(), seed, cluster::TIMEOUT)
+}
+
+/// Repeats an event that returns how long a client has waited, and reports the distribution.
+async fn measure_waits(mut event: impl AsyncFnMut() -> Result<Duration>) -> Result<Value> {
+    let (end, mut waits) = (Instant::now() + duration("--duration")?, Vec::new());
+    while waits.is_empty() || Instant::now() < end {
+        waits.push(event().await?);
+    }
+    let events = waits.len();
+    let mut report = Latencies::new(waits).to_json();
+    report["events"] = events.into();
+    Ok(report)
+}
+
+/// Kills the leader under a client that writes, and returns the time until its next put is done.
+async fn fail_over(testbed: &mut Testbed, client: &mut Client) -> Result<Duration> {
+    let started = Instant::now();
+    while started.elapsed() < TIME_BETWEEN_KILLS {
+        client.put("probe".into(), VALUE).await?;
+    }
+    let leader = testbed.wait_for_leader(Gid(1), None).await?;
+    let killed_at = Instant::now();
+    testbed.nodes.kill(leader)?;
+    client.put("probe".into(), VALUE).await?;
+    let wait = killed_at.elapsed();
+    testbed.nodes.start(leader)?;
+    cluster::check_replicas_equal(&testbed.connections).await?;
+    Ok(wait)
+}
+
+/// Kills all nodes, and returns the time from their start until a new client's put is done.
+async fn restart(testbed: &mut Testbed) -> Result<Duration> {
+    testbed.nodes.running().into_iter().try_for_each(|node| testbed.nodes.kill(node))?;
+    let started = Instant::now();
+    testbed.nodes.start_all()?;
+    cluster::wait_until_up(&mut testbed.nodes).await?;
+    testbed.reconnect();
+    client(testbed, 0).put("probe".into(), VALUE).await?;
+    Ok(started.elapsed())
+}
+
+/// Measures puts on the keys that do not move. With `--side during`, one event follows the other.
+async fn measure_other_clients(
+    testbed: &mut Testbed,
+    mut keys: Vec<Bytes>,
+    is_move: bool,
+) -> Result<Value> {
+    let Connections::Shard(store) = testbed.connections.clone() else { bail!("not sharded") };
+    let map = cluster::shard_map(&store).await?;
+    keys.retain(|key| !is_move || map.shard_of(key) != MOVING_SHARD);
+    let keys = Rc::new(keys);
+    let clients = (1..=flag("--clients")?).map(|seed| {
+        let (mut client, mut rng, keys) = (client(testbed, seed), Rng::new(seed), Rc::clone(&keys));
+        async move || {
+            let key = keys[rng.below(keys.len() as u64) as usize].clone();
+            Ok(client.put(key, VALUE).await.map(|_| "put")?)
+        }
+    });
+    let times = (duration("--warmup")?, duration("--duration")?);
+    let measuring = measure(clients.collect(), times, &[]);
+    let (has_events, events) = (flag::<String>("--side")? == "during", Cell::new(0));
+    let repeat = async {
+        loop {
+            if is_move {
+                let owner = cluster::shard_map(&store).await?.owner(MOVING_SHARD);
+                let other = if owner == Gid(1) { Gid(2) } else { Gid(1) };
+                cluster::reconfigure(&store, Change::Move(MOVING_SHARD, other)).await?;
+            } else {
+                let leader = testbed.wait_for_leader(Gid(1), None).await?;
+                let follower = testbed.nodes.running().into_iter().find(|node| *node != leader);
+                let follower = follower.context("the group has no follower")?;
+                testbed.nodes.kill(follower)?;
+                testbed.wipe_and_restart(follower).await?;
+            }
+            events.set(events.get() + 1);
+        }
+    };
+    let mut report = tokio::select! {
+        report = measuring => report?,
+        error = repeat, if has_events => return error,
+    };
+    report["events"] = events.get().into();
+    Ok(report)
+}

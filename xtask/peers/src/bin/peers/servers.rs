@@ -1,0 +1,59 @@
+//! The processes of another system.
+
+use std::{
+    fs::File,
+    net::TcpListener,
+    path::Path,
+    process::{Child, Command, Stdio},
+};
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+
+/// The number of servers of each system.
+pub(crate) const NODES: usize = 3;
+
+/// Child processes that end on drop.
+#[derive(Default)]
+pub(crate) struct Servers(Vec<Child>);
+
+impl Servers {
+    /// Starts a server, with its output in the file `log`.
+    pub(crate) fn start(&mut self, command: &mut Command, log: &Path) -> Result<()> {
+        let log = File::create(log)?;
+        self.0.push(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?);
+        Ok(())
+    }
+}
+
+impl Drop for Servers {
+    fn drop(&mut self) {
+        for child in &mut self.0 {
+            // After SIGKILL, PostgreSQL would leave its own children and shared memory behind.
+            // An error means that the child has already exited.
+            let _ = kill_process(Pid::from_child(child), Signal::QUIT);
+            let _ = child.wait();
+        }
+    }
+}
+
+/// Returns loopback ports that were just free.
+pub(crate) fn free_ports(count: usize) -> Result<Vec<u16>> {
+    let listeners: Vec<TcpListener> =
+        (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
+    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
+}
+
+/// Runs a program to its end and returns its standard output. Fails if the program fails.
+pub(crate) fn stdout(command: &mut Command) -> Result<String> {
+    let program = command.get_program().to_owned();
+    let output = command.output().with_context(|| format!("cannot run {}", program.display()))?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{} failed: {errors}", program.display());
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Returns the third word of `--version`, as in `etcd Version: 3.4.23`.
+pub(crate) fn version(mut program: Command) -> Option<String> {
+    Some(stdout(program.arg("--version")).ok()?.split_whitespace().nth(2)?.to_owned())
+}
