@@ -18,7 +18,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use charts::CHARTS;
 use serde_json::{Value, json};
-use topics::{TOPICS, Topic};
+use topics::{ROUNDS, TOPICS, Topic, WITHOUT};
 
 use crate::{
     Workspace,
@@ -31,7 +31,7 @@ const PAGE: &str = "docs/performance.md";
 const MIN_ROUNDS: usize = 3;
 const MIN_DURATION: Duration = Duration::from_secs(5);
 
-/// The flags and values of one benchmark case, which is measured on all sides.
+/// The flags and values of one benchmark case.
 type Case<'a> = Vec<(&'a str, &'a str)>;
 
 /// The part of a topic (one table) that the command line selects.
@@ -122,13 +122,20 @@ impl<'a> Plan<'a> {
                 (_, Some(values)) if is_grid_flag => overrides.push((flag, values)),
                 _ => bail!("{} takes: --write --only SIDE {}", topic.name, topic.grids[0]),
             }
-            let keeps_whole_table = matches!(flag, "--rounds" | "--duration");
+            let keeps_whole_table = matches!(flag, ROUNDS | "--duration");
             ensure!(keeps_whole_table || !writes_page, "--write needs whole tables: omit {flag}");
         }
         let names: Vec<_> = topic.sides.iter().map(|(name, _)| name).collect();
         ensure!(!sides.is_empty(), "--only takes one of {names:?}");
-        let mut cases = Vec::new();
-        for case in topic.grids.iter().flat_map(|grid| combinations(grid, &overrides)) {
+        // A value that some grids already have selects these grids.
+        let (mut grids, mut cases) = (topic.grids.to_vec(), Vec::new());
+        for pair in overrides.iter().filter(|(flag, _)| *flag != ROUNDS) {
+            let has_value = |grid: &&str| combinations(grid, &[]).concat().contains(pair);
+            if grids.iter().any(has_value) {
+                grids.retain(has_value);
+            }
+        }
+        for case in grids.iter().flat_map(|grid| combinations(grid, &overrides)) {
             let duration = humantime::parse_duration(value_of(&case, "--duration")?);
             let (duration, rounds) = (duration.context("--duration")?, rounds(&case)?);
             ensure!(
@@ -178,15 +185,15 @@ impl<'a> Plan<'a> {
         for case in &self.cases {
             let mut row: Value =
                 case.iter().map(|(flag, value)| (flag.trim_start_matches('-'), *value)).collect();
-            for (side, _) in &self.sides {
+            let mut sides = self.sides.clone();
+            sides.retain(|(side, _)| !case.contains(&(WITHOUT, side)));
+            for (side, _) in &sides {
                 row[side] = vec![Value::Null; rounds(case)?].into();
             }
             for round in 0..rounds(case)? {
                 // Each round starts with a different side.
-                for (side, side_arguments) in
-                    self.sides.iter().cycle().skip(round).take(self.sides.len())
-                {
-                    let flags = case.iter().filter(|(flag, _)| *flag != "--rounds");
+                for (side, side_arguments) in sides.iter().cycle().skip(round).take(sides.len()) {
+                    let flags = case.iter().filter(|(flag, _)| ![ROUNDS, WITHOUT].contains(flag));
                     let flags = flags.flat_map(|(flag, value)| [*flag, *value]);
                     let arguments: Vec<_> = side_arguments.split(' ').chain(flags).collect();
                     row[side][round] = run(&arguments).or_else(|error| {
@@ -205,7 +212,7 @@ fn value_of<'a>(case: &Case<'a>, flag: &str) -> Result<&'a str> {
 }
 
 fn rounds(case: &Case<'_>) -> Result<usize> {
-    let rounds = value_of(case, "--rounds")?.parse().ok().filter(|rounds| *rounds > 0);
+    let rounds = value_of(case, ROUNDS)?.parse().ok().filter(|rounds| *rounds > 0);
     rounds.context("--rounds must be at least 1")
 }
 
@@ -241,6 +248,7 @@ mod tests {
         let peers = parse("peers --write --duration 9s")?;
         assert_eq!(Vec::from_iter(peers.iter().map(|it| it.topic.name)), ["etcd", "postgres"]);
         assert_eq!(plan("txn --clients 8 --rounds 1")?.cases.len(), 2);
+        assert_eq!(plan("postgres --clients 64")?.cases.len(), 2);
         for flags in ["--writers 3", "--size", "--only x", "--rounds 0"] {
             assert!(plan(&format!("etcd {flags}")).is_err(), "{flags}");
         }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, process::Command};
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use super::{PAGE, Plan};
+use super::{PAGE, Plan, WITHOUT};
 use crate::{Workspace, process::stdout};
 
 /// Describes date, commit and hardware, without identifying the machine.
@@ -38,21 +38,22 @@ pub(super) fn environment(workspace: &Workspace) -> Result<String> {
 /// all cases go into the caption, and so do the versions that the programs report.
 pub(super) fn table(plan: &Plan<'_>, rows: &[Value]) -> Result<String> {
     let is_fixed = |flag: &&(&str, &str)| plan.cases.iter().all(|case| case.contains(flag));
-    let sides: Vec<_> = plan.sides.iter().map(|(name, _)| *name).collect();
     let (mut lines, mut versions) = (Vec::new(), BTreeSet::new());
     for (case, row) in plan.cases.iter().zip(rows) {
+        let names = plan.sides.iter().map(|(name, _)| *name);
+        let sides = Vec::from_iter(names.filter(|side| row[side].is_array()));
         for side in &sides {
             versions.extend(row[side][0]["version"].as_str());
             let mut columns = Vec::new();
-            for (flag, value) in case.iter().filter(|flag| !is_fixed(flag)) {
+            for (flag, value) in case.iter().filter(|flag| !is_fixed(flag) && flag.0 != WITHOUT) {
                 let value = if *side == sides[0] { value } else { "" };
                 columns.push((flag.trim_start_matches('-').to_owned(), value.to_owned()));
             }
-            columns.extend((sides.len() > 1).then(|| ("side".to_owned(), side.to_string())));
+            columns.extend((plan.sides.len() > 1).then(|| ("side".to_owned(), side.to_string())));
             for field in plan.topic.columns {
                 columns.push((field.to_string(), three_digits(median(&rounds(row, side, field)?))));
             }
-            for field in plan.topic.ratios.iter().filter(|_| sides.len() > 1) {
+            for field in plan.topic.ratios.iter().filter(|_| plan.sides.len() > 1) {
                 let last = sides[sides.len() - 1];
                 let ratio = ratio(&rounds(row, side, field)?, &rounds(row, last, field)?);
                 let ratio = if *side == last { String::new() } else { ratio };

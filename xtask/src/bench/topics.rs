@@ -9,13 +9,18 @@ pub(super) struct Topic {
     /// The name and the arguments of each compared system.
     pub(super) sides: &'static [(&'static str, &'static str)],
     /// Flags with lists of values. Each combination within one grid is a case, which is measured
-    /// on all sides. All grids have the same flags. The program gets all but `--rounds`.
+    /// on all sides. The program gets all flags but [`ROUNDS`] and [`WITHOUT`].
     pub(super) grids: &'static [&'static str],
     /// The fields of the program's report that the table shows.
     pub(super) columns: &'static [&'static str],
     /// The fields that the table also divides by those of the last side.
     pub(super) ratios: &'static [&'static str],
 }
+
+/// The flag for the number of rounds, which every grid has.
+pub(super) const ROUNDS: &str = "--rounds";
+/// The flag for a side that a grid leaves out.
+pub(super) const WITHOUT: &str = "--without";
 
 const PEERS: Option<(&str, &str)> = Some(("peers", "stack"));
 const FAULTS: Option<(&str, &str)> = Some(("faults", "stack"));
@@ -31,9 +36,9 @@ pub(super) const TOPICS: &[Topic] = &[
         sides: &[("synod", "--side synod --groups 1"), ("etcd", "--side etcd")],
         grids: &[
             "--workload put --clients 1,64 --size 256B --keys 10000 \
-             --warmup 1s --duration 5s --rounds 3",
+             --warmup 0.5s --duration 5s --rounds 3",
             "--workload get --clients 64 --size 256B --keys 10000 \
-             --warmup 1s --duration 5s --rounds 3",
+             --warmup 0.5s --duration 5s --rounds 3",
         ],
         columns: RATE_AND_LATENCY,
         ratios: RATE,
@@ -48,11 +53,11 @@ pub(super) const TOPICS: &[Topic] = &[
         ],
         grids: &[
             "--workload txn --keys 10000 --clients 1 --size 256B \
-             --warmup 1s --duration 5s --rounds 3",
+             --warmup 0.5s --duration 5s --rounds 3 --without two-groups",
             "--workload txn --keys 10000 --clients 64 --size 256B \
-             --warmup 1s --duration 5s --rounds 5",
+             --warmup 0.5s --duration 5s --rounds 5",
             "--workload contended --keys 1000 --clients 64 --size 256B \
-             --warmup 1s --duration 5s --rounds 5",
+             --warmup 0.5s --duration 5s --rounds 5 --without one-group",
         ],
         columns: RATE_AND_LATENCY,
         ratios: RATE,
@@ -66,12 +71,14 @@ pub(super) const TOPICS: &[Topic] = &[
             ("one-group", "txn --cross 0"),
         ],
         grids: &[
-            "--round-trip 0ms --clients 1 --groups 2 --warmup 0.5s --duration 5s --rounds 5",
-            "--round-trip 0ms --clients 64 --groups 2 --warmup 0.5s --duration 5s --rounds 3",
+            "--round-trip 0ms --clients 1 --groups 2 \
+             --warmup 0.5s --duration 5s --rounds 5 --without classic",
+            "--round-trip 0ms --clients 64 --groups 2 \
+             --warmup 0.5s --duration 5s --rounds 3 --without classic",
             "--round-trip 2ms --clients 1,64 --groups 2 --warmup 0.5s --duration 5s --rounds 3",
         ],
         columns: WITH_CPU,
-        ratios: &["per_second", "p50_ms"],
+        ratios: RATE_AND_LATENCY,
     },
     Topic {
         name: "contention",

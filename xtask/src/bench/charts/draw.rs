@@ -10,7 +10,7 @@ use plotters::{
 };
 use serde_json::Value;
 
-use super::{Chart, Kind, Meaning};
+use super::{Chart, Kind, Meaning, Series};
 use crate::bench::report::{median, range, rounds, three_digits};
 
 /// The width of a chart, and the heights of its parts, in pixels.
@@ -114,32 +114,33 @@ impl Chart {
     }
 
     fn draw_panel(&self, area: &Area<'_>, rows: &[&Value]) -> Result<()> {
-        let sides = self.series.iter().map(|series| series.side);
+        let series = Vec::from_iter(self.series.iter().filter(|it| rows[0]["without"] != it.side));
+        let sides = series.iter().map(|series| series.side);
         match self.kind {
             Kind::Bars => {
                 let rates = sides.map(|side| rounds(rows[0], side, "per_second"));
-                self.draw_bars(area, &rates.collect::<Result<Vec<_>>>()?)
+                Self::draw_bars(area, &series, &rates.collect::<Result<Vec<_>>>()?)
             }
             Kind::Lines { flag, x_label, y_label } => {
                 let curves =
                     sides.map(|side| rates(rows, side, flag)).collect::<Result<Vec<_>>>()?;
                 let x_axis = Axis::at(x_label, curves[0].line.iter().map(|(x, _)| *x));
-                self.draw_plot(area, &x_axis, y_label, &curves)
+                Self::draw_plot(area, &series, &x_axis, y_label, &curves)
             }
             Kind::Latency => {
                 let curves = sides.map(|side| tail(&rows[0][side])).collect::<Result<Vec<_>>>()?;
                 let ticks = PERCENTILES.map(|it| (rarity(it), it.to_string())).into();
-                self.draw_plot(area, &Axis { label: "percentile", ticks }, "ms", &curves)
+                Self::draw_plot(area, &series, &Axis { label: "percentile", ticks }, "ms", &curves)
             }
         }
     }
 
     /// Draws a labeled bar for the rates of each series.
-    fn draw_bars(&self, area: &Area<'_>, rates: &[Vec<f64>]) -> Result<()> {
-        let (left, right) = (170, area.dim_in_pixel().0 as i32 - 70);
+    fn draw_bars(area: &Area<'_>, series: &[&Series], rates: &[Vec<f64>]) -> Result<()> {
+        let (left, right) = (186, area.dim_in_pixel().0 as i32 - 70);
         let (_, greatest) = range(rates.concat());
         let x = |rate: f64| left + (rate / greatest * f64::from(right - left)) as i32;
-        for ((series, rates), row) in self.series.iter().zip(rates).zip(0..) {
+        for ((series, rates), row) in series.iter().zip(rates).zip(0..) {
             let (y, (min, max)) = (BAR_HEIGHT as i32 * row + 14, range(rates.iter().copied()));
             let corners = [(left, y - 10), (x(median(rates)), y + 10)];
             area.draw(&Rectangle::new(corners, series.meaning.style().0.filled()))?;
@@ -152,8 +153,8 @@ impl Chart {
 
     /// Draws two axes, and a curve for each series.
     fn draw_plot(
-        &self,
         area: &Area<'_>,
+        series: &[&Series],
         x: &Axis<'_>,
         y_label: &str,
         curves: &[Curve],
@@ -176,7 +177,7 @@ impl Chart {
         text(area, x.label, ((left + right) / 2, bottom + 34), HPos::Center)?;
         let upward = font(HPos::Center).transform(FontTransform::Rotate270);
         area.draw(&Text::new(y.label, (22, (top + bottom) / 2), upward))?;
-        for (curve, series) in curves.iter().zip(self.series) {
+        for (curve, series) in curves.iter().zip(series) {
             let color = series.meaning.style().0;
             line(area, curve.line.iter().copied().map(pixel), color.stroke_width(2))?;
             for (at, rounds) in &curve.markers {

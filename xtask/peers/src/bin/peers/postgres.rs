@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use peers::{duration, flag};
 use serde_json::Value;
 use testbed::{Latencies, cluster::wait_for};
@@ -17,6 +17,8 @@ use crate::servers::{self, NODES, Servers, stdout};
 
 /// The id of the user and group `nobody`. PostgreSQL refuses to run as root.
 const NOBODY: u32 = 65534;
+/// The time allowed for `pgbench` to connect, which counts toward its `--time`.
+const CONNECT_TIME: Duration = Duration::from_millis(500);
 /// The settings that differ from the defaults.
 const SETTINGS: &str = "
 listen_addresses = '127.0.0.1'
@@ -140,7 +142,9 @@ impl Postgres {
         let mut pgbench = self.command("pgbench");
         pgbench.args(["--no-vacuum", "--protocol=prepared", "--file=script.sql", "--log"]);
         pgbench.args(["--log-prefix=times", "--client", &flag::<String>("--clients")?]);
-        stdout(pgbench.arg(format!("--time={}", (warmup + time).as_secs_f64().ceil())))?;
+        stdout(
+            pgbench.arg(format!("--time={}", (CONNECT_TIME + warmup + time).as_secs_f64().ceil())),
+        )?;
         let mut files = fs::read_dir(&self.dir)?.flatten();
         let log = files.find(|file| file.file_name().to_string_lossy().starts_with("times."));
         // The time at which each transaction ended, and its latency.
@@ -154,14 +158,15 @@ impl Postgres {
             let end = Duration::from_secs(seconds) + Duration::from_micros(micros);
             samples.push((end, Duration::from_micros(latency)));
         }
-        let first = samples.iter().map(|(end, latency)| end.saturating_sub(*latency)).min();
-        let start = first.unwrap_or_default() + warmup;
+        // The end of the run is when the last transaction began.
+        let begins = samples.iter().map(|(end, latency)| end.saturating_sub(*latency));
+        let (first, stop) = begins.clone().min().zip(begins.max()).context("no transaction")?;
+        let start = stop.saturating_sub(time).max(first);
         samples.retain(|(end, _)| *end >= start);
         // As in `testbed::measure`, transactions that end late count toward latency only.
-        let completed = samples.iter().filter(|(end, _)| *end < start + time).count();
-        ensure!(completed > 0, "no transaction ended after the warm-up");
+        let completed = samples.iter().filter(|(end, _)| *end < stop).count();
         let mut report = Latencies::new(samples.iter().map(|sample| sample.1).collect()).to_json();
-        report["per_second"] = (completed as f64 / time.as_secs_f64()).into();
+        report["per_second"] = (completed as f64 / (stop - start).as_secs_f64()).into();
         Ok(report)
     }
 }
