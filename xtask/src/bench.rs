@@ -18,7 +18,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use charts::CHARTS;
 use serde_json::{Value, json};
-use topics::{ROUNDS, TOPICS, Topic, WITHOUT};
+use topics::{ROUNDS, SIMULATION, TOPICS, Topic, WITHOUT};
 
 use crate::{
     Workspace,
@@ -83,6 +83,9 @@ fn build(workspace: &Workspace, plans: &[Plan<'_>]) -> Result<()> {
     if features.contains(&None) || features.contains(&Some("stack")) {
         build(root, target, &["--package", "synod", "--bin", "synod"])?;
     }
+    if plans.iter().flat_map(|plan| &plan.sides).any(|side| side.1 == SIMULATION) {
+        build(root, target, &["--package", "testkit", "--example", "scale"])?;
+    }
     let features = Vec::from_iter(features.into_iter().flatten()).join(",");
     if !features.is_empty() {
         build(&root.join("xtask/peers"), &target.join("peers"), &["--features", &features])?;
@@ -95,12 +98,16 @@ fn measure_once(target: &Path, folder: &Path, topic: &Topic, arguments: &[&str])
     let synod = target.join("release/synod");
     let peer = topic.program.map(|(name, _)| target.join("peers/release").join(name));
     let mut program = isolated(peer.as_ref().unwrap_or(&synod));
-    match peer {
-        Some(_) => program.arg("--synod").arg(synod),
-        None => program.args(["bench", "--output", "json"]),
+    match (arguments, peer) {
+        ([SIMULATION, flags @ ..], _) => {
+            program = isolated(&target.join("release/examples/scale"));
+            program.args(flags)
+        }
+        (_, Some(_)) => program.arg("--synod").arg(synod).args(arguments),
+        (_, None) => program.args(["bench", "--output", "json"]).args(arguments),
     };
     // The system's temporary folder may be in memory.
-    let output = program.args(arguments).env("TMPDIR", folder).output()?;
+    let output = program.env("TMPDIR", folder).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     let report: Value = serde_json::from_slice(&output.stdout)?;
     let figures = topic.columns.iter().map(|field| {
@@ -135,11 +142,13 @@ impl<'a> Plan<'a> {
                 grids.retain(has_value);
             }
         }
+        // A simulation is deterministic, and nothing disturbs its virtual time.
+        let is_simulated = topic.sides.iter().all(|side| side.1 == SIMULATION);
         for case in grids.iter().flat_map(|grid| combinations(grid, &overrides)) {
             let duration = humantime::parse_duration(value_of(&case, "--duration")?);
             let (duration, rounds) = (duration.context("--duration")?, rounds(&case)?);
             ensure!(
-                !writes_page || (rounds >= MIN_ROUNDS && duration >= MIN_DURATION),
+                !writes_page || is_simulated || (rounds >= MIN_ROUNDS && duration >= MIN_DURATION),
                 "--write needs at least {MIN_ROUNDS} rounds of at least {MIN_DURATION:?}"
             );
             if !cases.contains(&case) {

@@ -5,16 +5,20 @@ mod draw;
 use plotters::style::RGBColor;
 
 /// What a color means, in all charts. A marker or a label repeats it for those who see no color.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 enum Meaning {
     /// Synod, with each request in one group.
     OneGroup,
     /// Synod, with transactions that span two groups.
     TwoGroups,
-    /// The same with classic two-phase commit.
+    /// Synod, with both kinds of transactions.
+    Mixed,
+    /// Synod across groups with classic two-phase commit.
     Classic,
     /// Another system.
     Peer,
+    /// A rate in proportion to the number of groups.
+    Ideal,
 }
 
 impl Meaning {
@@ -23,6 +27,8 @@ impl Meaning {
         match self {
             Self::OneGroup => (RGBColor(30, 130, 220), &[(-4, -4), (4, -4), (4, 4), (-4, 4)]),
             Self::TwoGroups => (RGBColor(220, 100, 0), &[(0, -6), (6, 4), (-6, 4)]),
+            Self::Mixed => (RGBColor(0, 158, 115), &[(-5, -2), (0, -6), (5, -2), (3, 5), (-3, 5)]),
+            Self::Ideal => (RGBColor(0, 0, 0), &[]),
             Self::Classic => (RGBColor(204, 121, 167), &[(0, -6), (5, 0), (0, 6), (-5, 0)]),
             Self::Peer => (RGBColor(135, 135, 135), &[(0, 6), (6, -4), (-6, -4)]),
         }
@@ -45,6 +51,8 @@ pub(super) struct Chart {
 struct Series {
     /// The compared system, by its name in `Topic::sides`.
     side: &'static str,
+    /// A filter like that of a panel, which selects among the panel's rows.
+    filter: &'static str,
     label: &'static str,
     meaning: Meaning,
 }
@@ -60,11 +68,28 @@ enum Kind {
 }
 
 const ONE_GROUP: Series =
-    Series { side: "one-group", label: "one group", meaning: Meaning::OneGroup };
+    Series { side: "one-group", filter: "", label: "one group", meaning: Meaning::OneGroup };
 const TWO_GROUPS: Series =
-    Series { side: "two-groups", label: "two groups", meaning: Meaning::TwoGroups };
-const CLASSIC: Series =
-    Series { side: "classic", label: "two groups, classic 2PC", meaning: Meaning::Classic };
+    Series { side: "two-groups", filter: "", label: "two groups", meaning: Meaning::TwoGroups };
+const CLASSIC: Series = Series {
+    side: "classic",
+    filter: "",
+    label: "two groups, classic 2PC",
+    meaning: Meaning::Classic,
+};
+const BY_GROUPS: Kind =
+    Kind::Lines { flag: "groups", x_label: "groups", y_label: "transactions per second" };
+const BY_KEYS: &[(&str, &str)] = &[("uniform keys", "zipf=0"), ("Zipf 0.99", "zipf=0.99")];
+
+/// Returns a series for each share of transactions across groups, and the ideal line.
+const fn by_cross(side: &'static str) -> [Series; 4] {
+    [
+        Series { side, filter: "cross=0", label: "none across groups", meaning: Meaning::OneGroup },
+        Series { side, filter: "cross=10", label: "10 % across groups", meaning: Meaning::Mixed },
+        Series { side, filter: "cross=100", label: "all across groups", ..TWO_GROUPS },
+        Series { side, filter: "cross=0", label: "ideal", meaning: Meaning::Ideal },
+    ]
+}
 
 pub(super) const CHARTS: &[Chart] = &[
     Chart {
@@ -78,7 +103,7 @@ pub(super) const CHARTS: &[Chart] = &[
         ],
         series: &[
             Series { side: "synod", label: "Synod, one group", ..ONE_GROUP },
-            Series { side: "etcd", label: "etcd", meaning: Meaning::Peer },
+            Series { side: "etcd", filter: "", label: "etcd", meaning: Meaning::Peer },
         ],
     },
     Chart {
@@ -93,7 +118,7 @@ pub(super) const CHARTS: &[Chart] = &[
         series: &[
             Series { label: "Synod, one group", ..ONE_GROUP },
             Series { label: "Synod, two groups", ..TWO_GROUPS },
-            Series { side: "postgres", label: "PostgreSQL", meaning: Meaning::Peer },
+            Series { side: "postgres", filter: "", label: "PostgreSQL", meaning: Meaning::Peer },
         ],
     },
     Chart {
@@ -119,6 +144,22 @@ pub(super) const CHARTS: &[Chart] = &[
             ("2 ms round trip", "clients=64 round-trip=2ms"),
         ],
         series: &[ONE_GROUP, TWO_GROUPS, CLASSIC],
+    },
+    Chart {
+        topic: "scale",
+        file: "scale.svg",
+        title: "Scale-out of real processes, each limited by its link",
+        kind: BY_GROUPS,
+        panels: BY_KEYS,
+        series: &by_cross("real"),
+    },
+    Chart {
+        topic: "scale-sim",
+        file: "scale-sim.svg",
+        title: "Scale-out of simulated machines, each limited by its CPU",
+        kind: BY_GROUPS,
+        panels: BY_KEYS,
+        series: &by_cross("simulated"),
     },
     Chart {
         topic: "contention",

@@ -21,6 +21,8 @@ pub(super) struct Topic {
 pub(super) const ROUNDS: &str = "--rounds";
 /// The flag for a side that a grid leaves out.
 pub(super) const WITHOUT: &str = "--without";
+/// The arguments of a side that runs the example `scale` of `testkit` instead of the topic's program.
+pub(super) const SIMULATION: &str = "simulation";
 
 const PEERS: Option<(&str, &str)> = Some(("peers", "stack"));
 const FAULTS: Option<(&str, &str)> = Some(("faults", "stack"));
@@ -79,6 +81,53 @@ pub(super) const TOPICS: &[Topic] = &[
         ],
         columns: WITH_CPU,
         ratios: RATE_AND_LATENCY,
+    },
+    Topic {
+        name: "span",
+        program: None,
+        sides: &[("synod", "txn --groups 8 --cross 100 --writes 8 --keys 1000000")],
+        grids: &[
+            "--round-trip 2ms --clients 1 --span 1,2,4,8 --warmup 0.5s --duration 5s --rounds 3",
+            "--round-trip 0ms --clients 64 --span 1,2,4,8 --warmup 0.5s --duration 5s --rounds 3",
+        ],
+        columns: WITH_CPU,
+        ratios: &[],
+    },
+    Topic {
+        name: "scale",
+        program: None,
+        sides: &[("real", "txn"), ("simulated", SIMULATION)],
+        grids: &[
+            "--zipf 0,0.99 --cross 0 --groups 1,2,4,8 --bandwidth 128KiB --clients-per-group 16 \
+             --keys 1000000 --warmup 1s --duration 5s --rounds 3",
+            "--zipf 0 --cross 10,100 --groups 2,4,8 --bandwidth 128KiB --clients-per-group 16 \
+             --keys 1000000 --warmup 1s --duration 5s --rounds 3",
+            "--zipf 0.99 --cross 10 --groups 2,8 --bandwidth 128KiB --clients-per-group 16 \
+             --keys 1000000 --warmup 1s --duration 5s --rounds 3",
+        ],
+        columns: &["per_second", "p50_ms", "busiest_link_percent", "cpu_percent"],
+        ratios: RATE,
+    },
+    Topic {
+        name: "scale-sim",
+        program: None,
+        sides: &[("simulated", SIMULATION)],
+        grids: &[
+            "--zipf 0,0.99 --cross 0 --groups 1,2,4,8,16,32,64 --clients-per-group 128 \
+             --keys 1000000 --warmup 100ms --duration 100ms --rounds 1",
+            "--zipf 0,0.99 --cross 10,100 --groups 2,4,16,64 --clients-per-group 128 \
+             --keys 1000000 --warmup 100ms --duration 100ms --rounds 1",
+        ],
+        columns: &[
+            "per_second",
+            "per_second_per_group",
+            "p50_ms",
+            "p99_ms",
+            "hottest_group_percent",
+            "cpu_percent",
+            "shardmaster_cpu_percent",
+        ],
+        ratios: &[],
     },
     Topic {
         name: "contention",

@@ -10,7 +10,7 @@ fn simulate(groups: u32, bandwidth: u64, duration: Duration) -> [f64; 3] {
     let (clients_per_group, warmup) = (64, duration / 2);
     let report =
         Benchmark { groups, clients_per_group, mix, bandwidth, warmup, duration, seed: 1 }.run();
-    ["per_second", "busiest_cpu_percent", "busiest_link_percent"]
+    ["per_second", "cpu_percent", "busiest_link_percent"]
         .map(|name| report[name].as_f64().expect("a number"))
 }
 

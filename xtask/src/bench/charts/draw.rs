@@ -66,6 +66,7 @@ impl<'a> Axis<'a> {
     fn at(label: &'a str, ticks: impl IntoIterator<Item = f64>) -> Self {
         // Rounding to `f32` prints 0.30000000000000004 as 0.3.
         let text = |tick: f64| match tick {
+            1e6.. => format!("{} M", (tick / 1e6) as f32),
             1e3.. => format!("{} k", (tick / 1e3) as f32),
             _ => (tick as f32).to_string(),
         };
@@ -96,7 +97,7 @@ impl Chart {
             area.draw(&Text::new(self.title, (16, 14), ("sans-serif", 21, FontStyle::Bold)))?;
             let legend = area.margin(TITLE_HEIGHT, 0, 16, 0).split_evenly((1, 4));
             for (area, series) in legend.iter().zip(self.series).filter(|_| legend_height > 0) {
-                line(area, [(0, 14), (30, 14)], series.meaning.style().0.stroke_width(2))?;
+                line(area, [(0, 14), (30, 14)], stroke(series.meaning))?;
                 marker(area, (15, 14), series.meaning)?;
                 text(area, series.label, (38, 14), HPos::Left)?;
             }
@@ -122,8 +123,8 @@ impl Chart {
                 Self::draw_bars(area, &series, &rates.collect::<Result<Vec<_>>>()?)
             }
             Kind::Lines { flag, x_label, y_label } => {
-                let curves =
-                    sides.map(|side| rates(rows, side, flag)).collect::<Result<Vec<_>>>()?;
+                let curves = series.iter().map(|series| rates(rows, series, flag));
+                let curves = curves.collect::<Result<Vec<_>>>()?;
                 let x_axis = Axis::at(x_label, curves[0].line.iter().map(|(x, _)| *x));
                 Self::draw_plot(area, &series, &x_axis, y_label, &curves)
             }
@@ -178,11 +179,10 @@ impl Chart {
         let upward = font(HPos::Center).transform(FontTransform::Rotate270);
         area.draw(&Text::new(y.label, (22, (top + bottom) / 2), upward))?;
         for (curve, series) in curves.iter().zip(series) {
-            let color = series.meaning.style().0;
-            line(area, curve.line.iter().copied().map(pixel), color.stroke_width(2))?;
+            line(area, curve.line.iter().copied().map(pixel), stroke(series.meaning))?;
             for (at, rounds) in &curve.markers {
                 let (min, max) = range(rounds.iter().copied());
-                line(area, [pixel((*at, min)), pixel((*at, max))], color.stroke_width(2))?;
+                line(area, [pixel((*at, min)), pixel((*at, max))], stroke(series.meaning))?;
                 marker(area, pixel((*at, median(rounds))), series.meaning)?;
             }
         }
@@ -206,6 +206,11 @@ fn line(
     Ok(area.draw(&PathElement::new(Vec::from_iter(at), style))?)
 }
 
+/// Returns the style of a line. The ideal one is thin, so that it hides no line that follows it.
+fn stroke(meaning: Meaning) -> ShapeStyle {
+    meaning.style().0.stroke_width(if meaning == Meaning::Ideal { 1 } else { 2 })
+}
+
 fn marker(area: &Area<'_>, (x, y): (i32, i32), meaning: Meaning) -> Result<()> {
     let (color, corners) = meaning.style();
     let corners = Vec::from_iter(corners.iter().map(|corner| (x + corner.0, y + corner.1)));
@@ -219,12 +224,16 @@ fn matches(row: &Value, filter: &str) -> bool {
         .all(|(flag, value)| row[flag] == value)
 }
 
-/// Returns the rate of one side against the value of `flag`.
-fn rates(rows: &[&Value], side: &str, flag: &str) -> Result<Curve> {
+/// Returns the rate of one series against the value of `flag`.
+fn rates(rows: &[&Value], series: &Series, flag: &str) -> Result<Curve> {
     let mut curve = Curve::default();
-    for row in rows {
-        let x = row[flag].as_str().with_context(|| format!("a row lacks --{flag}"))?.parse()?;
-        let rates = rounds(row, side, "per_second")?;
+    for row in rows.iter().filter(|row| matches(row, series.filter)) {
+        let x: f64 =
+            row[flag].as_str().with_context(|| format!("a row lacks --{flag}"))?.parse()?;
+        let rates = match (series.meaning, curve.line.first()) {
+            (Meaning::Ideal, Some((first_x, first_rate))) => vec![first_rate * x / first_x],
+            _ => rounds(row, series.side, "per_second")?,
+        };
         curve.line.push((x, median(&rates)));
         curve.markers.push((x, rates));
     }

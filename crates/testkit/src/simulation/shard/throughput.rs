@@ -66,8 +66,7 @@ pub struct Measurement {
 }
 
 impl Benchmark {
-    /// Returns `per_second`, `attempts_per_commit`, the latency distribution, and how busy the
-    /// nodes were.
+    /// Returns a report like that of `synod bench`. Its `cpu_percent` is that of the busiest node.
     ///
     /// # Panics
     ///
@@ -95,6 +94,7 @@ impl Benchmark {
         let (commits, seconds) = (latencies.len() as f64, self.duration.as_secs_f64());
         let mut report = Latencies::new(latencies).to_json();
         report["per_second"] = (commits / seconds).into();
+        report["per_second_per_group"] = (commits / seconds / f64::from(self.groups)).into();
         report["attempts_per_commit"] = (attempts as f64 / commits).into();
         report["hottest_group_percent"] = keys.hottest_group_percent().into();
         // The busiest CPU of the shardmaster and of each group.
@@ -109,9 +109,7 @@ impl Benchmark {
         }
         report["server_cpu_us_per_op"] = (total_cpu.as_secs_f64() * 1e6 / commits).into();
         report["busiest_link_percent"] = link.into();
-        report["busiest_cpu_percent"] = cpus.iter().copied().fold(0.0, f64::max).into();
-        report["mean_leader_cpu_percent"] =
-            (cpus[1..].iter().sum::<f64>() / f64::from(self.groups)).into();
+        report["cpu_percent"] = cpus.iter().copied().fold(0.0, f64::max).into();
         report["shardmaster_cpu_percent"] = cpus[0].into();
         report
     }
