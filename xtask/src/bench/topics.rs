@@ -100,7 +100,7 @@ pub(super) const TOPICS: &[Topic] = &[
         grids: &[
             "--zipf 0,0.99 --cross 0 --groups 1,2,4,8 --bandwidth 128KiB --clients-per-group 16 \
              --keys 1000000 --warmup 1s --duration 5s --rounds 3",
-            "--zipf 0 --cross 10,100 --groups 2,4,8 --bandwidth 128KiB --clients-per-group 16 \
+            "--zipf 0 --cross 10,100 --groups 2,8 --bandwidth 128KiB --clients-per-group 16 \
              --keys 1000000 --warmup 1s --duration 5s --rounds 3",
             "--zipf 0.99 --cross 10 --groups 2,8 --bandwidth 128KiB --clients-per-group 16 \
              --keys 1000000 --warmup 1s --duration 5s --rounds 3",

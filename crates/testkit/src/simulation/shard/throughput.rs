@@ -22,7 +22,8 @@ use crate::simulation::sim_cluster::reliable_plan;
 /// batches are so large that the other two hardly count.
 const CPU_COSTS: CpuCosts = CpuCosts {
     // With `--groups 2 --cross 100` a leader needs 46 us for a transaction, and a follower 12 us.
-    // The difference is for two requests: the prepare and the decision.
+    // The difference is for two requests: the prepare and the decision. This overrates a request of
+    // a one-group transaction, for which the difference is about 5 us.
     client_request: Duration::from_micros(17),
     // A follower needs those 12 us for 330 bytes, and about as much for the 590 bytes of a
     // transaction with `--groups 1`.
