@@ -23,10 +23,10 @@ struct Flags {
     /// Use this many keys.
     #[arg(long, default_value_t = 1_000_000)]
     keys: u64,
-    /// Draw keys from a Zipf distribution with this exponent.
+    /// Select keys from a Zipf distribution with this exponent.
     #[arg(long, default_value_t = 0.0)]
     zipf: f64,
-    /// Let each node send this much in a second.
+    /// Allow each node to send this much in a second.
     #[arg(long, default_value = "1GiB")]
     bandwidth: ByteSize,
     /// Run for this long before measuring.

@@ -121,7 +121,7 @@ pub(crate) struct BenchFlags {
     /// Write this many keys in each transaction [default: 2].
     #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..=64))]
     writes: Option<u8>,
-    /// Draw the keys of transactions from a Zipf distribution with this exponent [default: 0, which
+    /// Select the keys of transactions from a Zipf distribution with this exponent [default: 0, which
     /// is uniform; 0.99 for the workload `contended`].
     #[arg(long, value_name = "EXPONENT")]
     zipf: Option<f64>,
@@ -135,7 +135,7 @@ pub(crate) struct BenchFlags {
     #[arg(long, env = "SYNOD_ROUND_TRIP", default_value = "0ms")]
     #[arg(value_name = "DURATION", value_parser = parse_duration)]
     round_trip: Duration,
-    /// Let each node send this much in a second, such as 256KiB, over all its connections together.
+    /// Allow each node to send this much per second, such as 256KiB, over all its connections.
     #[arg(long, env = "SYNOD_BANDWIDTH", value_name = "SIZE", value_parser = parse_size)]
     bandwidth: Option<u64>,
     /// Run primary and backup without a log.
