@@ -125,7 +125,7 @@ pub(super) const TOPICS: &[Topic] = &[
         name: "restart",
         program: FAULTS,
         sides: &[("synod", "--event restart")],
-        grids: &["--keys 10000,1000000 --duration 5s --rounds 3"],
+        grids: &["--keys 10000,500000 --duration 5s --rounds 3"],
         columns: WAITS,
         ratios: &[],
     },
@@ -135,14 +135,6 @@ pub(super) const TOPICS: &[Topic] = &[
         sides: &[("synod", "--side synod"), ("omnipaxos", "--side omnipaxos")],
         grids: &["--replicas 3 --window 1,100 --batch 1 --size 64B --duration 5s --rounds 3"],
         columns: &["per_second", "messages_per_entry"],
-        ratios: RATE,
-    },
-    Topic {
-        name: "swaps",
-        program: Some(("swaps", "swaps")),
-        sides: &[("raft", "--side raft"), ("redb", "--side redb"), ("synod", "--side synod")],
-        grids: &["--clients 64 --warmup 0.5s --duration 5s --rounds 3"],
-        columns: RATE_AND_LATENCY,
         ratios: RATE,
     },
 ];

@@ -16,12 +16,14 @@ use serde_json::Value;
 use shardmaster::{Change, ShardId};
 use synod::Client;
 use testbed::{Connections, Latencies, REPLICAS, Testbed, Topology, cluster, measure};
+use tokio::task::JoinSet;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
-/// The number of keys in one of the requests that fill the store.
+/// The number of clients that fill the store, and of keys that each writes at once.
+const FILLERS: usize = 16;
 const FILL_BATCH_KEYS: usize = 1000;
 /// The time for which the client writes before each kill.
 const TIME_BETWEEN_KILLS: Duration = Duration::from_millis(300);
@@ -43,12 +45,12 @@ fn main() -> Result<()> {
         testbed.reconnect();
         let key = |number| Bytes::from(format!("key-{number:08}"));
         let keys = Vec::from_iter((0..flag::<u64>("--keys")?).map(key));
-        let mut filler = client(&testbed, 0);
-        for batch in keys.chunks(FILL_BATCH_KEYS) {
-            filler.put_batch(batch.iter().map(|key| (key.clone(), VALUE)).collect()).await?;
-        }
+        fill(&testbed, &keys).await?;
         match &event[..] {
-            "failover" => measure_waits(async || fail_over(&mut testbed, &mut filler).await).await,
+            "failover" => {
+                let mut client = client(&testbed, 0);
+                measure_waits(async || fail_over(&mut testbed, &mut client).await).await
+            }
             "restart" => measure_waits(async || restart(&mut testbed).await).await,
             _ => measure_other_clients(&mut testbed, keys, event == "move").await,
         }
@@ -57,6 +59,21 @@ fn main() -> Result<()> {
 
 fn client(testbed: &Testbed, seed: u64) -> Client {
     Client::new(&testbed.connections.clone().into(), seed, cluster::TIMEOUT)
+}
+
+async fn fill(testbed: &Testbed, keys: &[Bytes]) -> Result<()> {
+    let mut fillers = JoinSet::new();
+    for (share, seed) in keys.chunks(keys.len() / FILLERS + 1).zip(0..) {
+        let pairs = Vec::from_iter(share.iter().map(|key| (key.clone(), VALUE)));
+        let mut client = client(testbed, seed);
+        fillers.spawn_local(async move {
+            for batch in pairs.chunks(FILL_BATCH_KEYS) {
+                client.put_batch(batch.to_vec()).await?;
+            }
+            Ok(())
+        });
+    }
+    fillers.join_all().await.into_iter().collect()
 }
 
 /// Repeats an event that returns how long a client has waited, and reports the distribution.
