@@ -16,7 +16,7 @@ use testbed::{Partition, Processes, REPLICAS, Recorder, Workload, cluster};
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, SYNOD, assert_fails, assert_ok, exit_code, stderr, stdout,
-    tempdir, wait_until,
+    tempdir, wait_for_large_store, wait_until,
 };
 
 #[path = "../../examples/quickstart.rs"]
@@ -87,6 +87,7 @@ fn assert_demo_matches_docs(dir: &Path, flags: &str, page: &str, session: &str) 
 
 #[test]
 fn sharded_demo_matches_readme() {
+    let _turn = wait_for_large_store();
     let dir = tempdir();
     assert_demo_matches_docs(dir.path(), "--store shard", "README.md", "demo");
     assert_cleaned_up(dir.path());
@@ -141,14 +142,18 @@ fn demo_opens_shell_after_verdict() {
 
 #[test]
 fn shard_moves_and_node_leaves_at_prompt_of_sharded_demo() {
+    let _turn = wait_for_large_store();
     let dir = tempdir();
     let variables = [("TMPDIR", dir.path().to_str().expect("UTF-8"))];
     let arguments = "demo --clients 2 --pause 100ms";
     let Some(mut demo) = BackgroundProcess::start_on_terminal(arguments, &variables) else {
         return;
     };
-    demo.wait_for_output("formed group 2");
-    demo.wait_for_output("synod> ");
+    // Each step has its own time limit.
+    let steps = ["run on nodes", "for good", "replaced", "formed group 2", "moved to", "restarted"];
+    for text in steps.into_iter().chain(["took over", "synod> "]) {
+        demo.wait_for_output(text);
+    }
     let moves = [2, 1].map(|gid| format!("cluster move --shard 0 --group {gid} --wait"));
     for line in moves.iter().map(String::as_str).chain(["node remove 5", "node list"]) {
         demo.send_input(&format!("{line}\r"));
