@@ -19,8 +19,10 @@ use crate::{
     state_machine::Codec,
 };
 
-const MIN_BACKOFF: Duration = Duration::from_millis(5);
-const MAX_BACKOFF: Duration = Duration::from_millis(200);
+/// The first pause between two attempts.
+pub const MIN_BACKOFF: Duration = Duration::from_millis(2);
+/// The longest pause between two attempts.
+pub const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
 /// One attempt to deliver a request, for the caller of the clerk to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -121,6 +123,36 @@ impl LeaderHints {
     }
 }
 
+/// The growing pauses between the attempts of one request, from [`MIN_BACKOFF`] to [`MAX_BACKOFF`].
+#[derive(Clone, Copy, Debug)]
+pub struct Backoff(Duration);
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self(MIN_BACKOFF)
+    }
+}
+
+impl Backoff {
+    /// Returns the pause after a server has refused the request for now. It doubles each time, to
+    /// relieve that server.
+    pub fn after_refusal(&mut self, rng: &mut Rng) -> Duration {
+        self.next(self.0, rng)
+    }
+
+    /// Returns the pause after an attempt that found no leader. It grows by an eighth each time, so
+    /// that a client waits little longer than the election takes.
+    pub fn after_failure(&mut self, rng: &mut Rng) -> Duration {
+        self.next(self.0 / 8, rng)
+    }
+
+    fn next(&mut self, growth: Duration, rng: &mut Rng) -> Duration {
+        let pause = rng.between(self.0 / 2, self.0);
+        self.0 = (self.0 + growth).min(MAX_BACKOFF);
+        pause
+    }
+}
+
 /// The session, leader hint and retry state of one client, which has one request in flight.
 #[derive(Clone, Debug)]
 pub struct Clerk {
@@ -138,7 +170,7 @@ pub struct Clerk {
     bytes: Bytes,
     /// Whether an attempt of the current command ended with an unknown outcome.
     may_have_applied: bool,
-    backoff: Duration,
+    backoff: Backoff,
     rng: Rng,
     hints: LeaderHints,
 }
@@ -165,7 +197,7 @@ impl Clerk {
             kind: RequestKind::Query,
             bytes: Bytes::new(),
             may_have_applied: false,
-            backoff: MIN_BACKOFF,
+            backoff: Backoff::default(),
             rng,
             hints: LeaderHints::default(),
         }
@@ -218,7 +250,7 @@ impl Clerk {
     fn start(&mut self, kind: RequestKind, bytes: Bytes) -> Attempt {
         (self.kind, self.bytes) = (kind, bytes);
         self.may_have_applied = false;
-        self.backoff = MIN_BACKOFF;
+        self.backoff = Backoff::default();
         self.attempt(Duration::ZERO)
     }
 
@@ -268,7 +300,7 @@ impl Clerk {
                 }
             }
             AttemptResult::Error(RequestError::Busy) => {
-                let delay = self.next_backoff();
+                let delay = self.backoff.after_refusal(&mut self.rng);
                 NextStep::Retry(self.attempt(delay))
             }
             AttemptResult::Error(RequestError::OutcomeUnknown) | AttemptResult::NoReply => {
@@ -347,13 +379,7 @@ impl Clerk {
 
     fn try_next_server(&mut self) -> NextStep {
         self.server_index = (self.server_index + 1) % self.servers.len();
-        let delay = self.next_backoff();
+        let delay = self.backoff.after_failure(&mut self.rng);
         NextStep::Retry(self.attempt(delay))
-    }
-
-    fn next_backoff(&mut self) -> Duration {
-        let delay = self.rng.between(self.backoff / 2, self.backoff);
-        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
-        delay
     }
 }

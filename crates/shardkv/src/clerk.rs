@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bytes::Bytes;
 use paxosrsm::{
     ClientId, Codec, Members, RequestError, SeqNum,
-    clerk::{AttemptResult, LeaderHints},
+    clerk::{AttemptResult, Backoff, LeaderHints, MAX_BACKOFF, MIN_BACKOFF},
 };
 use protocol::{NodeId, Rng};
 use shardmaster::{ConfigNum, Gid, GroupInfo, ShardId, ShardMap};
@@ -18,11 +18,6 @@ use crate::{
     Command, MAX_PARTICIPANTS, Map, MiniTransaction, ParticipantCommand, Query, QueryResult,
     Response, StartTimestamp, TxnId, TxnStart, command::WrongGroup,
 };
-
-/// The initial backoff between attempts.
-const MIN_BACKOFF: Duration = Duration::from_millis(2);
-/// The backoff doubles up to this limit.
-const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How many times one request is redirected to the old owner of a migrating shard. After that, the
 /// request waits at the new owner, and tries the old one only once in this many attempts.
@@ -117,7 +112,7 @@ pub struct PendingRequest {
     may_have_applied: bool,
     /// Whether a new map was requested because the cached one has the keys in several groups.
     has_rechecked_map: bool,
-    backoff: Duration,
+    backoff: Backoff,
     /// Attempts that ended without a result or a usable leader hint.
     failed_attempts: usize,
     /// How many times the new owner did not have the shard yet.
@@ -334,7 +329,7 @@ impl Clerk {
             is_id_assigned_by_clerk,
             may_have_applied: false,
             has_rechecked_map: false,
-            backoff: MIN_BACKOFF,
+            backoff: Backoff::default(),
             failed_attempts: 0,
             redirects: 0,
             last_wrong_group: None,
@@ -560,14 +555,8 @@ impl Clerk {
 
     /// Retries the request after a backoff.
     fn retry(&mut self, pending: &mut PendingRequest) -> Step {
-        let delay = self.next_backoff(pending);
+        let delay = pending.backoff.after_refusal(&mut self.rng);
         self.attempt(pending, delay)
-    }
-
-    fn next_backoff(&mut self, pending: &mut PendingRequest) -> Duration {
-        let delay = self.rng.between(pending.backoff / 2, pending.backoff);
-        pending.backoff = (pending.backoff * 2).min(MAX_BACKOFF);
-        delay
     }
 
     fn shards_of(&self, pending: &PendingRequest) -> Vec<ShardId> {
@@ -640,7 +629,7 @@ impl Clerk {
         if wrong_group.config > cached_config
             || (wrong_group.config == cached_config && wrong_group.previous_owner == Gid::NONE)
         {
-            return Step::FetchMap(cached_config, self.next_backoff(pending));
+            return Step::FetchMap(cached_config, pending.backoff.after_refusal(&mut self.rng));
         }
         // The group is behind the cached map, or still waits for the shard.
         self.retry(pending)
@@ -686,7 +675,7 @@ impl Clerk {
         // If each attempt runs into its timeout, the request has no time to try every replica
         // twice. So turn to an old owner after the first round.
         let should_redirect = should_refresh || pending.failed_attempts == members.len();
-        let delay = self.next_backoff(pending);
+        let delay = pending.backoff.after_failure(&mut self.rng);
         if should_redirect {
             self.redirect_to_next_source(pending);
         }

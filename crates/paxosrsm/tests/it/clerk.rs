@@ -92,12 +92,25 @@ fn unanswered_command_keeps_seq_at_next_server() {
 
 #[test]
 fn backoff_grows_up_to_limit() {
+    let busy = AttemptResult::Error(RequestError::Busy);
+    for (result, attempts) in [(busy, 7), (AttemptResult::Unreachable, 40)] {
+        let (mut clerk, _) = registered_clerk();
+        let delays = (0..attempts).map(|_| expect_retry(clerk.on_result(result.clone())).delay);
+        let millis: Vec<_> = delays.map(|delay| delay.as_millis()).collect();
+        assert!(millis[0] <= 2 && millis[attempts - 1] >= 50, "{millis:?}");
+        assert!(millis.iter().all(|delay| *delay <= 100), "{millis:?}");
+    }
+}
+
+#[test]
+fn pauses_are_short_while_an_election_may_last() {
     let (mut clerk, _) = registered_clerk();
-    let delays: Vec<_> =
-        (0..20).map(|_| expect_retry(clerk.on_result(AttemptResult::Unreachable)).delay).collect();
-    assert!(delays[0].as_millis() <= 5);
-    assert!(delays[19].as_millis() >= 100);
-    assert!(delays.iter().all(|delay| delay.as_millis() <= 200));
+    let mut waited = 0;
+    while waited < 150_000 {
+        let pause = expect_retry(clerk.on_result(AttemptResult::Unreachable)).delay;
+        assert!(pause.as_millis() < 40, "{pause:?} after {waited} us");
+        waited += pause.as_micros();
+    }
 }
 
 #[test]
