@@ -19,6 +19,8 @@ pub const MAX_BYTES_PER_GROUP: usize = MAX_COMMAND;
 /// The maximum bytes that a transaction reads in one group. The results are stored in the client's
 /// session, and must fit into one `Install` command when the shard migrates.
 const MAX_READ_BYTES: usize = MAX_VALUE + (4 << 10);
+/// With up to this many operations, a linear search of the writes is faster than an index.
+const MAX_UNINDEXED_OPS: usize = 16;
 /// The bytes counted for the encoding of each compare, operation or read result.
 const ENTRY_OVERHEAD: usize = 16;
 
@@ -89,7 +91,9 @@ impl Op {
         }
     }
 
-    fn size(&self) -> usize {
+    /// Returns the size of the value that the operation carries, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
         match self {
             Self::Put(value) | Self::Append(value) => value.len(),
             Self::Get | Self::Delete | Self::Add { .. } | Self::Token(_) => 0,
@@ -164,8 +168,16 @@ pub struct ReadResult {
     /// The value, or `None` if the key does not exist.
     pub value: Option<Bytes>,
     /// The version of the key's last write, or of the shard's last deletion if the key is missing.
-    /// A transaction's own uncommitted write has version 0.
+    /// A write that is not applied yet has version 0.
     pub version: Version,
+}
+
+impl ReadResult {
+    /// Returns whether the value is from a write that is not applied yet.
+    #[must_use]
+    pub fn lacks_version(&self) -> bool {
+        self.value.is_some() && self.version == Version(0)
+    }
 }
 
 /// The result of one [`Op`].
@@ -270,7 +282,10 @@ pub fn plan<'a>(
             return Err(AbortReason::CompareFailed(key.clone(), value.map(|_| version)));
         }
     }
-    let mut builder = PlanBuilder::default();
+    let count = body.ops.len();
+    let plan = Plan { writes: Vec::with_capacity(count), results: Vec::with_capacity(count) };
+    let write_index = (count > MAX_UNINDEXED_OPS).then(BTreeMap::new);
+    let mut builder = PlanBuilder { plan, write_index, bytes_read: 0 };
     for (key, op) in &body.ops {
         // A put does not depend on the stored value, so it needs no lookup.
         let stored = if matches!(op, Op::Put(_)) { (None, Version(0)) } else { lookup(key) };
@@ -281,33 +296,40 @@ pub fn plan<'a>(
 }
 
 /// Builds a [`Plan`] one operation at a time.
-#[derive(Default)]
 struct PlanBuilder {
     plan: Plan,
-    /// The index of each key in `plan.writes`.
-    write_index: BTreeMap<Bytes, usize>,
+    /// The index of each key in `plan.writes`, if the transaction is large.
+    write_index: Option<BTreeMap<Bytes, usize>>,
     bytes_read: usize,
 }
 
 impl PlanBuilder {
+    fn position(&self, key: &Bytes) -> Option<usize> {
+        match &self.write_index {
+            Some(index) => index.get(key).copied(),
+            None => self.plan.writes.iter().position(|(written, _)| written == key),
+        }
+    }
+
     fn pending_write(&self, key: &Bytes) -> Option<&Write> {
-        self.write_index.get(key).map(|index| &self.plan.writes[*index].1)
+        self.position(key).map(|index| &self.plan.writes[index].1)
     }
 
     /// Takes the key's pending write, leaving a placeholder that the caller must overwrite.
     fn take_write(&mut self, key: &Bytes) -> Option<Write> {
-        let index = *self.write_index.get(key)?;
+        let index = self.position(key)?;
         Some(std::mem::replace(&mut self.plan.writes[index].1, Write::Delete))
     }
 
     fn write(&mut self, key: &Bytes, write: Write) {
-        match self.write_index.get(key) {
-            Some(index) => self.plan.writes[*index].1 = write,
-            None => {
-                self.write_index.insert(key.clone(), self.plan.writes.len());
-                self.plan.writes.push((key.clone(), write));
-            }
+        if let Some(index) = self.position(key) {
+            self.plan.writes[index].1 = write;
+            return;
         }
+        if let Some(index) = &mut self.write_index {
+            index.insert(key.clone(), self.plan.writes.len());
+        }
+        self.plan.writes.push((key.clone(), write));
     }
 
     /// Returns the key's value including this transaction's earlier writes.
