@@ -74,21 +74,26 @@ fn plans<'a>(words: &[&'a str]) -> Result<Vec<Plan<'a>>> {
 fn build(workspace: &Workspace, plans: &[Plan<'_>]) -> Result<()> {
     let build = |root: &Path, target: &Path, arguments: &[&str]| {
         let mut cargo = cargo(root);
-        cargo.args(["build", "--release", "--target-dir"]).arg(target).args(arguments);
+        cargo.args(["build", "--target-dir"]).arg(target).args(arguments);
         run_inherited(&mut cargo)?.then_some(()).context("the build failed")
     };
     let Workspace { root, target } = workspace;
     let features = plans.iter().map(|plan| plan.topic.program.map(|(_, feature)| feature));
     let features = BTreeSet::from_iter(features);
     if features.contains(&None) || features.contains(&Some("stack")) {
-        build(root, target, &["--package", "synod", "--bin", "synod"])?;
+        build(root, target, &["--release", "--package", "synod", "--bin", "synod"])?;
     }
     if plans.iter().flat_map(|plan| &plan.sides).any(|side| side.1 == SIMULATION) {
-        build(root, target, &["--package", "testkit", "--example", "scale"])?;
+        // Virtual time is the same in every profile, so use the build of the tests.
+        build(root, target, &["--workspace", "--example", "scale"])?;
     }
     let features = Vec::from_iter(features.into_iter().flatten()).join(",");
     if !features.is_empty() {
-        build(&root.join("xtask/peers"), &target.join("peers"), &["--features", &features])?;
+        build(
+            &root.join("xtask/peers"),
+            &target.join("peers"),
+            &["--release", "--features", &features],
+        )?;
     }
     Ok(())
 }
@@ -100,7 +105,7 @@ fn measure_once(target: &Path, folder: &Path, topic: &Topic, arguments: &[&str])
     let mut program = isolated(peer.as_ref().unwrap_or(&synod));
     match (arguments, peer) {
         ([SIMULATION, flags @ ..], _) => {
-            program = isolated(&target.join("release/examples/scale"));
+            program = isolated(&target.join("debug/examples/scale"));
             program.args(flags)
         }
         (_, Some(_)) => program.arg("--synod").arg(synod).args(arguments),

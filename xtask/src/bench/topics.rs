@@ -141,7 +141,8 @@ pub(super) const TOPICS: &[Topic] = &[
         name: "sharding",
         program: None,
         sides: &[("sharded", "put --groups 1"), ("kvpaxos", "put --store kv")],
-        grids: &["--clients 256 --warmup 0.5s --duration 5s --rounds 5"],
+        // The warm-up covers the first snapshot, until which the nodes' memory grows.
+        grids: &["--clients 256 --warmup 6s --duration 5s --rounds 5"],
         columns: WITH_CPU,
         ratios: RATE,
     },

@@ -116,12 +116,15 @@ impl Workload {
         if self.flags.workload == WorkloadKind::Contended {
             let update = |txn: txn2pc::Txn| async move {
                 self.attempts.update(|count| count + 1);
+                // Equal values would hide conflicts from a commit that compares values.
+                let attempt = self.attempts.get().to_le_bytes().into_iter().cycle();
+                let value = Bytes::from_iter(attempt.take(self.value.len()));
                 for key in keys {
                     match self.flags.read {
                         Some(ReadMode::Plain) => txn.get(key.clone()).await?,
                         _ => txn.get_for_update(key.clone()).await?,
                     };
-                    txn.put(key.clone(), self.value.clone());
+                    txn.put(key.clone(), value.clone());
                 }
                 Ok(())
             };
