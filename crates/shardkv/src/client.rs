@@ -1,5 +1,6 @@
 //! The async client: runs the [`Clerk`] over real connections and renews the client id.
 
+mod decisions;
 mod master;
 
 use std::{
@@ -21,8 +22,8 @@ use tokio::{
 };
 
 use crate::{
-    AbortReason, Clerk, Compare, Group, MiniTransaction, Op, OpResult, Query, QueryResult,
-    ReadResult, Response, StartTimestamp, TxnId, TxnStart,
+    AbortReason, Clerk, Command, Compare, Group, MiniTransaction, Op, OpResult, ParticipantCommand,
+    Query, QueryResult, ReadResult, Response, StartTimestamp, TxnId, TxnStart,
     clerk::{Attempt, MAX_MAP_WAIT, PendingRequest, RefusalReason, ShardReply, ShardRequest, Step},
     participant::{Correction, wall_clock},
     session::RequestOutcome,
@@ -56,6 +57,7 @@ pub struct Connections {
     master: shardmaster::Connections,
     /// Enforces [`MAX_WAITING_CALLS`] for each node.
     waiting_calls: Arc<Mutex<crate::Map<NodeId, Arc<Semaphore>>>>,
+    batches: Arc<decisions::Batches>,
 }
 
 impl Connections {
@@ -71,7 +73,7 @@ impl Connections {
             seed,
         );
         let master = shardmaster::Connections::with_identity(network, identity, master, seed ^ 1);
-        Self { groups, master, waiting_calls: Arc::default() }
+        Self::for_node(groups, master)
     }
 
     /// Wraps the connections of a server node, which has more permissions than a client.
@@ -79,7 +81,7 @@ impl Connections {
         groups: paxosrsm::Connections<Group>,
         master: shardmaster::Connections,
     ) -> Self {
-        Self { groups, master, waiting_calls: Arc::default() }
+        Self { groups, master, waiting_calls: Arc::default(), batches: Arc::default() }
     }
 
     /// Returns the connections to the shardmaster.
@@ -364,6 +366,16 @@ impl Client {
     /// See [`Error`]. If the listed shards are in several groups, the call succeeds with
     /// [`ShardReply::Split`].
     pub async fn request(&self, request: ShardRequest) -> Result<ShardReply, Error> {
+        if let ShardRequest::Command(_, Command::Participant(command)) = &request
+            && let ParticipantCommand::Decide { decisions, can_wait: true } = command
+            && let Some(statuses) = self.decide_in_batch(decisions).await?
+        {
+            return Ok(ShardReply::Response(Response::TxnStatus(statuses)));
+        }
+        self.request_alone(request).await
+    }
+
+    async fn request_alone(&self, request: ShardRequest) -> Result<ShardReply, Error> {
         let started = self.shared.clerk().submit(request);
         self.run(started, self.deadline()).await
     }

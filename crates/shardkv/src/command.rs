@@ -20,6 +20,9 @@ use crate::{
     txn::MAX_PARTICIPANTS,
 };
 
+/// The maximum number of decisions in one [`ParticipantCommand::Decide`].
+pub const MAX_DECISIONS: usize = 256;
+
 /// A change to a group's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
 #[strum_discriminants(name(CommandKind), vis(pub(crate)), derive(Deserialize))]
@@ -61,7 +64,13 @@ pub enum ParticipantCommand {
         start: TxnStart,
     },
     /// Phase 2: applies commit or abort decisions and releases the locks.
-    Decide(Vec<Decision>),
+    Decide {
+        /// At most [`MAX_DECISIONS`] decisions, of any transactions.
+        decisions: Vec<Decision>,
+        /// Whether the transactions' outcomes are reported already. The command may then be
+        /// delayed to share a batch with others.
+        can_wait: bool,
+    },
     /// Records a no vote if the shard has not voted yet, so that a late `Prepare` cannot succeed.
     Fence {
         /// The transaction.
@@ -178,9 +187,12 @@ impl Command {
                     && body.is_within_limits()
                     && is_valid_set(participants)
             }
-            Self::Participant(ParticipantCommand::Decide(decisions)) => decisions
-                .iter()
-                .all(|decision| is_valid_id(&decision.id) && is_valid_set(&decision.participants)),
+            Self::Participant(ParticipantCommand::Decide { decisions, .. }) => {
+                let is_valid = |decision: &Decision| {
+                    is_valid_id(&decision.id) && is_valid_set(&decision.participants)
+                };
+                decisions.len() <= MAX_DECISIONS && decisions.iter().all(is_valid)
+            }
             Self::Participant(ParticipantCommand::Fence { id, participants, .. }) => {
                 is_valid_id(id) && is_valid_set(participants)
             }
@@ -259,7 +271,9 @@ pub enum Query {
     /// Reads these keys and locks them at the leader. An empty list releases the transaction's
     /// locks.
     ///
-    /// The locks are not replicated. Losing them costs at most a retry.
+    /// The locks are not replicated, and the leader does not confirm its leadership first. The
+    /// values may therefore be outdated, and the transaction must validate them. A value that is
+    /// committed but not yet applied [has no version](ReadResult::lacks_version).
     ReadForUpdate(TxnId, TxnStart, Vec<Bytes>),
     /// Checks that each `(key, exists, version)` is still current.
     Validate(Vec<(Bytes, bool, Version)>),

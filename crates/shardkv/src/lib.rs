@@ -62,8 +62,8 @@ pub use clerk::{
 };
 pub use client::{Client, Connections, Error, MAX_WAITING_CALLS, MultipleGroups};
 pub use command::{
-    Command, Decision, GroupOverview, IncomingShard, MigratorCommand, ParticipantCommand,
-    PendingMigrations, PreparedTxn, Query, QueryResult, Response, WrongGroup,
+    Command, Decision, GroupOverview, IncomingShard, MAX_DECISIONS, MigratorCommand,
+    ParticipantCommand, PendingMigrations, PreparedTxn, Query, QueryResult, Response, WrongGroup,
 };
 pub use group::{Group, OwnedShard, Phase, RetiredShard};
 pub use kvpaxos::Version;

@@ -64,7 +64,7 @@ impl StateMachine for Group {
             }
             // A full group must still release locks, hand over shards and free space.
             Command::Participant(
-                ParticipantCommand::Decide(_) | ParticipantCommand::Fence { .. },
+                ParticipantCommand::Decide { .. } | ParticipantCommand::Fence { .. },
             )
             | Command::Migrator(
                 MigratorCommand::Reconfigure(_)

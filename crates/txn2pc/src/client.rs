@@ -531,10 +531,7 @@ impl Client {
 
 /// Returns the total size of the keys and values in `body`.
 fn payload_bytes(body: &MiniTransaction) -> usize {
-    let ops = body.ops.iter().map(|(key, op)| match op {
-        Op::Put(value) | Op::Append(value) => key.len() + value.len(),
-        _ => key.len(),
-    });
+    let ops = body.ops.iter().map(|(key, op)| key.len() + op.size());
     let compares = body.compares.iter().map(|(key, compare)| match compare {
         shardkv::Compare::Value(value) => key.len() + value.len(),
         _ => key.len(),

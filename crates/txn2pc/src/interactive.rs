@@ -6,13 +6,15 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use shardkv::{
-    AbortReason, Compare, MiniTransaction, Op, OpResult, Query, QueryResult, ReadResult, ShardId,
-    ShardReply, ShardRequest, Token, TxnId, TxnStart, Version, deadline_after, plan,
+    AbortReason, Compare, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, Query, QueryResult,
+    ReadResult, ShardId, ShardReply, ShardRequest, Token, TxnId, TxnStart, Version, deadline_after,
+    plan,
 };
 use tokio::time::Instant;
 
@@ -23,6 +25,9 @@ use crate::{
 
 /// The number of failed attempts after which [`Client::run`] locks every key that it reads.
 const OPTIMISTIC_ATTEMPTS: u32 = 2;
+/// A locking read that takes longer than this has probably waited for its lock. On a network with
+/// a longer round trip, every transaction with two such reads checks its locks again.
+const LOCK_WAIT_THRESHOLD: Duration = Duration::from_millis(1);
 
 /// A running transaction, which tracks its reads and buffers its writes.
 pub struct Txn {
@@ -62,6 +67,9 @@ struct TxnState {
     /// Keys whose version the caller has seen. They are validated by version even if missing.
     version_seen_keys: BTreeSet<Bytes>,
     ops: Vec<(Bytes, Op)>,
+    /// Whether it has waited for a lock while it held others, which older transactions may have
+    /// taken meanwhile.
+    has_waited_with_locks: bool,
     /// Whether an earlier read is known to be outdated.
     is_stale: bool,
     /// Whether the buffered writes are discarded at commit.
@@ -107,10 +115,18 @@ impl Client {
     {
         let (mut start, deadline) = (self.store.txn_start(), deadline_after(self.timeout));
         let (mut attempts, mut backoff) = (0, MIN_BACKOFF);
+        let mut kept_locks = TxnState::default();
         loop {
             let txn = self.begin_with(start, Some(deadline), attempts >= OPTIMISTIC_ATTEMPTS);
+            *txn.state() = std::mem::take(&mut kept_locks);
             let body_result = body(Txn { inner: Arc::clone(&txn.inner) }).await;
             start = txn.inner.start();
+            // A commit that must fail would keep the keys locked for a round of consensus.
+            if body_result.is_ok() && Instant::now() < deadline && txn.inner.relock().await? {
+                kept_locks = txn.inner.finish().into_locks();
+                attempts += 1;
+                continue;
+            }
             let result = match body_result {
                 Ok(value) => txn.commit().await.map(|_| value),
                 Err(_) if txn.state().is_stale => {
@@ -118,7 +134,7 @@ impl Client {
                     Err(PREEMPTED)
                 }
                 // `body` may have failed because its reads were inconsistent. If they were, retry.
-                Err(error @ Error::Aborted(_)) => match txn.abort_and_validate().await {
+                Err(error @ Error::Aborted(_)) => match txn.validate_reads().await {
                     Ok(()) => return Err(error),
                     Err(Error::Aborted(_)) => Err(PREEMPTED),
                     Err(store_error) => return Err(store_error),
@@ -152,7 +168,8 @@ impl Txn {
     }
 
     /// Like [`get`](Self::get), but also locks the key, which avoids retries under contention. The
-    /// lock is best effort and expires if the transaction is idle.
+    /// lock is best effort and expires if the transaction is idle. After a change of leader the
+    /// value can be outdated, so rely on it only once the transaction has committed.
     ///
     /// # Errors
     ///
@@ -170,7 +187,34 @@ impl Txn {
     pub async fn get_stored(&self, key: impl Into<Bytes>) -> Result<ReadResult, Error> {
         let key = key.into();
         self.state().version_seen_keys.insert(key.clone());
-        self.read_cached(&key, self.inner.is_pessimistic).await
+        let read = self.read_cached(&key, self.inner.is_pessimistic).await?;
+        if !read.lacks_version() {
+            return Ok(read);
+        }
+        self.read_again_if(|read_key, _| *read_key == key).await?;
+        self.read_cached(&key, false).await
+    }
+
+    /// Repeats the selected reads as plain reads, which are linearizable and have a version. Fails
+    /// if one of them has changed.
+    async fn read_again_if(
+        &self,
+        is_selected: impl Fn(&Bytes, &ReadResult) -> bool,
+    ) -> Result<(), Error> {
+        let selected = |(key, read): (&Bytes, &ReadResult)| {
+            is_selected(key, read).then(|| (key.clone(), read.clone()))
+        };
+        let reads = Vec::from_iter(self.state().read_set.iter().filter_map(selected));
+        for (key, read) in reads {
+            let fresh = self.fetch(&key).await?;
+            let mut state = self.state();
+            if !is_unchanged(&read, &fresh) {
+                state.is_stale = true;
+                return Err(PREEMPTED);
+            }
+            state.read_set.insert(key, fresh);
+        }
+        Ok(())
     }
 
     /// Reads `key` through the read set, so that repeated reads return the same value.
@@ -191,6 +235,7 @@ impl Txn {
             if let Some(read) = cached {
                 return Ok(read);
             }
+            let sent_at = Instant::now();
             let fresh = if for_update {
                 self.fetch_for_update(key).await?
             } else {
@@ -198,15 +243,14 @@ impl Txn {
             };
             let mut state = self.state();
             let read = state.read_set.entry(key.clone()).or_insert_with(|| fresh.clone()).clone();
-            // A missing key's version changes with any deletion in its shard, so ignore it.
-            let is_unchanged = read.value == fresh.value
-                && (read.value.is_none() || read.version == fresh.version);
-            if for_update && !is_unchanged {
+            if for_update && !is_unchanged(&read, &fresh) {
                 // The earlier read is outdated, so the commit would fail.
                 state.is_stale = true;
                 return Err(PREEMPTED);
             }
             if for_update {
+                state.has_waited_with_locks |=
+                    !state.locked_keys.is_empty() && sent_at.elapsed() > LOCK_WAIT_THRESHOLD;
                 state.locked_keys.insert(key.clone());
             }
             Ok(read)
@@ -323,7 +367,14 @@ impl Txn {
 
 impl OpenTxn {
     /// Discards the writes and checks that the reads were consistent.
-    async fn abort_and_validate(self) -> Result<(), Error> {
+    async fn validate_reads(self) -> Result<(), Error> {
+        // A single read needs no validation, unless it is a locking read: that may come from a
+        // deposed leader.
+        let is_single_locking_read = {
+            let state = self.state();
+            state.read_set.len() == 1 && !state.locked_keys.is_empty()
+        };
+        self.read_again_if(|_, read| is_single_locking_read || read.lacks_version()).await?;
         let state = self.inner.finish();
         self.inner.release_locks(state.id, state.locked_shards);
         self.inner.validate(state.read_set).await
@@ -337,29 +388,32 @@ impl OpenTxn {
     /// [`Error::Aborted`] if a read is outdated. See also [`Error`].
     pub fn commit(self) -> BoxFuture<'static, Result<Vec<OpResult>, Error>> {
         Box::pin(async move {
-            let TxnState {
-                id,
-                locked_shards,
-                read_set,
-                version_seen_keys,
-                ops,
-                is_discarding_writes,
-                ..
-            } = self.inner.finish();
             let inner = &self.inner;
-            let ops = if is_discarding_writes { Vec::new() } else { ops };
+            let (read_only_keys, is_large) = {
+                let mut state = self.state();
+                if state.is_discarding_writes {
+                    state.ops.clear();
+                }
+                let keys = || Vec::from_iter(state.read_set.keys().cloned());
+                (state.ops.is_empty().then(keys), state.bytes() > MAX_BYTES_PER_GROUP / 2)
+            };
             // A read-only transaction normally only validates its reads. After repeated failures it
             // commits like a writer, so that it waits for locks on its keys and does not starve.
-            let needs_locks = inner.is_pessimistic
-                && read_set.len() > 1
-                && inner.client.fits_in_txn(read_set.keys()).await?;
-            if ops.is_empty() && !needs_locks {
-                inner.release_locks(id, locked_shards);
-                return inner.validate(read_set).await.map(|()| Vec::new());
+            if let Some(keys) = read_only_keys
+                && !(inner.is_pessimistic
+                    && keys.len() > 1
+                    && inner.client.fits_in_txn(keys.iter()).await?)
+            {
+                return self.validate_reads().await.map(|()| Vec::new());
             }
+            // Comparing values instead of versions must not take the transaction over its limit.
+            self.read_again_if(|_, read| is_large && read.lacks_version()).await?;
+            let TxnState { id, locked_shards, read_set, version_seen_keys, ops, .. } =
+                inner.finish();
             // A missing key's version changes with any deletion in its shard, so prefer `Absent`.
             let to_compare = |(key, read): (Bytes, ReadResult)| match read.value {
                 None if !version_seen_keys.contains(&key) => (key, Compare::Absent),
+                Some(ref value) if read.lacks_version() => (key, Compare::Value(value.clone())),
                 _ => (key, Compare::Version(read.version)),
             };
             let body =
@@ -378,6 +432,31 @@ impl OpenTxn {
 
     /// Discards the writes and releases all locks. Equivalent to dropping the transaction.
     pub fn abort(self) {}
+}
+
+/// Returns whether two reads saw the same write. A missing key's version changes with any deletion
+/// in its shard, so it is ignored.
+fn is_unchanged(read: &ReadResult, fresh: &ReadResult) -> bool {
+    read.value == fresh.value
+        && (read.value.is_none() || read.lacks_version() || read.version == fresh.version)
+}
+
+impl TxnState {
+    /// Returns the total size of the keys and values that it has read and written.
+    fn bytes(&self) -> usize {
+        let reads = self
+            .read_set
+            .iter()
+            .map(|(key, read)| key.len() + read.value.as_ref().map_or(0, Bytes::len));
+        reads.chain(self.ops.iter().map(|(key, op)| key.len() + op.size())).sum()
+    }
+
+    /// Returns the state with which a new attempt keeps the locks and their values.
+    fn into_locks(self) -> Self {
+        let Self { id, locked_shards, locked_keys, mut read_set, has_waited_with_locks, .. } = self;
+        read_set.retain(|key, _| locked_keys.contains(key));
+        Self { id, locked_shards, locked_keys, read_set, has_waited_with_locks, ..Self::default() }
+    }
 }
 
 /// Returns the value in the reply to a read of one key.
@@ -399,6 +478,44 @@ impl Inner {
         let mut store = self.client.store.clone();
         store.has_locks = !lock(&self.state).locked_keys.is_empty();
         Ok(store.request(request).await?)
+    }
+
+    /// Locks and reads the locked keys again, if older transactions may have taken them. Returns
+    /// whether any value has changed; the read set then holds the new ones.
+    fn relock(&self) -> BoxFuture<'_, Result<bool, Error>> {
+        Box::pin(async move {
+            let (id, shards, keys) = {
+                let mut state = lock(&self.state);
+                let has_waited = std::mem::take(&mut state.has_waited_with_locks);
+                let Some(id) = state.id.filter(|_| has_waited) else { return Ok(false) };
+                (id, Vec::from_iter(state.locked_shards.clone()), state.locked_keys.clone())
+            };
+            let (map, sent_at) = (self.client.map().await?, Instant::now());
+            let relock_in_group = async |shards: Vec<ShardId>| {
+                let keys = keys.iter().filter(|key| shards.contains(&map.shard_of(key)));
+                let keys = Vec::from_iter(keys.cloned());
+                let query = Query::ReadForUpdate(id, self.start(), keys.clone());
+                match self.request(ShardRequest::Query(shards, query)).await {
+                    Ok(ShardReply::QueryResult(QueryResult::Read(reads))) => {
+                        Vec::from_iter(keys.into_iter().zip(reads))
+                    }
+                    // The commit validates these keys in any case.
+                    _ => Vec::new(),
+                }
+            };
+            let groups = self.client.store.group_by_owner(&shards);
+            let fresh = join_all(groups.into_iter().map(relock_in_group)).await;
+            let (mut state, mut has_changed) = (lock(&self.state), false);
+            state.has_waited_with_locks = sent_at.elapsed() > LOCK_WAIT_THRESHOLD;
+            for (key, fresh) in fresh.into_iter().flatten() {
+                if let Some(read) =
+                    state.read_set.get_mut(&key).filter(|it| !is_unchanged(it, &fresh))
+                {
+                    (*read, has_changed) = (fresh, true);
+                }
+            }
+            Ok(has_changed)
+        })
     }
 
     /// Checks that all reads were current at one point in time.

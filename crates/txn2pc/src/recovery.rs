@@ -69,6 +69,8 @@ pub struct Resolver {
     status: Option<GlobalTxnStatus>,
     /// While set, only the first participant is sent the decision.
     is_logging_decision: bool,
+    /// Whether the decision was known from the start. If not, a request may be waiting for it.
+    was_decided: bool,
     pending: PendingRequests<Purpose>,
 }
 
@@ -87,6 +89,7 @@ impl Resolver {
             should_forget: false,
             status: None,
             is_logging_decision: false,
+            was_decided: false,
             pending: PendingRequests::default(),
         }
     }
@@ -106,7 +109,12 @@ impl Resolver {
     pub(crate) fn decided(id: TxnId, shards: Vec<ShardId>, commit: bool, log_first: bool) -> Self {
         let status =
             Some(if commit { GlobalTxnStatus::Committed } else { GlobalTxnStatus::Aborted });
-        Self { status, is_logging_decision: log_first, ..Self::new(id, shards, false) }
+        Self {
+            status,
+            is_logging_decision: log_first,
+            was_decided: true,
+            ..Self::new(id, shards, false)
+        }
     }
 
     pub(crate) fn is_logging_decision(&self) -> bool {
@@ -241,12 +249,14 @@ impl Resolver {
         by_owner: GroupByOwner<'_>,
     ) -> Vec<OutgoingRequest> {
         let (id, commit) = (self.id, self.status == Some(GlobalTxnStatus::Committed));
+        let can_wait = self.was_decided && !self.is_logging_decision;
         let send = |group_shards: Vec<ShardId>| {
             let decision =
                 |&shard| Decision { id, shard, commit, participants: self.participants.clone() };
-            let command = Command::Participant(ParticipantCommand::Decide(
-                group_shards.iter().map(decision).collect(),
-            ));
+            let command = Command::Participant(ParticipantCommand::Decide {
+                decisions: group_shards.iter().map(decision).collect(),
+                can_wait,
+            });
             self.pending.issue(
                 Purpose::Decide(group_shards.clone()),
                 delay,

@@ -86,11 +86,11 @@ async fn refusals_carry_reason_and_are_counted() {
 async fn server_reports_its_version_on_mismatch() {
     let network = MemoryNetwork::new();
     let server = start_server(&network).await;
-    // Magic, version 9, length 3, payload.
-    let mut stream = send_raw(&network, &server, b"SYNODnet\x00\x09\x00\x03abc").await;
+    // Magic, version 99, length 3, payload.
+    let mut stream = send_raw(&network, &server, b"SYNODnet\x00\x63\x00\x03abc").await;
     let mut header = [0; 12];
     stream.read_exact(&mut header).await.unwrap();
-    assert_eq!(&header[..10], b"SYNODnet\x00\x08");
+    assert_eq!(&header[..10], b"SYNODnet\x00\x09");
     server.wait_for_count("refused_version", 1).await;
 }
 
@@ -100,11 +100,11 @@ async fn client_reports_server_version_on_mismatch() {
     let mut listener = network.listen(&Addr::any()).await.unwrap();
     let mut stream = network.connect(&listener.addr()).await.unwrap();
     let mut accepted = listener.accept().await.unwrap();
-    // Magic, version 9, length 1, payload.
-    accepted.write_all(b"SYNODnet\x00\x09\x00\x01?").await.unwrap();
+    // Magic, version 99, length 1, payload.
+    accepted.write_all(b"SYNODnet\x00\x63\x00\x01?").await.unwrap();
     let refusal =
         expect_refusal(handshake::client_handshake(&mut stream, &echo_service::hello()).await);
-    assert_eq!(refusal, ConnectionRefusal::WrongVersion { expected: 9 });
+    assert_eq!(refusal, ConnectionRefusal::WrongVersion { expected: 99 });
 }
 
 #[tokio::test]
@@ -118,7 +118,7 @@ async fn invalid_handshake_gets_no_reply() {
     server.wait_for_count("bad_magic", 1).await;
 
     // A length above the limit, and a payload that cannot be decoded.
-    for bad in [&b"SYNODnet\x00\x08\x20\x01"[..], b"SYNODnet\x00\x08\x00\x02\xff\xff"] {
+    for bad in [&b"SYNODnet\x00\x09\x20\x01"[..], b"SYNODnet\x00\x08\x00\x02\xff\xff"] {
         let mut stream = send_raw(&network, &server, bad).await;
         stream.read_to_end(&mut received).await.unwrap();
         assert!(received.is_empty());

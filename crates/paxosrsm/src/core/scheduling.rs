@@ -43,7 +43,9 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             match scheduled {
                 Scheduled::Propose(responder, command) => self.propose(now, command, responder, fx),
                 Scheduled::Query(responder, query) => self.read(now, query, responder, fx),
-                Scheduled::AnswerNow(responder, query) => self.run_query(responder, &query, fx),
+                Scheduled::AnswerNow(responder, query) => {
+                    self.on_read_ready(now, responder, query, fx)
+                }
                 Scheduled::Reply(responder, result) => {
                     fx.reply_immediately(responder, ClientReply::local(result))
                 }

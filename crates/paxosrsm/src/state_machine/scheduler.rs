@@ -19,8 +19,8 @@ pub enum Scheduled {
     Propose(Responder, Bytes),
     /// Start this query as if it had just arrived: the leader confirms its leadership first.
     Query(Responder, Bytes),
-    /// Answer this query from the current state. Leadership was confirmed when it was first
-    /// admitted.
+    /// Answer this query from the current state, without confirming leadership. The result is
+    /// linearizable only if that was done after the query arrived.
     AnswerNow(Responder, Bytes),
     /// Send this encoded result, which the scheduler has already computed.
     Reply(Responder, Bytes),

@@ -29,7 +29,7 @@ impl Group {
             ParticipantCommand::Prepare { id, first_incomplete, body, participants, start } => {
                 self.prepare(id, first_incomplete, &body, &participants, start.timestamp)
             }
-            ParticipantCommand::Decide(decisions) => {
+            ParticipantCommand::Decide { decisions, .. } => {
                 let shards: Vec<ShardId> =
                     decisions.iter().map(|decision| decision.shard).collect();
                 self.reject_if_none_served(&shards).unwrap_or_else(|| {
@@ -80,15 +80,16 @@ impl Group {
         } else {
             self.plan_part(id, body, &yet_to_vote)
         };
-        let intents = planned.and_then(|(body, plan)| {
+        let mut intents = planned.and_then(|(body, plan)| {
             self.build_intents(&yet_to_vote, &body, &plan, participants, start_ts)
+                .map(Vec::into_iter)
         });
-        for (index, shard) in yet_to_vote.into_iter().enumerate() {
-            let Some(state) = self.serving_mut(shard) else { continue };
+        for shard in yet_to_vote {
+            let state = self.serving_mut(shard).expect("only served shards are yet to vote");
             state.op_count.increment();
             state.sessions.close_below(id.client, first_incomplete);
-            let vote = match &intents {
-                Ok(intents) => state.vote_yes(id, intents[index].clone()),
+            let vote = match &mut intents {
+                Ok(intents) => state.vote_yes(id, intents.next().expect("one for each shard")),
                 Err(reason) => state.vote_no(id, reason.clone(), participants),
             };
             votes.insert(votes.partition_point(|(voter, _)| *voter < shard), (shard, vote));

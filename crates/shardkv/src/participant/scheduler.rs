@@ -27,13 +27,17 @@
 //! A multi-key read may never find all its keys unlocked. It then returns [`QueryResult::Blocked`],
 //! and the client repeats it as a transaction, which queues with the writers.
 //!
+//! A read for update does take locks: see `locking_reads.rs`.
+//!
 //! # Leader changes
 //!
 //! Safety does not depend on the scheduler, because the state machine checks its own replicated
 //! locks. The queue is kept in memory, and a new leader rebuilds the lock table from the prepared
 //! transactions.
 
+mod decisions;
 mod lock_queue;
+mod locking_reads;
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -51,9 +55,11 @@ use super::{Vote, clock::MAX_CLOCK_LAG};
 use crate::{
     AbortReason, Command, Group, Map, ParticipantCommand, Query, QueryResult, Response, TxnId,
     TxnStart,
-    command::{CommandKind, Decision, QueryKind},
+    command::{CommandKind, QueryKind},
 };
+use decisions::Deciding;
 use lock_queue::{lock_owner, lock_specs, merge_specs};
+use locking_reads::ProposedExec;
 
 /// How long a request stays queued before the client is told to retry. Shorter than the client's
 /// timeout for one attempt.
@@ -74,8 +80,7 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The longest interval between two checks of a transaction that blocks no request.
 const MAX_IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(300);
-/// A proposed prepare or decision that has had no effect for this long is considered refused or
-/// lost.
+/// A proposed command that has had no effect for this long is considered refused or lost.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often the leader looks for prepared transactions that arrived with a migrated shard.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
@@ -125,7 +130,7 @@ struct QueuedRequest {
     kind: RequestKind,
 }
 
-/// A read that waits for the decision of a prepared transaction.
+/// A read that waits for the decision of a prepared transaction, or for a proposed `Exec`.
 #[derive(Debug)]
 struct BlockedRead {
     responder: Responder,
@@ -162,14 +167,18 @@ pub struct TxnScheduler {
     prepared: Map<TxnId, TrackedTxn>,
     /// When to check each prepared transaction for being stuck.
     checks: BTreeSet<(Time, TxnId)>,
-    /// Transactions whose decision is proposed but not yet applied, and when to consider it lost.
-    /// They do not block requests that are proposed after the decision.
-    deciding: Map<TxnId, Time>,
+    /// Transactions whose decision has arrived but is not yet applied. They do not block requests
+    /// that are proposed after the decision.
+    deciding: Map<TxnId, Deciding>,
     /// `None` unless this replica is the leader.
     next_sweep: Option<Time>,
-    /// Proposed `Exec` commands that follow a [`Query::ReadForUpdate`]. Such a command keeps the
-    /// locks of that read until it is applied.
-    executing: BTreeSet<TxnId>,
+    /// The `Decide` commands to propose. They go before all of `ready`.
+    decisions: VecDeque<Scheduled>,
+    /// While set, `decisions` wait for another command.
+    delayed_until: Option<Time>,
+    /// In the order of their proposal.
+    proposed_execs: VecDeque<ProposedExec>,
+    proposed_bytes: usize,
     /// Sorted by deadline.
     readers: VecDeque<BlockedRead>,
     ready: VecDeque<Scheduled>,
@@ -190,7 +199,10 @@ impl Default for TxnScheduler {
             checks: BTreeSet::new(),
             deciding: Map::default(),
             next_sweep: None,
-            executing: BTreeSet::new(),
+            decisions: VecDeque::new(),
+            delayed_until: None,
+            proposed_execs: VecDeque::new(),
+            proposed_bytes: 0,
             readers: VecDeque::new(),
             ready: VecDeque::new(),
             notifications: VecDeque::new(),
@@ -201,6 +213,9 @@ impl Default for TxnScheduler {
 impl Scheduler<Group> for TxnScheduler {
     fn tick(&mut self, now: Time, group: &Group) {
         self.now = now;
+        if self.delayed_until.is_some_and(|due| due <= now) {
+            self.stop_delaying_decisions();
+        }
         if self.next_sweep.is_some_and(|due| due <= now) {
             self.sweep(group);
         }
@@ -219,7 +234,7 @@ impl Scheduler<Group> for TxnScheduler {
     fn deadline(&self) -> Option<Time> {
         let check = self.checks.first().map(|(due, _)| *due);
         let reader = self.readers.front().map(|reader| reader.deadline);
-        let deadlines = check.into_iter().chain(reader);
+        let deadlines = check.into_iter().chain(reader).chain(self.delayed_until);
         deadlines.chain(self.table.deadline()).chain(self.next_sweep).min()
     }
 
@@ -232,7 +247,7 @@ impl Scheduler<Group> for TxnScheduler {
         let old = std::mem::replace(self, Self { now, last_request, ..Self::default() });
         let queued = old.queued.into_values().map(|request| request.responder);
         let readers = old.readers.into_iter().map(|reader| reader.responder);
-        let ready = old.ready.into_iter().map(Scheduled::into_responder);
+        let ready = old.ready.into_iter().chain(old.decisions).map(Scheduled::into_responder);
         queued.chain(readers).chain(ready).collect()
     }
 
@@ -242,54 +257,14 @@ impl Scheduler<Group> for TxnScheduler {
         responder: Responder,
         command: Bytes,
     ) -> Option<(Responder, Bytes)> {
-        // Neither an uncontended write nor a large `Install` is decoded here.
-        let affects_locks = Command::peek(&command).is_some_and(|kind| match kind {
-            CommandKind::Exec => !self.is_idle(),
-            CommandKind::Participant => true,
-            CommandKind::Forget | CommandKind::Migrator => false,
-        });
-        if !affects_locks {
+        let (responder, command) = self.admit_command(group, responder, command)?;
+        if self.decisions.is_empty() {
             return Some((responder, command));
         }
-        match Command::decode(&command) {
-            Some(Command::Exec { id, body, start, .. }) if !group.has_record(id, &body) => self
-                .admit_or_queue(
-                    id,
-                    start,
-                    RequestKind::Exec,
-                    lock_specs(&body),
-                    responder,
-                    command,
-                ),
-            Some(Command::Participant(ParticipantCommand::Prepare {
-                id,
-                body,
-                participants,
-                start,
-                ..
-            })) if !self.prepared.contains_key(&id) && !group.has_record(id, &body) => {
-                let kind = RequestKind::Prepare(participants, start.timestamp);
-                self.admit_or_queue(id, start, kind, lock_specs(&body), responder, command)
-            }
-            Some(Command::Participant(ParticipantCommand::Decide(decisions))) => {
-                self.on_decide_proposed(group, &decisions);
-                Some((responder, command))
-            }
-            Some(Command::Participant(ParticipantCommand::Fence { id, .. }))
-                if !self.prepared.contains_key(&id) =>
-            {
-                self.release(id);
-                Some((responder, command))
-            }
-            // A retry takes no new locks, and a fence releases none of a prepared transaction.
-            Some(
-                Command::Exec { .. }
-                | Command::Participant(
-                    ParticipantCommand::Prepare { .. } | ParticipantCommand::Fence { .. },
-                ),
-            ) => Some((responder, command)),
-            Some(Command::Forget(_) | Command::Migrator(_)) | None => Some((responder, command)),
-        }
+        // The decisions may have released this command's keys, so they must precede it.
+        self.stop_delaying_decisions();
+        self.ready.push_front(Scheduled::Propose(responder, command));
+        None
     }
 
     fn on_applied(
@@ -299,16 +274,19 @@ impl Scheduler<Group> for TxnScheduler {
         command: &Bytes,
         response: Response,
     ) -> Option<(Responder, Response)> {
+        if Command::peek(command) == Some(CommandKind::Exec) {
+            self.on_exec_applied(group, command);
+        }
         match &response {
             Response::Blocked(blocker) => {
                 self.on_blocked_by(group, *blocker);
                 let is_still_blocked = self.is_still_prepared(group, *blocker);
-                return match self.on_command(group, responder, command.clone()) {
+                return match self.admit_command(group, responder, command.clone()) {
                     // The command was not queued, because the lock table does not know the blocker.
                     // Proposing it again would fail too, so let the client retry.
                     Some((responder, _)) if is_still_blocked => Some((responder, response)),
                     Some((responder, command)) => {
-                        self.ready.push_back(Scheduled::Propose(responder, command));
+                        self.schedule_proposal(responder, command);
                         None
                     }
                     None => None,
@@ -327,16 +305,10 @@ impl Scheduler<Group> for TxnScheduler {
                     }
                 }
             }
-            Response::Outcome(_) if !self.executing.is_empty() => {
-                if let Some(Command::Exec { id, .. }) = Command::decode(command)
-                    && self.executing.remove(&id)
-                {
-                    self.release(id);
-                }
-            }
             Response::TxnStatus(_) => {
-                if let Some(Command::Participant(ParticipantCommand::Decide(decisions))) =
-                    Command::decode(command)
+                if let Some(Command::Participant(ParticipantCommand::Decide {
+                    decisions, ..
+                })) = Command::decode(command)
                 {
                     decisions.iter().for_each(|decision| self.on_decided(group, decision.id));
                 }
@@ -358,7 +330,11 @@ impl Scheduler<Group> for TxnScheduler {
         match Query::decode(&query) {
             Some(Query::ReadForUpdate(id, start, keys)) if !keys.is_empty() => {
                 let specs = merge_specs(keys.iter().map(|key| (key, LockMode::X)));
-                self.admit_or_queue(id, start, RequestKind::ReadForUpdate, specs, responder, query)
+                let kind = RequestKind::ReadForUpdate;
+                let (responder, query) =
+                    self.admit_or_queue(id, start, kind, specs.clone(), responder, query)?;
+                self.read_after_writes(&specs, responder, query);
+                None
             }
             Some(Query::ReadForUpdate(id, ..)) if !self.prepared.contains_key(&id) => {
                 self.release(id);
@@ -383,24 +359,12 @@ impl Scheduler<Group> for TxnScheduler {
         result: QueryResult,
     ) -> Option<(Responder, QueryResult)> {
         match result {
-            QueryResult::Blocked(_)
-                if self.readers.len() >= MAX_READERS
-                    || self.queued_bytes + query.len() > MAX_QUEUED_BYTES =>
-            {
-                self.reject(responder);
-                None
-            }
             QueryResult::Blocked(blocker) => {
+                if let Some(result) = self.pass_on_value(group, query, blocker) {
+                    return Some((responder, result));
+                }
                 self.on_blocked_by(group, blocker);
-                self.queued_bytes += query.len();
-                let (query, deadline) = (query.clone(), self.now.plus(QUEUE_TIMEOUT));
-                self.readers.push_back(BlockedRead {
-                    responder,
-                    query,
-                    blocker,
-                    deadline,
-                    decisions: 0,
-                });
+                self.block_read(blocker, responder, query.clone());
                 None
             }
             QueryResult::PreparedTxns(mut txns) => {
@@ -419,11 +383,12 @@ impl Scheduler<Group> for TxnScheduler {
     }
 
     fn has_scheduled(&self) -> bool {
-        !self.ready.is_empty()
+        !self.ready.is_empty() || (self.delayed_until.is_none() && !self.decisions.is_empty())
     }
 
     fn next_scheduled(&mut self) -> Option<Scheduled> {
-        self.ready.pop_front()
+        let decide = self.decisions.pop_front_if(|_| self.delayed_until.is_none());
+        decide.or_else(|| self.ready.pop_front())
     }
 
     fn next_notification(&mut self) -> Option<Bytes> {
@@ -432,30 +397,73 @@ impl Scheduler<Group> for TxnScheduler {
 }
 
 impl TxnScheduler {
-    /// Releases the queue's locks of each transaction that `decisions` end in this group, so that
-    /// its waiters follow the decision into the log.
-    fn on_decide_proposed(&mut self, group: &Group, decisions: &[Decision]) {
-        let txns = decisions.iter().map(|decision| (decision.id, &decision.participants));
-        for (id, participants) in BTreeSet::from_iter(txns) {
-            let is_decided = |shard| {
-                decisions.iter().any(|decision| decision.id == id && decision.shard == shard)
-            };
-            let stays_prepared = |&shard| !is_decided(shard) && group.is_prepared_in(id, shard);
-            if !participants.iter().any(stays_prepared) {
-                self.deciding.insert(id, self.now.plus(PROPOSAL_TIMEOUT));
-                self.release(id);
+    /// Returns the command if it can be proposed now; otherwise queues or answers it.
+    fn admit_command(
+        &mut self,
+        group: &Group,
+        responder: Responder,
+        command: Bytes,
+    ) -> Option<(Responder, Bytes)> {
+        // Neither an uncontended write nor a large `Install` is decoded here.
+        match Command::peek(&command) {
+            Some(CommandKind::Exec) if self.is_idle() => {
+                self.on_exec_proposed(&command);
+                return Some((responder, command));
+            }
+            Some(CommandKind::Exec | CommandKind::Participant) => {}
+            Some(CommandKind::Forget | CommandKind::Migrator) | None => {
+                return Some((responder, command));
             }
         }
+        match Command::decode(&command) {
+            Some(Command::Exec { id, body, start, .. }) if !group.has_record(id, &body) => {
+                let kind = RequestKind::Exec;
+                self.admit_or_queue(id, start, kind, lock_specs(&body), responder, command)
+            }
+            Some(Command::Participant(ParticipantCommand::Prepare {
+                id,
+                body,
+                participants,
+                start,
+                ..
+            })) if !self.prepared.contains_key(&id) && !group.has_record(id, &body) => {
+                let kind = RequestKind::Prepare(participants, start.timestamp);
+                self.admit_or_queue(id, start, kind, lock_specs(&body), responder, command)
+            }
+            Some(Command::Participant(ParticipantCommand::Decide { decisions, can_wait })) => {
+                self.on_decide(group, (&decisions, can_wait), responder, command);
+                None
+            }
+            Some(Command::Participant(ParticipantCommand::Fence { id, .. }))
+                if !self.prepared.contains_key(&id) =>
+            {
+                self.release(id);
+                Some((responder, command))
+            }
+            // A retry takes no new locks, and a fence releases none of a prepared transaction.
+            Some(
+                Command::Exec { .. }
+                | Command::Participant(
+                    ParticipantCommand::Prepare { .. } | ParticipantCommand::Fence { .. },
+                ),
+            ) => Some((responder, command)),
+            Some(Command::Forget(_) | Command::Migrator(_)) | None => Some((responder, command)),
+        }
+    }
+
+    /// Schedules the proposal of a command, after the decisions that may have released its keys.
+    fn schedule_proposal(&mut self, responder: Responder, command: Bytes) {
+        self.stop_delaying_decisions();
+        self.ready.push_back(Scheduled::Propose(responder, command));
     }
 
     /// Discards outdated bookkeeping and starts tracking any unknown prepared transactions.
     fn sweep(&mut self, group: &Group) {
         let now = self.now;
         self.next_sweep = Some(now.plus(SWEEP_INTERVAL));
-        self.deciding.retain(|_, until| *until > now);
-        let table = &self.table;
-        self.executing.retain(|id| table.held_by(lock_owner(*id)).next().is_some());
-        let prepared = group.prepared();
+        self.deciding.retain(|_, deciding| deciding.lost_at > now);
+        self.forget_lost_execs(group);
+        let (table, prepared) = (&self.table, group.prepared());
         // Check a transaction sooner if a request now waits for it, or if its shard has migrated
         // away.
         let has_waiter = |id| {
@@ -484,6 +492,18 @@ impl TxnScheduler {
             RequestKind::ReadForUpdate => QueryResult::ClockBehind(time).to_bytes(),
             _ => Response::ClockBehind(time).to_bytes(),
         })
+    }
+
+    /// Makes a read wait for `blocker`, or rejects it if too many wait.
+    fn block_read(&mut self, blocker: TxnId, responder: Responder, query: Bytes) {
+        if self.readers.len() >= MAX_READERS || self.queued_bytes + query.len() > MAX_QUEUED_BYTES {
+            return self.reject(responder);
+        }
+        // The blocker's decision may be among them.
+        self.stop_delaying_decisions();
+        self.queued_bytes += query.len();
+        let deadline = self.now.plus(QUEUE_TIMEOUT);
+        self.readers.push_back(BlockedRead { responder, query, blocker, deadline, decisions: 0 });
     }
 
     /// Evaluates the reads that wait for `id` again.

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::join_all};
 use kvpaxos::{Expect, MAX_VALUE};
 use net::TcpNetwork;
 use protocol::NodeId;
 use shardkv::{
     Client, Command, Decision, Error, Gid, MiniTransaction, Op, ParticipantCommand, QUEUE_TIMEOUT,
-    ShardId, ShardRequest, TxnId, server::NoResolver,
+    Response, ShardId, ShardReply, ShardRequest, TxnId, TxnStatus, server::NoResolver,
 };
 use testkit::{Parts, SHARDS, TestCluster, b};
 
@@ -161,7 +161,10 @@ async fn lock_key_a(client: &Client) -> (TxnId, ShardRequest) {
         id,
         ShardRequest::Command(
             vec![shard],
-            Command::Participant(ParticipantCommand::Decide(vec![decision])),
+            Command::Participant(ParticipantCommand::Decide {
+                decisions: vec![decision],
+                can_wait: false,
+            }),
         ),
     )
 }
@@ -304,4 +307,45 @@ async fn group_on_new_addresses_is_reachable_after_repeated_join() {
     cluster.join(2).await;
     assert_eq!(client.get(b("k")).await.expect("get").map(|(value, _)| value), Some(b("ab")));
     cluster.stop_all().await;
+}
+
+/// Returns a request that aborts a new transaction in `shard`.
+async fn abort_request(client: &Client, shard: ShardId) -> ShardRequest {
+    let id = client.open_txn().await.expect("an id");
+    let decision = Decision { id, shard, commit: false, participants: vec![shard] };
+    let decide = ParticipantCommand::Decide { decisions: vec![decision], can_wait: true };
+    ShardRequest::Command(vec![shard], Command::Participant(decide))
+}
+
+#[tokio::test]
+async fn each_decision_of_a_batch_gets_the_status_from_its_owner() {
+    let mut cluster = TestCluster::sharded(&[&[1, 2]]).await;
+    cluster.join(1).await;
+    let client = cluster.shard_client(1);
+    let (_, commit) = lock_key_a(&client).await;
+    let mut requests = vec![commit];
+    for shard in 0..SHARDS {
+        requests.push(abort_request(&client, ShardId(shard)).await);
+    }
+    // Half of the shards move, and the client's map becomes outdated.
+    cluster.join(2).await;
+    let replies = join_all(requests.into_iter().map(|request| client.request(request))).await;
+    for (index, reply) in replies.into_iter().enumerate() {
+        let status = if index == 0 { TxnStatus::Committed } else { TxnStatus::Aborted };
+        assert_eq!(reply, Ok(ShardReply::Response(Response::TxnStatus(vec![status]))), "{index}");
+    }
+    cluster.stop_all().await;
+}
+
+/// A coordinator closes its transaction when the decision is confirmed.
+#[tokio::test]
+async fn decision_is_not_confirmed_while_its_group_is_down() {
+    let mut cluster = TestCluster::sharded(&[&[1]]).await;
+    cluster.join(1).await;
+    let client = cluster.shard_client(1);
+    let request = abort_request(&client, ShardId(0)).await;
+    cluster.stop_all().await;
+    tokio::time::pause();
+    let reply = client.request(request).await;
+    assert!(reply.is_err(), "{reply:?}");
 }

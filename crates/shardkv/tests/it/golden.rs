@@ -142,7 +142,10 @@ fn commands() -> Vec<Command> {
             participants: participants.clone(),
             start,
         }),
-        Command::Participant(ParticipantCommand::Decide(vec![decision])),
+        Command::Participant(ParticipantCommand::Decide {
+            decisions: vec![decision],
+            can_wait: false,
+        }),
         Command::Participant(ParticipantCommand::Fence { id, shard, participants }),
         Command::Forget(vec![(id, shard)]),
         Command::Migrator(MigratorCommand::Reconfigure(Box::new(map))),
@@ -257,7 +260,7 @@ fn check_commands(golden: &mut Golden) {
     let variants = sim::variants!(Command:
         "exec" => Command::Exec { .. },
         "prepare" => Command::Participant(ParticipantCommand::Prepare { .. }),
-        "decide" => Command::Participant(ParticipantCommand::Decide(_)),
+        "decide" => Command::Participant(ParticipantCommand::Decide { .. }),
         "fence" => Command::Participant(ParticipantCommand::Fence { .. }),
         "forget" => Command::Forget(_),
         "reconfigure" => Command::Migrator(MigratorCommand::Reconfigure(_)),
@@ -376,7 +379,10 @@ fn group_passes_state_machine_conformance_suite() {
     let decision = Decision { id: id(300, 4), shard, commit: true, participants: vec![shard] };
     let mut script = commands();
     script.extend([
-        Command::Participant(ParticipantCommand::Decide(vec![decision])),
+        Command::Participant(ParticipantCommand::Decide {
+            decisions: vec![decision],
+            can_wait: false,
+        }),
         Command::Migrator(MigratorCommand::ExpireClients(expired(301))),
     ]);
     script.extend([

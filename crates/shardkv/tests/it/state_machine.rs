@@ -45,7 +45,10 @@ fn decide(group: &mut Group, id: TxnId, shard: u16, commit: bool) -> TxnStatus {
         _ => vec![ShardId(0), ShardId(2)],
     };
     let decision = Decision { id, shard: ShardId(shard), commit, participants };
-    match group.apply(Command::Participant(ParticipantCommand::Decide(vec![decision]))) {
+    match group.apply(Command::Participant(ParticipantCommand::Decide {
+        decisions: vec![decision],
+        can_wait: false,
+    })) {
         Response::TxnStatus(status) if status.len() == 1 => status[0],
         Response::WrongGroup(_) => TxnStatus::WrongGroup,
         other => panic!("expected one status: {other:?}"),
@@ -371,7 +374,10 @@ fn decision_with_wrong_participants_is_ignored() {
     prepare(&mut group, id(1, 1), &put, &[0, 2]);
     let incomplete =
         Decision { id: id(1, 1), shard: ShardId(0), commit: true, participants: vec![ShardId(0)] };
-    let response = group.apply(Command::Participant(ParticipantCommand::Decide(vec![incomplete])));
+    let response = group.apply(Command::Participant(ParticipantCommand::Decide {
+        decisions: vec![incomplete],
+        can_wait: false,
+    }));
     assert_eq!(
         response,
         Response::TxnStatus(vec![TxnStatus::Prepared]),

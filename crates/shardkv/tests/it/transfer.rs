@@ -79,12 +79,11 @@ impl Writers {
             && let Some(id) = self.prepared.pop()
         {
             let (shard, commit) = (ShardId(0), self.rng.chance(500));
-            group.apply(Command::Participant(ParticipantCommand::Decide(vec![Decision {
-                id,
-                shard,
-                commit,
-                participants,
-            }])));
+            let decisions = vec![Decision { id, shard, commit, participants }];
+            group.apply(Command::Participant(ParticipantCommand::Decide {
+                decisions,
+                can_wait: false,
+            }));
         }
     }
 }
@@ -492,7 +491,10 @@ fn prepared_transaction_survives_client_expiry_and_migration() {
     assert_eq!(exec(group, id(1, 2), append("0j", "y")), Response::ClientExpired);
     let participants = vec![ShardId(0), ShardId(1)];
     let decision = Decision { id: id(1, 1), shard: ShardId(0), commit: true, participants };
-    group.apply(Command::Participant(ParticipantCommand::Decide(vec![decision.clone()])));
+    group.apply(Command::Participant(ParticipantCommand::Decide {
+        decisions: vec![decision.clone()],
+        can_wait: false,
+    }));
     assert_eq!(value(group, "0k"), Some(b("x")));
     // The other participant may still ask for the outcome.
     group.apply(Command::Migrator(MigratorCommand::ExpireClients(expired(3))));

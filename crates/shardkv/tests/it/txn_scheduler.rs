@@ -8,13 +8,13 @@ use paxosrsm::{
 };
 use protocol::{DurableCore, Lsn, NodeId};
 use shardkv::{
-    Command, Decision, Group, ParticipantCommand, QUEUE_TIMEOUT, Query, QueryResult, ReadResult,
-    Response, ShardId, StartTimestamp, StuckTxn, Version,
+    Command, Decision, Group, Op, ParticipantCommand, QUEUE_TIMEOUT, Query, QueryResult,
+    ReadResult, Response, ShardId, StartTimestamp, StuckTxn, Version,
 };
 use sim::Driver;
 use testkit::direct::Harness;
 
-use crate::fixture::{append, b, exec_command, id, prepare_command, value};
+use crate::fixture::{append, b, body, exec_command, id, prepare_command, value};
 
 struct Leader(Driver<Replica<SingleNode, Group>>);
 
@@ -37,15 +37,29 @@ impl Leader {
         self.send(&prepare_command(id(1, txn), append(key, "x"), &[0]));
     }
 
-    fn commit(&mut self, txn: u64) {
+    fn decide(&mut self, txn: u64, commit: bool, can_wait: bool) {
         let shard = ShardId(0);
-        let decision = Decision { id: id(1, txn), shard, commit: true, participants: vec![shard] };
-        self.send(&Command::Participant(ParticipantCommand::Decide(vec![decision])));
+        let decisions = vec![Decision { id: id(1, txn), shard, commit, participants: vec![shard] }];
+        self.send(&Command::Participant(ParticipantCommand::Decide { decisions, can_wait }));
+    }
+
+    fn commit(&mut self, txn: u64) {
+        self.decide(txn, true, false);
+    }
+
+    fn is_prepared(&self, txn: u64) -> bool {
+        self.0.core().machine().unwrap().prepared().contains(&id(1, txn))
     }
 
     /// Starts a read and returns the id to pass to `take_result`.
     fn read(&mut self, keys: &[&str]) -> u64 {
         let read = Query::Read(keys.iter().copied().map(b).collect());
+        self.0.submit(None, Request::query(read.to_bytes()))
+    }
+
+    /// Starts a locking read by the transaction with this number and start timestamp.
+    fn lock(&mut self, txn: u64, key: &str) -> u64 {
+        let read = Query::ReadForUpdate(id(1, txn), StartTimestamp(txn).into(), vec![b(key)]);
         self.0.submit(None, Request::query(read.to_bytes()))
     }
 
@@ -235,4 +249,89 @@ fn prepared_transaction_gets_its_locks_at_next_sweep_or_conflict() {
         let prepared = leader.0.core().machine().unwrap().prepared();
         assert_eq!(prepared, [id(1, 4)].into(), "the prepare was refused instead of queued");
     }
+}
+
+fn found(value: &str, version: u64) -> Option<QueryResult> {
+    Some(QueryResult::Read(vec![ReadResult { value: Some(b(value)), version: Version(version) }]))
+}
+
+/// A read that overtook the write would return an outdated value, and its commit would fail.
+#[test]
+fn locking_read_waits_for_proposed_write_of_its_key() {
+    let mut leader = Leader::new();
+    leader.commit(1);
+    let write = exec_command(id(2, 9), 1, append("0b", "y"));
+    leader.0.submit(None, Request::command(write.to_bytes()));
+    let [same_key, other_key] = [(2, "0b"), (3, "0a")].map(|(txn, key)| leader.lock(txn, key));
+    assert_eq!(leader.take_result(other_key), found("x", 1));
+    assert_eq!(leader.take_result(same_key), None);
+    leader.0.sync();
+    assert_eq!(leader.take_result(same_key), found("y", 2));
+}
+
+#[test]
+fn only_committed_value_is_passed_on_with_its_lock() {
+    for (commit, expected) in [(true, found("new", 0)), (false, found("x", 1))] {
+        let mut leader = Leader::new();
+        leader.commit(1);
+        leader.send(&prepare_command(id(1, 2), body(&[("0a", Op::Put(b("new")))]), &[0]));
+        let read = leader.lock(3, "0a");
+        assert_eq!(leader.take_result(read), None);
+        leader.decide(2, commit, true);
+        assert_eq!(leader.take_result(read), expected);
+    }
+}
+
+#[test]
+fn decision_is_delayed_until_next_command_or_read_of_its_key_or_one_millisecond() {
+    let triggers: [fn(&mut Leader); 4] = [
+        |leader| leader.prepare(2, "0a"),
+        |leader| leader.send(&exec_command(id(2, 1), 1, append("0b", "y"))),
+        |leader| _ = leader.read(&["0a"]),
+        |leader| _ = leader.count_reports(Duration::from_micros(1001)),
+    ];
+    for (index, trigger) in triggers.into_iter().enumerate() {
+        let mut leader = Leader::new();
+        leader.decide(1, true, true);
+        leader.read(&["0b"]);
+        leader.0.sync();
+        assert!(leader.is_prepared(1));
+        trigger(&mut leader);
+        leader.0.sync();
+        assert_eq!((leader.is_prepared(1), leader.is_prepared(2)), (false, index == 0), "{index}");
+    }
+}
+
+/// A command that overtook the decision would find its key locked.
+#[test]
+fn command_follows_the_delayed_decision_that_released_its_key() {
+    // The delay is over, but the leader has not been woken yet.
+    let mut leader = Leader::new();
+    leader.decide(1, true, true);
+    leader.0.now = leader.0.now.plus(Duration::from_millis(2));
+    leader.prepare(2, "0a");
+    assert!(leader.is_prepared(2));
+
+    // The holder of a passed-on value commits, and the next reader waits for that.
+    let mut leader = Leader::new();
+    leader.commit(1);
+    leader.send(&prepare_command(id(1, 2), body(&[("0a", Op::Put(b("new")))]), &[0]));
+    let [_, next] = [3, 4].map(|txn| leader.lock(txn, "0a"));
+    leader.decide(2, true, true);
+    leader.send(&exec_command(id(1, 3), 1, append("0a", "er")));
+    assert_eq!(leader.take_result(next), found("newer", 3));
+    assert_eq!(leader.0.core().applied().0, 5, "a command was proposed twice");
+}
+
+#[test]
+fn abandoned_locking_read_does_not_take_its_lock_again() {
+    let mut leader = Leader::new();
+    leader.commit(1);
+    let write = exec_command(id(2, 9), 1, append("0b", "y"));
+    leader.0.submit(None, Request::command(write.to_bytes()));
+    leader.lock(2, "0b");
+    let release = Query::ReadForUpdate(id(1, 2), StartTimestamp(2).into(), Vec::new());
+    leader.0.call(None, Request::query(release.to_bytes()));
+    let next = leader.lock(3, "0b");
+    assert_eq!(leader.take_result(next), found("y", 2));
 }

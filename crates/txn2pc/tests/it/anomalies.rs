@@ -148,3 +148,16 @@ async fn isolation_anomalies_are_prevented() {
     check_read_for_update(&client1, &client2).await;
     cluster.stop_all().await;
 }
+
+/// A deposed leader answers a locking read too, so even a single one proves nothing.
+#[tokio::test]
+async fn single_locking_read_is_validated() {
+    let mut cluster = start_cluster().await;
+    let client = Client::new(cluster.shard_connections(1), 1);
+    let (older, younger) = begin(&client, &client).await;
+    assert_eq!(younger.get_for_update("x").await, Ok(Some(b("10"))));
+    older.put("x", "11");
+    assert!(!is_conflict(older.commit().await));
+    assert!(is_conflict(younger.commit().await), "the read is outdated");
+    cluster.stop_all().await;
+}

@@ -73,7 +73,10 @@ fn decision_for_unknown_attempt_is_harmless() {
                 let decision = Decision { id, shard, commit, participants: participants.into() };
                 harness.route(ShardRequest::Command(
                     vec![shard],
-                    Command::Participant(ParticipantCommand::Decide(vec![decision])),
+                    Command::Participant(ParticipantCommand::Decide {
+                        decisions: vec![decision],
+                        can_wait: false,
+                    }),
                 ));
                 harness
                     .route(ShardRequest::Command(vec![shard], Command::Forget(vec![(id, shard)])));

@@ -42,12 +42,13 @@ fn describe_request(request: &ShardRequest) -> &'static str {
         ShardRequest::Command(_, Command::Participant(ParticipantCommand::Prepare { .. })) => {
             "prepare"
         }
-        ShardRequest::Command(_, Command::Participant(ParticipantCommand::Decide(decisions)))
-            if decisions.iter().all(|decision| decision.commit) =>
-        {
-            "commit"
+        ShardRequest::Command(
+            _,
+            Command::Participant(ParticipantCommand::Decide { decisions, .. }),
+        ) if decisions.iter().all(|decision| decision.commit) => "commit",
+        ShardRequest::Command(_, Command::Participant(ParticipantCommand::Decide { .. })) => {
+            "abort"
         }
-        ShardRequest::Command(_, Command::Participant(ParticipantCommand::Decide(_))) => "abort",
         ShardRequest::Command(_, Command::Participant(ParticipantCommand::Fence { .. })) => "fence",
         ShardRequest::Query(..) => "status",
         _ => "?",

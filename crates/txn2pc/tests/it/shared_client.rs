@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures_util::{FutureExt, future::join_all};
 use shardkv::{MAX_RECORDS, MAX_WAITING_CALLS, wall_clock};
 use testkit::b;
-use txn2pc::{Client, Op, StartTimestamp};
+use tokio::sync::Notify;
+use txn2pc::{Client, Op, StartTimestamp, Version};
 
 use crate::{
     end_to_end::{start_cluster, wait_until},
@@ -92,5 +93,60 @@ async fn slow_client_adopts_the_time_of_the_leader() {
         };
         wait_until("the clock is corrected", is_corrected).await;
     }
+    cluster.stop_all().await;
+}
+
+/// The transaction holds `k` and waits for `x`, whose older holder then takes and writes `k` too.
+#[tokio::test]
+async fn wounded_transaction_runs_again_without_a_failed_commit() {
+    let mut cluster = start_cluster().await;
+    let client = Client::new(cluster.shard_connections(1), 1);
+    let older = client.begin();
+    older.get_for_update("x").await.expect("the lock");
+    let first_id = client.store().open_txn().await.expect("an id");
+    let has_locked = &Notify::new();
+    let younger = client.run(|txn| async move {
+        let read = txn.get_for_update("k").await?;
+        has_locked.notify_one();
+        txn.get_for_update("x").await?;
+        txn.put("x", read.unwrap_or_default());
+        Ok(())
+    });
+    let wound = async {
+        has_locked.notified().await;
+        // Longer than a read that does not wait.
+        tokio::time::sleep(Duration::from_millis(2)).await;
+        older.put("k", "older");
+        older.put("x", "");
+        older.commit().await
+    };
+    tokio::try_join!(younger, wound).expect("both commit");
+    let next_id = client.store().open_txn().await.expect("an id");
+    assert_eq!(next_id.seq.0, first_id.seq.0 + 2, "a failed commit uses up an id");
+    assert_eq!(client.begin().get("x").await, Ok(Some(b("older"))));
+    cluster.stop_all().await;
+}
+
+/// Each transaction gets the value of the one before it, which often has no version yet.
+#[tokio::test]
+async fn values_that_are_passed_on_are_validated_and_get_their_version() {
+    let mut cluster = start_cluster().await;
+    let mut client = Client::new(cluster.shard_connections(1), 1);
+    client.timeout = Duration::from_secs(20);
+    let extend = |number: usize| {
+        client.run(move |txn| async move {
+            let value = txn.get_for_update("x").await?;
+            let length = value.as_ref().map_or(0, |value| value.len());
+            if number % 3 == 1 && value.is_some() {
+                assert_ne!(txn.get_stored("x").await?.version, Version(0));
+            }
+            if number % 3 != 2 {
+                ["x", "k"].into_iter().for_each(|key| txn.put(key, vec![0; length + 1]));
+            }
+            Ok(())
+        })
+    };
+    assert_eq!(join_all((0..60).map(extend)).await.into_iter().find_map(Result::err), None);
+    assert_eq!(client.begin().get("k").await, Ok(Some(vec![0; 40].into())));
     cluster.stop_all().await;
 }

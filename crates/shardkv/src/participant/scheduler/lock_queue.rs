@@ -36,18 +36,15 @@ pub(super) fn lock_specs(body: &MiniTransaction) -> Vec<LockSpec> {
     )
 }
 
-/// Returns one lock per key, in the strongest mode requested for it.
+/// Returns one lock per key, in the strongest mode requested for it, sorted by name.
 pub(super) fn merge_specs<'a>(
     accesses: impl Iterator<Item = (&'a Bytes, LockMode)>,
 ) -> Vec<LockSpec> {
-    let mut specs = crate::Map::default();
-    for (key, mode) in accesses {
-        let strongest = specs.entry(lock_name(key)).or_insert(mode);
-        if mode == LockMode::X {
-            *strongest = mode;
-        }
-    }
-    specs.into_iter().map(|(name, mode)| LockSpec { name, mode }).collect()
+    let mut specs: Vec<_> =
+        accesses.map(|(key, mode)| LockSpec { name: lock_name(key), mode }).collect();
+    specs.sort_unstable_by(|a, b| a.name.cmp(&b.name).then(b.mode.cmp(&a.mode)));
+    specs.dedup_by(|weaker, strongest| weaker.name == strongest.name);
+    specs
 }
 
 impl TxnScheduler {
@@ -68,12 +65,13 @@ impl TxnScheduler {
             match event {
                 LockEvent::Granted(request_id, _) => {
                     if let Some(request) = self.dequeue(request_id) {
-                        let QueuedRequest { id, responder, bytes, kind, .. } = request;
-                        self.ready.push_back(match kind {
-                            RequestKind::ReadForUpdate => Scheduled::Query(responder, bytes),
-                            _ => Scheduled::Propose(responder, bytes),
-                        });
-                        self.on_admitted(id, kind, &mut new_events);
+                        let QueuedRequest { id, responder, bytes, specs, kind } = request;
+                        if let RequestKind::ReadForUpdate = kind {
+                            self.read_after_writes(&specs, responder, bytes);
+                        } else if let Some(command) = self.on_admitted(id, kind, &bytes) {
+                            self.schedule_proposal(responder, bytes);
+                            self.table.apply(self.now, command, &mut new_events);
+                        }
                     }
                 }
                 LockEvent::Refused(request_id, _) => {
@@ -105,26 +103,19 @@ impl TxnScheduler {
         Some(request)
     }
 
-    /// Keeps or releases the locks of a request that has been granted all of them.
-    pub(super) fn on_admitted(
-        &mut self,
-        id: TxnId,
-        kind: RequestKind,
-        events: &mut Vec<LockEvent>,
-    ) {
+    /// Notes a request that has been granted all its locks. Returns what to do with them.
+    fn on_admitted(&mut self, id: TxnId, kind: RequestKind, bytes: &Bytes) -> Option<LockCommand> {
         match kind {
-            // This `Exec` follows a `ReadForUpdate`. Keep the locks until the command is applied,
-            // so that the next `ReadForUpdate` sees its writes.
-            RequestKind::Exec if self.executing.contains(&id) => {}
             // Release the locks now: the log orders the next waiter after this command.
             RequestKind::Exec => {
-                self.table.apply(self.now, LockCommand::Close(lock_owner(id)), events);
+                self.on_exec_proposed(bytes);
+                Some(LockCommand::Close(lock_owner(id)))
             }
             RequestKind::Prepare(participants, start_ts) => {
-                self.table.apply(self.now, LockCommand::Prepare(lock_owner(id)), events);
                 self.track_prepared(id, participants, start_ts);
+                Some(LockCommand::Prepare(lock_owner(id)))
             }
-            RequestKind::ReadForUpdate => {}
+            RequestKind::ReadForUpdate => None,
         }
     }
 
@@ -214,10 +205,6 @@ impl TxnScheduler {
             self.ready.push_back(Scheduled::Reply(responder, refusal));
             return None;
         }
-        if matches!(kind, RequestKind::Exec) && self.table.held_by(lock_owner(id)).next().is_some()
-        {
-            self.executing.insert(id);
-        }
         let (mut request_id, mut reply) = self.acquire(id, start.timestamp, specs.clone());
         if let Reply::Refused(Refusal::Wounded { .. } | Refusal::Shrinking(_)) = reply {
             // An older transaction took this transaction's earlier locks away, so start over.
@@ -237,12 +224,8 @@ impl TxnScheduler {
                 None
             }
             Reply::Granted(_) => {
-                match kind {
-                    RequestKind::Exec if !self.executing.contains(&id) => {
-                        self.step_table(Some(LockCommand::Close(lock_owner(id))));
-                    }
-                    kind => self.on_admitted(id, kind, &mut Vec::new()),
-                }
+                let command = self.on_admitted(id, kind, &bytes);
+                self.step_table(command);
                 Some((responder, bytes))
             }
             // The lock table is full or refused the request. The state machine still detects
@@ -287,7 +270,7 @@ impl TxnScheduler {
     }
 
     fn is_being_decided(&self, id: TxnId) -> bool {
-        self.deciding.get(&id).is_some_and(|until| *until > self.now)
+        self.deciding.get(&id).is_some_and(|deciding| deciding.lost_at > self.now)
     }
 
     /// Returns whether the transaction is prepared in this group and no decision is in flight.
@@ -317,7 +300,9 @@ impl TxnScheduler {
 
     /// Releases the transaction's locks and stops tracking it.
     pub(super) fn release(&mut self, id: TxnId) {
-        self.prepared.swap_remove(&id);
+        if let Some(txn) = self.prepared.swap_remove(&id) {
+            self.checks.remove(&(txn.next_check, id));
+        }
         self.step_table(Some(LockCommand::Close(lock_owner(id))));
     }
 
@@ -345,9 +330,7 @@ impl TxnScheduler {
     /// Reports the transaction if it blocks a request or seems abandoned, and schedules the next
     /// check.
     pub(super) fn check_if_stuck(&mut self, group: &Group, id: TxnId, due: Time) {
-        let Some(txn) = self.prepared.get_mut(&id).filter(|txn| txn.next_check == due) else {
-            return;
-        };
+        let txn = self.prepared.get_mut(&id).expect("only tracked transactions are checked");
         let age = self.now.since(txn.since);
         // The prepare was refused or lost, or the shard has migrated away.
         if age >= PROPOSAL_TIMEOUT && group.intents(id).next().is_none() {
