@@ -130,8 +130,9 @@ fn command_reads_the_terminal_and_gets_ctrl_c_once() {
     // A second SIGINT would be forwarded before the SIGUSR1 that the command sends afterwards.
     let script = service.dir.path().join("script");
     let text = "trap 'n=$((n+1)); kill -USR1 $holder' INT; trap 'exit $((40+n))' USR1
-        holder=$(cut -d' ' -f4 /proc/$PPID/stat); read word </dev/tty; echo \"read $word\"
-        for i in $(seq 1200); do sleep 0.1 & wait; done";
+        holder=$(cut -d' ' -f4 /proc/$PPID/stat); rounds=$(seq 1200)
+        read word </dev/tty; echo \"read $word\"
+        for i in $rounds; do sleep 0.1 & wait; done";
     fs::write(&script, text).unwrap();
     let line = format!("lock with k --addr {} -- sh {script:?}", service.endpoints());
     let Some(mut holder) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
