@@ -116,14 +116,16 @@ pub(crate) struct BenchFlags {
     #[arg(value_parser = value_parser!(u64).range(..=100))]
     cross: Option<u64>,
     /// Make such a transaction span this many groups [default: 2].
-    #[arg(long, value_name = "N", requires = "cross", value_parser = value_parser!(u8).range(1..))]
+    #[arg(long, env = "SYNOD_SPAN", value_name = "N", requires = "cross")]
+    #[arg(value_parser = value_parser!(u8).range(1..))]
     span: Option<u8>,
     /// Write this many keys in each transaction [default: 2].
-    #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..=64))]
+    #[arg(long, env = "SYNOD_WRITES", value_name = "N")]
+    #[arg(value_parser = value_parser!(u8).range(1..=64))]
     writes: Option<u8>,
     /// Select the keys of transactions from a Zipf distribution with this exponent [default: 0, which
     /// is uniform; 0.99 for the workload `contended`].
-    #[arg(long, value_name = "EXPONENT")]
+    #[arg(long, env = "SYNOD_ZIPF", value_name = "EXPONENT")]
     zipf: Option<f64>,
     /// Use this commit protocol [default: votes].
     #[arg(long, env = "SYNOD_COMMIT")]
@@ -150,7 +152,8 @@ pub(crate) struct BenchFlags {
     #[arg(value_parser = value_parser!(u16).range(1..))]
     clients: u16,
     /// Run this many clients for each group, instead of --clients.
-    #[arg(long, value_name = "N", requires = "groups", value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, env = "SYNOD_CLIENTS_PER_GROUP", value_name = "N", requires = "groups")]
+    #[arg(value_parser = value_parser!(u16).range(1..))]
     clients_per_group: Option<u16>,
     /// Use this many connections [default: one per 64 clients].
     #[arg(long, env = "SYNOD_CONNECTIONS")]
