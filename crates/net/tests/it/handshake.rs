@@ -118,7 +118,7 @@ async fn invalid_handshake_gets_no_reply() {
     server.wait_for_count("bad_magic", 1).await;
 
     // A length above the limit, and a payload that cannot be decoded.
-    for bad in [&b"SYNODnet\x00\x09\x20\x01"[..], b"SYNODnet\x00\x08\x00\x02\xff\xff"] {
+    for bad in [&b"SYNODnet\x00\x09\x20\x01"[..], b"SYNODnet\x00\x09\x00\x02\xff\xff"] {
         let mut stream = send_raw(&network, &server, bad).await;
         stream.read_to_end(&mut received).await.unwrap();
         assert!(received.is_empty());
