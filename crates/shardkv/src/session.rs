@@ -12,7 +12,6 @@ use std::{
 use paxosrsm::{ClientId, SeqNum};
 use serde::{Deserialize, Serialize};
 use shardmaster::{ExpiredClients, ShardId};
-use smallvec::SmallVec;
 
 use crate::{AbortReason, OpResult, ReadResult, TxnId};
 
@@ -111,8 +110,8 @@ impl KeptReads {
 pub struct SessionState {
     /// The lowest sequence number that the client may still retry.
     pub first_incomplete: SeqNum,
-    /// The records, sorted by sequence number. Usually there is one.
-    pub records: SmallVec<[(SeqNum, RequestRecord); 1]>,
+    /// The records, sorted by sequence number. Usually only a few.
+    pub records: Vec<(SeqNum, RequestRecord)>,
 }
 
 impl SessionState {
@@ -168,7 +167,7 @@ impl ShardSessions {
         let session = Arc::make_mut(self.clients.entry(client).or_default());
         if first_incomplete > session.first_incomplete {
             session.first_incomplete = first_incomplete;
-            let closed = session.records.drain_filter(|(seq, record)| {
+            let closed = session.records.extract_if(.., |(seq, record)| {
                 *seq < first_incomplete && *record != RequestRecord::Prepared
             });
             closed.for_each(|(seq, record)| self.kept_reads.remove(TxnId { client, seq }, &record));
@@ -232,7 +231,7 @@ impl ShardSessions {
         let mut emptied = Vec::new();
         for (client, session) in self.clients.range_mut(..expired.below) {
             let session = Arc::make_mut(session);
-            let discarded = session.records.drain_filter(|(_, record)| match record {
+            let discarded = session.records.extract_if(.., |(_, record)| match record {
                 RequestRecord::Prepared => false,
                 RequestRecord::Finished { participants, .. } => participants.is_empty(),
             });

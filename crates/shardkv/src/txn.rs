@@ -19,8 +19,6 @@ pub const MAX_BYTES_PER_GROUP: usize = MAX_COMMAND;
 /// The maximum bytes that a transaction reads in one group. The results are stored in the client's
 /// session, and must fit into one `Install` command when the shard migrates.
 const MAX_READ_BYTES: usize = MAX_VALUE + (4 << 10);
-/// With up to this many operations, a linear search of the writes is faster than an index.
-const MAX_UNINDEXED_OPS: usize = 16;
 /// The bytes counted for the encoding of each compare, operation or read result.
 const ENTRY_OVERHEAD: usize = 16;
 
@@ -282,10 +280,7 @@ pub fn plan<'a>(
             return Err(AbortReason::CompareFailed(key.clone(), value.map(|_| version)));
         }
     }
-    let count = body.ops.len();
-    let plan = Plan { writes: Vec::with_capacity(count), results: Vec::with_capacity(count) };
-    let write_index = (count > MAX_UNINDEXED_OPS).then(BTreeMap::new);
-    let mut builder = PlanBuilder { plan, write_index, bytes_read: 0 };
+    let mut builder = PlanBuilder::default();
     for (key, op) in &body.ops {
         // A put does not depend on the stored value, so it needs no lookup.
         let stored = if matches!(op, Op::Put(_)) { (None, Version(0)) } else { lookup(key) };
@@ -296,40 +291,33 @@ pub fn plan<'a>(
 }
 
 /// Builds a [`Plan`] one operation at a time.
+#[derive(Default)]
 struct PlanBuilder {
     plan: Plan,
-    /// The index of each key in `plan.writes`, if the transaction is large.
-    write_index: Option<BTreeMap<Bytes, usize>>,
+    /// The index of each key in `plan.writes`.
+    write_index: BTreeMap<Bytes, usize>,
     bytes_read: usize,
 }
 
 impl PlanBuilder {
-    fn position(&self, key: &Bytes) -> Option<usize> {
-        match &self.write_index {
-            Some(index) => index.get(key).copied(),
-            None => self.plan.writes.iter().position(|(written, _)| written == key),
-        }
-    }
-
     fn pending_write(&self, key: &Bytes) -> Option<&Write> {
-        self.position(key).map(|index| &self.plan.writes[index].1)
+        self.write_index.get(key).map(|index| &self.plan.writes[*index].1)
     }
 
     /// Takes the key's pending write, leaving a placeholder that the caller must overwrite.
     fn take_write(&mut self, key: &Bytes) -> Option<Write> {
-        let index = self.position(key)?;
+        let index = *self.write_index.get(key)?;
         Some(std::mem::replace(&mut self.plan.writes[index].1, Write::Delete))
     }
 
     fn write(&mut self, key: &Bytes, write: Write) {
-        if let Some(index) = self.position(key) {
-            self.plan.writes[index].1 = write;
-            return;
+        match self.write_index.get(key) {
+            Some(index) => self.plan.writes[*index].1 = write,
+            None => {
+                self.write_index.insert(key.clone(), self.plan.writes.len());
+                self.plan.writes.push((key.clone(), write));
+            }
         }
-        if let Some(index) = &mut self.write_index {
-            index.insert(key.clone(), self.plan.writes.len());
-        }
-        self.plan.writes.push((key.clone(), write));
     }
 
     /// Returns the key's value including this transaction's earlier writes.

@@ -16,7 +16,7 @@ use txn2pc::{AckAt, Outcome};
 use super::{Callback, Io, Params, ShardedStore, node::gid_of, script::ShardedCluster};
 use crate::simulation::sim_cluster::reliable_plan;
 
-/// The CPU time of a node's work, measured with a release build of commit 924c096e on an AMD EPYC.
+/// The CPU time of a node's work, measured with a release build on an AMD EPYC.
 ///
 /// The first two come from the CPU time of each process in `synod bench txn --clients 1024`, whose
 /// batches are so large that the other two hardly count.
