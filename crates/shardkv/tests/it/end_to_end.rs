@@ -322,17 +322,22 @@ async fn each_decision_of_a_batch_gets_the_status_from_its_owner() {
     let mut cluster = TestCluster::sharded(&[&[1, 2]]).await;
     cluster.join(1).await;
     let client = cluster.shard_client(1);
-    let (_, commit) = lock_key_a(&client).await;
-    let mut requests = vec![commit];
-    for shard in 0..SHARDS {
-        requests.push(abort_request(&client, ShardId(shard)).await);
-    }
-    // Half of the shards move, and the client's map becomes outdated.
-    cluster.join(2).await;
-    let replies = join_all(requests.into_iter().map(|request| client.request(request))).await;
-    for (index, reply) in replies.into_iter().enumerate() {
-        let status = if index == 0 { TxnStatus::Committed } else { TxnStatus::Aborted };
-        assert_eq!(reply, Ok(ShardReply::Response(Response::TxnStatus(vec![status]))), "{index}");
+    for has_moved in [false, true] {
+        let (_, commit) = lock_key_a(&client).await;
+        let mut requests = vec![commit];
+        for shard in 0..SHARDS {
+            requests.push(abort_request(&client, ShardId(shard)).await);
+        }
+        if has_moved {
+            // Half of the shards move, and the client's map becomes outdated.
+            cluster.join(2).await;
+        }
+        let replies = join_all(requests.into_iter().map(|request| client.request(request))).await;
+        for (index, reply) in replies.into_iter().enumerate() {
+            let status = if index == 0 { TxnStatus::Committed } else { TxnStatus::Aborted };
+            let expected = ShardReply::Response(Response::TxnStatus(vec![status]));
+            assert_eq!(reply, Ok(expected), "decision {index}");
+        }
     }
     cluster.stop_all().await;
 }

@@ -155,6 +155,8 @@ async fn single_locking_read_is_validated() {
     let mut cluster = start_cluster().await;
     let client = Client::new(cluster.shard_connections(1), 1);
     let (older, younger) = begin(&client, &client).await;
+    // A value that is not applied yet would be read again in any case.
+    client.drain().await;
     assert_eq!(younger.get_for_update("x").await, Ok(Some(b("10"))));
     older.put("x", "11");
     assert!(!is_conflict(older.commit().await));
