@@ -163,7 +163,7 @@ async fn lock_key_a(client: &Client) -> (TxnId, ShardRequest) {
             vec![shard],
             Command::Participant(ParticipantCommand::Decide {
                 decisions: vec![decision],
-                can_wait: false,
+                can_wait: true,
             }),
         ),
     )
