@@ -27,8 +27,9 @@ const SHOWN_LINES: usize = 200;
 /// The test program that mostly waits for child processes.
 const IO_BOUND_PROGRAM: &str = "synod";
 
-/// The number of tests that run at once in the program that waits for child processes.
-const IO_BOUND_THREADS: &str = "8";
+/// The number of tests that run at once in the program that waits for child processes. With more,
+/// their nodes keep each other from running for seconds on two cores.
+const IO_BOUND_THREADS: &str = "5";
 
 /// The programs that take longest, which therefore start first.
 const SLOWEST_PROGRAMS: [&str; 2] = ["synod", "tests"];

@@ -16,7 +16,7 @@ use testbed::{Partition, Processes, REPLICAS, Recorder, Workload, cluster};
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, SYNOD, assert_fails, assert_ok, exit_code, stderr, stdout,
-    tempdir, wait_for_large_store, wait_until,
+    tempdir, wait_until,
 };
 
 #[path = "../../examples/quickstart.rs"]
@@ -85,9 +85,9 @@ fn assert_demo_matches_docs(dir: &Path, flags: &str, page: &str, session: &str) 
     );
 }
 
+/// The demo's verdict includes how long a key was unavailable, and seven nodes need both cores.
 #[test]
-fn sharded_demo_matches_readme() {
-    let _turn = wait_for_large_store();
+fn timing_sharded_demo_matches_readme() {
     let dir = tempdir();
     assert_demo_matches_docs(dir.path(), "--store shard", "README.md", "demo");
     assert_cleaned_up(dir.path());
@@ -141,8 +141,7 @@ fn demo_opens_shell_after_verdict() {
 }
 
 #[test]
-fn shard_moves_and_node_leaves_at_prompt_of_sharded_demo() {
-    let _turn = wait_for_large_store();
+fn timing_shard_moves_and_node_leaves_at_prompt_of_sharded_demo() {
     let dir = tempdir();
     let variables = [("TMPDIR", dir.path().to_str().expect("UTF-8"))];
     let arguments = "demo --clients 2 --pause 100ms";

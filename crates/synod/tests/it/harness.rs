@@ -49,13 +49,6 @@ pub(crate) fn tempdir() -> TempDir {
     TempDir::with_prefix_in("synod-test-", scratch_dir()).unwrap()
 }
 
-/// Waits until no other test runs a store of seven nodes. Several of them at once would keep each
-/// other's nodes from running for many seconds.
-pub(crate) fn wait_for_large_store() -> impl Sized {
-    static TURN: std::sync::Mutex<()> = std::sync::Mutex::new(());
-    TURN.lock()
-}
-
 /// Builds a command with a long request timeout and without inherited `SYNOD_*` variables.
 pub(crate) fn program(name: &str) -> Command {
     let mut command = Command::new(name);

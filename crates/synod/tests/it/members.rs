@@ -9,7 +9,7 @@ use crate::{
     harness::{
         BackgroundProcess, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN,
         EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok, exit_code, json_lines, signal,
-        stderr, wait_until,
+        stderr, tempdir, wait_until,
     },
     sharded::start_two_groups,
 };
@@ -180,8 +180,11 @@ fn wiped_member_never_looks_caught_up_and_is_replaced_at_its_address() {
 
     // It comes back under its old id, first as a founder and then as a joiner.
     let addr = store.addr(wiped).clone();
-    for (flag, data) in [("", "founder"), ("--join", "joiner")] {
-        let line = format!("serve kvpaxos --bootstrap {flag} --id {} --data {data}", wiped.0);
+    let assert_refused = |flag: &str| {
+        let data = tempdir();
+        let data = data.path().join("data");
+        let line =
+            format!("serve kvpaxos --bootstrap {flag} --id {} --data {}", wiped.0, data.display());
         let mut process = BackgroundProcess::start(&mut store.command(&line));
         wait_until("the node is refused", || {
             assert_not_caught_up(&store);
@@ -189,11 +192,16 @@ fn wiped_member_never_looks_caught_up_and_is_replaced_at_its_address() {
         });
         assert!(process.output().contains("member replace"), "{}", process.output());
         assert_not_caught_up(&store);
-    }
-    store.wait_for_status(&format!(
-        "node {} has lost its disk and needs `synod member replace`",
-        wiped.0
-    ));
+    };
+    // It exits at the first refusal. If that is a follower's, the leader hears of it only after a
+    // restart.
+    wait_until("the leader knows of the lost disk", || {
+        assert_refused("");
+        line_of(&store, "status", wiped)["state"] == "refused"
+    });
+    let advice = format!("node {} has lost its disk and needs `synod member replace`", wiped.0);
+    store.wait_for_status(&advice);
+    assert_refused("--join");
 
     let other = NodeId(wiped.0 % 3 + 1);
     let peers = format!("4={addr},{}={}", other.0, store.addr(other));

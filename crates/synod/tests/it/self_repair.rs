@@ -109,7 +109,6 @@ async fn grow_repair_and_shrink(testbed: &mut Testbed) {
 
 #[tokio::test]
 async fn store_grows_repairs_itself_and_shrinks_under_load() {
-    let _turn = crate::harness::wait_for_large_store();
     let dir = tempdir();
     let options =
         RunOptions { clients: 4, seed: None, max_outage: MAX_OUTAGE, can_partition: false };
