@@ -41,7 +41,7 @@ const VALUE_BYTES: usize = 256;
 /// The default number of shards of a real store.
 const SHARDS: u16 = 256;
 /// Longer than any wait, so that no request is sent twice. A real client tries another server after
-/// a second, but its retries were not seen to lower the rate, and simulated ones halve it.
+/// a second, which costs it far less of its rate than simulated retries do.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first and the highest limit of the real client's random pause after a conflict.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(64));
