@@ -3,6 +3,7 @@
 //! Only `fix`, `golden` and `bench ... --write` change tracked files.
 
 mod bench;
+mod lab;
 mod mutants;
 mod package;
 mod process;
@@ -57,14 +58,20 @@ enum Command {
         test: String,
         /// Use this seed.
         #[arg(long)]
-        seed: u64,
+        seed: Option<u64>,
         /// Print every simulated event.
         #[arg(long)]
         trace: bool,
+        /// Show the failure in the lab, with the events before it.
+        #[arg(long)]
+        lab: bool,
         /// Enable this mutant.
         #[arg(long)]
         mutant: Option<String>,
     },
+    /// Show a layer at work in the browser: step back, cause faults, break a rule.
+    #[command(disable_help_flag = true)]
+    Lab(Arguments),
     /// Check that a test catches each mutant (a deliberate bug), or show one mutant.
     Mutants(mutants::Options),
     /// Run servers and clients in virtual time: `--seeds A..B`, or `--seed N --trace`.
@@ -136,19 +143,20 @@ fn run(command: Command) -> Result<bool> {
         Command::Fix => fix(&workspace),
         Command::Golden { name } => golden(&workspace, name),
         Command::Soak { hours, crates } => programs::soak(&workspace, hours, &crates),
-        Command::Replay { test, seed, trace, mutant } => {
+        Command::Replay { test, seed, trace, lab, mutant } => {
             let programs = match &mutant {
                 Some(name) => mutants::build_one(&workspace, name)?,
                 None => programs::build(&workspace)?,
             };
-            programs::replay(
-                &programs,
-                &test,
-                seed,
-                trace,
-                mutant.map(|name| (mutants::ENV_VAR, name)),
-            )
+            let mut variables = Vec::from_iter(mutant.map(|name| (mutants::ENV_VAR, name)));
+            variables.extend(seed.map(|seed| ("SYNOD_SEED", seed.to_string())));
+            variables.extend(trace.then(|| ("SYNOD_TRACE", "1".into())));
+            match lab {
+                true => lab::replay(&workspace, &programs, &test, variables),
+                false => programs::replay(&programs, &test, &variables),
+            }
         }
+        Command::Lab(rest) => lab::run(&workspace, &rest.arguments),
         Command::Mutants(options) => mutants::run(&workspace, &options),
         Command::Virtual(rest) => {
             let mut run = cargo(&workspace.root);

@@ -17,11 +17,12 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 pub(crate) use entry::ENV_VAR;
-use entry::{Mutant, Tree};
+use entry::{LAB_PACKAGE, Mutant, Tree};
+use serde_json::{Value, json};
 
 use crate::{
     Workspace,
-    process::{ProcessOutput, cargo, run_with_timeout},
+    process::{ProcessOutput, cargo, run_inherited, run_with_timeout},
     programs::{self, Program},
 };
 
@@ -64,12 +65,13 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
         }
     }
     let mutated = entry::apply(tree, &all)?;
-    let for_suites = Vec::from_iter(selected.iter().filter_map(|mutant| mutant.for_suite()));
+    let further = selected.iter().flat_map(|mutant| [mutant.for_suite(), mutant.for_lab(&mutated)]);
+    let further = Vec::from_iter(further.flatten());
     let mut passed = selected.len();
     if options.list {
         selected.iter().for_each(|mutant| println!("{:<40}{}", mutant.name, mutant.why));
     } else if !selected.is_empty() {
-        selected.extend(&for_suites);
+        selected.extend(&further);
         let programs = build(workspace, &mutated, &selected)?;
         passed = count_caught(&programs, &selected, options.name.is_some());
     }
@@ -101,18 +103,37 @@ fn select<'a>(all: &'a [Mutant], name: Option<&str>) -> Result<Vec<&'a Mutant>> 
     Ok(selected)
 }
 
-/// Writes the mutated tree below `target`, and builds the test programs that `mutants` need.
+/// Builds the lab with all mutants. Returns its program, and the mutants that it can enable, as JSON.
+pub(crate) fn build_lab(workspace: &Workspace) -> Result<(PathBuf, Value)> {
+    let (tree, all) = load(workspace)?;
+    let describe = |mutant: &Mutant| {
+        let Mutant { name, why, layer, .. } = mutant;
+        Some(json!({ "name": name, "layer": layer, "why": why, "diff": mutant.diff(&tree).ok()? }))
+    };
+    let mutants = all.iter().filter_map(describe).collect();
+    let mut build = cargo_in_copy(workspace, &entry::apply(tree, &all)?, "build")?;
+    ensure!(run_inherited(build.args(["--package", LAB_PACKAGE]))?, "the lab does not compile");
+    Ok((workspace.target.join("mutants/target/debug").join(LAB_PACKAGE), mutants))
+}
+
+/// Builds the test programs that `mutants` need.
 fn build(workspace: &Workspace, tree: &Tree, mutants: &[&Mutant]) -> Result<Vec<Program>> {
-    let copy = workspace.target.join("mutants/tree");
-    write_tree(&copy, tree).with_context(|| format!("cannot write {}", copy.display()))?;
-    let mut test = cargo(&copy);
-    // A shared build folder would mix up the two trees, whose packages have the same names.
-    test.arg("test").arg("--target-dir").arg(workspace.target.join("mutants/target"));
-    test.args(["--config", "build.rustflags = ['--cap-lints=allow']"]);
+    let mut test = cargo_in_copy(workspace, tree, "test")?;
     for package in BTreeSet::from_iter(mutants.iter().map(|mutant| &mutant.package)) {
         test.args(["--package", package]);
     }
     programs::build_with(test)
+}
+
+/// Writes the mutated tree below `target`, and returns a cargo command that runs there.
+fn cargo_in_copy(workspace: &Workspace, tree: &Tree, subcommand: &str) -> Result<Command> {
+    let copy = workspace.target.join("mutants/tree");
+    write_tree(&copy, tree).with_context(|| format!("cannot write {}", copy.display()))?;
+    let mut command = cargo(&copy);
+    // A shared build folder would mix up the two trees, whose packages have the same names.
+    command.arg(subcommand).arg("--target-dir").arg(workspace.target.join("mutants/target"));
+    command.args(["--config", "build.rustflags = ['--cap-lints=allow']"]);
+    Ok(command)
 }
 
 /// Makes `folder` equal to `tree`. Unchanged files are not touched, so cargo does not rebuild them.
@@ -205,7 +226,7 @@ fn print_catch(mutant: &Mutant, output: &ProcessOutput, shows_output: bool) {
     }
     let lines = || output.stderr.lines();
     let reason = lines().skip_while(|line| !line.contains("panicked at")).nth(1).unwrap_or("");
-    let seed = lines().find_map(|line| Some(&line[line.find(" --seed ")?..])).unwrap_or("");
+    let seed = lines().rev().find_map(|line| Some(&line[line.find(" --seed ")?..])).unwrap_or("");
     println!("caught  {}: {}{seed}: {reason:.120}", mutant.name, mutant.caught_by);
 }
 

@@ -124,9 +124,7 @@ pub(crate) fn soak(workspace: &Workspace, hours: u64, only: &[String]) -> Result
 pub(crate) fn replay(
     programs: &[Program],
     test: &str,
-    seed: u64,
-    trace: bool,
-    variable: Option<(&str, String)>,
+    variables: &[(&str, String)],
 ) -> Result<bool> {
     let (filter, mut results) = ([test, "--exact", "--include-ignored"], Vec::new());
     for program in programs {
@@ -134,9 +132,8 @@ pub(crate) fn replay(
             let mut command = program.command();
             // A failure may reproduce only in soak mode.
             command.envs(std::env::var_os("SYNOD_SOAK").map(|round| ("SYNOD_SOAK", round)));
-            command.envs(variable.clone());
-            command.args(filter).arg("--nocapture").env("SYNOD_SEED", seed.to_string());
-            results.push(run_inherited(command.envs(trace.then_some(("SYNOD_TRACE", "1"))))?);
+            command.envs(variables.iter().cloned()).args(filter).arg("--nocapture");
+            results.push(run_inherited(&mut command)?);
         }
     }
     ensure!(!results.is_empty(), "there is no test {test}; give the name that the failure printed");

@@ -24,6 +24,9 @@ const TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// How many lines of a failed program's output are shown. The reason is at the end.
 const SHOWN_LINES: usize = 200;
 
+/// The start of a line by which a test says that this machine lacks a program that it needs.
+const SKIPPED: &str = "skipped: ";
+
 /// The test program that mostly waits for child processes.
 const IO_BOUND_PROGRAM: &str = "synod";
 
@@ -120,6 +123,8 @@ fn run_steps<'a>(
     let run = |(name, mut command): Step<'a>| match run_with_timeout(&mut command, TIMEOUT) {
         Ok(result) => {
             show_if_failed(&result);
+            let skipped = result.stderr.lines().filter(|line| line.starts_with(SKIPPED));
+            skipped.for_each(|line| println!("{line}"));
             let (passed, failed) = count_results(&result.stdout);
             // A test that exits its process with status 0 would hide all tests after it.
             let is_cut_off = result.stdout.contains("running ") && passed == 0;

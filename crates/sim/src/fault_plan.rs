@@ -1,6 +1,6 @@
 //! Fault plans: their generation from a seed, and the shrinking of failing ones.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 use protocol::{NodeId, Rng, Time};
 
@@ -91,6 +91,40 @@ pub enum Fault {
     LoseDisk(NodeId),
     /// Ends `LoseDisk`. The disk's contents are intact.
     RestoreDisk(NodeId),
+}
+
+/// Describes the fault in a sentence, without the period.
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Crash(node) => write!(f, "{node} loses power, and may lose unsynced records"),
+            Self::Restart(node) => write!(f, "{node} is restarted"),
+            Self::CrashAll => write!(f, "All nodes lose power"),
+            Self::Cut(from, to) => write!(f, "The link from {from} to {to} is cut"),
+            Self::Deaf(node) => write!(f, "{node} receives no more requests, only replies"),
+            Self::Lossy(node, rate) => write!(f, "{node} loses {} % of its messages", rate / 10),
+            Self::Partition(groups) => write!(f, "The network splits into {groups:?}"),
+            Self::Delay(from, to, (min, _)) => {
+                write!(f, "Messages from {from} to {to} take {min:?} or longer")
+            }
+            Self::Hold(from, to, _) => {
+                write!(f, "The link from {from} to {to} holds messages back")
+            }
+            Self::Release(from, to, _) => {
+                write!(f, "The link from {from} to {to} releases messages")
+            }
+            Self::Heal => write!(f, "All links work again"),
+            Self::Reconnect(node) => write!(f, "The links of {node} work again"),
+            Self::Pause(node, duration) => write!(f, "{node} is paused for {duration:?}"),
+            Self::Resume(node) => write!(f, "{node} resumes"),
+            Self::SlowDisk(node, duration) => write!(f, "{node}'s disk is slow for {duration:?}"),
+            Self::Slow(node, factor) => write!(f, "{node} runs {factor} times slower"),
+            Self::RestoreSpeed(node) => write!(f, "{node} runs at its usual speed"),
+            Self::Drift(node, rate) => write!(f, "{node}'s clock loses {rate} ms in each second"),
+            Self::LoseDisk(node) => write!(f, "{node} loses its disk, so it cannot start again"),
+            Self::RestoreDisk(node) => write!(f, "{node} gets its disk back"),
+        }
+    }
 }
 
 /// The faults of one simulation run.

@@ -44,7 +44,8 @@
 //!
 //! # Where to start reading
 //!
-//! [`World`] for the simulator and [`FaultPlan`] for its faults. The other tools do not use the
+//! [`World`] for the simulator and [`FaultPlan`] for its faults. [`World::present`] and
+//! [`observation`] let the lab show a run. The other tools do not use the
 //! simulator: [`ScriptRunner`] for golden scripts, [`Golden`] for golden bytes, [`seeds`] for
 //! seeds, [`Driver`] for a single core, and [`explore()`] for model checks.
 
@@ -53,6 +54,7 @@ mod explore;
 mod fault_plan;
 mod golden;
 mod hardware;
+pub mod observation;
 mod runner;
 mod script_runner;
 mod world;
@@ -65,11 +67,11 @@ pub use fault_plan::{
 pub use golden::Golden;
 pub use hardware::{BusyTime, CpuCosts, Hardware};
 pub use runner::{
-    in_own_process, is_replay, is_soak, is_tracing, panic_message, panic_text, run_test,
-    seed_range, seeds,
+    in_own_process, is_replay, is_soak, is_tracing, panic_message, panic_text, report_skipped,
+    run_test, seed_range, seeds,
 };
 pub use script_runner::{ScriptRunner, run_scripts};
 pub use world::{
     CheckResult, ClusterView, FaultStats, Io, Output, Payload, Record, Reply, SystemUnderTest,
-    Violation, WATCHDOG_TIMEOUT, World,
+    Violation, WATCHDOG_TIMEOUT, World, is_recording,
 };

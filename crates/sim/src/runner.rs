@@ -7,7 +7,9 @@
 
 use std::{
     any::Any,
+    cell::Cell,
     env,
+    io::{self, Write},
     ops::Range,
     panic::{self, AssertUnwindSafe},
     process::Command,
@@ -25,6 +27,11 @@ const CHILD: &str = "SYNOD_TEST_CHILD";
 
 /// The factor by which a soak round multiplies the number of seeds.
 const SOAK_FACTOR: u64 = 20;
+
+thread_local! {
+    /// The seed that [`seeds`] is running.
+    static RUNNING_SEED: Cell<Option<u64>> = const { Cell::new(None) };
+}
 
 fn env_number(variable: &str) -> Option<u64> {
     let text = env::var(variable).ok()?;
@@ -55,6 +62,14 @@ fn test_name() -> String {
     thread::current().name().expect("called from the test's own thread").to_owned()
 }
 
+/// Returns the command that repeats the running test with its present seed. `None` outside a test.
+pub(crate) fn replay_command() -> Option<String> {
+    let test = thread::current().name().filter(|name| *name != "main")?.to_owned();
+    let soak = if is_soak() { "SYNOD_SOAK=0 " } else { "" };
+    let seed = RUNNING_SEED.get().map(|seed| format!(" --seed {seed}")).unwrap_or_default();
+    Some(format!("{soak}cargo xtask replay {test}{seed}"))
+}
+
 /// Returns the seeds of a test that usually runs `count` of them.
 #[must_use]
 pub fn seed_range(count: u64) -> Range<u64> {
@@ -75,17 +90,19 @@ pub fn seed_range(count: u64) -> Range<u64> {
 pub fn seeds<T>(count: u64, mut run: impl FnMut(u64) -> T) -> Vec<T> {
     let (mut results, mut failures) = (Vec::new(), Vec::new());
     for seed in seed_range(count) {
+        RUNNING_SEED.set(Some(seed));
         match panic::catch_unwind(AssertUnwindSafe(|| run(seed))) {
             Ok(result) => results.push(result),
             Err(_) => {
-                let (test, soak) = (test_name(), if is_soak() { "SYNOD_SOAK=0 " } else { "" });
-                failures.push(format!("replay: {soak}cargo xtask replay {test} --seed {seed}"));
+                let replay = replay_command().unwrap_or(format!("{SEED}={seed}"));
+                failures.push(format!("replay: {replay}"));
                 if !is_soak() {
                     break;
                 }
             }
         }
     }
+    RUNNING_SEED.set(None);
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     results
 }
@@ -133,6 +150,12 @@ pub fn panic_message(flaw: &str, suite: impl FnOnce()) -> String {
         panic!("the suite does not detect: {flaw}")
     };
     panic_text(&*panic)
+}
+
+/// Says that the running test cannot be done on this machine. `cargo xtask test-all` shows the line.
+pub fn report_skipped(reason: &str) {
+    // The test harness would hide the output of `eprintln!`.
+    let _ = io::stderr().write_all(format!("skipped: {}: {reason}\n", test_name()).as_bytes());
 }
 
 /// Returns the message of a caught panic.

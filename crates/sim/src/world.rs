@@ -1,12 +1,13 @@
 //! The simulator's event loop. Virtual time jumps from one scheduled event to the next.
 //!
-//! Some nodes have a *twin*: a second core that gets the same inputs, to detect nondeterminism.
-//!
 //! An *incarnation* is one run of a node, from start to crash. Events carry its number, so that
 //! those meant for an earlier incarnation are dropped.
 
 mod nodes;
+mod observer;
+mod recording;
 mod system;
+mod twins;
 mod watchdog;
 
 use std::{
@@ -21,6 +22,7 @@ use crate::{BusyTime, CpuCosts, Fault, FaultPlan};
 
 pub use nodes::FaultStats;
 pub(crate) use nodes::SimNode;
+pub use recording::is_recording;
 pub use system::{CheckResult, Io, Output, Payload, Record, Reply, SystemUnderTest};
 pub use watchdog::WATCHDOG_TIMEOUT;
 
@@ -125,12 +127,6 @@ const MAX_HELD_ACTIONS: usize = 32_768;
 const MAX_HELD_MESSAGES: usize = 32;
 /// The processing time of one event before the slowdown factor. Only slow nodes are charged for it.
 const EVENT_COST: Duration = Duration::from_micros(100);
-/// The chance, after each event, that a node's full state is compared with its twin's.
-const COMPARE_PER_MILLE: u64 = 10;
-/// The chance that an idempotent request is delivered twice to a twin.
-const REPEAT_PER_MILLE: u64 = 4;
-/// The request id of such a duplicate. Its reply is discarded.
-const REPEATED_REQUEST_ID: u64 = u64::MAX;
 /// The parameters of the FNV hash over a run's events.
 const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0000_0100_0000_01B3;
@@ -180,6 +176,8 @@ pub struct World<S: SystemUnderTest> {
     pub stats: FaultStats,
     /// Whether every event is printed.
     is_tracing: bool,
+    is_recording: bool,
+    observer: Option<Box<observer::Observer<S>>>,
 }
 
 impl<S: SystemUnderTest> World<S> {
@@ -212,8 +210,11 @@ impl<S: SystemUnderTest> World<S> {
             crashes: 0,
             stats: FaultStats::default(),
             is_tracing: crate::is_tracing(),
+            is_recording: is_recording(),
+            observer: None,
             plan,
         };
+        world.start_recording();
         for (at, fault) in world.plan.faults.clone() {
             world.schedule_at(at, Event::Fault(fault));
         }
@@ -308,14 +309,22 @@ impl<S: SystemUnderTest> World<S> {
         while self.queue.peek().is_some_and(|Reverse(entry)| entry.at <= end)
             && let Some(Reverse(entry)) = self.queue.pop()
         {
-            self.advance_time(entry.at)?;
-            if let Some(node) = self.dispatch(entry)? {
-                self.process_actions(node)?;
-                return Ok(Some(node));
+            let node =
+                if self.is_recording { self.handle_and_record(entry) } else { self.handle(entry) }?;
+            if node.is_some() {
+                return Ok(node);
             }
         }
         self.now = self.now.max(end);
         Ok(None)
+    }
+
+    /// Lets one event happen. Returns the node whose core has received an input, if any.
+    fn handle(&mut self, entry: ScheduledEvent<S::Core>) -> Result<Option<NodeId>, Violation> {
+        self.advance_time(entry.at)?;
+        let node = self.dispatch(entry)?;
+        node.map_or(Ok(()), |node| self.process_actions(node))?;
+        Ok(node)
     }
 
     /// Schedules a client request to `node` at the current time.
@@ -375,11 +384,12 @@ impl<S: SystemUnderTest> World<S> {
         self.delay_if_slow(entry)
     }
 
-    /// Handles an event. Returns the node whose core has received an input, if any.
+    /// Passes an event to its node, which it returns, or to the workload.
     fn dispatch(&mut self, entry: ScheduledEvent<S::Core>) -> Result<Option<NodeId>, Violation> {
         let Some(entry) = self.postpone(entry) else { return Ok(None) };
         self.events += 1;
         self.record_event(&entry);
+        self.note_event(&entry);
         let now = self.now;
         let stepped_node = match entry.event {
             Event::Request { from, incarnation, to, call, request } => {
@@ -425,7 +435,7 @@ impl<S: SystemUnderTest> World<S> {
                 None
             }
             Event::Fault(fault) => {
-                self.inject(&fault);
+                self.apply_fault(&fault);
                 None
             }
         };
@@ -439,6 +449,7 @@ impl<S: SystemUnderTest> World<S> {
         callback(&mut self.system, &mut io);
         self.io_rng = io.rng;
         for (delay, node, request_id, request) in io.requests {
+            let delay = delay + self.request_delay(request_id, &request);
             self.schedule(delay, Event::ClientRequest { node, request_id, request });
         }
         for (delay, token) in io.timers {
@@ -451,9 +462,14 @@ impl<S: SystemUnderTest> World<S> {
     }
 
     fn schedule_at(&mut self, at: Time, event: Event<S::Core>) {
+        self.enqueue(at, event, false);
+    }
+
+    fn enqueue(&mut self, at: Time, event: Event<S::Core>, is_released: bool) {
         self.seq += 1;
         let (seq, is_slowed) = (self.seq, false);
-        self.queue.push(Reverse(ScheduledEvent { at, seq, is_slowed, is_released: false, event }));
+        self.note_scheduled(seq, &event);
+        self.queue.push(Reverse(ScheduledEvent { at, seq, is_slowed, is_released, event }));
     }
 
     /// Returns the event unless it is a message that its link holds back.
@@ -476,15 +492,7 @@ impl<S: SystemUnderTest> World<S> {
         let Some((_, messages)) = self.held.get_mut(&link) else { return };
         for event in Vec::from_iter(messages.extract_if(.., |_| self.rng.chance(rate))) {
             let at = self.now.plus(self.rng.between(Duration::ZERO, self.plan.profile.delay.0));
-            self.seq += 1;
-            let (seq, is_slowed) = (self.seq, false);
-            self.queue.push(Reverse(ScheduledEvent {
-                at,
-                seq,
-                is_slowed,
-                is_released: true,
-                event,
-            }));
+            self.enqueue(at, event, true);
         }
     }
 
@@ -602,63 +610,6 @@ impl<S: SystemUnderTest> World<S> {
         Ok(Some(to))
     }
 
-    /// Decides whether to deliver `request` a second time to the twin of `node`.
-    fn should_repeat(&mut self, node: NodeId, request: &<S::Core as Core>::Request) -> bool {
-        self.nodes.get(&node).is_some_and(|state| state.twin.is_some())
-            && self.system.is_idempotent(request)
-            && self.twin_rng.chance(REPEAT_PER_MILLE)
-    }
-
-    /// Delivers `request` again to the twin of `to`, and checks that it saves nothing and keeps its
-    /// state.
-    ///
-    /// The twin is then discarded, because its extra reply would differ from the original's
-    /// actions.
-    fn check_idempotent(
-        &mut self,
-        from: NodeId,
-        to: NodeId,
-        request: <S::Core as Core>::Request,
-    ) -> Result<(), Violation> {
-        let now = self.now;
-        let Some(state) = self.nodes.get_mut(&to) else { return Ok(()) };
-        let (Some(durable_core), Some(mut twin)) = (&state.durable_core, state.twin.take()) else {
-            return Ok(());
-        };
-        let before = self.system.idempotent_state(durable_core.core());
-        let saved = twin.saved_lsn();
-        let description = format!("{request:?}");
-        twin.on_request(state.clock.local_time(now), REPEATED_REQUEST_ID, Some(from), request);
-        let after = self.system.idempotent_state(twin.core());
-        if before == after && twin.saved_lsn() == saved {
-            self.stats.repeated_requests += 1;
-            return Ok(());
-        }
-        let message = format!("idempotence: the repeated request {description} had an effect");
-        Err(Violation { at: now, node: to, message })
-    }
-
-    /// Occasionally compares the full state of `node` with its twin's.
-    fn compare_with_twin(&mut self, node: NodeId) -> Result<(), Violation> {
-        let Some(state) = self.nodes.get(&node) else { return Ok(()) };
-        let (Some(durable_core), Some(twin)) = (&state.durable_core, &state.twin) else {
-            return Ok(());
-        };
-        self.stats.twin_events += 1;
-        if !self.twin_rng.chance(COMPARE_PER_MILLE) {
-            return Ok(());
-        }
-        self.stats.twin_comparisons += 1;
-        let (original, twin_state) =
-            (self.system.full_state(durable_core.core()), self.system.full_state(twin.core()));
-        if original == twin_state {
-            return Ok(());
-        }
-        let message =
-            format!("determinism: the same inputs led to the states {original} and {twin_state}");
-        Err(Violation { at: self.now, node, message })
-    }
-
     fn on_synced(&mut self, node: NodeId, incarnation: u64, count: usize) -> Option<NodeId> {
         let now = self.now;
         let state = self.nodes.get_mut(&node)?;
@@ -751,11 +702,10 @@ impl<S: SystemUnderTest> World<S> {
         let action =
             state.next_action().map_err(|message| Violation { at: self.now, node, message })?;
         let Some(action) = action else { return Ok(None) };
-        self.system.check_action(node, &action, &state.durable).map_err(|message| Violation {
-            at: self.now,
-            node,
-            message,
-        })?;
+        self.note_action(node, &action);
+        self.system
+            .check_action(node, &action, &self.nodes[&node].durable)
+            .map_err(|message| Violation { at: self.now, node, message })?;
         Ok(Some(action))
     }
 }

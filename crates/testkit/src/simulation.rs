@@ -1,5 +1,5 @@
-//! Deterministic simulations of the replicated store ([`kv`]), the primary/backup store ([`pb`]) and
-//! the sharded store ([`shard`]).
+//! Deterministic simulations of the replicated store ([`kv`]), the primary/backup store ([`pb`]), the
+//! sharded store ([`shard`]) and the lock service ([`locks`]). [`present`] puts them into words.
 //!
 //! The simulations run the production logic of servers (cores) and clients (clerks) without I/O,
 //! and check invariants after every event. After the fault phase, the store must reach quiescence and
@@ -15,7 +15,9 @@ pub mod group;
 pub mod history;
 pub mod hosts;
 pub mod kv;
+pub mod locks;
 pub mod pb;
+pub mod present;
 pub mod random_runs;
 pub mod replacements;
 pub mod scenarios;

@@ -15,6 +15,9 @@ const SWITCH: &str = "MUTANT";
 /// The package that runs the public suites on Synod's own parts.
 const SUITE_PACKAGE: &str = "synod-tests";
 
+/// The package whose runs show some mutants to a reader.
+pub(super) const LAB_PACKAGE: &str = "lab";
+
 /// The contents of each file, by its path in the repository.
 pub(super) type Tree = BTreeMap<String, Vec<u8>>;
 
@@ -46,6 +49,8 @@ struct Edit {
 pub(super) struct Mutant {
     pub(super) name: String,
     pub(super) why: String,
+    /// The crate that it changes.
+    pub(super) layer: String,
     pub(super) caught_by: String,
     /// The package of the test.
     pub(super) package: String,
@@ -78,7 +83,8 @@ pub(super) fn parse(tree: &Tree) -> Result<Vec<Mutant>> {
                 edit.file = format!("crates/{owner}/{}", edit.file);
             }
             let package = package.unwrap_or_else(|| owner.to_owned());
-            mutants.push(Mutant { name, why, caught_by, package, suite, edits });
+            let layer = owner.to_owned();
+            mutants.push(Mutant { name, why, layer, caught_by, package, suite, edits });
         }
     }
     Ok(mutants)
@@ -92,6 +98,13 @@ impl Mutant {
     /// Returns this mutant with the test of its suite as the one that must catch it.
     pub(super) fn for_suite(&self) -> Option<Self> {
         Some(Self { caught_by: self.suite.clone()?, package: SUITE_PACKAGE.into(), ..self.clone() })
+    }
+
+    /// Returns this mutant with the test of its run in the lab, if it has such a run.
+    pub(super) fn for_lab(&self, tree: &Tree) -> Option<Self> {
+        let caught_by = format!("broken_rules::{}", self.name.replace('-', "_"));
+        tree.contains_key(&format!("crates/{LAB_PACKAGE}/runs/broken/{}.txt", self.name))
+            .then(|| Self { caught_by, package: LAB_PACKAGE.into(), ..self.clone() })
     }
 
     /// Finds the place of each edit. Fails unless each matches exactly once.

@@ -12,6 +12,7 @@ mod random;
 mod leases;
 
 // Three replicas and their clients
+mod random_runs;
 mod service;
 
 // Recorded traces and byte formats

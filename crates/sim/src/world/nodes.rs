@@ -10,7 +10,7 @@ use super::{
     DISK_STALL_TIMEOUT, Event, PEER_REQUEST_BASE, Payload, Record, SystemUnderTest, Violation,
     World, target_node,
 };
-use crate::{Fault, hardware::Resource};
+use crate::{Fault, hardware::Resource, observation::Explanation};
 
 /// A node's local clock. It may run slow, but never jumps or goes backward.
 #[derive(Clone, Copy, Debug)]
@@ -269,6 +269,13 @@ const TWIN_PER_MILLE: u64 = 40;
 impl<S: SystemUnderTest> World<S> {
     /// Injects `fault` at the current time.
     pub fn inject(&mut self, fault: &Fault) {
+        self.apply_fault(fault);
+        if self.is_recording {
+            self.record(Explanation { sentence: format!("{fault}."), ..Explanation::default() });
+        }
+    }
+
+    pub(super) fn apply_fault(&mut self, fault: &Fault) {
         match fault {
             Fault::Crash(node) => self.crash(*node),
             Fault::Restart(node) => self.restart(*node),
@@ -405,6 +412,7 @@ impl<S: SystemUnderTest> World<S> {
             if self.is_tracing {
                 println!("{:>12}  {node} saves {record:?}", self.now.to_string());
             }
+            self.observer.iter_mut().for_each(|observer| observer.note_record(&record));
             state.queued_bytes += self.system.size(Payload::Record(&record));
             state.pending.push((state.saved, record));
         }
@@ -489,9 +497,10 @@ impl<S: SystemUnderTest> World<S> {
                     self.schedule(delay, Event::ClientReply { request_id, reply });
                 }
             }
-            Action::Reply { request_id, reply } => {
-                self.with_io(|system, io| system.on_reply(request_id, reply, io));
-            }
+            Action::Reply { request_id, reply } => match self.reply_delay() {
+                Some(delay) => self.schedule(delay, Event::ClientReply { request_id, reply }),
+                None => self.with_io(|system, io| system.on_reply(request_id, reply, io)),
+            },
             Action::Output(output) => {
                 if self.is_tracing {
                     let at = self.now.to_string();
@@ -564,6 +573,7 @@ impl<S: SystemUnderTest> World<S> {
     }
 
     pub(super) fn crash(&mut self, node: NodeId) {
+        self.note_crash(node);
         let Some(state) = self.nodes.get_mut(&node) else { return };
         state.twin = None;
         if state.durable_core.take().is_none() {

@@ -69,7 +69,7 @@ fn missing_group_and_wrong_group_id_are_named_at_once() {
 #[test]
 fn unreachable_default_address_says_how_to_start_a_store() {
     if TcpStream::connect("127.0.0.1:7001").is_ok() {
-        return eprintln!("skipped: something listens at the default address");
+        return sim::report_skipped("something listens at the default address");
     }
     let hint = "run `synod start`, or pass --addr";
     for line in ["get k", "cluster members", "member list", "lock list", "snapshot save never"] {

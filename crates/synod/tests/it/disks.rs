@@ -38,7 +38,7 @@ impl Mount {
             BufReader::new(mount.holder.stdout.take()?).lines().next().map(|_| mount)
         });
         let Some(mount) = mounted else {
-            eprintln!("skipped: mounting a file system is refused");
+            sim::report_skipped("mounting a file system is refused");
             return None;
         };
         symlink(&mount.path, store.data_dir(node)).unwrap();

@@ -207,7 +207,7 @@ fn error_names_a_read_only_file_system() {
         let output =
             command.args(["-m", "sh", "-c", &script, SYNOD]).current_dir(&host.dir).output();
         let Some(output) = output.ok().filter(|output| !output.stdout.is_empty()) else {
-            return eprintln!("skipped: mounting a file system is refused");
+            return sim::report_skipped("mounting a file system is refused");
         };
         assert_fails(&output, EXIT_ENVIRONMENT, "cannot write in node-1 (Read-only file system");
     }

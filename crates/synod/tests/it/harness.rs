@@ -333,7 +333,7 @@ impl BackgroundProcess {
     /// Starts `synod` on a terminal. Returns `None` if the program `script` is not installed.
     pub(crate) fn start_on_terminal(line: &str, variables: &[(&str, &str)]) -> Option<Self> {
         let version = Command::new("script").arg("--version").output();
-        version.inspect_err(|_| eprintln!("skipped: `script` is not installed")).ok()?;
+        version.inspect_err(|_| sim::report_skipped("`script` is not installed")).ok()?;
         let mut script = with_default_signals("script");
         script.args(["-qefc", &format!("exec '{SYNOD}' {line}"), "/dev/null"]);
         script.env("TERM", "xterm").env_remove("NO_COLOR").env("SHELL", "/bin/sh");

@@ -36,7 +36,7 @@ fn named_hosts_listen_on_all_interfaces_and_change_their_addresses() {
     unshare.args(["sh", "-c", include_str!("hosts.sh"), SYNOD]).current_dir(&dir);
     let Some(output) = unshare.output().ok().filter(|it| it.stdout.starts_with(b"connected"))
     else {
-        return eprintln!("skipped: network namespaces are not available");
+        return sim::report_skipped("network namespaces are not available");
     };
     assert!(assert_ok(&output).ends_with("abcd"));
 }

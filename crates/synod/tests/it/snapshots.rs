@@ -217,7 +217,7 @@ fn slowest_call(calls: &[Range<Instant>], stalls: &[Range<Instant>]) -> Duration
 fn large_store_takes_and_installs_snapshots_without_pause() {
     const KEYS: u64 = 3_000_000;
     if cfg!(debug_assertions) {
-        return println!("skipped: this measurement needs `cargo test --release`");
+        return sim::report_skipped("this measurement needs `cargo test --release`");
     }
     let mut store = TestCluster::kv();
     let mut operator = Operator::new(&store);

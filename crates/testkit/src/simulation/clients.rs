@@ -49,7 +49,7 @@ pub enum RpcResult<C: Core> {
 }
 
 /// A client's index and the number of its attempt.
-type AttemptId = (usize, u64);
+pub type AttemptId = (usize, u64);
 
 enum Event<C: Core> {
     /// This client begins its next operation.
@@ -63,7 +63,7 @@ enum Event<C: Core> {
 /// A request that has arrived at a node and has no reply yet.
 pub struct PendingRequest<C: Core> {
     /// `None` if a script sent it without a clerk.
-    attempt_id: Option<AttemptId>,
+    pub attempt_id: Option<AttemptId>,
     pub to: NodeId,
     pub arrived_at: Time,
     pub request: C::Request,

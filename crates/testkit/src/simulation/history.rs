@@ -45,6 +45,8 @@ pub struct ClientHistory {
     /// operation stays pending forever, and the checker allows only one pending operation per id.
     id: u64,
     pub pending: Option<Operation>,
+    /// The pending operation, or else the latest one.
+    pub last_action: Option<Invocation>,
     pub last_outcome: Option<Completion>,
     /// The value that the client last read or put under each key.
     pub last_values: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
@@ -105,6 +107,7 @@ impl History {
     pub fn begin(&mut self, client: usize, now: u64, action: Invocation) {
         self.started += 1;
         let client = &mut self.clients[client];
+        client.last_action = Some(action.clone());
         client.pending = Some(Operation::invoked(self.started, client.id, now, action));
     }
 

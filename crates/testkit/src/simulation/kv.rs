@@ -14,7 +14,10 @@ use paxosrsm::{
     sessions,
 };
 use protocol::{Action, Core, NodeId, Time};
-use sim::{CheckResult, ClusterView, FaultPlan, Io, Record, Reply, SystemUnderTest, World};
+use sim::{
+    CheckResult, ClusterView, FaultPlan, Io, Record, Reply, SystemUnderTest, World,
+    observation::Presenter,
+};
 
 use crate::simulation::{
     clients::Clients,
@@ -25,6 +28,7 @@ use crate::simulation::{
     },
     history::{assert_appended_once, assert_linearizable},
     hosts::Hosts,
+    present::Groups,
     sim_cluster::{SimStore, StoreParams},
     workload::{Workload, WorkloadParams},
 };
@@ -68,13 +72,17 @@ impl StoreParams for Params {
     fn store(&self, plan: &FaultPlan) -> KvStore {
         KvStore::new(self.clone(), CheckedPaxos::boxed(&self.group), plan)
     }
+
+    fn presenter(&self) -> Option<Box<dyn Presenter<Self::Store>>> {
+        Some(Box::new(Groups::WithPaxos))
+    }
 }
 
 pub struct KvStore<E: ConsensusEngine = paxos::Config> {
     params: Params,
     pub group: ReplicaGroup<E>,
     pub probes: CodeProbes,
-    clients: Clients<Node<E::Consensus>>,
+    pub clients: Clients<Node<E::Consensus>>,
     hosts: Hosts,
 }
 

@@ -11,7 +11,10 @@ use std::time::Duration;
 
 use pbservice::{Replica, Reply, Request, ServerRole};
 use protocol::{Action, NodeId, Time};
-use sim::{CheckResult, ClusterView, FaultPlan, Io, Record as LogEntry, SystemUnderTest, World};
+use sim::{
+    CheckResult, ClusterView, FaultPlan, Io, Record as LogEntry, SystemUnderTest, World,
+    observation::Presenter,
+};
 use viewservice::{RequestError, SERVICE_NODE, ViewService};
 
 pub use disks::ShadowDisks;
@@ -24,6 +27,7 @@ use crate::simulation::{
     code_probes::CodeProbes,
     history::{assert_appended_once, assert_linearizable},
     hosts::Hosts,
+    present::PrimaryBackup,
     sim_cluster::{SimStore, StoreParams},
     workload::Workload,
 };
@@ -113,6 +117,10 @@ impl StoreParams for Params {
             store.add_client();
         }
         store
+    }
+
+    fn presenter(&self) -> Option<Box<dyn Presenter<Self::Store>>> {
+        Some(Box::new(PrimaryBackup))
     }
 }
 

@@ -41,7 +41,7 @@ pub fn run<S: SimStore>(params: &dyn StoreParams<Store = S>, plan: FaultPlan) ->
         }))
     };
     attempt(&plan).unwrap_or_else(|failure| {
-        if sim::is_replay() && !sim::is_tracing() {
+        if sim::is_replay() && !sim::is_tracing() && !sim::is_recording() {
             println!("{params:?}");
             shrink(plan, &|plan| {
                 let message = sim::panic_text(&*attempt(plan).err()?);

@@ -30,7 +30,7 @@ const FAULT_PHASE: Duration = Duration::from_secs(20);
 const LOSS_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(5));
 const SPARES: u16 = 6;
 /// The time between two steps of an operator.
-const STEP_INTERVAL: Duration = Duration::from_millis(20);
+pub const STEP_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a replacement may take once the other faults have ended.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -160,33 +160,18 @@ impl Operator {
         cluster: &mut SimCluster<S>,
     ) {
         let (view, Some(&new)) = (cluster.world.view(), self.spares.first()) else { return };
-        let status = |node| view.core(node).map(|core| Consensus::status(core.consensus()));
-        let claims = self.members.iter().chain([&new]).filter_map(|it| Some((*it, status(*it)?)));
-        let claims = claims.filter(|(_, status)| status.role == Role::Leader);
-        let Some((leader, Status { membership: Some(membership), peers, .. })) =
-            claims.max_by_key(|(_, status)| status.term)
-        else {
-            return;
-        };
         let Some(old) = self.lost else {
+            let Some((leader, _)) = leader_among(&view, &self.members) else { return };
             self.lost = self.choose_victim(view.now, leader);
             return self.lost.into_iter().for_each(|lost| cluster.world.destroy(lost));
         };
-        let Some(member) = status(new).and_then(|status| status.member) else { return };
-        match (Replacement { old, new, member }).next_step(&membership, &peers) {
-            Ok(Step::Change(change)) => {
-                let request = Request::ChangeMembership { expected: membership.number, change };
-                // Nobody waits for the reply: the next step follows from the leader's status.
-                cluster.world.submit(leader, 0, request);
-            }
-            Ok(Step::Done) if is_complete(&view, &membership) => {
-                self.members.retain(|node| *node != old);
-                self.members.push(self.spares.remove(0));
-                self.acknowledged.push(count_acknowledged(cluster.history()));
-                self.lost = None;
-            }
-            Ok(Step::Done | Step::Wait { .. }) => {}
-            Err(error) => panic!("progress: {new} cannot replace {old}: {error}"),
+        let is_done = replace(cluster, &self.members, old, new)
+            .unwrap_or_else(|error| panic!("progress: {new} cannot replace {old}: {error}"));
+        if is_done {
+            self.members.retain(|node| *node != old);
+            self.members.push(self.spares.remove(0));
+            self.acknowledged.push(count_acknowledged(cluster.history()));
+            self.lost = None;
         }
     }
 
@@ -207,6 +192,42 @@ impl Operator {
         let served = self.acknowledged.iter().zip(next).map(|(start, end)| end - start);
         served.filter(|served| *served >= SERVED_OPERATIONS).count() as u64
     }
+}
+
+/// Takes the next step of replacing `old`, one of `members`, by `new`. Returns whether that is done.
+pub fn replace<M: StateMachine, S: SimStore<Core = Replica<Paxos, M>>>(
+    cluster: &mut SimCluster<S>,
+    members: &[NodeId],
+    old: NodeId,
+    new: NodeId,
+) -> Result<bool, String> {
+    let view = cluster.world.view();
+    let member = view.core(new).and_then(|core| Consensus::status(core.consensus()).member);
+    let (Some((leader, Status { membership: Some(membership), peers, .. })), Some(member)) =
+        (leader_among(&view, &[members, &[new]].concat()), member)
+    else {
+        return Ok(false);
+    };
+    let step = Replacement { old, new, member }.next_step(&membership, &peers);
+    match step.map_err(|error| error.to_string())? {
+        Step::Change(change) => {
+            let request = Request::ChangeMembership { expected: membership.number, change };
+            // Nobody waits for the reply: the next step follows from the leader's status.
+            cluster.world.submit(leader, 0, request);
+            Ok(false)
+        }
+        Step::Done => Ok(is_complete(&view, &membership)),
+        Step::Wait { .. } => Ok(false),
+    }
+}
+
+fn leader_among<M: StateMachine>(
+    view: &ClusterView<'_, Replica<Paxos, M>>,
+    nodes: &[NodeId],
+) -> Option<(NodeId, Status)> {
+    let status = |node: &NodeId| Some((*node, Consensus::status(view.core(*node)?.consensus())));
+    let claims = nodes.iter().filter_map(status).filter(|(_, it)| it.role == Role::Leader);
+    claims.max_by_key(|(_, status)| status.term)
 }
 
 /// Returns whether a majority has `membership` on disk. Until then the group cannot spare a disk.

@@ -31,6 +31,7 @@ use shardkv::{Group, StuckTxn, migrator::Migrator};
 use shardmaster::ShardMaster;
 use sim::{
     CheckResult, ClusterView, Fault, FaultPlan, LinkProfile, Record, SystemUnderTest, World,
+    observation::Presenter,
 };
 use txn2pc::RecoveryManager;
 
@@ -38,6 +39,7 @@ use crate::simulation::{
     code_probes::CodeProbes,
     group::{ReplicaGroup, consensus::CheckedPaxos},
     hosts::{Hosts, Timers},
+    present::Groups,
     sim_cluster::{SimStore, StoreParams},
     workload::Workload,
 };
@@ -61,14 +63,14 @@ pub struct ShardedStore {
     pub probes: CodeProbes,
     rng: Rng,
     admins: Vec<Admin>,
-    clients: Vec<clients::Client>,
+    pub(crate) clients: Vec<clients::Client>,
     /// The clients that register a new id before the old one expires.
     renewing_clients: Vec<usize>,
     /// The client of each stream. A stream runs one operation at a time; a client may have several.
-    stream_clients: Vec<usize>,
+    pub stream_clients: Vec<usize>,
     workload: Workload,
     txn_workload: txn_workload::TxnWorkload,
-    scripted_txns: txn_script::ScriptedTxns,
+    pub scripted_txns: txn_script::ScriptedTxns,
     /// While this is set, the invariants are not checked, because that takes most of a run's time.
     measurement: Option<throughput::Measurement>,
     groups: BTreeMap<Gid, ReplicaGroup>,
@@ -77,7 +79,7 @@ pub struct ShardedStore {
     /// Every configuration that any shardmaster replica has created.
     maps: BTreeMap<shardkv::ConfigNum, shardmaster::ShardMap>,
     leaders: BTreeSet<NodeId>,
-    pending: network::PendingRequests,
+    pub(crate) pending: network::PendingRequests,
     timers: Timers<Callback<()>>,
     link_profile: LinkProfile,
     fault_phase_end: Time,
@@ -378,6 +380,10 @@ impl StoreParams for Params {
 
     fn store(&self, plan: &FaultPlan) -> ShardedStore {
         ShardedStore::new(self.clone(), plan)
+    }
+
+    fn presenter(&self) -> Option<Box<dyn Presenter<Self::Store>>> {
+        Some(Box::new(Groups::WithoutPaxos))
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use histcheck::{Completion, Invocation, Operation, ReturnValue};
 use protocol::{Core, NodeId, Rng, Time};
-use sim::{Fault, FaultPlan, Io, SystemUnderTest, World};
+use sim::{Fault, FaultPlan, Io, SystemUnderTest, World, observation::Presenter};
 
 use crate::simulation::{
     clients::Clients, code_probes::CodeProbes, history::count_acknowledged, workload::Workload,
@@ -24,6 +24,10 @@ pub trait StoreParams: std::fmt::Debug {
 
     fn nodes(&self) -> Vec<NodeId>;
     fn store(&self, plan: &FaultPlan) -> Self::Store;
+    /// Returns what describes a failing run to the lab, if there is more than `Debug` text.
+    fn presenter(&self) -> Option<Box<dyn Presenter<Self::Store>>> {
+        None
+    }
 }
 
 /// A simulated store with its clients.
@@ -56,6 +60,9 @@ impl<S: SimStore> SimCluster<S> {
         let quiescence_timeout =
             if plan.hardware.is_some() { SLOW_QUIESCENCE_TIMEOUT } else { QUIESCENCE_TIMEOUT };
         let mut world = World::new(params.store(&plan), &params.nodes(), plan);
+        if let Some(presenter) = params.presenter().filter(|_| sim::is_recording()) {
+            world.present(presenter, Duration::ZERO);
+        }
         world.start();
         Self { world, submitted: 0, quiescence_timeout }
     }

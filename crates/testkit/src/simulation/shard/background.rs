@@ -99,7 +99,7 @@ impl ShardedStore {
         // A restart replaces the client, so its index identifies the incarnation.
         let incarnation = self.tasks[&node].client;
         for (request_id, request) in requests {
-            let (own, master) = (self.members(gid_of(node)), self.members(Gid::NONE));
+            let (own, master) = (vec![node], self.members(Gid::NONE));
             let query_master = |inner: Query| (master.clone(), query(inner.to_bytes()));
             let (to, encoded) = match request {
                 MigratorRequest::LocalQuery(inner) => (own, query(inner.to_bytes())),

@@ -30,8 +30,8 @@ use crate::simulation::history::OperationResult;
 pub struct Client {
     pub clerk: Clerk,
     /// The node on which the client runs, if any.
-    node: Option<NodeId>,
-    is_dead: bool,
+    pub node: Option<NodeId>,
+    pub is_dead: bool,
     is_fetching_map: bool,
     is_registering: bool,
     /// The calls that wait for a map or a client id from the shardmaster.
@@ -39,7 +39,7 @@ pub struct Client {
     /// Whether a timer is set that resumes all parked calls.
     is_resume_scheduled: bool,
     /// The request ids of the client's attempts.
-    sent: Vec<u64>,
+    pub sent: Vec<u64>,
 }
 
 type Condition = Box<dyn Fn(&ShardedStore, &mut Io) -> bool>;

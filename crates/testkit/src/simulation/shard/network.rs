@@ -37,6 +37,8 @@ pub struct PendingRequests {
     pub callbacks: BTreeMap<u64, Callback<AttemptResult>>,
     /// The requests that have not arrived yet. Removing an id drops that request.
     pub in_transit: BTreeSet<u64>,
+    /// The node that has sent each request, unless a client has.
+    pub senders: BTreeMap<u64, NodeId>,
 }
 
 pub fn command(bytes: Bytes) -> ClientRequest {
@@ -69,6 +71,7 @@ impl ShardedStore {
         let request_id = self.pending.last_id;
         self.pending.callbacks.insert(request_id, callback);
         self.pending.in_transit.insert(request_id);
+        self.pending.senders.extend(from.map(|node| (request_id, node)));
         self.complete(
             io,
             attempt.delay + self.params.workload.timeout,
@@ -126,6 +129,7 @@ impl ShardedStore {
     fn complete(&mut self, io: &mut Io, delay: Duration, request_id: u64, result: AttemptResult) {
         self.schedule(io, delay, move |store, io| {
             if let Some(callback) = store.pending.callbacks.remove(&request_id) {
+                store.pending.senders.remove(&request_id);
                 callback(store, io, result);
             }
         });

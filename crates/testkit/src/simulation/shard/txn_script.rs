@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use shardkv::{Compare, MiniTransaction, Op, StartTimestamp};
 use shardmaster::Scheme;
-use txn2pc::{AckAt, Outcome};
+use txn2pc::{AckAt, Outcome, TxnHandle};
 
 use super::{Callback, Io, Params, ShardedStore, txn_workload::reads_of};
 use crate::simulation::sim_cluster::{SimCluster, reliable_plan};
@@ -78,7 +78,9 @@ pub struct ScriptedTxns {
     last_id: u64,
     /// The transactions that have not begun, as arguments of `ShardedStore::begin_txn`.
     queued: BTreeMap<u64, (usize, StartTimestamp, MiniTransaction, Option<AckAt>)>,
-    outcomes: BTreeMap<u64, Outcome>,
+    /// The client, the body and the handle of each transaction that has begun.
+    pub begun: BTreeMap<u64, (usize, MiniTransaction, TxnHandle)>,
+    pub outcomes: BTreeMap<u64, Outcome>,
     /// The keys that transactions write. The linearizability check skips them.
     pub written_keys: BTreeSet<Bytes>,
 }
@@ -99,7 +101,8 @@ impl ShardedStore {
                     store.scripted_txns.outcomes.insert(id, outcome);
                 }
             });
-            self.begin_txn(io, client, (start_ts, txn, ack_at), callback);
+            let handle = self.begin_txn(io, client, (start_ts, txn.clone(), ack_at), callback);
+            self.scripted_txns.begun.extend(handle.map(|handle| (id, (client, txn, handle))));
         }
     }
 }

@@ -1,0 +1,175 @@
+// Draws the state of each node, and the texts beside the stage.
+"use strict";
+
+const Panels = (() => {
+  const CELL_WIDTH = 84;
+  const heading = text => html("h2", {}, text);
+  // Links a source file, whose path may end with a line number.
+  const place = path => html("a", { href: `../../${path.split(":")[0]}`, target: "_blank" },
+    path.replace("crates/", ""));
+
+  function cell({ text, state } = {}) {
+    const [kind, mark] = !state ? ["empty", ""] : state.accepted ? ["vote", `vote ${state.accepted}`]
+      : [state, { chosen: "✓ chosen", applied: "✓ applied", compacted: "in snapshot" }[state]];
+    return html("div", { class: `cell ${kind}`, title: text }, html("b", {}, text), html("small", {}, mark));
+  }
+
+  // The rows of a group have the same columns, which are the latest slots that fit.
+  function logs(nodes, width, row) {
+    const end = Math.max(0, ...nodes.flatMap(node => node.log.map(cell => cell.slot + 1)));
+    const count = Math.max(2, Math.min(10, Math.floor(width / CELL_WIDTH)));
+    const slots = Array.from({ length: count }, (_, i) => Math.max(0, end - count) + i);
+    const columns = cells => html("div", { class: "log", style: `--slots: ${count}` }, cells);
+    return [
+      html("div", { class: "row muted" }, html("div", {}, nodes[0].group),
+        columns(slots.map(slot => html("small", {}, `slot ${slot}`)))),
+      ...nodes.map(node => row(node, columns(slots.map(slot =>
+        cell(node.log.find(cell => cell.slot === slot)))))),
+    ];
+  }
+
+  function drawNodes(frame, previous, selected) {
+    const width = $("#nodes").clientWidth, isNarrow = width < 620;
+    const stateOf = node => {
+      const before = previous?.nodes.find(other => other.id === node.id)?.state ?? node.state;
+      return html("ul", { class: "state" }, node.state.map(line =>
+        html("li", { class: before.includes(line) ? "" : "changed" }, line)));
+    };
+    const who = (node, prefix = "") => html("div", { class: "who" },
+      html("b", {}, prefix, node.is_up && node.is_leader ? "★ " : "", nameOf(node)), " ",
+      node.is_up ? node.role : "down", node.unsynced > 0 && html("span", { class: "unsynced" }, " ◌"),
+      html("small", {}, node.is_up ? "" : "was: ", node.facts.join(", ") || !node.is_up && node.role));
+    const row = (node, log) => html("div", { class: `row ${node.is_up ? "" : "down"}` },
+      who(node), log, stateOf(node));
+    const groups = Map.groupBy(frame.nodes, node => node.group);
+    const hasState = frame.nodes.some(node => node.state.length);
+    const longest = Math.max(0, ...frame.nodes.flatMap(node => node.state.map(line => line.length)));
+    const stateWidth = !hasState ? 0 : longest > 20 ? 270 : 150;
+    $("#nodes").style.setProperty("--state", `${stateWidth}px`);
+    const logWidth = isNarrow ? width - 118 : width - 145 - stateWidth;
+    if (groups.size === 1) {
+      const hasLog = frame.nodes.some(node => node.facts[0]?.startsWith("promised") || node.log.length)
+        || !hasState;
+      return show("#nodes", hasLog ? logs(frame.nodes, logWidth, row)
+        : html("div", { class: "groups" }, frame.nodes.map(node =>
+          html("div", { class: node.is_up ? "" : "down" }, who(node), stateOf(node)))));
+    }
+    // Each group shows the state of its most advanced replica, and the logs only on request.
+    const ahead = nodes => nodes.reduce((a, b) =>
+      (b.is_up - a.is_up || b.applied - a.applied || b.is_leader - a.is_leader) > 0 ? b : a);
+    const chosen = frame.nodes.find(node => node.id === selected);
+    show("#nodes", html("div", { class: "groups" }, [...groups].map(([name, nodes]) =>
+      html("div", {}, who(ahead(nodes), `${name}: `), stateOf(ahead(nodes))))),
+    chosen ? logs(groups.get(chosen.group), logWidth, row)
+      : html("p", { class: "muted" }, "Select a node to see the logs of its group."));
+  }
+
+  function drawEvent({ sentence, rule }) {
+    show("#event", heading("What just happened"), html("p", { class: "sentence" }, sentence),
+      rule && html("p", {}, html("b", {}, `${rule.name}. `), rule.text),
+      rule && html("p", { class: "muted" }, html("i", {}, rule.paper), " · ",
+        place(`crates/${rule.file}`)));
+  }
+
+  function drawViolation({ violation, event }, mutant) {
+    const [name, meaning] = violation?.invariant ?? [];
+    show("#violation", violation && [
+      heading(name ? `✗ Invariant violated: ${name}` : "✗ The run has failed"),
+      name && html("p", { class: "sentence" }, `This must always hold: ${meaning}.`),
+      event.actor && html("p", {}, `It fails in this event, at ${event.actor}.`),
+      mutant && html("p", {}, `The cause: ${mutant.why} The broken rule is in `,
+        place(mutant.diff.split("\n")[0]), "."),
+      html("pre", {}, violation.message),
+    ]);
+  }
+
+  function drawMutant(mutant) {
+    const line = text => html("div", { class: { "+": "added", "-": "removed" }[text[0]] },
+      text.startsWith("crates/") ? place(text) : text.replace(/ {4}/g, " "));
+    show("#mutant", mutant && [heading(`Broken rule: ${mutant.name}`), html("p", {}, mutant.why),
+      html("pre", {}, mutant.diff.trim().split("\n").map(line))]);
+  }
+
+  // `answers` maps each question to the reader's choice. `proceed` plays to the next stop.
+  function drawGuide(guide, isHere, answers, proceed) {
+    const picked = answers.get(guide?.text), isOpen = guide?.answer && !picked;
+    const choose = number => {
+      answers.set(guide.text, number);
+      drawGuide(guide, isHere, answers, proceed);
+      $("#guide .primary")?.focus({ preventScroll: true });
+    };
+    const mark = number => !picked ? "" : number === guide.answer ? "yes" : number === picked ? "no" : "";
+    show("#guide", guide && [
+      heading(guide.answer ? "What happens next?" : "Guide"), html("p", {}, guide.text),
+      guide.choices.map((text, i) => button((TONES[mark(i + 1)] ?? "") + text, () => choose(i + 1),
+        { class: `choice ${mark(i + 1)}`, disabled: !isOpen })),
+      proceed && !(isOpen && isHere) && button("Continue", proceed, { class: "primary" }),
+    ].flat());
+  }
+
+  // Returns the faults for a selected node or link, as pairs of a caption and a command.
+  function faultsOf({ link, node: id }, frame) {
+    if (link) {
+      return [["cut", `cut ${link}`], ["delay by 200 ms", `delay ${link} 200`], ["heal all", "heal"]];
+    }
+    const node = frame.nodes.find(node => node.id === id), name = `n${id}`;
+    const peers = frame.nodes.filter(other => other !== node && other.group === node.group);
+    const spare = peers.find(other => other.role === "spare");
+    return [
+      node.is_up ? ["crash", `crash ${name}`] : ["restart", `restart ${name}`],
+      ["lose disk", `lose-disk ${name}`], spare && [`replace by ${nameOf(spare)}`, `replace ${name}`],
+      ["pause 1 s", `pause ${name} 1000`], ["slow disk 2 s", `slow-disk ${name} 2000`],
+      ["lose half of its messages", `lossy ${name}`], ["isolate", `isolate ${name}`],
+      ...peers.map(nameOf).map(peer => [`cut from ${peer}`, `cut ${name} ${peer}`]),
+      ["reconnect", `reconnect ${name}`],
+    ].filter(Boolean);
+  }
+
+  // Returns the command that picks or drops a pending event.
+  function choice(verb, event, frame) {
+    const nth = frame.pending.filter(it => it.name === event.name).findIndex(it => it.id === event.id);
+    return `${verb} ${JSON.stringify(event.name)}${nth > 0 ? ` nth=${nth + 1}` : ""}`;
+  }
+
+  const choices = (event, frame, run) => [
+    button(event.message ? "deliver" : event.name.startsWith("sync") ? "finish" : "fire", () => run(choice("pick", event, frame))),
+    event.message && button("drop", () => run(choice("drop", event, frame))),
+  ];
+
+  // `run` executes a command. It is missing if the page has no server.
+  function drawSelection(selection, frame, run) {
+    const event = frame.pending.find(event => event.id === selection.message?.id);
+    const hasFaults = run && (selection.link || frame.nodes.some(node => node.id === selection.node));
+    show("#selection", event ? [heading(event.name), html("pre", {}, event.message.details),
+      run && html("div", { class: "buttons" }, choices(event, frame, run))]
+      : hasFaults && [heading(selection.link ? `Link ${selection.link}` : `Node n${selection.node}`),
+        html("div", { class: "buttons" }, faultsOf(selection, frame).map(([text, command]) =>
+          button(text, () => run(command))))]);
+  }
+
+  function drawNext(frame, showsRoutine, run) {
+    const isRoutine = event => event.message ? event.message.is_routine : event.name.startsWith("timeout");
+    // Messages come first, and each timer is listed once.
+    const events = frame.pending.filter(event => showsRoutine || !isRoutine(event))
+      .filter((event, i, all) => event.message || all.findIndex(it => it.name === event.name) === i)
+      .sort((a, b) => !a.message - !b.message);
+    const hidden = frame.pending.filter(event => event.message?.is_routine).length;
+    show("#next ul", events.map(event => html("li", {},
+      html("span", {}, event.name, html("small", {}, event.due > frame.at
+        ? ` in ${milliseconds(event.due - frame.at)}` : " now")),
+      choices(event, frame, run))),
+    !showsRoutine && hidden > 0 && html("li", { class: "muted" }, `and ${hidden} routine in flight`));
+  }
+
+  // Lists the branches as a tree: each stands below the one from which it has split off.
+  function drawBranches(branches, current, open) {
+    const list = parent => html("ul", {}, branches.filter(it => it.parent === parent).map(branch =>
+      html("li", {}, button(branch.name, () => open(branch), { disabled: branch === current }),
+        list(branch))));
+    show("#branches", branches.length > 1 && [heading("Branches"), list(undefined)]);
+  }
+
+  return {
+    drawNodes, drawEvent, drawViolation, drawMutant, drawGuide, drawSelection, drawNext, drawBranches,
+  };
+})();

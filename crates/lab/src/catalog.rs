@@ -1,0 +1,90 @@
+//! What the page offers: layers, guided runs and mutants.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, ensure};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::{LAYERS, worker::mutant_of};
+
+/// A file with a run.
+#[derive(Debug, Serialize)]
+pub struct Script {
+    /// The file's name without its extension.
+    pub name: String,
+    /// The text of its first line, if that is a comment, or else its name.
+    pub title: String,
+    /// Its contents.
+    pub text: String,
+}
+
+impl Script {
+    /// Reads a script.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read.
+    pub fn read(path: &Path) -> Result<Self> {
+        let text =
+            fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        let title = text.lines().next().and_then(|line| line.strip_prefix("# "));
+        Ok(Self { title: title.unwrap_or(&name).to_owned(), name, text })
+    }
+
+    /// Reads the `.txt` files in a folder, in the order of their names.
+    ///
+    /// # Errors
+    ///
+    /// If the folder or a file cannot be read.
+    pub fn read_all(folder: &Path) -> Result<Vec<Self>> {
+        let entries =
+            fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?;
+        let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
+        paths.sort();
+        paths.iter().map(|path| Self::read(path)).collect()
+    }
+}
+
+/// The settings of a running lab.
+#[derive(Debug)]
+pub struct Catalog {
+    /// The working tree, which has the runs, the saved tests and the source files.
+    pub root: PathBuf,
+    /// The `name`, `layer`, `why` and `diff` of each mutant that this build can enable.
+    pub mutants: Vec<Value>,
+}
+
+impl Catalog {
+    /// Returns the mutant that `run` names, if any.
+    ///
+    /// # Errors
+    ///
+    /// If this build cannot enable it.
+    pub fn mutant(&self, run: &str) -> Result<Option<&Value>> {
+        let Some(name) = mutant_of(run) else { return Ok(None) };
+        let mutant = self.mutants.iter().find(|mutant| mutant["name"] == name);
+        ensure!(
+            mutant.is_some(),
+            "this build has no mutant {name}; start it with `cargo xtask lab`, and see `cargo xtask \
+             mutants --list`"
+        );
+        Ok(mutant)
+    }
+
+    /// Reads the runs again, so that a reload of the page shows an edited one.
+    pub(crate) fn to_json(&self) -> Result<Value> {
+        let runs = self.root.join("crates/lab/runs");
+        Ok(json!({
+            "layers": LAYERS,
+            "guided": Script::read_all(&runs)?,
+            "broken": Script::read_all(&runs.join("broken"))?,
+            "mutants": self.mutants,
+        }))
+    }
+}

@@ -1,0 +1,428 @@
+//! How each layer's simulation starts, and what its clients and operators can do.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use histcheck::{Invocation, Operation, Verdict};
+use paxosrsm::message::Request;
+use protocol::{Gid, NodeId, Time};
+use shardkv::{Compare, MiniTransaction, Op, ShardId, TxnStatus};
+use shardmaster::{Change, Scheme};
+use sim::{CheckResult, Fault, FaultPlan};
+use testkit::{
+    b,
+    simulation::{
+        group::GroupParams,
+        kv::{self, KvStore, script::KvCluster},
+        locks::{self, LockService},
+        pb::{self, PbStore, script::PbCluster},
+        present::{Groups, PrimaryBackup, client_name, proposal},
+        replacements::{STEP_INTERVAL, replace},
+        shard::{self, ShardedStore, script::ShardedCluster, txn_script},
+        sim_cluster::{SimCluster, SimStore, append, get, put, reliable_plan},
+        workload::WorkloadParams,
+    },
+};
+use txn2pc::Outcome;
+
+use crate::{
+    arguments::Arguments,
+    session::{Layer, Session, Simulation},
+};
+
+/// The name of each layer, and commands that the page offers. It replaces `#` by a new number.
+pub const LAYERS: [(&str, &[&str]); 6] = [
+    ("paxos", &["propose n1 v#", "propose n2 v#", "propose n3 v#"]),
+    ("kvpaxos", &["put A x #", "append A x #", "get B x"]),
+    ("pbservice", &["put A x #", "append A x #", "get B x"]),
+    ("shardkv", &["append A a #", "get B a", "move 1 1", "move 1 2"]),
+    ("txn2pc", &["txn A a=# b=#", "txn B a=# b=#", "txn B a b", "kill A", "move 1 1"]),
+    ("lockmgr", &["acquire A m", "acquire B m", "acquire B m S", "release A m", "release B m"]),
+];
+
+/// The time that a message takes, and a sync. Both are long enough to tell the events apart.
+const DELAY: (Duration, Duration) = (Duration::from_micros(1000), Duration::from_micros(1500));
+const CLIENT_DELAY: Duration = Duration::from_millis(1);
+/// The number of clients that take commands: A and B.
+const CLIENTS: usize = 2;
+/// The number of shards. Keys that start with `a`, `b`, `c` and `d` are in shards 1, 2, 3 and 0.
+const SHARDS: u16 = 4;
+const LEASE: Duration = Duration::from_secs(10);
+/// The time in which a store settles before the reader sees it.
+const WARM_UP: Duration = Duration::from_millis(300);
+/// Linearizability is checked while the history has at most this many operations.
+const MAX_CHECKED_OPERATIONS: usize = 200;
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The options of `start`.
+struct Setup {
+    plan: FaultPlan,
+    group: GroupParams,
+    workload: WorkloadParams,
+}
+
+/// Executes `start LAYER OPTION...`.
+pub(crate) fn start(arguments: &mut Arguments<'_>) -> Result<Box<dyn Simulation>> {
+    let layer = arguments.text("a layer")?;
+    // The process has this mutant enabled already, or runs the commands without it.
+    arguments.0.take_key("mutant");
+    let mut plan = reliable_plan(arguments.option("seed", (0, u64::MAX))?.unwrap_or(1));
+    (plan.profile.delay, plan.profile.sync_latency) = (DELAY, DELAY);
+    let mut group = GroupParams::new(arguments.option("replicas", (1, 5))?.unwrap_or(3) as u16);
+    if let "paxos" | "kvpaxos" = layer {
+        group.spares = arguments.option("spares", (0, 1))?.unwrap_or(0) as u16;
+    }
+    if let Some(bytes) = arguments.option("snapshot", (1, 1 << 30))? {
+        (group.snapshot_bytes, group.trailing_slots) = (bytes, 0);
+    }
+    let mut workload = WorkloadParams::SCRIPTED;
+    if let Some(clients) = arguments.option("load", (1, 2))? {
+        (workload.clients, workload.max_think_time) =
+            (clients as usize, Duration::from_millis(100));
+        (workload.mix.keys, workload.mix.has_cas) = (2, false);
+    }
+    let setup = Setup { plan, group, workload };
+    Ok(match layer {
+        "paxos" => Box::new(Replicas::start(setup, false)),
+        "kvpaxos" => Box::new(Replicas::start(setup, true)),
+        "pbservice" => Box::new(Servers::start(setup)),
+        "shardkv" => Box::new(Shards::start(setup, false)),
+        "txn2pc" => Box::new(Shards::start(setup, true)),
+        "lockmgr" => Box::new(Locks::start(setup)),
+        _ => bail!("there is no such layer; use {}", LAYERS.map(|(name, _)| name).join(", ")),
+    })
+}
+
+/// Takes the name of one of the first `count` clients.
+fn client(arguments: &mut Arguments<'_>, count: usize) -> Result<usize> {
+    let name = arguments.text("a client, such as A")?;
+    let index = (0..count).find(|index| client_name(*index) == name);
+    index.with_context(|| format!("there is no client {name}"))
+}
+
+/// Submits the operation that `parse` makes of the arguments after the client.
+fn submit<S: SimStore>(
+    cluster: &mut SimCluster<S>,
+    arguments: &mut Arguments<'_>,
+    parse: impl FnOnce(&mut Arguments<'_>) -> Result<Invocation>,
+) -> Result<Option<String>> {
+    let workload = cluster.world.system.workload();
+    let client = client(arguments, workload.history.clients.len())?;
+    let name = client_name(client);
+    ensure!(
+        !workload.random_clients.contains(&client),
+        "{name} makes the load; use another client"
+    );
+    ensure!(!cluster.is_busy(client), "{name} still waits for a reply; let the run go on first");
+    cluster.submit(client, parse(arguments)?);
+    Ok(Some(format!("{name} begins its operation.")))
+}
+
+/// Executes `put`, `append` or `get`.
+fn access_key<S: SimStore>(
+    cluster: &mut SimCluster<S>,
+    name: &str,
+    arguments: &mut Arguments<'_>,
+) -> Result<Option<String>> {
+    let write = match name {
+        "put" => put,
+        "append" => append,
+        "get" => return submit(cluster, arguments, |rest| Ok(get(rest.text("a key")?))),
+        _ => return Ok(None),
+    };
+    submit(cluster, arguments, |rest| {
+        Ok(write(rest.text("a key")?, rest.text("a value")?.to_owned()))
+    })
+}
+
+/// Checks the clients' history whenever it has grown.
+#[derive(Default)]
+struct Linearizability {
+    checked: usize,
+}
+
+impl Linearizability {
+    fn check<S: SimStore>(&mut self, cluster: &SimCluster<S>) -> CheckResult {
+        let count = cluster.history().len();
+        if std::mem::replace(&mut self.checked, count) == count || count > MAX_CHECKED_OPERATIONS {
+            return Ok(());
+        }
+        let operations = cluster.world.system.workload().history.operations();
+        let Verdict::Illegal(violation) = histcheck::check(&operations, CHECK_TIMEOUT).verdict
+        else {
+            return Ok(());
+        };
+        let lines = Vec::from_iter(violation.counterexample.iter().map(Operation::to_string));
+        Err(format!("linearizability: these operations have no valid order:\n{}", lines.join("\n")))
+    }
+}
+
+/// One Paxos group, with or without the clients of the key/value store.
+struct Replicas {
+    history: Linearizability,
+    nodes: Vec<NodeId>,
+    spare: Option<NodeId>,
+    /// The member that the spare replaces, the spare, and the time of the operator's next step.
+    replacing: Option<(NodeId, NodeId, Time)>,
+}
+
+impl Replicas {
+    fn start(Setup { plan, group, workload }: Setup, has_clients: bool) -> Session<Self> {
+        let nodes = Vec::from_iter((1..=group.replicas + group.spares).map(NodeId));
+        let spare = nodes.last().copied().filter(|_| group.spares > 0);
+        let mut cluster =
+            KvCluster::new(kv::Params { group, workload, ..kv::Params::new(0) }, plan);
+        cluster.world.present(Box::new(Groups::WithPaxos), CLIENT_DELAY);
+        let mut introduction = "The nodes start with empty logs, and without a leader.";
+        if has_clients {
+            let members = cluster.members();
+            let clients = cluster.add_clients(CLIENTS, &members);
+            cluster.wait_for_leader(&members);
+            cluster.execute(clients[0], put("x", "0"));
+            cluster.execute(clients[1], get("x"));
+            cluster.run_for(WARM_UP);
+            introduction = "The store has a leader and one key.";
+        }
+        let layer = Self { history: Linearizability::default(), nodes, spare, replacing: None };
+        Session::new(layer, cluster, introduction)
+    }
+}
+
+impl Layer for Replicas {
+    type Store = KvStore;
+
+    fn act(
+        &mut self,
+        cluster: &mut KvCluster,
+        name: &str,
+        arguments: &mut Arguments<'_>,
+    ) -> Result<Option<String>> {
+        match name {
+            "propose" => {
+                let node = arguments.node(&self.nodes)?;
+                let (id, command) = proposal(arguments.text("a value")?);
+                let request = Request::command(command);
+                cluster.world.with_io(|_, io| io.request(Duration::ZERO, node, id, request));
+                Ok(Some(String::new()))
+            }
+            "replace" => {
+                let old = arguments.node(&self.nodes)?;
+                let new = self.spare.take_if(|spare| *spare != old);
+                let new = new.context("no other node is a spare; start the run with spares=1")?;
+                self.replacing = Some((old, new, Time::ZERO));
+                Ok(Some(format!("The operator begins to replace {old} by {new}.")))
+            }
+            _ => access_key(cluster, name, arguments),
+        }
+    }
+
+    fn after_step(&mut self, cluster: &mut KvCluster) -> CheckResult {
+        let now = cluster.world.now();
+        if let Some((old, new, _)) = self.replacing.take_if(|(.., at)| *at <= now)
+            && !replace(cluster, &self.nodes, old, new)?
+        {
+            self.replacing = Some((old, new, now.plus(STEP_INTERVAL)));
+        }
+        self.history.check(cluster)
+    }
+}
+
+/// A view service, and servers that keep their state in memory.
+struct Servers(Linearizability);
+
+impl Servers {
+    fn start(Setup { plan, group, workload }: Setup) -> Session<Self> {
+        let params = pb::Params { workload, ..pb::Params::new(group.replicas.max(2)) };
+        let mut cluster = PbCluster::paired(params, plan);
+        cluster.world.present(Box::new(PrimaryBackup), CLIENT_DELAY);
+        let clients = cluster.add_clients(CLIENTS);
+        cluster.execute(clients[0], put("x", "0"));
+        cluster.run_for(WARM_UP);
+        let introduction = "n1 is the primary and n2 its backup. The servers keep no log.";
+        Session::new(Self(Linearizability::default()), cluster, introduction)
+    }
+}
+
+impl Layer for Servers {
+    type Store = PbStore;
+
+    fn act(
+        &mut self,
+        cluster: &mut PbCluster,
+        name: &str,
+        arguments: &mut Arguments<'_>,
+    ) -> Result<Option<String>> {
+        access_key(cluster, name, arguments)
+    }
+
+    fn after_step(&mut self, cluster: &mut PbCluster) -> CheckResult {
+        self.0.check(cluster)
+    }
+}
+
+/// A shardmaster and two groups, whose clients use either single keys or transactions.
+struct Shards {
+    history: Linearizability,
+    /// The store's index of each client that runs transactions, and the id of its latest one.
+    coordinators: Vec<(usize, u64)>,
+}
+
+impl Shards {
+    fn start(Setup { plan, group, mut workload }: Setup, has_txns: bool) -> Session<Self> {
+        workload.clients *= usize::from(!has_txns);
+        let defaults = shard::Params::new(2, 0, SHARDS);
+        let params = shard::Params { group, workload, scheme: Scheme::FirstByte, ..defaults };
+        let mut cluster = ShardedCluster::new(params, plan);
+        cluster.world.present(Box::new(Groups::WithoutPaxos), CLIENT_DELAY);
+        cluster.join(&[1, 2]);
+        cluster.wait_until_installed();
+        let mut coordinators = Vec::new();
+        if has_txns {
+            let zeros = ["a", "b", "c", "d"].map(|key| (key, txn_script::put_op("0")));
+            for client in cluster.add_txn_clients(CLIENTS) {
+                cluster.commit(client, &txn_script::txn_of(&zeros));
+                coordinators.push((client, 0));
+            }
+            cluster.world.system.scripted_txns.begun.clear();
+        } else {
+            for client in cluster.add_clients(CLIENTS) {
+                for key in ["d", "c", "b", "a"] {
+                    cluster.execute(client, put(key, "0"));
+                }
+            }
+        }
+        cluster.run_for(WARM_UP);
+        let layer = Self { history: Linearizability::default(), coordinators };
+        Session::new(layer, cluster, "Two groups serve four shards, each with one key.")
+    }
+
+    /// Executes `txn CLIENT KEY=VALUE... if.KEY=VALUE... KEY...`: writes, conditions and reads.
+    fn begin_txn(
+        &mut self,
+        cluster: &mut ShardedCluster,
+        arguments: &mut Arguments<'_>,
+    ) -> Result<()> {
+        let index = client(arguments, self.coordinators.len())?;
+        let (client, latest) = &mut self.coordinators[index];
+        let is_idle = *latest == 0 || cluster.has_outcome(*latest);
+        ensure!(is_idle, "this client is down, or still waits for an outcome");
+        let mut txn = MiniTransaction::default();
+        while let Some((key, value)) = arguments.0.next_key() {
+            match key.strip_prefix("if.") {
+                Some(key) => txn.compares.push((b(key), Compare::Value(b(value)))),
+                None => txn.ops.push((b(key), Op::Put(b(value)))),
+            }
+        }
+        txn.ops.extend(std::iter::from_fn(|| arguments.0.next_pos()).map(|key| (b(key), Op::Get)));
+        ensure!(!txn.ops.is_empty(), "add a write, such as a=1, or a key to read");
+        *latest = cluster.submit_txn(*client, txn);
+        cluster.world.with_io(ShardedStore::begin_scripted_txns);
+        Ok(())
+    }
+}
+
+impl Layer for Shards {
+    type Store = ShardedStore;
+
+    fn act(
+        &mut self,
+        cluster: &mut ShardedCluster,
+        name: &str,
+        arguments: &mut Arguments<'_>,
+    ) -> Result<Option<String>> {
+        Ok(Some(match name {
+            "move" => {
+                let shard = ShardId(arguments.number("a shard's number")?);
+                let gid = Gid(arguments.number("a group's number")?);
+                cluster.submit_change(Change::Move(shard, gid));
+                cluster.world.with_io(ShardedStore::run_admins);
+                format!("The operator will move {shard} to {gid} next.")
+            }
+            _ if self.coordinators.is_empty() => return access_key(cluster, name, arguments),
+            "txn" => {
+                self.begin_txn(cluster, arguments).map(|()| "The transaction waits.".into())?
+            }
+            "kill" => {
+                let index = client(arguments, self.coordinators.len())?;
+                cluster.world.system.kill_client(self.coordinators[index].0, |_| false);
+                self.coordinators[index].1 = u64::MAX;
+                format!("{} crashes, and never comes back.", client_name(index))
+            }
+            _ => return Ok(None),
+        }))
+    }
+
+    fn inject(cluster: &mut ShardedCluster, fault: Fault) {
+        cluster.inject_link_fault(fault);
+    }
+
+    fn after_step(&mut self, cluster: &mut ShardedCluster) -> CheckResult {
+        let view = cluster.world.view();
+        let latest = cluster.world.system.scripted_txns.begun.iter().rev().take(2 * CLIENTS);
+        for (id, (.., txn)) in latest {
+            let groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
+            let shards = groups.flat_map(|group| group.owned());
+            let mut known =
+                Vec::from_iter(shards.map(|(_, it)| it.shard.txn_status(txn.id, false)));
+            known.extend(match cluster.outcome(*id) {
+                Some(Outcome::Committed(_)) => Some(TxnStatus::Committed),
+                Some(Outcome::Aborted(_)) => Some(TxnStatus::Aborted),
+                _ => None,
+            });
+            if known.contains(&TxnStatus::Committed) && known.contains(&TxnStatus::Aborted) {
+                return Err(format!("atomicity: T{} is both committed and aborted", txn.id));
+            }
+        }
+        self.history.check(cluster)
+    }
+}
+
+/// The lock service.
+struct Locks;
+
+impl Locks {
+    fn start(Setup { plan, group, mut workload }: Setup) -> Session<Self> {
+        // Longer than a long poll.
+        workload.timeout = Duration::from_secs(1);
+        let mut cluster = SimCluster::new(locks::Params { group, workload, lease: LEASE }, plan);
+        cluster.world.present(Box::new(Groups::WithoutPaxos), CLIENT_DELAY);
+        for _ in 0..CLIENTS {
+            let client = cluster.world.system.add_client();
+            cluster.execute(client, get("lease"));
+        }
+        cluster.run_for(WARM_UP);
+        Session::new(
+            Self,
+            cluster,
+            "Each client has opened a session, with a lease of ten seconds.",
+        )
+    }
+}
+
+impl Layer for Locks {
+    type Store = LockService;
+
+    fn act(
+        &mut self,
+        cluster: &mut SimCluster<LockService>,
+        name: &str,
+        arguments: &mut Arguments<'_>,
+    ) -> Result<Option<String>> {
+        // `testkit::simulation::locks` says what these operations stand for.
+        let parse: fn(&mut Arguments<'_>) -> Result<Invocation> = match name {
+            "acquire" => |rest| match (rest.text("a lock")?, rest.0.next_pos()) {
+                (lock, None | Some("X")) => Ok(put(lock, "")),
+                (lock, Some("S")) => Ok(append(lock, "")),
+                _ => bail!("the mode is X or S"),
+            },
+            "release" => |rest| Ok(Invocation::Delete { key: rest.text("a lock")?.into() }),
+            "renew" => |_| Ok(get("lease")),
+            _ => return Ok(None),
+        };
+        submit(cluster, arguments, parse)
+    }
+
+    fn after_step(&mut self, _: &mut SimCluster<LockService>) -> CheckResult {
+        Ok(())
+    }
+}

@@ -1,0 +1,108 @@
+//! The lab's command line. `cargo xtask lab` builds this program with the mutants, and runs it.
+
+use std::{
+    fmt::Write,
+    fs,
+    io::IsTerminal,
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    process::{Command, ExitCode, Stdio},
+};
+
+use anyhow::{Context, Result, ensure};
+use clap::{Parser, builder::PossibleValuesParser};
+use lab::{Assets, Catalog, LAYERS, Script, Worker};
+use serde_json::Value;
+
+/// Show a layer at work in the browser: step back, cause faults, break a rule.
+#[derive(Parser)]
+#[command(bin_name = "cargo xtask lab")]
+struct Flags {
+    /// Start with the first guided run of this layer.
+    #[arg(default_value = "paxos", conflicts_with = "run")]
+    #[arg(value_parser = PossibleValuesParser::new(LAYERS.map(|(name, _)| name)))]
+    layer: String,
+    /// Start with the run in this file.
+    #[arg(long, value_name = "FILE")]
+    run: Option<PathBuf>,
+    /// Write that run to a page that needs no server, and exit.
+    #[arg(long, value_name = "FILE.html", requires = "run")]
+    export: Option<PathBuf>,
+    /// Listen on this port of 127.0.0.1; 0 picks a free one.
+    #[arg(long, default_value_t = 7070)]
+    port: u16,
+    /// Use this working tree.
+    #[arg(long, hide = true, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))]
+    root: PathBuf,
+    /// Read the mutants that this build has from this file.
+    #[arg(long, hide = true)]
+    mutants: Option<PathBuf>,
+    /// Show this recording of a failed test.
+    #[arg(long, hide = true)]
+    recording: Option<PathBuf>,
+    /// Run simulations for a parent process.
+    #[arg(long, hide = true)]
+    worker: bool,
+}
+
+fn main() -> ExitCode {
+    let flags = Flags::parse();
+    let Err(error) = (if flags.worker { lab::work() } else { run(flags) }) else {
+        return ExitCode::SUCCESS;
+    };
+    eprintln!("lab: {error:#}");
+    ExitCode::FAILURE
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn run(flags: Flags) -> Result<()> {
+    let mutants = flags.mutants.as_deref().map(read_json).transpose()?;
+    let mutants = mutants.map(serde_json::from_value).transpose()?.unwrap_or_default();
+    let catalog = Catalog { root: flags.root, mutants };
+    let mut fragment = format!("#layer={}", flags.layer);
+    if let Some(path) = &flags.run {
+        let script = Script::read(path)?;
+        let mutant = catalog.mutant(&script.text)?;
+        let mut run = Worker::default().execute(&script.text, None)?;
+        if let Some(path) = flags.export {
+            run["mutant"] = mutant.cloned().into();
+            let page = lab::export(&script.title, run, Assets::Inline);
+            return fs::write(&path, page)
+                .with_context(|| format!("cannot write {}", path.display()));
+        }
+        let lines: Vec<String> = serde_json::from_value(run["lines"].take())?;
+        fragment = format!("#play={}", percent_encode(&lines.join("\n")));
+    }
+    let recording = flags.recording.as_deref().map(read_json).transpose()?;
+    if let Some(recording) = &recording {
+        ensure!(recording["frames"][0].is_object(), "the test failed before its first event");
+        fragment = "#end".into();
+    }
+    let recording = recording.map(|run| lab::export("A failed test", run, Assets::Linked));
+    let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, flags.port)).await;
+    let listener = listener
+        .with_context(|| format!("cannot use port {}; choose one with --port", flags.port))?;
+    let address = format!("http://{}/{fragment}", listener.local_addr()?);
+    println!("The lab is at {address}\nCtrl-C stops it.");
+    if std::io::stdout().is_terminal() {
+        // Without a browser, the printed address is enough.
+        let mut open = Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" });
+        let _ = open.arg(address).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    }
+    lab::serve(listener, catalog, recording).await
+}
+
+fn read_json(path: &Path) -> Result<Value> {
+    let parse = || anyhow::Ok(serde_json::from_slice(&fs::read(path)?)?);
+    parse().with_context(|| format!("cannot read {}", path.display()))
+}
+
+fn percent_encode(text: &str) -> String {
+    text.bytes().fold(String::new(), |mut encoded, byte| {
+        let _ = match byte.is_ascii_alphanumeric() {
+            true => write!(encoded, "{}", char::from(byte)),
+            false => write!(encoded, "%{byte:02X}"),
+        };
+        encoded
+    })
+}

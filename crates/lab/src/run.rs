@@ -1,0 +1,111 @@
+//! A run as text: a golden script, or its commands alone, one in each line.
+
+use std::error::Error;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use goldenscript::{Command, Context, Runner};
+
+use crate::{
+    arguments::Arguments,
+    layers,
+    session::{Frame, MAX_FRAMES, Simulation},
+};
+
+/// The maximum number of lines of a run.
+const MAX_LINES: usize = 10_000;
+
+/// A simulation, and the commands that have led to its state. `docs/lab.md` lists the commands.
+#[derive(Default)]
+pub struct Run {
+    lines: Vec<String>,
+    simulation: Option<Box<dyn Simulation>>,
+}
+
+impl Run {
+    /// Returns the commands so far. They lead to the same state in a new run.
+    #[must_use]
+    pub fn lines(&self) -> &[String] {
+        &self.lines
+    }
+
+    /// Executes the commands in `text`, and returns the latest frames that they yield.
+    ///
+    /// # Errors
+    ///
+    /// If a command is invalid, or waits in vain. The run must not be used after that.
+    pub fn execute(&mut self, text: &str) -> Result<Vec<Frame>> {
+        let mut frames = Vec::new();
+        for command in parse(text)? {
+            frames.extend(self.execute_one(&command).with_context(|| command.to_string())?);
+            frames.drain(..frames.len().saturating_sub(MAX_FRAMES));
+        }
+        Ok(frames)
+    }
+
+    fn execute_one(&mut self, command: &Command) -> Result<Vec<Frame>> {
+        ensure!(self.lines.len() < MAX_LINES, "the run has {MAX_LINES} lines; begin a new one");
+        let mut arguments = Arguments::new(command);
+        let simulation = match &mut self.simulation {
+            Some(simulation) => simulation,
+            None => {
+                ensure!(command.name == "start", "begin the run with `start LAYER`");
+                self.simulation.insert(layers::start(&mut arguments)?)
+            }
+        };
+        let Some((mut frames, steps)) = simulation.execute(&command.name, &mut arguments)? else {
+            return Ok(Vec::new());
+        };
+        arguments.finish()?;
+        // Steps add up in one line. What `next` has done is recorded as steps too.
+        let is_stepping = matches!(&*command.name, "step" | "next");
+        let earlier = self.lines.last().and_then(|line| line.strip_prefix("step ")?.parse().ok());
+        let earlier = earlier.filter(|_| is_stepping).inspect(|_: &u64| drop(self.lines.pop()));
+        for frame in &mut frames {
+            frame.lines = self.lines.len() + usize::from(frame.steps == 0);
+            frame.steps += earlier.unwrap_or(0);
+        }
+        self.lines.push(match is_stepping {
+            true => format!("step {}", earlier.unwrap_or(0) + steps),
+            false => command.to_string(),
+        });
+        Ok(frames)
+    }
+}
+
+/// Prints a line for each event, and for a violation.
+impl Runner for Run {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, _: &Context) -> Result<String, Box<dyn Error>> {
+        let mut output = String::new();
+        for frame in self.execute_one(command)?.iter().filter(|frame| frame.guide.is_none()) {
+            if !frame.event.actor.is_empty() || frame.steps == 0 {
+                output += &format!("{}\n", frame.event.sentence);
+            }
+            output.extend(frame.violation.iter().map(|it| format!("VIOLATION: {}\n", it.message)));
+        }
+        Ok(output)
+    }
+}
+
+/// Returns the commands of a golden script. A script without `---` has only commands.
+fn parse(text: &str) -> Result<Vec<Command>> {
+    struct Collect(Vec<Command>);
+
+    impl Runner for Collect {
+        type Command = Command;
+
+        fn run(&mut self, command: &Command, _: &Context) -> Result<String, Box<dyn Error>> {
+            self.0.push(command.clone());
+            Ok(String::new())
+        }
+    }
+
+    let has_outputs = text.lines().any(|line| line == "---");
+    let script = if has_outputs { text.to_owned() } else { format!("{}\n---\n", text.trim()) };
+    let mut commands = Collect(Vec::new());
+    goldenscript::generate(&mut commands, &script).map_err(|error| {
+        anyhow!("this is not a list of commands; put special characters in quotes ({error})")
+    })?;
+    Ok(commands.0)
+}

@@ -1,0 +1,218 @@
+//! The page in Chromium, used with the mouse and the keyboard.
+
+use std::{fs, path::Path};
+
+use serde_json::{Value, json};
+
+use crate::{
+    chromium::Browser,
+    runs::check_script,
+    server::{Lab, export},
+};
+
+/// The text of the stage and of the nodes, the cut links, and the time.
+const PICTURE: &str = "[[...$('#stage').querySelectorAll(':scope > :not(svg, [inert])')]
+    .map(it => it.textContent).sort(), $('#nodes').textContent, $('#clock').textContent,
+    document.querySelectorAll('.link.cut').length]";
+
+/// The pairs of things on the stage that overlap in any frame, and whether the page is too wide.
+const OVERLAPS: &str = "{
+    document.body.style.setProperty('--move', '0s');
+    state.frames.flatMap((_, index) => {
+        seek(index);
+        const shown = [...$('#stage').querySelectorAll(':scope > :not(svg, [inert])')];
+        const boxes = shown.map(it => [it.textContent, it.getBoundingClientRect()]);
+        const pairs = boxes.flatMap(([name, a], i) => boxes.slice(i + 1)
+            .filter(([, b]) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom)
+            .map(([other]) => `${index}: ${name} and ${other}`));
+        return document.documentElement.scrollWidth > innerWidth ? [`${index}: too wide`] : pairs;
+    })
+}";
+
+impl Browser {
+    fn open_lab(&mut self, url: &str, width: u32, scheme: &str) {
+        self.open(url, width, scheme);
+        self.wait_for("$('.node')");
+    }
+
+    /// Waits until the page has done what it was asked to, and returns what it shows.
+    fn picture(&mut self) -> Value {
+        self.evaluate("queue");
+        assert_eq!(self.evaluate("$('#notice.no')?.textContent ?? ''"), "");
+        self.evaluate(PICTURE)
+    }
+
+    /// Presses Tab until an element has the focus.
+    fn tab_to(&mut self, selector: &str) {
+        let has_focus = format!("document.activeElement.matches({selector:?})");
+        for _ in 0..100 {
+            if self.evaluate(&has_focus) == true {
+                return;
+            }
+            self.press("Tab");
+        }
+        panic!("the keyboard does not reach {selector}");
+    }
+
+    fn assert_clean(&self, origin: &str) {
+        assert_eq!(self.errors, [Value::Null; 0]);
+        let is_foreign = |url: &&String| !url.starts_with(origin) && !url.starts_with("data:");
+        assert!(!self.requests.is_empty());
+        assert_eq!(self.requests.iter().find(is_foreign), None);
+    }
+}
+
+fn origin(lab: &Lab) -> &str {
+    lab.url.split('#').next().unwrap()
+}
+
+#[test]
+fn each_layer_is_run_cut_stepped_back_shared_and_saved() {
+    let Some(mut browser) = Browser::start() else { return };
+    let lab = Lab::start(&[]);
+    let looks =
+        [(1280, "light"), (400, "dark"), (400, "light"), (1280, "dark")].into_iter().cycle();
+    for ((layer, _), (width, scheme)) in lab::LAYERS.into_iter().zip(looks) {
+        browser.open_lab(&format!("{}#layer={layer}", origin(&lab)), width, scheme);
+        browser.wait_for("$('#guide .primary')");
+        browser.evaluate("$('#speed').value = 30");
+        browser.click("#guide .primary");
+        browser.wait_for("state.index > 1 && !state.timer");
+        let before = browser.picture();
+
+        browser.click(".link:last-of-type .target");
+        browser.click("#selection button");
+        let cut = browser.picture();
+        assert_eq!((&before[3], &cut[3]), (&json!(0), &json!(1)), "{layer}");
+        browser.click("#forward");
+        let later = browser.picture();
+        assert_ne!(later[2], cut[2]);
+        browser.click("#forward");
+        browser.click("#back");
+        assert_eq!(browser.picture(), later);
+
+        browser.click("#save");
+        layer.chars().for_each(|letter| browser.press(&letter.to_string()));
+        browser.press("Enter");
+        browser.wait_for("$('#notice').textContent.startsWith('Saved')");
+        let saved = lab.root.path().join(format!("crates/lab/tests/scripts/{layer}.txt"));
+        assert!(fs::read_to_string(&saved).unwrap().contains(" is cut.\n"));
+        check_script(saved.to_str().unwrap());
+
+        browser.click("#share");
+        browser.wait_for("location.hash.startsWith('#run=')");
+        let link = browser.evaluate("location.href");
+        browser.click("#branches button");
+        assert_eq!(browser.picture()[3], 0, "the first branch has no cut");
+        browser.open_lab(link.as_str().unwrap(), width, scheme);
+        assert_eq!(browser.picture(), later, "{layer}");
+    }
+    browser.assert_clean(origin(&lab));
+}
+
+#[test]
+fn keyboard_alone_answers_picks_and_causes_faults() {
+    let Some(mut browser) = Browser::start() else { return };
+    let lab = Lab::start(&["--run", "runs/01-election.txt"]);
+    browser.open_lab(&lab.url, 1280, "light");
+    browser.tab_to("#guide .primary");
+    browser.press("Enter");
+    browser.wait_for("$('#guide .choice:enabled')");
+    browser.tab_to("#guide .choice");
+    browser.press("Enter");
+    browser.wait_for("$('#guide .choice.no') && $('#guide .choice.yes')");
+    browser.tab_to("#next button");
+    browser.press("Enter");
+    browser.wait_for("$('#event').textContent.includes('finishes a sync')");
+    browser.tab_to(".node");
+    browser.press("Enter");
+    browser.press("Enter");
+    browser.wait_for("$('.node.down')");
+    browser.press("ArrowLeft");
+    browser.wait_for("!$('.node.down')");
+    browser.press("ArrowRight");
+    browser.wait_for("$('.node.down')");
+    browser.tab_to("#layers");
+    browser.press("Enter");
+    browser.press("ArrowDown");
+    browser.press("Enter");
+    browser.wait_for("state.lines.length === 1");
+    browser.assert_clean(origin(&lab));
+}
+
+#[test]
+fn exported_runs_play_from_files_and_nothing_overlaps() {
+    let Some(mut browser) = Browser::start() else { return };
+    for entry in fs::read_dir(Path::new("../../docs/lab").canonicalize().unwrap()).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "html") {
+            for (width, scheme) in [(1280, "dark"), (400, "light")] {
+                browser.open_lab(&format!("file://{}", path.display()), width, scheme);
+                assert_eq!(browser.evaluate(OVERLAPS), json!([]), "{path:?} at {width}");
+            }
+        }
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let page = format!("file://{}", export("runs/01-election.txt", folder.path()));
+    let earlier_requests = browser.requests.len();
+    browser.open_lab(&format!("{page}#end"), 1280, "light");
+    assert_eq!(browser.evaluate("document.querySelectorAll('.cell.applied').length"), 3);
+    assert!(browser.requests[earlier_requests..].iter().all(|url| !url.contains("crates")));
+    browser.assert_clean("file://");
+}
+
+#[test]
+fn violation_and_diff_of_a_mutant_are_shown() {
+    let Some(mut browser) = Browser::start() else { return };
+    let frames = lab::Run::default().execute("start paxos\nnext").unwrap();
+    let diff = "crates/paxos/src/lib.rs:7\n- old\n+ <b>new</b>";
+    let mutant = json!({ "name": "m", "why": "It breaks.", "diff": diff });
+    let run = json!({ "frames": frames, "failure": "quorum: too few", "mutant": mutant });
+    let file = tempfile::Builder::new().suffix(".html").tempfile().unwrap();
+    fs::write(&file, lab::export("</script>", run, lab::Assets::Inline)).unwrap();
+    browser.open_lab(&format!("file://{}#end", file.path().display()), 400, "dark");
+    let text = browser.evaluate("document.body.innerText");
+    for part in ["violated: quorum", "votes from a majority", "at n2", "lib.rs:7", "+ <b>new</b>"] {
+        assert!(text.as_str().unwrap().contains(part), "no {part} in {text}");
+    }
+    browser.assert_clean("file://");
+}
+
+/// Each figure is the best of three, since other programs can only make it worse.
+#[test]
+fn timing_first_picture_drawing_and_stepping_back_are_fast() {
+    let Some(mut browser) = Browser::start() else { return };
+    let mut best = |measure: &mut dyn FnMut(&mut Browser) -> Value| {
+        (0..3).map(|_| measure(&mut browser).as_f64().unwrap()).fold(f64::MAX, f64::min)
+    };
+    let first_picture = best(&mut |browser| {
+        let lab = Lab::start(&[]);
+        browser.open_lab(&lab.url, 1280, "light");
+        browser.evaluate("performance.now()")
+    });
+    let lab = Lab::start(&[]);
+    let long_run = format!("{}#run=start kvpaxos replicas=5 load=2%0Astep 100000", origin(&lab));
+    let step_back = best(&mut |browser| {
+        browser.open_lab(&long_run, 1280, "light");
+        assert!(browser.evaluate("current().events").as_u64() > Some(99_000));
+        browser.evaluate(
+            "(async start => { await back(); await new Promise(requestAnimationFrame);
+                return performance.now() - start })(performance.now())",
+        )
+    });
+    let frame_time = best(&mut |browser| {
+        browser.evaluate(
+            "(async times => {
+                seek(state.frames.length - 100);
+                play();
+                while (times.length < 90) times.push(await new Promise(requestAnimationFrame));
+                pause();
+                return (times.at(-1) - times[0]) / (times.length - 1);
+            })([])",
+        )
+    });
+    let figures =
+        format!("first picture {first_picture}, step back {step_back}, frame {frame_time}");
+    println!("{figures} (ms)");
+    assert!(first_picture < 1000.0 && step_back < 300.0 && frame_time < 18.0, "{figures}");
+}

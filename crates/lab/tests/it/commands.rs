@@ -1,0 +1,113 @@
+//! What a reader can do to a run: any commands, in any order.
+
+use lab::{Frame, LAYERS, Run};
+use protocol::Rng;
+
+fn last_frame(text: &str) -> Frame {
+    let frames = Run::default().execute(text).unwrap_or_else(|error| panic!("{error:#}\n{text}"));
+    frames.into_iter().next_back().unwrap()
+}
+
+/// Draws a command that the page offers at `frame`.
+fn random_command(rng: &mut Rng, frame: &Frame, actions: &[&str]) -> String {
+    let mut any = |count: usize| rng.below(count as u64) as usize;
+    let (nodes, pending) = (&frame.observation.nodes, &frame.observation.pending);
+    let (node, peer) = (nodes[any(nodes.len())].id, nodes[any(nodes.len())].id);
+    match any(20) {
+        0 => format!("crash {node}"),
+        1 | 2 => format!("restart {node}"),
+        3 => format!("cut {node} {peer}"),
+        4 => format!("{} {node} 200", ["pause", "slow-disk"][any(2)]),
+        5 => "heal".into(),
+        6..10 => actions[any(actions.len())].replace('#', &any(1000).to_string()),
+        10..15 if !pending.is_empty() => {
+            let event = &pending[any(pending.len().min(6))];
+            let verb = if event.message.is_some() && any(4) == 0 { "drop" } else { "pick" };
+            format!("{verb} \"{}\"", event.name)
+        }
+        15 => "run 300".into(),
+        _ => "next".into(),
+    }
+}
+
+/// The page steps back, branches and shares links by the position in each frame.
+#[test]
+fn random_commands_keep_the_invariants_and_each_position_leads_to_its_frame() {
+    sim::seeds(24, |seed| {
+        let (layer, actions) = LAYERS[seed as usize % LAYERS.len()];
+        let (mut rng, mut run) = (Rng::new(seed), Run::default());
+        let mut frames = run.execute(&format!("start {layer} seed={seed}")).unwrap();
+        for _ in 0..120 {
+            let command = random_command(&mut rng, &frames[frames.len() - 1], actions);
+            match run.execute(&command) {
+                Ok(new) => frames.extend(new),
+                // These refusals change nothing.
+                Err(error) => {
+                    let error = format!("{error:#}");
+                    assert!(
+                        error.contains("still waits") || error.contains("restart a node"),
+                        "{error}"
+                    );
+                }
+            }
+            let violation = &frames[frames.len() - 1].violation;
+            assert!(violation.is_none(), "{violation:?}\n{}", run.lines().join("\n"));
+        }
+        for frame in frames.iter().step_by(frames.len() / 5) {
+            let steps = (frame.steps > 0).then(|| format!("step {}", frame.steps));
+            let lines = Vec::from_iter(run.lines()[..frame.lines].iter().cloned().chain(steps));
+            assert_eq!(last_frame(&lines.join("\n")).observation, frame.observation);
+        }
+    });
+}
+
+#[test]
+fn picked_message_overtakes_the_others_and_dropped_one_never_arrives() {
+    let sent = "start paxos\nuntil \"sends “Prepare\"";
+    let names = |frame: &Frame| {
+        let names = frame.observation.pending.iter().map(|event| event.name.clone());
+        Vec::from_iter(names.filter(|name| name.starts_with("Prepare")))
+    };
+    let before = last_frame(sent);
+    let [first, second] = &names(&before)[..] else { panic!("{:?}", names(&before)) };
+    let picked = last_frame(&format!("{sent}\npick \"{second}\""));
+    assert!(second.ends_with(&picked.event.actor) && picked.event.sentence.contains("promises"));
+    assert_eq!(
+        (names(&picked), picked.observation.at),
+        (vec![first.clone()], before.observation.at)
+    );
+
+    let dropped = last_frame(&format!("{sent}\ndrop \"{first}\"\ndrop \"{second}\"\nrun 20"));
+    assert!(dropped.observation.nodes.iter().all(|node| !node.view.is_leader));
+    let delivered = last_frame(&format!("{sent}\nrun 20"));
+    assert!(delivered.observation.nodes.iter().any(|node| node.view.is_leader));
+}
+
+#[test]
+fn mistakes_are_refused_with_a_reason() {
+    for (text, reason) in [
+        ("crash n1", "begin the run with `start LAYER`"),
+        ("start raft", "no such layer; use paxos, kvpaxos"),
+        ("start paxos replicas=0", "replicas must be from 1 to 5"),
+        ("start paxos speed=3", "speed"),
+        ("start paxos\nstart paxos", "begin a new one"),
+        ("start paxos\ncrash n9", "there is no node n9"),
+        ("start paxos\ncrash", "add a node, such as n1"),
+        ("start paxos\nstep many", "many is not a number of steps"),
+        ("start paxos\nrun 99999999", "at most 60000 ms"),
+        ("start paxos\nfly", "no such command"),
+        ("start paxos\npick Promise", "these are: timer of"),
+        ("start paxos\ndrop timer", "only a message"),
+        ("start paxos\nuntil never", "no such event within"),
+        ("start paxos\nreplace n1", "spares=1"),
+        ("start paxos\nask why yes no", "answer=N"),
+        ("start paxos\nsay \"open", "in quotes"),
+        ("start kvpaxos\nget C x", "there is no client C"),
+        ("start kvpaxos\nget A x\nget A x", "A still waits"),
+        ("start txn2pc\ntxn A", "add a write"),
+        ("start lockmgr\nacquire A m Y", "X or S"),
+    ] {
+        let error = format!("{:#}", Run::default().execute(text).expect_err(text));
+        assert!(error.contains(reason), "{text}: {error}");
+    }
+}

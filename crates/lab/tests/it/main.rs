@@ -1,0 +1,14 @@
+//! The tests of the lab.
+
+// Helpers, without tests
+mod chromium;
+
+// Runs, without a server
+mod broken_rules;
+mod commands;
+mod recording;
+mod runs;
+
+// The program
+mod browser;
+mod server;

@@ -1,0 +1,24 @@
+//! The replicated service in the simulator, under random faults.
+
+use std::time::Duration;
+
+use protocol::Rng;
+use sim::FaultPlan;
+use testkit::simulation::{
+    group::GroupParams, locks::Params, random_runs, sim_cluster::StoreParams,
+    workload::WorkloadParams,
+};
+
+#[test]
+fn locks_stay_exclusive_and_clients_finish_despite_faults() {
+    let runs = sim::seeds(20, |seed| {
+        let workload = WorkloadParams::random(&mut Rng::new(seed), 6, 4);
+        let group = GroupParams { snapshot_bytes: 2000, trailing_slots: 0, ..GroupParams::new(3) };
+        let params = Params { group, workload, lease: Duration::from_millis(400) };
+        let plan = FaultPlan::random(seed, &params.nodes(), Duration::from_secs(3));
+        random_runs::run(&params, plan).0
+    });
+    for label in ["waited for a lock", "deadlock broken", "lease expired", "log truncated"] {
+        assert!(sim::is_replay() || runs.iter().any(|run| run.count(label) > 0), "never: {label}");
+    }
+}

@@ -1,0 +1,427 @@
+//! Lets a reader watch a [`World`], and choose its next event.
+//!
+//! Watching does not change a run. The observer keeps a copy of each message in flight, and of what
+//! the latest event has saved and sent. The system's [`Presenter`] supplies the words.
+
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+
+use protocol::{Action, Core, NodeId, Time};
+
+use super::{Event, ScheduledEvent, SystemUnderTest, Violation, World, target_node};
+use crate::observation::{
+    Effect, Explanation, InFlight, Label, Machine, Message, NodeView, Observation, PendingEvent,
+    Presenter, Step,
+};
+
+/// The maximum number of events that [`World::events`] lists.
+const MAX_LISTED_EVENTS: usize = 64;
+/// See [`World::follow_up`].
+const FOLLOW_UP_TIME: Duration = Duration::from_millis(1);
+
+pub(super) struct Observer<S: SystemUnderTest> {
+    presenter: Box<dyn Presenter<S>>,
+    client_delay: Duration,
+    /// The messages in flight and their send times, by the `seq` of their events.
+    in_flight: BTreeMap<u64, (Time, Message<S::Core>)>,
+    /// The requests that have arrived and have no reply yet, by node and request id.
+    unanswered: BTreeMap<(NodeId, u64), Message<S::Core>>,
+    /// The reply that is being sent.
+    reply: Option<Message<S::Core>>,
+    before_crash: BTreeMap<NodeId, NodeView>,
+    /// `None` while events are not explained.
+    latest: Option<Latest<S::Core>>,
+}
+
+/// What has happened since [`World::begin_explanation`].
+struct Latest<C: Core> {
+    /// The first event.
+    cause: Option<Cause<C>>,
+    /// The node of that event, and its state before it.
+    node: Option<(NodeId, NodeView)>,
+    saved: Vec<C::Record>,
+    sent: Vec<Message<C>>,
+}
+
+enum Cause<C: Core> {
+    Message(u64, Message<C>),
+    Sync,
+    Timer,
+    NoReply(NodeId),
+    Fault(String),
+}
+
+impl<S: SystemUnderTest> World<S> {
+    /// Starts to observe the world, which the other methods in this file require.
+    ///
+    /// Each message to or from a [sender](Presenter::sender) of the workload takes `client_delay`
+    /// longer, so that it can be seen and dropped. With zero, the run is as it would be unobserved.
+    pub fn present(&mut self, presenter: Box<dyn Presenter<S>>, client_delay: Duration) {
+        let (in_flight, unanswered, before_crash) = Default::default();
+        let (reply, latest) = (None, None);
+        let observer = Observer {
+            presenter,
+            client_delay,
+            in_flight,
+            unanswered,
+            reply,
+            before_crash,
+            latest,
+        };
+        self.observer = Some(Box::new(observer));
+    }
+
+    fn observer(&self) -> &Observer<S> {
+        self.observer.as_ref().expect("`present` was called")
+    }
+
+    /// Returns the state of all nodes, clients and links.
+    #[must_use]
+    pub fn observe(&self) -> Observation {
+        let Observer { presenter, before_crash, .. } = self.observer();
+        let nodes = self.nodes.iter().map(|(&id, node)| {
+            let faults = [
+                ("disk lost", node.is_disk_lost),
+                ("paused", node.paused_until > self.now),
+                ("slow disk", node.slow_disk_until > self.now),
+                ("slow", node.slowdown > 1),
+                ("deaf", self.deaf.contains(&id)),
+                ("lossy", self.lossy.contains_key(&id)),
+                ("delayed", self.delayed.keys().any(|(from, _)| *from == id)),
+            ];
+            Machine {
+                id,
+                group: presenter.group(id),
+                is_up: node.durable_core.is_some(),
+                faults: faults.iter().filter(|(_, has)| *has).map(|(name, _)| *name).collect(),
+                unsynced: node.pending.len(),
+                view: self.show(id).or_else(|| before_crash.get(&id).cloned()).unwrap_or_default(),
+            }
+        });
+        Observation {
+            at: self.now,
+            events: self.events,
+            nodes: nodes.collect(),
+            clients: presenter.clients(&self.system),
+            pending: self.events(),
+            cuts: self.cuts.iter().copied().collect(),
+        }
+    }
+
+    fn show(&self, node: NodeId) -> Option<NodeView> {
+        let core = self.nodes.get(&node)?.durable_core.as_ref()?.core();
+        Some(self.observer().presenter.node(&self.system, node, core))
+    }
+
+    /// Returns what can happen next, earliest first. Of the workload's timers, lists only the first.
+    #[must_use]
+    pub fn events(&self) -> Vec<PendingEvent> {
+        let mut entries = Vec::from_iter(self.queue.iter().map(|Reverse(entry)| entry));
+        entries.sort();
+        let mut has_timer = false;
+        entries.retain(|entry| {
+            !matches!(entry.event, Event::Timer(_)) || !std::mem::replace(&mut has_timer, true)
+        });
+        entries.into_iter().filter_map(|entry| self.list(entry)).take(MAX_LISTED_EVENTS).collect()
+    }
+
+    /// Describes an event, unless it would have no effect.
+    fn list(&self, entry: &ScheduledEvent<S::Core>) -> Option<PendingEvent> {
+        let is_current = |node, run| self.nodes.get(&node).is_some_and(|it| it.incarnation == run);
+        let (id, due) = (entry.seq, entry.at);
+        if let Some((sent, message)) = self.observer().in_flight.get(&id) {
+            let (label, from, to) = (self.label(message), message.from.clone(), message.to.clone());
+            let route = if from == to { "within".into() } else { format!("from {from} to") };
+            let name = format!("{} {route} {to}", label.text);
+            let message = Some(InFlight { from, to, sent: *sent, label });
+            return Some(PendingEvent { id, name, due, message });
+        }
+        let name = match entry.event {
+            Event::Synced { node, incarnation, .. } if is_current(node, incarnation) => {
+                format!("sync of {node}")
+            }
+            Event::Wake { node, incarnation }
+                if is_current(node, incarnation) && self.nodes[&node].wake_at == Some(due) =>
+            {
+                format!("timer of {node}")
+            }
+            Event::CallFailed { node, incarnation, to, call }
+                if self.outstanding.contains_key(&(node, incarnation, call)) =>
+            {
+                format!("timeout of {node}'s call to {to}")
+            }
+            Event::Timer(_) => "timer of the clients".into(),
+            _ => return None,
+        };
+        Some(PendingEvent { id, name, due, message: None })
+    }
+
+    fn label(&self, message: &Message<S::Core>) -> Label {
+        self.observer().presenter.label(&self.system, message)
+    }
+
+    /// Returns the id and the time of the event that is due first.
+    #[must_use]
+    pub fn next_event(&self) -> Option<(u64, Time)> {
+        self.queue.peek().map(|Reverse(entry)| (entry.seq, entry.at))
+    }
+
+    /// Lets the event `id` happen before all others. The clock advances to its time, unless it is a
+    /// message or a sync that overtakes another event. An event of the workload is
+    /// [followed up](Self::follow_up).
+    ///
+    /// # Errors
+    ///
+    /// The violation that the event causes.
+    pub fn perform(&mut self, id: u64) -> Result<(), Violation> {
+        let is_first = self.next_event().is_some_and(|(first, _)| first == id);
+        let Some(mut entry) = self.remove(id) else { return Ok(()) };
+        let is_timer =
+            matches!(entry.event, Event::Wake { .. } | Event::CallFailed { .. } | Event::Timer(_));
+        if !is_first && !is_timer {
+            entry.at = self.now;
+        }
+        let is_workload = matches!(entry.event, Event::Timer(_) | Event::ClientReply { .. });
+        self.handle(entry)?;
+        if is_workload { self.follow_up() } else { Ok(()) }
+    }
+
+    /// Fires the workload's timers that are due within a millisecond. They stand for the latency of
+    /// its clients, so a client then has its result, or has sent its next request.
+    ///
+    /// # Errors
+    ///
+    /// If the workload never lets time pass.
+    pub fn follow_up(&mut self) -> Result<(), Violation> {
+        let end = self.now.plus(FOLLOW_UP_TIME);
+        loop {
+            let entries = self.queue.iter().map(|Reverse(entry)| entry);
+            let due = entries.filter(|it| it.at <= end && matches!(it.event, Event::Timer(_)));
+            let first = due.min().map(|entry| entry.seq);
+            let Some(entry) = first.and_then(|id| self.remove(id)) else { return Ok(()) };
+            self.handle(entry)?;
+        }
+    }
+
+    /// Drops the message `id`.
+    pub fn lose(&mut self, id: u64) {
+        if self.observer.as_mut().is_some_and(|it| it.in_flight.remove(&id).is_some()) {
+            self.remove(id);
+        }
+    }
+
+    fn remove(&mut self, id: u64) -> Option<ScheduledEvent<S::Core>> {
+        if self.next_event()?.0 == id {
+            return self.queue.pop().map(|Reverse(entry)| entry);
+        }
+        let mut entries = std::mem::take(&mut self.queue).into_vec();
+        let found = entries.extract_if(.., |Reverse(entry)| entry.seq == id).next();
+        self.queue = entries.into();
+        found.map(|Reverse(entry)| entry)
+    }
+
+    /// Starts to collect what [`explain`](Self::explain) needs.
+    pub fn begin_explanation(&mut self) {
+        let latest = Latest { cause: None, node: None, saved: Vec::new(), sent: Vec::new() };
+        self.observer.as_mut().expect("`present` was called").latest = Some(latest);
+    }
+
+    /// Explains the first event since [`begin_explanation`](Self::begin_explanation), with all
+    /// messages that were sent since. Returns `None` if nothing was received, changed or sent.
+    pub fn explain(&mut self) -> Option<Explanation> {
+        let Latest { cause, node, saved, sent } = self.observer.as_mut()?.latest.take()?;
+        let (delivered, received) = match &cause {
+            Some(Cause::Fault(sentence)) => {
+                return Some(Explanation { sentence: sentence.clone(), ..Explanation::default() });
+            }
+            Some(Cause::Message(id, message)) => (Some(*id), Some(message)),
+            _ => (None, None),
+        };
+        let mut effects = Vec::new();
+        if let Some((node, before)) = &node
+            && let (Some(after), Some(core)) = (&self.show(*node), self.view().core(*node))
+        {
+            let step =
+                Step { node: *node, received, saved: &saved, sent: &sent, before, after, core };
+            effects = self.observer().presenter.effects(&self.system, &step);
+        }
+        let actor = received.map(|message| message.to.clone());
+        let actor = actor.or_else(|| Some(node.as_ref()?.0.to_string()));
+        let actor = actor.or_else(|| Some(self.most_notable(&sent)?.from.clone()))?;
+        let label = received.map(|message| self.label(message));
+        let own = Vec::from_iter(sent.iter().filter(|it| it.from == actor && it.to != actor));
+        let is_own_reply = received.is_some_and(|it| it.from == it.to && it.reply.is_some());
+        let is_routine = effects.is_empty()
+            && label.as_ref().is_none_or(|label| label.is_routine || is_own_reply)
+            && own.iter().all(|message| self.label(message).is_routine);
+        effects.extend(self.describe_sends(&own, is_routine));
+        let rule = effects.iter().find_map(|it| it.rule).or(label.as_ref().and_then(|it| it.rule));
+        let mut clauses = Vec::from_iter(effects.into_iter().map(|effect| effect.clause));
+        match (received.zip(label), &cause) {
+            // A routine message is not worth a mention beside what it has caused.
+            (Some((_, label)), _) if label.is_routine && !is_routine => {}
+            (Some((Message { from, to, .. }, Label { text, .. })), _) if from != to => {
+                let clause = match self.is_down(to) {
+                    true => format!("is down, so “{text}” from {from} is lost"),
+                    false => format!("receives “{text}” from {from}"),
+                };
+                clauses.insert(0, clause);
+            }
+            (Some((Message { reply: None, .. }, label)), _) if !label.is_routine => {
+                clauses.insert(0, format!("submits “{}” to its own log", label.text));
+            }
+            (_, Some(Cause::Sync)) => clauses.insert(0, "finishes a sync".into()),
+            _ if clauses.is_empty() => return None,
+            (_, Some(Cause::NoReply(to))) => clauses.insert(0, format!("gets no reply from {to}")),
+            _ => {}
+        }
+        let sentence = format!("{actor} {}.", enumerate(&clauses));
+        Some(Explanation { sentence, actor, rule, delivered, is_routine })
+    }
+
+    fn is_down(&self, name: &str) -> bool {
+        let clients = self.observer().presenter.clients(&self.system);
+        clients.iter().any(|client| client.name == name && client.is_down)
+            || self.nodes.iter().any(|(id, it)| it.durable_core.is_none() && id.to_string() == name)
+    }
+
+    fn most_notable<'a>(&self, sent: &'a [Message<S::Core>]) -> Option<&'a Message<S::Core>> {
+        sent.iter().min_by_key(|it| (it.from == it.to, self.label(it).is_routine))
+    }
+
+    /// Returns a clause for each different message, with all its receivers.
+    fn describe_sends(&self, sent: &[&Message<S::Core>], has_routine: bool) -> Vec<Effect> {
+        let mut sends = Vec::<(Label, Vec<String>)>::new();
+        for message @ Message { from, to, .. } in sent {
+            let label = self.label(message);
+            let is_link =
+                |(a, b): &(NodeId, NodeId)| a.to_string() == *from && b.to_string() == *to;
+            let to =
+                if self.cuts.iter().any(is_link) { format!("{to} (cut off)") } else { to.clone() };
+            match sends.iter_mut().find(|(other, _)| other.text == label.text) {
+                Some((_, receivers)) if receivers.contains(&to) => {}
+                Some((_, receivers)) => receivers.push(to),
+                None if has_routine || !label.is_routine => sends.push((label, vec![to])),
+                None => {}
+            }
+        }
+        let describe = |(label, receivers): (Label, Vec<String>)| {
+            Effect::new(format!("sends “{}” to {}", label.text, enumerate(&receivers)), label.rule)
+        };
+        sends.into_iter().map(describe).collect()
+    }
+}
+
+/// The calls by which the event loop informs the observer. They do nothing without one.
+impl<S: SystemUnderTest> World<S> {
+    /// Returns the delay of a request of the workload.
+    pub(super) fn request_delay(&self, id: u64, request: &<S::Core as Core>::Request) -> Duration {
+        let is_remote =
+            |it: &&Observer<S>| it.presenter.sender(&self.system, id, request).is_some();
+        self.observer.as_deref().filter(is_remote).map_or(Duration::ZERO, |it| it.client_delay)
+    }
+
+    /// Returns the delay of the reply to the workload that is being sent, if it has one.
+    pub(super) fn reply_delay(&self) -> Option<Duration> {
+        let observer = self.observer.as_ref()?;
+        let is_remote = observer.reply.as_ref().is_some_and(|reply| reply.from != reply.to);
+        Some(observer.client_delay).filter(|delay| is_remote && !delay.is_zero())
+    }
+
+    pub(super) fn note_scheduled(&mut self, seq: u64, event: &Event<S::Core>) {
+        let Some(observer) = &mut self.observer else { return };
+        let message = match event {
+            Event::Request { from, to, request, .. } => new_request(from.to_string(), *to, request),
+            Event::ClientRequest { node, request_id, request } => {
+                let sender = observer.presenter.sender(&self.system, *request_id, request);
+                let message = new_request(sender.unwrap_or(node.to_string()), *node, request);
+                observer.latest.iter_mut().for_each(|it| it.sent.push(message.clone()));
+                message
+            }
+            Event::Reply { from, to, reply, .. } => Message {
+                from: from.to_string(),
+                to: to.to_string(),
+                server: *from,
+                request: observer.reply.as_ref().and_then(|reply| reply.request.clone()),
+                reply: Some(reply.clone()),
+            },
+            Event::ClientReply { .. } => match &observer.reply {
+                Some(reply) => reply.clone(),
+                None => return,
+            },
+            _ => return,
+        };
+        observer.in_flight.insert(seq, (self.now, message));
+    }
+
+    pub(super) fn note_event(&mut self, entry: &ScheduledEvent<S::Core>) {
+        let Some(observer) = &mut self.observer else { return };
+        let message = observer.in_flight.remove(&entry.seq).map(|(_, message)| message);
+        observer.reply = None;
+        let request_id = match entry.event {
+            Event::Request { .. } => Some(self.last_request_id + 1),
+            Event::ClientRequest { request_id, .. } => Some(request_id),
+            _ => None,
+        };
+        if let Some((id, request)) = request_id.zip(message.as_ref()) {
+            observer.unanswered.insert((request.server, id), request.clone());
+        }
+        if observer.latest.as_ref().is_none_or(|latest| latest.cause.is_some()) {
+            return;
+        }
+        let (cause, node) = match (message, &entry.event) {
+            (Some(message), event) => (Cause::Message(entry.seq, message), target_node(event)),
+            (_, Event::Synced { node, .. }) => (Cause::Sync, Some(*node)),
+            (_, Event::Wake { node, .. }) => (Cause::Timer, Some(*node)),
+            (_, Event::CallFailed { node, to, .. }) => (Cause::NoReply(*to), Some(*node)),
+            (_, Event::Fault(fault)) => (Cause::Fault(format!("{fault}.")), None),
+            _ => return,
+        };
+        let node = node.and_then(|node| Some((node, self.show(node)?)));
+        if let Some(latest) = self.observer.as_mut().and_then(|it| it.latest.as_mut()) {
+            (latest.cause, latest.node) = (Some(cause), node);
+        }
+    }
+
+    pub(super) fn note_action(&mut self, node: NodeId, action: &Action<S::Core>) {
+        let Some(observer) = &mut self.observer else { return };
+        let sent = match action {
+            Action::Send { to, request, .. } => Some(new_request(node.to_string(), *to, request)),
+            Action::Reply { request_id, reply } => {
+                observer.reply = observer.unanswered.remove(&(node, *request_id)).map(|asked| {
+                    Message { from: asked.to, to: asked.from, reply: Some(reply.clone()), ..asked }
+                });
+                observer.reply.clone()
+            }
+            _ => None,
+        };
+        if let Some(latest) = &mut observer.latest {
+            latest.sent.extend(sent);
+        }
+    }
+
+    pub(super) fn note_crash(&mut self, node: NodeId) {
+        let view = self.observer.as_ref().and_then(|_| self.show(node));
+        if let Some((observer, view)) = self.observer.as_mut().zip(view) {
+            observer.before_crash.insert(node, view);
+            observer.unanswered.retain(|(server, _), _| *server != node);
+        }
+    }
+}
+
+impl<S: SystemUnderTest> Observer<S> {
+    pub(super) fn note_record(&mut self, record: &<S::Core as Core>::Record) {
+        self.latest.iter_mut().for_each(|latest| latest.saved.push(record.clone()));
+    }
+}
+
+fn new_request<C: Core>(from: String, server: NodeId, request: &C::Request) -> Message<C> {
+    Message { from, to: server.to_string(), server, request: Some(request.clone()), reply: None }
+}
+
+/// Joins items as in `a, b and c`.
+fn enumerate(items: &[String]) -> String {
+    match items {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        _ => items.concat(),
+    }
+}

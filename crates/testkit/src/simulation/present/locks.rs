@@ -1,0 +1,109 @@
+//! Describes the lock service.
+
+use bytes::Bytes;
+use histcheck::Invocation;
+use lockmgr::{Command, LockServiceReply, LockStateMachine, LogEntry, Query, Refusal, Reply};
+use paxos::Slot;
+use paxosrsm::{ClientRequest, Codec};
+use protocol::NodeId;
+use sim::observation::{ClientView, Effect, Label, Step, Tone};
+
+use super::{
+    client_views,
+    groups::{Node, Service, other},
+    rules, sender, text,
+};
+use crate::simulation::locks::{LockService, lock_name, mode_of};
+
+impl Service for LockService {
+    type Machine = LockStateMachine;
+
+    fn sender(&self, request_id: u64, _: &ClientRequest) -> Option<String> {
+        sender(&self.clients, request_id)
+    }
+
+    fn clients(&self) -> Vec<ClientView> {
+        client_views(&self.clients.workload, |action| {
+            let name = text(lock_name(action));
+            match (mode_of(action), action) {
+                (Some(mode), _) => format!("acquire {name} {mode}"),
+                (None, Invocation::Delete { .. }) => format!("release {name}"),
+                (None, _) => "renew".into(),
+            }
+        })
+    }
+
+    fn state(machine: &LockStateMachine) -> Vec<String> {
+        let mut lines = Vec::new();
+        for lock in machine.state().view().locks {
+            lines.extend(lock.holders.iter().map(|holder| {
+                let token = holder.token.unwrap_or(lockmgr::Token(0)).0;
+                format!(
+                    "session {} holds {} {}, token {token}",
+                    holder.owner, lock.name, holder.mode
+                )
+            }));
+            let waiters = lock.queue.iter();
+            lines.extend(waiters.map(|it| format!("session {} waits for {}", it.owner, lock.name)));
+        }
+        lines
+    }
+
+    fn command(_: NodeId, command: &Bytes) -> Option<Label> {
+        let entry = LogEntry::decode(command)?;
+        let (name, rule) = match &entry {
+            LogEntry::Client(Command::Open { .. }) => ("open session".into(), rules::LEASE),
+            LogEntry::Client(Command::Acquire(acquire)) => {
+                let spec = acquire.specs.first()?;
+                (format!("acquire {} {}", spec.name, spec.mode), rules::GRANT)
+            }
+            LogEntry::Client(Command::Release(it)) => {
+                (format!("release {}", it.name), rules::GRANT)
+            }
+            LogEntry::Client(command) => (other(&format!("{command:?}")).text, rules::GRANT),
+            LogEntry::NewEpoch(_) => ("restart leases".into(), rules::LEASE),
+            LogEntry::Timeouts { commands, .. } => match commands.first()? {
+                Command::BreakDeadlocks(_) => ("break deadlocks".into(), rules::DEADLOCK),
+                Command::Cancel { .. } => ("end a wait".into(), rules::GRANT),
+                _ => ("expire lease".into(), rules::LEASE),
+            },
+        };
+        Some(Label::new(Tone::Request, name).rule(rule).details(format!("{entry:?}")))
+    }
+
+    fn query(_: NodeId, query: &Bytes) -> Option<Label> {
+        let query = Query::decode(query)?;
+        let label = match query {
+            Query::Renew(_) => Label::new(Tone::Request, "renew").rule(rules::LEASE),
+            _ => Label::new(Tone::Request, "a long poll").routine_if(true),
+        };
+        Some(label.details(format!("{query:?}")))
+    }
+
+    fn result(_: NodeId, _: &ClientRequest, result: &Bytes) -> Option<Label> {
+        let reply = LockServiceReply::decode(result)?;
+        let label = match &reply {
+            LockServiceReply::Outcome(Reply::Opened(owner)) => {
+                Label::new(Tone::Yes, format!("session {owner}"))
+            }
+            LockServiceReply::Outcome(Reply::Granted(grants)) => {
+                Label::new(Tone::Yes, format!("token {}", grants.first()?.token?.0))
+                    .rule(rules::GRANT)
+            }
+            LockServiceReply::Outcome(Reply::Waiting) => Label::new(Tone::Request, "waiting"),
+            LockServiceReply::Outcome(Reply::Refused(refusal)) => match refusal {
+                Refusal::Deadlock(_) => Label::new(Tone::No, "deadlock").rule(rules::DEADLOCK),
+                Refusal::UnknownOwner(_) => Label::new(Tone::No, "expired").rule(rules::LEASE),
+                _ => Label::new(Tone::No, other(&format!("{refusal:?}")).text).rule(rules::GRANT),
+            },
+            _ => Label::new(Tone::Yes, "ok"),
+        };
+        Some(label.details(format!("{reply:?}")))
+    }
+
+    fn applied(&self, step: &Step<'_, Node<Self>>, _: Slot, command: &Bytes) -> Option<Effect> {
+        let label = Self::command(step.node, command)?;
+        let new = step.after.state.iter().find(|line| !step.before.state.contains(line))?;
+        Some(Effect::new(format!("applies “{}” (now {new})", label.text), label.rule))
+    }
+}
