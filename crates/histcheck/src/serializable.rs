@@ -30,6 +30,18 @@ pub enum Dependency {
     RealTime,
 }
 
+impl Dependency {
+    /// Returns the words between T1 and T2 in a sentence.
+    pub(crate) fn phrase(self) -> &'static str {
+        match self {
+            Self::WriteWrite => "appended before",
+            Self::WriteRead => "was seen by",
+            Self::ReadWrite => "did not see",
+            Self::RealTime => "ended before",
+        }
+    }
+}
+
 /// The result of [`check_serializable`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnVerdict {
@@ -40,6 +52,13 @@ pub enum TxnVerdict {
     /// No anomaly was found, but this many transactions have steps that cannot be checked. This is
     /// neither a pass nor a violation.
     Incomplete(usize),
+}
+
+/// A violation of strict serializability.
+pub(crate) struct Anomaly {
+    pub(crate) description: String,
+    /// The ids of the transactions involved. In a cycle, each has its dependency on the next.
+    pub(crate) txns: Vec<(u64, Option<Dependency>)>,
 }
 
 type Key<'a> = &'a [u8];
@@ -64,6 +83,8 @@ struct Checker<'a> {
     appends: BTreeMap<(Key<'a>, Element), Append>,
     /// The longest list read from each key.
     lists: BTreeMap<Key<'a>, Vec<Element>>,
+    /// The transaction that read each of `lists`, unless that list is empty.
+    list_readers: BTreeMap<Key<'a>, usize>,
     /// Each read's transaction, key and result, without that transaction's own appends.
     reads: Vec<(usize, Key<'a>, Vec<Element>)>,
 }
@@ -91,7 +112,7 @@ fn parse_element(value: &serde_json::Value) -> Option<Element> {
 /// [`TxnVerdict::Incomplete`].
 #[must_use]
 pub fn check_serializable(history: &[Operation]) -> TxnVerdict {
-    try_check(history).unwrap_or_else(TxnVerdict::Illegal)
+    try_check(history).unwrap_or_else(|anomaly| TxnVerdict::Illegal(anomaly.description))
 }
 
 /// Returns the keys that are written other than by a transaction that appends a unique element.
@@ -116,7 +137,8 @@ fn keys_without_lists(history: &[Operation]) -> BTreeSet<Key<'_>> {
     keys
 }
 
-fn try_check(history: &[Operation]) -> Result<TxnVerdict, String> {
+/// Checks like [`check_serializable`], but returns a violation as an error with its transactions.
+pub(crate) fn try_check(history: &[Operation]) -> Result<TxnVerdict, Anomaly> {
     let txns =
         history.iter().filter(|operation| matches!(operation.action, Invocation::Txn { .. }));
     let skipped_keys = keys_without_lists(history);
@@ -151,6 +173,11 @@ impl<'a> Checker<'a> {
         }
     }
 
+    fn anomaly(&self, txns: &[usize], description: String) -> Anomaly {
+        let ids: BTreeSet<u64> = txns.iter().map(|txn| self.txns[*txn].id).collect();
+        Anomaly { description, txns: ids.into_iter().map(|id| (id, None)).collect() }
+    }
+
     fn can_check(&self, step: &crate::TxnStep) -> bool {
         let is_list_step = match step.kind {
             StepKind::Read => parse_list(&step.value).is_some(),
@@ -175,7 +202,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn record_reads(&mut self, txn: usize) -> Result<(), String> {
+    fn record_reads(&mut self, txn: usize) -> Result<(), Anomaly> {
         if !matches!(self.txns[txn].outcome, Completion::Ok(_)) {
             return Ok(());
         }
@@ -193,13 +220,14 @@ impl<'a> Checker<'a> {
                     let list = self.lists.entry(key).or_default();
                     if observed.len() > list.len() {
                         *list = observed.clone();
+                        self.list_readers.insert(key, txn);
                     }
                     let own_suffix = own_appends.get(key).map_or(&[][..], Vec::as_slice);
                     if !observed.ends_with(own_suffix) {
-                        let (txn, key) = (self.txns[txn], quote(key));
-                        return Err(format!(
-                            "{txn} did not see its own appends to {key}: {observed:?}"
-                        ));
+                        let (reader, key) = (self.txns[txn], quote(key));
+                        let text =
+                            format!("{reader} did not see its own appends to {key}: {observed:?}");
+                        return Err(self.anomaly(&[txn], text));
                     }
                     observed.truncate(observed.len() - own_suffix.len());
                     self.reads.push((txn, key, observed));
@@ -211,42 +239,48 @@ impl<'a> Checker<'a> {
 
     /// Checks that each read is a prefix of the longest one, and shows no intermediate, aborted,
     /// duplicate or unwritten element.
-    fn check_reads(&self) -> Result<(), String> {
+    fn check_reads(&self) -> Result<(), Anomaly> {
         for (txn, key, observed) in &self.reads {
             let (reader, list) = (self.txns[*txn], &self.lists[key]);
             if !list.starts_with(observed) {
+                let txns = [*txn, self.list_readers[key]];
                 let key = quote(key);
-                return Err(format!(
+                let text = format!(
                     "{reader} read {key} as {observed:?}, which is not a prefix of {list:?}"
-                ));
+                );
+                return Err(self.anomaly(&txns, text));
             }
             let last = observed.last().and_then(|last| self.appends.get(&(*key, last.clone())));
             // Checking the last element suffices. If the reader's own append is earlier in the
             // list, the dependency graph has a cycle.
             if last.is_some_and(|append| append.txn == *txn) {
-                return Err(format!("{reader} read its own later append: {observed:?}"));
+                let text = format!("{reader} read its own later append: {observed:?}");
+                return Err(self.anomaly(&[*txn], text));
             }
-            if last.is_some_and(|append| append.is_intermediate) {
-                return Err(format!("{reader} read an intermediate state: {observed:?}"));
+            if let Some(append) = last.filter(|append| append.is_intermediate) {
+                let text = format!("{reader} read an intermediate state: {observed:?}");
+                return Err(self.anomaly(&[append.txn, *txn], text));
             }
         }
         for (key, list) in &self.lists {
             for (index, element) in list.iter().enumerate() {
-                let key_name = quote(key);
+                let (key_name, reader) = (quote(key), self.list_readers[key]);
                 let Some(append) = self.appends.get(&(*key, element.clone())) else {
-                    return Err(format!("{key_name} has {element}, which was never appended"));
+                    let text = format!("{key_name} has {element}, which was never appended");
+                    return Err(self.anomaly(&[reader], text));
                 };
-                let writer = self.txns[append.txn];
+                let (writer, txns) = (self.txns[append.txn], [append.txn, reader]);
                 if writer.outcome == Completion::Fail {
-                    return Err(format!("{key_name} has {element} of {writer}, which aborted"));
+                    let text = format!("{key_name} has {element} of {writer}, which aborted");
+                    return Err(self.anomaly(&txns, text));
                 }
                 if list[..index].contains(element) {
-                    return Err(format!("{key_name} has {element} twice: {writer}"));
+                    let text = format!("{key_name} has {element} twice: {writer}");
+                    return Err(self.anomaly(&txns, text));
                 }
                 if append.previous.is_some() && append.previous.as_ref() != list[..index].last() {
-                    return Err(format!(
-                        "{key_name} does not have the appends of {writer} in order"
-                    ));
+                    let text = format!("{key_name} does not have the appends of {writer} in order");
+                    return Err(self.anomaly(&txns, text));
                 }
             }
         }
@@ -327,16 +361,13 @@ impl<'a> Checker<'a> {
         edges.len()
     }
 
-    fn describe_cycle(&self, cycle: &[(usize, Dependency)]) -> String {
+    fn describe_cycle(&self, cycle: &[(usize, Dependency)]) -> Anomaly {
+        let mut txns = Vec::new();
         let mut text = String::from("no order explains these transactions:");
         for (txn, dependency) in cycle {
             let Some(operation) = self.txns.get(*txn) else { continue };
-            let relation = match dependency {
-                Dependency::WriteWrite => "appended before",
-                Dependency::WriteRead => "was seen by",
-                Dependency::ReadWrite => "did not see",
-                Dependency::RealTime => "ended before",
-            };
+            txns.push((operation.id, Some(*dependency)));
+            let relation = dependency.phrase();
             let steps = self.steps(*txn).iter();
             let steps: Vec<String> = steps
                 .map(|step| format!("{} {:?} {}", quote(&step.key), step.kind, step.value))
@@ -344,7 +375,7 @@ impl<'a> Checker<'a> {
             text.push_str(&format!("\n    {operation}: {}\n      {relation}", steps.join("; ")));
         }
         text.push_str(" the first");
-        text
+        Anomaly { description: text, txns }
     }
 }
 

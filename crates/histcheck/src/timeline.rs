@@ -1,8 +1,8 @@
 //! Renders a history as an interactive timeline in a self-contained HTML page.
 //!
-//! Each key has one row per client, and each operation is a bar from its call to its return.
-//! Cluster events ([`Mark`]) appear above the rows. If the history is illegal, the page opens at
-//! the *culprit*, the operation whose result first violated linearizability.
+//! Each client is a row, each operation is a bar from its call to its return, and each fault
+//! ([`Mark`]) is a band. If the history is illegal, the page opens at the operations that have no
+//! valid order. Times are seconds on the history's own clock, as `demo` and `chaos` print them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,174 +10,257 @@ use serde_json::{Value, json};
 
 use crate::{
     file::{History, Mark},
-    history::{Completion, Invocation, Operation, quote},
-    linearizable::{CheckReport, Verdict},
-    serializable::{TxnVerdict, check_serializable},
+    history::{Completion, Invocation, Operation, StepKind, TxnStep, quote},
+    linearizable::{CheckReport, Counterexample, Verdict},
+    serializable::{Anomaly, TxnVerdict, try_check},
 };
 
 /// Maximum number of operations on a page. Those closest to the violation are kept, or else the
 /// latest.
 pub const MAX_DISPLAYED_OPERATIONS: usize = 60_000;
 
-/// The page's markup, styles and script.
-const TEMPLATE: &str = include_str!("timeline/page.html");
-
-/// The text in the template that the JSON data replaces.
-const DATA_PLACEHOLDER: &str = "/*DATA*/";
-
-/// Heading for transactions, which have no single key.
-const TRANSACTIONS_LABEL: &str = "transactions";
+const STYLE: &str = concat!(include_str!("timeline/theme.css"), include_str!("timeline/page.css"));
 
 /// Returns an HTML page for `history` that loads no external resources. `report` must be the result
 /// of [`check`](crate::check) on the same operations.
 #[must_use]
 pub fn timeline(history: &History, report: &CheckReport) -> String {
-    // Escape `<` so that the data cannot close its script element.
-    let data = page_data(history, report).to_string().replace('<', "\\u003c");
-    let (before, after) =
-        TEMPLATE.split_once(DATA_PLACEHOLDER).expect("the template has a placeholder");
-    [before, &data, after].concat()
+    format!(
+        include_str!("timeline/page.html"),
+        style = STYLE,
+        // Escape `<` so that the data cannot close its script element.
+        data = page_data(history, report).to_string().replace('<', "\\u003c"),
+        script = include_str!("timeline/page.js"),
+    )
+}
+
+/// Operations that have no valid order.
+struct Violation {
+    /// The first line of the checker's message. The page lists the operations itself.
+    reason: String,
+    /// Each operation's id, and a remark on its part in the violation.
+    operations: Vec<(u64, String)>,
+}
+
+impl Violation {
+    fn of_key(violation: &Counterexample) -> Self {
+        let remark = |id| match id == violation.culprit.id {
+            true => "The history was linearizable until this returned.",
+            false => "",
+        };
+        let operations = violation.counterexample.iter().map(|op| (op.id, remark(op.id).into()));
+        let reason = violation.to_string().lines().next().unwrap_or_default().to_owned();
+        Self { reason, operations: operations.collect() }
+    }
+
+    fn of_txns(Anomaly { description, txns }: &Anomaly, history: &[Operation]) -> Self {
+        // The description has times in nanoseconds, so the page names each transaction by its id.
+        let ids: BTreeSet<u64> = txns.iter().map(|(id, _)| *id).collect();
+        let mut reason = description.lines().next().unwrap_or_default().to_owned();
+        for txn in history.iter().filter(|operation| ids.contains(&operation.id)) {
+            reason = reason.replace(&txn.to_string(), &format!("#{}", txn.id));
+        }
+        let pairs = txns.iter().zip(txns.iter().cycle().skip(1));
+        let operations = pairs.map(|((id, dependency), (next, _))| {
+            let remark = dependency.map(|dependency| format!("{} #{next}", dependency.phrase()));
+            (*id, remark.unwrap_or_default())
+        });
+        Self { reason, operations: operations.collect() }
+    }
+
+    fn to_json(&self) -> Value {
+        let operations = self.operations.iter().map(|(id, remark)| json!([id.to_string(), remark]));
+        json!({"reason": self.reason, "operations": operations.collect::<Value>()})
+    }
 }
 
 fn page_data(history: &History, report: &CheckReport) -> Value {
-    let (culprit, counterexample) = match &report.verdict {
-        Verdict::Illegal(violation) => {
-            (Some(violation.culprit.id), violation.counterexample.iter().map(|op| op.id).collect())
-        }
-        Verdict::Ok | Verdict::Unknown(_) => (None, BTreeSet::new()),
+    let mut violations = Vec::new();
+    if let Verdict::Illegal(violation) = &report.verdict {
+        violations.push(Violation::of_key(violation));
+    }
+    let txn_verdict = try_check(&history.operations).unwrap_or_else(|anomaly| {
+        violations.push(Violation::of_txns(&anomaly, &history.operations));
+        TxnVerdict::Illegal(anomaly.description)
+    });
+    let marked = violations.iter().flat_map(|violation| &violation.operations).map(|(id, _)| *id);
+    let selected = select_operations(&history.operations, &marked.collect());
+    let omitted = history.operations.len() - selected.len();
+    // Where operations are omitted, marks alone would look like an outage.
+    let is_shown = |mark: &&Mark| {
+        omitted == 0
+            || selected.first().is_some_and(|op| op.call_time <= mark.until.unwrap_or(mark.at))
+                && selected.last().is_some_and(|op| mark.at <= op.call_time)
     };
-    let selected = select_operations(&history.operations, culprit, &counterexample);
-    let keys: BTreeSet<Vec<u8>> = selected.iter().map(|operation| key_of(operation)).collect();
-    let key_indexes: BTreeMap<&Vec<u8>, usize> =
-        keys.iter().enumerate().map(|(key_index, key)| (key, key_index)).collect();
-    let operations: Vec<Value> = selected
-        .iter()
-        .map(|operation| {
-            let highlight = match counterexample.contains(&operation.id) {
-                true if culprit == Some(operation.id) => 2,
-                true => 1,
-                false => 0,
-            };
-            operation_to_json(operation, key_indexes[&key_of(operation)], highlight)
-        })
-        .collect();
-    let times = selected.iter().flat_map(|op| [Some(op.call_time), op.return_time]).flatten();
-    let times: Vec<u64> = times.chain(history.marks.iter().map(|mark| mark.at)).collect();
-    let (from, to) = (times.iter().min().copied(), times.iter().max().copied());
-    let (from, to) = (from.unwrap_or(0), to.unwrap_or(0));
-    let (kind, verdict_text, explanation) = describe_verdict(history, report);
-    let hidden = history.operations.len() - selected.len();
-    let note = match hidden {
-        0 => String::new(),
-        hidden => format!("{hidden} operations omitted (limit: {MAX_DISPLAYED_OPERATIONS})."),
-    };
+    let keys: BTreeSet<&[u8]> = selected.iter().flat_map(|operation| keys_of(operation)).collect();
+    let key_indexes = keys.iter().copied().zip(0..).collect();
+    let (row_labels, rows) = assign_rows(&selected);
+    let operations =
+        selected.iter().zip(rows).map(|(op, row)| operation_to_json(op, row, &key_indexes));
+    let (kind, text) = describe_verdict(report, &txn_verdict);
     json!({
-        "verdict": {"kind": kind, "text": verdict_text},
-        "summary": summary(history, report),
-        "explanation": explanation,
-        "hasViolation": culprit.is_some(),
-        "from": from,
-        "to": to.max(from + 1),
-        "keys": keys.iter().map(|key| key_label(key)).collect::<Vec<_>>(),
-        "marks": history.marks.iter().map(mark_to_json).collect::<Vec<_>>(),
-        "operations": operations,
-        "note": note,
+        "verdict": {"kind": kind, "text": text},
+        "checks": describe_checks(report, &txn_verdict),
+        "header": history.header,
+        "omitted": omitted,
+        "violations": violations.iter().map(Violation::to_json).collect::<Value>(),
+        "rows": row_labels,
+        "keys": keys.iter().map(|key| quote(key)).collect::<Value>(),
+        "marks": history.marks.iter().filter(is_shown).map(mark_to_json).collect::<Value>(),
+        "operations": operations.collect::<Value>(),
     })
 }
 
-/// Returns the CSS class, text and explanation of the verdict on both keys and transactions.
-fn describe_verdict(
-    history: &History,
-    report: &CheckReport,
-) -> (&'static str, String, Option<String>) {
-    let (class, text, explanation) =
-        match (&report.verdict, check_serializable(&history.operations)) {
-            (Verdict::Illegal(violation), _) => {
-                ("illegal", "not linearizable", Some(violation.to_string()))
-            }
-            (_, TxnVerdict::Illegal(anomaly)) => {
-                ("illegal", "not strictly serializable", Some(anomaly))
-            }
-            (Verdict::Unknown(_), _) => return ("unknown", report.verdict.to_string(), None),
-            (_, TxnVerdict::Incomplete(_)) => ("unknown", "some transactions are unchecked", None),
-            _ if report.counts.skipped_keys > 0 => ("unknown", "some keys are unchecked", None),
-            (_, TxnVerdict::Ok(0)) if report.is_vacuous() => ("unknown", "nothing to check", None),
-            (_, TxnVerdict::Ok(0)) => ("ok", "linearizable", None),
-            (_, TxnVerdict::Ok(_)) => ("ok", "strictly serializable", None),
-        };
-    (class, text.to_owned(), explanation)
+/// Returns the CSS class and the text of the verdict on both keys and transactions.
+fn describe_verdict(report: &CheckReport, txns: &TxnVerdict) -> (&'static str, &'static str) {
+    match (&report.verdict, txns) {
+        (Verdict::Illegal(_), _) => ("illegal", "not linearizable"),
+        (_, TxnVerdict::Illegal(_)) => ("illegal", "not strictly serializable"),
+        (Verdict::Unknown(_), _) => ("unknown", "no verdict"),
+        (_, TxnVerdict::Incomplete(_)) => ("unknown", "some transactions are unchecked"),
+        _ if report.counts.skipped_keys > 0 => ("unknown", "some keys are unchecked"),
+        (_, TxnVerdict::Ok(0)) if report.is_vacuous() => ("unknown", "nothing to check"),
+        (_, TxnVerdict::Ok(0)) => ("ok", "linearizable"),
+        (_, TxnVerdict::Ok(_)) => ("ok", "strictly serializable"),
+    }
+}
+
+/// Returns a line on the single-key operations and one on the transactions, if there are any.
+fn describe_checks(report: &CheckReport, txns: &TxnVerdict) -> Vec<String> {
+    let counts = report.counts;
+    let keys = match (&report.verdict, counts.skipped_keys) {
+        (Verdict::Illegal(_), _) => "not linearizable".to_owned(),
+        (Verdict::Unknown(_), _) => report.verdict.to_string(),
+        (Verdict::Ok, 0) if report.is_vacuous() => "no result to check".to_owned(),
+        (Verdict::Ok, 0) => format!("linearizable ({} reads checked)", counts.checked_reads),
+        (Verdict::Ok, keys) => {
+            format!("{keys} keys are unchecked, because transactions write them")
+        }
+    };
+    let txns = match txns {
+        TxnVerdict::Ok(0) => "none is known to have committed".to_owned(),
+        TxnVerdict::Ok(_) => "strictly serializable".to_owned(),
+        TxnVerdict::Illegal(_) => "not strictly serializable".to_owned(),
+        TxnVerdict::Incomplete(count) => format!("{count} have steps that cannot be checked"),
+    };
+    let singles = counts.operations.saturating_sub(counts.transactions);
+    [(singles, "single-key operations", keys), (counts.transactions, "transactions", txns)]
+        .into_iter()
+        .filter(|(count, ..)| *count > 0)
+        .map(|(count, name, result)| format!("{count} {name}: {result}"))
+        .collect()
 }
 
 /// Returns up to [`MAX_DISPLAYED_OPERATIONS`] operations, sorted by call time.
-fn select_operations<'a>(
-    operations: &'a [Operation],
-    culprit: Option<u64>,
-    counterexample: &BTreeSet<u64>,
-) -> Vec<&'a Operation> {
-    let mut selected: Vec<&Operation> = operations.iter().collect();
-    if selected.len() > MAX_DISPLAYED_OPERATIONS {
-        let focus_time = operations.iter().find(|op| Some(op.id) == culprit).map(|op| op.call_time);
-        let focus_time =
-            focus_time.or_else(|| operations.iter().map(|op| op.call_time).max()).unwrap_or(0);
-        selected.sort_by_key(|op| {
-            (!counterexample.contains(&op.id), op.call_time.abs_diff(focus_time), op.id)
-        });
-        selected.truncate(MAX_DISPLAYED_OPERATIONS);
-    }
+fn select_operations<'a>(all: &'a [Operation], marked: &BTreeSet<u64>) -> Vec<&'a Operation> {
+    let mut selected: Vec<&Operation> = all.iter().collect();
+    let marked_times = all.iter().filter(|op| marked.contains(&op.id)).map(|op| op.call_time);
+    let focus = marked_times.max().unwrap_or(u64::MAX);
+    selected.sort_by_key(|op| (!marked.contains(&op.id), op.call_time.abs_diff(focus), op.id));
+    selected.truncate(MAX_DISPLAYED_OPERATIONS);
     selected.sort_by_key(|op| (op.call_time, op.id));
     selected
 }
 
-/// Returns the operation's key. Transactions get the empty key, which sorts first.
-fn key_of(operation: &Operation) -> Vec<u8> {
-    operation.key().map_or_else(Vec::new, <[u8]>::to_vec)
+/// A row of the timeline. The variants are in the order in which the page shows them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Row {
+    /// Transactions that do not overlap.
+    Txns(usize),
+    /// Transactions that never end, and would each take a row otherwise.
+    UnknownTxns,
+    Client(u64),
 }
 
-fn key_label(key: &[u8]) -> String {
-    if key.is_empty() { TRANSACTIONS_LABEL.to_owned() } else { quote(key) }
-}
-
-/// Encodes an operation as the array that `page.html` expects. `highlight` is 2 for the culprit, 1
-/// for the rest of the counterexample, and otherwise 0.
-fn operation_to_json(operation: &Operation, key_index: usize, highlight: u8) -> Value {
-    let kind = if matches!(operation.action, Invocation::Get { .. }) { "r" } else { "w" };
-    let outcome = match operation.outcome {
-        Completion::Ok(_) => "ok",
-        Completion::Fail => "fail",
-        Completion::Unknown => "unknown",
+/// Returns the rows' labels and the row of each of `operations`, which are sorted by call time.
+///
+/// `demo` and `chaos` record each transaction under a new client id, so clients whose only
+/// operation is a transaction share rows.
+fn assign_rows(operations: &[&Operation]) -> (Vec<String>, Vec<usize>) {
+    let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
+    for operation in operations {
+        *counts.entry(operation.client).or_default() += 1;
+    }
+    let mut ends: Vec<u64> = Vec::new();
+    let row_of = |operation: &&Operation| {
+        if operation.key().is_some() || counts[&operation.client] > 1 {
+            return Row::Client(operation.client);
+        }
+        let Some(end) = end_of(operation) else { return Row::UnknownTxns };
+        let index = ends.iter().position(|end| *end <= operation.call_time).unwrap_or(ends.len());
+        ends.resize(ends.len().max(index + 1), 0);
+        ends[index] = end;
+        Row::Txns(index)
     };
-    let return_time = operation.return_time.filter(|_| operation.outcome != Completion::Unknown);
+    let rows: Vec<Row> = operations.iter().map(row_of).collect();
+    let sorted = Vec::from_iter(BTreeSet::from_iter(&rows));
+    let labels = sorted.iter().map(|row| match row {
+        Row::Txns(_) | Row::UnknownTxns => "transactions".to_owned(),
+        Row::Client(client) => format!("client {client}"),
+    });
+    let indexes = rows.iter().map(|row| sorted.partition_point(|other| *other < row));
+    (labels.collect(), indexes.collect())
+}
+
+/// Returns the time after which the operation cannot take effect, if there is one.
+fn end_of(operation: &Operation) -> Option<u64> {
+    operation.return_time.filter(|_| operation.outcome != Completion::Unknown)
+}
+
+fn steps_of(operation: &Operation) -> &[TxnStep] {
+    match &operation.action {
+        Invocation::Txn { steps } => steps,
+        _ => &[],
+    }
+}
+
+fn keys_of(operation: &Operation) -> impl Iterator<Item = &[u8]> {
+    steps_of(operation).iter().map(|step| step.key.as_slice()).chain(operation.key())
+}
+
+fn seconds(nanoseconds: u64) -> f64 {
+    nanoseconds as f64 / 1e9
+}
+
+/// Encodes an operation as the array that `page.js` expects. Ids and values are strings, because
+/// JavaScript rounds large numbers.
+fn operation_to_json(operation: &Operation, row: usize, keys: &BTreeMap<&[u8], usize>) -> Value {
+    let steps = steps_of(operation);
+    let kind = match (&operation.outcome, &operation.action) {
+        (Completion::Fail, _) => "failed",
+        (Completion::Unknown, _) => "unknown",
+        (_, Invocation::Get { .. }) => "read",
+        (_, Invocation::Txn { .. }) if !steps.iter().any(|step| step.kind.is_write()) => "read",
+        _ => "write",
+    };
+    let steps = steps.iter().map(|step| {
+        let verb = match step.kind {
+            StepKind::Read => "read",
+            StepKind::Append => "append",
+            StepKind::Write => "write",
+            StepKind::Add => "add",
+            StepKind::Condition => "require",
+        };
+        let value = match &step.value {
+            Value::Array(list) => list.iter().map(Value::to_string).collect(),
+            value => Value::from(value.to_string()),
+        };
+        json!([verb, keys[step.key.as_slice()], value])
+    });
     json!([
-        operation.id,
-        operation.client,
-        operation.call_time,
-        return_time,
-        key_index,
+        operation.id.to_string(),
+        operation.client.to_string(),
+        seconds(operation.call_time),
+        end_of(operation).map(seconds),
+        row,
         kind,
-        outcome,
-        highlight,
-        operation.summary()
+        operation.key().map(|key| keys[key]),
+        steps.collect::<Value>(),
+        operation.summary(),
     ])
 }
 
 fn mark_to_json(mark: &Mark) -> Value {
-    let mut value = json!({"at": mark.at, "mark": mark.mark, "kind": mark.kind});
-    if let Some(until) = mark.until {
-        value["until"] = json!(until);
-    }
-    value
-}
-
-/// Returns the page's summary line: the counts and the recording command.
-fn summary(history: &History, report: &CheckReport) -> String {
-    let mut summary = report.counts.to_string();
-    if let Some(header) = &history.header {
-        if let Some(command) = &header.command {
-            summary.push_str(&format!(". Recorded by: {command}"));
-        }
-        if let Some(version) = &header.version {
-            summary.push_str(&format!(" (version {version})"));
-        }
-    }
-    summary
+    let (at, until) = (seconds(mark.at), mark.until.map(seconds));
+    json!({"at": at, "until": until, "mark": mark.mark, "kind": mark.kind})
 }
