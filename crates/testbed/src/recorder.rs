@@ -8,7 +8,8 @@ use std::{
 };
 
 use histcheck::{
-    Completion, HistoryHeader, Invocation, Mark, MarkKind, Operation, ReturnValue, TxnStep, Writer,
+    Completion, History, HistoryHeader, Invocation, Mark, MarkKind, Operation, ReturnValue,
+    TxnStep, Writer,
 };
 
 use crate::{
@@ -93,6 +94,16 @@ impl Recorder {
         self.operations.borrow_mut().push(operation);
     }
 
+    /// Returns a copy of the history, as [`Self::save`] writes it.
+    #[must_use]
+    pub fn history(&self, seed: u64, command: &str) -> History {
+        History {
+            header: Some(header(seed, command)),
+            operations: self.operations().clone(),
+            marks: self.marks.borrow().clone(),
+        }
+    }
+
     /// Writes the history to `output`.
     pub fn save(
         &self,
@@ -100,13 +111,7 @@ impl Recorder {
         seed: u64,
         command: &str,
     ) -> Result<(), histcheck::Error> {
-        let header = HistoryHeader {
-            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
-            seed: Some(seed),
-            command: Some(command.to_owned()),
-            ..HistoryHeader::default()
-        };
-        let mut writer = Writer::new(BufWriter::new(output), &header)?;
+        let mut writer = Writer::new(BufWriter::new(output), &header(seed, command))?;
         for mark in self.marks.borrow().iter() {
             writer.mark(mark)?;
         }
@@ -115,6 +120,15 @@ impl Recorder {
         }
         writer.finish()?;
         Ok(())
+    }
+}
+
+fn header(seed: u64, command: &str) -> HistoryHeader {
+    HistoryHeader {
+        version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+        seed: Some(seed),
+        command: Some(command.to_owned()),
+        ..HistoryHeader::default()
     }
 }
 
