@@ -85,7 +85,7 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
         CliCommand::Snapshot(flags) => block_on(pin!(snapshot::run(&flags, format))),
         CliCommand::Check(flags) => {
             let CheckCommand::History { file, html } = flags.command;
-            check::check_history(&file, html.as_deref(), format)
+            check::check_history(&file, &html, format)
         }
         CliCommand::Bench(flags) => block_on(pin!(bench::run(&flags, format))),
         CliCommand::Demo(flags) => block_on(pin!(demo::run(&flags, format))),

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum, value_parser};
 
-use crate::endpoints::Endpoints;
+use crate::{endpoints::Endpoints, history_page::HtmlFlag};
 
 /// The longest duration in a flag: a century, which can be added to any point in time.
 const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -98,4 +98,6 @@ pub(crate) struct TestbedFlags {
     /// Write every request and reply to this file, for `synod check history`.
     #[arg(long, env = "SYNOD_HISTORY", value_name = "FILE")]
     pub(crate) history: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) html: HtmlFlag,
 }

@@ -52,6 +52,7 @@ mod endpoints;
 mod error;
 mod flags;
 mod help;
+mod history_page;
 mod line_editor;
 mod local_cluster;
 mod logging;

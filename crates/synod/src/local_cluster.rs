@@ -13,6 +13,7 @@ use crate::{
     data_dir,
     error::{CliError, Exit},
     flags::{Format, StoreKind, TestbedFlags},
+    history_page::{self, CHECK_TIMEOUT},
     output,
     output_file::OutputFile,
 };
@@ -77,18 +78,19 @@ pub(crate) fn new_testbed(
     Ok(Testbed::new(topology, RunOptions { clients, seed, max_outage, can_partition }, dir)?)
 }
 
-/// Writes the history and prints the verdict of `demo` or `chaos`.
+/// Writes the history and its page, and prints the verdict of `demo` or `chaos`.
 pub(crate) struct Reporter<'a> {
     flags: &'a TestbedFlags,
     format: Format,
     history: Option<OutputFile>,
+    html: Option<OutputFile>,
 }
 
 impl<'a> Reporter<'a> {
-    /// Opens the history file. Call it before the run, so that a wrong path fails at once.
+    /// Opens the output files. Call it before the run, so that a wrong path fails at once.
     pub(crate) fn new(flags: &'a TestbedFlags, format: Format) -> Result<Self, CliError> {
         let history = flags.history.as_deref().map(OutputFile::open_beside_verdict).transpose()?;
-        Ok(Self { flags, format, history })
+        Ok(Self { flags, format, history, html: flags.html.open()? })
     }
 
     /// Stops the clients, runs all checks and prints the verdict. Fails if a check does.
@@ -110,6 +112,16 @@ impl<'a> Reporter<'a> {
             file.write(|output| {
                 testbed.recorder.save(output, seed, &command).map_err(std::io::Error::other)
             })?;
+        }
+        if let Some(file) = &self.html {
+            let history = testbed.recorder.history(seed, &command);
+            // On another thread, so that signals are still handled.
+            let check = tokio::task::spawn_blocking(move || {
+                (histcheck::check(&history.operations, CHECK_TIMEOUT), history)
+            });
+            let (checked, history) =
+                check.await.context("cannot check the history for its page")?;
+            history_page::write(file, &history, &checked)?;
         }
         self.print_verdict(testbed, &report, &command)
     }

@@ -4,7 +4,6 @@ use std::{
     fs::File,
     io::BufReader,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use clap::{Args, Subcommand};
@@ -14,12 +13,9 @@ use serde_json::json;
 use crate::{
     error::{CliError, Exit},
     flags::Format,
+    history_page::{self, CHECK_TIMEOUT, HtmlFlag},
     output,
-    output_file::OutputFile,
 };
-
-/// The time limit for the linearizability search.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The arguments of `synod check`.
 #[derive(Args, Clone, Debug)]
@@ -36,28 +32,23 @@ pub(crate) enum CheckCommand {
     History {
         /// Read this file, as written by `demo --history` or `chaos --history`.
         file: PathBuf,
-        /// Write a timeline of the history to this self-contained HTML file.
-        #[arg(long, env = "SYNOD_HTML", value_name = "OUT")]
-        html: Option<PathBuf>,
+        #[command(flatten)]
+        html: HtmlFlag,
     },
 }
 
 /// Checks the history in `file`, prints the verdict, and optionally writes a timeline to `html`.
-pub(crate) fn check_history(
-    file: &Path,
-    html: Option<&Path>,
-    format: Format,
-) -> Result<(), CliError> {
+pub(crate) fn check_history(file: &Path, html: &HtmlFlag, format: Format) -> Result<(), CliError> {
     let input = File::open(file).map_err(|error| {
         CliError::new(Exit::Environment, format!("cannot read {}: {error}", file.display()))
     })?;
     let history = histcheck::read(BufReader::new(input)).map_err(|error| {
         CliError::new(Exit::Usage, format!("{} is not a valid history: {error}", file.display()))
     })?;
-    let html = html.map(OutputFile::open_beside_verdict).transpose()?;
+    let html = html.open()?;
     let report = histcheck::check(&history.operations, CHECK_TIMEOUT);
     if let Some(html) = html {
-        html.write(|output| output.write_all(histcheck::timeline(&history, &report).as_bytes()))?;
+        history_page::write(&html, &history, &report)?;
     }
     let counts = report.counts;
     let txn_verdict = histcheck::check_serializable(&history.operations);

@@ -232,4 +232,5 @@ Examples:
   synod demo --no-shell --seed 1       exit with the verdict
   synod demo --store kv                one group, whose leader is killed and cut off
   synod demo --store pb                a primary and a backup
+  synod demo --html run.html           draw the requests and faults as a timeline
   synod demo --history run.jsonl       then: synod check history run.jsonl";

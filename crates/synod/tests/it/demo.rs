@@ -211,11 +211,16 @@ async fn replica_check_includes_shardmaster() {
 }
 
 #[test]
-fn chaos_keeps_data_and_history_on_request() {
+fn chaos_keeps_data_history_and_page_on_request() {
     let dir = tempdir();
     let chaos =
         "chaos --store kv --duration 3s --clients 4 --seed 3 --dir data --history history -o json";
-    let report = assert_passed(&run(dir.path(), chaos));
+    let report = assert_passed(&run(dir.path(), &format!("{chaos} --html page")));
+    let page = fs::read_to_string(dir.path().join("page")).expect("a page");
+    let checked = format!("{} single-key operations: linearizable", report["ops"]);
+    for text in [&checked, "killed node", "--seed 3"] {
+        assert!(page.contains(text), "the page lacks {text}");
+    }
     assert!(report["kills"].as_u64() >= Some(1), "{report}");
     assert!(report["ops"].as_u64() >= Some(4 * MIN_OPS_PER_CLIENT), "{report}");
     assert_eq!(

@@ -111,8 +111,12 @@ fn file_behind_a_descriptor_is_appended_to() {
 fn unusable_output_is_refused_before_the_work() {
     let host = TestCluster::unstarted(Topology::Kv);
     fs::write(host.dir.path().join("history"), "").unwrap();
-    for line in ["check history history --html", "chaos --duration 1s --history", "demo --history"]
-    {
+    for line in [
+        "check history history --html",
+        "chaos --duration 1s --history",
+        "chaos --duration 1s --html",
+        "demo --history",
+    ] {
         assert_fails(&host.run(&format!("{line} -")), EXIT_USAGE, "is standard output");
         assert_fails(&host.run(&format!("{line} absent/file")), EXIT_ENVIRONMENT, "absent/file");
     }
