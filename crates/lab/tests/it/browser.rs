@@ -78,7 +78,7 @@ fn each_layer_is_run_cut_stepped_back_shared_and_saved() {
         browser.evaluate("$('#speed').value = 30");
         browser.click("#guide .primary");
         browser.wait_for("state.index > 1 && !state.timer");
-        let before = browser.picture();
+        let (before, guided) = (browser.picture(), browser.evaluate("state.lines"));
 
         browser.click(".link:last-of-type .target");
         browser.click("#selection button");
@@ -103,7 +103,8 @@ fn each_layer_is_run_cut_stepped_back_shared_and_saved() {
         browser.wait_for("location.hash.startsWith('#run=')");
         let link = browser.evaluate("location.href");
         browser.click("#branches button");
-        assert_eq!(browser.picture()[3], 0, "the first branch has no cut");
+        assert_ne!(browser.picture(), later);
+        assert_eq!(browser.evaluate("state.lines"), guided, "the first branch is kept");
         browser.open_lab(link.as_str().unwrap(), width, scheme);
         assert_eq!(browser.picture(), later, "{layer}");
     }

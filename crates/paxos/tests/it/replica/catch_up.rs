@@ -166,7 +166,7 @@ fn node_without_a_state_and_without_peers_stays_idle() {
     let probe = PeerRequest::Probe(Default::default());
     node.call(Some(N2), Request::Peer(paxos::core::Stamp::Full(alone.into()), probe));
     node.run_millis(2000);
-    assert_eq!(node.decided(), []);
+    assert!(node.decided().is_empty());
 }
 
 #[test]
