@@ -30,17 +30,19 @@ document.body.insertAdjacentHTML("beforeend", `
 <p id="notice" role="status" hidden></p>
 <main>
   <div class="column">
+    <p id="headline" aria-hidden="true"></p>
     <section id="stage" aria-label="Nodes and messages"><svg aria-hidden="true"></svg></section>
     <section id="nodes" aria-label="The state of each node"></section>
     <section id="mutant" class="card" hidden></section>
     <section id="timeline"><h2>Timeline</h2><svg aria-hidden="true"></svg></section>
     <p id="legend"><small>★ leader · <span class="unsynced">◌</span> a sync is running ·
-      ✓ agrees · ✗ refuses · ● a routine message, such as a heartbeat</small></p>
+      ✓ agrees · ✗ refuses · ● a routine message, such as a heartbeat. In the timeline, a bar
+      marks a leader or a waiting client, and dots mark a node that is down.</small></p>
   </div>
   <div class="column">
     <section id="violation" class="card" role="alert" hidden></section>
-    <section id="guide" class="card" aria-live="polite" hidden></section>
     <section id="event" class="card" aria-live="polite"></section>
+    <section id="guide" class="card" aria-live="polite" hidden></section>
     <section id="selection" class="card" hidden></section>
     <section id="interfere" class="card live">
       <h2>Clients and faults</h2>
@@ -99,5 +101,7 @@ function show(selector, ...children) {
 
 const nameOf = node => `n${node.id}`;
 const milliseconds = nanoseconds => `${(nanoseconds / 1e6).toFixed(1)} ms`;
+// Shortens the encoded bytes in `Debug` text to their printable parts.
+const legible = text => text.replace(/(\\x[0-9a-f]{2}|\\0)+/g, "·");
 // A symbol for each tone of a message, so that color is not the only cue.
 const TONES = { request: "", yes: "✓ ", no: "✗ " };

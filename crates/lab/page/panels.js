@@ -2,22 +2,26 @@
 "use strict";
 
 const Panels = (() => {
-  const CELL_WIDTH = 84;
+  const MIN_CELL_WIDTH = 84, MAX_CELL_WIDTH = 130, CHARACTER_WIDTH = 8.6;
   const heading = text => html("h2", {}, text);
   // Links a source file, whose path may end with a line number.
-  const place = path => html("a", { href: `../../${path.split(":")[0]}`, target: "_blank" },
-    path.replace("crates/", ""));
+  const place = path => html("a", {
+    href: !DATA.run?.is_alone && `../../${path.split(":")[0]}`, target: "_blank",
+  }, path.replace("crates/", ""));
 
   function cell({ text, state } = {}) {
     const [kind, mark] = !state ? ["empty", ""] : state.accepted ? ["vote", `vote ${state.accepted}`]
       : [state, { chosen: "✓ chosen", applied: "✓ applied", compacted: "in snapshot" }[state]];
-    return html("div", { class: `cell ${kind}`, title: text }, html("b", {}, text), html("small", {}, mark));
+    return html("div", { class: `cell ${kind}`, title: text },
+      html("b", {}, text), html("small", {}, mark));
   }
 
   // The rows of a group have the same columns, which are the latest slots that fit.
   function logs(nodes, width, row) {
     const end = Math.max(0, ...nodes.flatMap(node => node.log.map(cell => cell.slot + 1)));
-    const count = Math.max(2, Math.min(10, Math.floor(width / CELL_WIDTH)));
+    const longest = Math.max(0, ...nodes.flatMap(node => node.log.map(cell => cell.text.length)));
+    const cellWidth = Math.min(Math.max(MIN_CELL_WIDTH, 8 + longest * CHARACTER_WIDTH), MAX_CELL_WIDTH);
+    const count = Math.max(2, Math.min(10, Math.floor(width / cellWidth)));
     const slots = Array.from({ length: count }, (_, i) => Math.max(0, end - count) + i);
     const columns = cells => html("div", { class: "log", style: `--slots: ${count}` }, cells);
     return [
@@ -46,7 +50,7 @@ const Panels = (() => {
     const longest = Math.max(0, ...frame.nodes.flatMap(node => node.state.map(line => line.length)));
     const stateWidth = !hasState ? 0 : longest > 20 ? 270 : 150;
     $("#nodes").style.setProperty("--state", `${stateWidth}px`);
-    const logWidth = isNarrow ? width - 118 : width - 145 - stateWidth;
+    const logWidth = isNarrow ? width - 124 : width - 145 - stateWidth;
     if (groups.size === 1) {
       const hasLog = frame.nodes.some(node => node.facts[0]?.startsWith("promised") || node.log.length)
         || !hasState;
@@ -65,6 +69,7 @@ const Panels = (() => {
   }
 
   function drawEvent({ sentence, rule }) {
+    $("#headline").textContent = sentence;
     show("#event", heading("What just happened"), html("p", { class: "sentence" }, sentence),
       rule && html("p", {}, html("b", {}, `${rule.name}. `), rule.text),
       rule && html("p", { class: "muted" }, html("i", {}, rule.paper), " · ",
@@ -76,10 +81,9 @@ const Panels = (() => {
     show("#violation", violation && [
       heading(name ? `✗ Invariant violated: ${name}` : "✗ The run has failed"),
       name && html("p", { class: "sentence" }, `This must always hold: ${meaning}.`),
-      event.actor && html("p", {}, `It fails in this event, at ${event.actor}.`),
-      mutant && html("p", {}, `The cause: ${mutant.why} The broken rule is in `,
-        place(mutant.diff.split("\n")[0]), "."),
-      html("pre", {}, violation.message),
+      html("p", {}, violation.cause ?? (event.actor && `It shows in this event, at ${event.actor}.`)),
+      mutant && html("p", {}, "The broken rule is in ", place(mutant.diff.split("\n")[0]), "."),
+      html("pre", {}, legible(violation.message)),
     ]);
   }
 
@@ -92,7 +96,8 @@ const Panels = (() => {
 
   // `answers` maps each question to the reader's choice. `proceed` plays to the next stop.
   function drawGuide(guide, isHere, answers, proceed) {
-    const picked = answers.get(guide?.text), isOpen = guide?.answer && !picked;
+    // A question that the reader has passed shows its answer.
+    const picked = answers.get(guide?.text) ?? (!isHere && guide?.answer), isOpen = guide?.answer && !picked;
     const choose = number => {
       answers.set(guide.text, number);
       drawGuide(guide, isHere, answers, proceed);
@@ -100,10 +105,10 @@ const Panels = (() => {
     };
     const mark = number => !picked ? "" : number === guide.answer ? "yes" : number === picked ? "no" : "";
     show("#guide", guide && [
-      heading(guide.answer ? "What happens next?" : "Guide"), html("p", {}, guide.text),
+      heading(guide.answer && isHere ? "What happens next?" : "Guide"), html("p", {}, guide.text),
       guide.choices.map((text, i) => button((TONES[mark(i + 1)] ?? "") + text, () => choose(i + 1),
         { class: `choice ${mark(i + 1)}`, disabled: !isOpen })),
-      proceed && !(isOpen && isHere) && button("Continue", proceed, { class: "primary" }),
+      proceed && !isOpen && button("Continue", proceed, { class: "primary" }),
     ].flat());
   }
 
@@ -116,7 +121,8 @@ const Panels = (() => {
     const peers = frame.nodes.filter(other => other !== node && other.group === node.group);
     const spare = peers.find(other => other.role === "spare");
     return [
-      node.is_up ? ["crash", `crash ${name}`] : ["restart", `restart ${name}`],
+      node.is_up ? ["crash", `crash ${name}`]
+        : !node.faults.includes("disk lost") && ["restart", `restart ${name}`],
       ["lose disk", `lose-disk ${name}`], spare && [`replace by ${nameOf(spare)}`, `replace ${name}`],
       ["pause 1 s", `pause ${name} 1000`], ["slow disk 2 s", `slow-disk ${name} 2000`],
       ["lose half of its messages", `lossy ${name}`], ["isolate", `isolate ${name}`],
@@ -132,7 +138,8 @@ const Panels = (() => {
   }
 
   const choices = (event, frame, run) => [
-    button(event.message ? "deliver" : event.name.startsWith("sync") ? "finish" : "fire", () => run(choice("pick", event, frame))),
+    button(event.message ? "deliver" : event.name.startsWith("sync") ? "finish" : "fire",
+      () => run(choice("pick", event, frame))),
     event.message && button("drop", () => run(choice("drop", event, frame))),
   ];
 
@@ -140,7 +147,7 @@ const Panels = (() => {
   function drawSelection(selection, frame, run) {
     const event = frame.pending.find(event => event.id === selection.message?.id);
     const hasFaults = run && (selection.link || frame.nodes.some(node => node.id === selection.node));
-    show("#selection", event ? [heading(event.name), html("pre", {}, event.message.details),
+    show("#selection", event ? [heading(event.name), html("pre", {}, legible(event.message.details)),
       run && html("div", { class: "buttons" }, choices(event, frame, run))]
       : hasFaults && [heading(selection.link ? `Link ${selection.link}` : `Node n${selection.node}`),
         html("div", { class: "buttons" }, faultsOf(selection, frame).map(([text, command]) =>

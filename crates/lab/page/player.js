@@ -4,7 +4,15 @@
 const DATA = JSON.parse($("#data").textContent), IS_LIVE = !DATA.frames;
 // The page forgets older frames than these, and asks for them again if they are needed.
 const MAX_FRAMES = 5000;
+// With more branches than these, the oldest one without branches of its own is dropped.
 const MAX_BRANCHES = 20;
+
+// The layers of the lab that show each crate.
+const HOSTS = {
+  protocol: ["paxos", "kvpaxos"], paxos: ["paxos", "kvpaxos"], paxosrsm: ["kvpaxos"],
+  viewservice: ["pbservice"], pbservice: ["pbservice"], lockmgr: ["lockmgr"],
+  shardmaster: ["shardkv", "txn2pc"], shardkv: ["shardkv", "txn2pc"], txn2pc: ["txn2pc"],
+};
 
 const state = {
   frames: [], index: 0,
@@ -29,7 +37,7 @@ function draw() {
   const stop = frames.findLast((it, i) => i <= index && it.guide);
   const hasLaterStop = frames.some((it, i) => i > index && (it.guide || it.violation));
   const run = IS_LIVE && execute;
-  Stage.draw(frame, others, select);
+  Stage.draw(frame, others, selection, select);
   Panels.drawNodes(frame, frames.findLast((it, i) => i < index - !!frame.guide), selection.node);
   Panels.drawEvent(frame.event);
   Panels.drawViolation(frame, state.mutant);
@@ -112,8 +120,10 @@ async function extend(command) {
   const { lines, frames } = await post("run", { run: textUpTo(current()), command });
   if (!isAtEnd()) {
     const name = `${milliseconds(current().at)}: ${command}`;
-    const branch = { name, parent: state.branch };
-    if (state.branches.length < MAX_BRANCHES) state.branches.push(state.branch = branch);
+    const { branches } = state, isLeaf = branch => branches.every(it => it.parent !== branch);
+    branches.push(state.branch = { name, parent: state.branch });
+    const oldest = branches.find(branch => isLeaf(branch) && branch !== state.branch);
+    if (branches.length > MAX_BRANCHES) state.branches = branches.filter(it => it !== oldest);
   }
   state.branch.text = lines.join("\n");
   state.lines = lines;
@@ -139,12 +149,12 @@ async function forward() {
 }
 
 async function back() {
-  const { lines, steps } = current();
-  if (IS_LIVE && state.index === 0 && lines + steps > 1) {
-    // Only the latest frames are here, so run the commands up to the first of them again.
-    const [earlier, later] = [await post("run", { run: textUpTo(current()) }), state.frames];
-    state.frames = earlier.frames.slice(0, -1).concat(later);
-    state.index = earlier.frames.length - 1;
+  const { lines, steps, follows_gap } = current();
+  if (IS_LIVE && (follows_gap || state.index === 0 && lines + steps > 1)) {
+    // The frames before this one are not here, so run the commands up to it again.
+    const { frames } = await post("run", { run: textUpTo(current()) });
+    state.frames = frames.concat(state.frames.slice(state.index + 1));
+    state.index = frames.length - 1;
   }
   seek(state.index - 1);
 }
@@ -172,6 +182,9 @@ function play() {
   state.timer = setTimeout(next);
 }
 
+// Keeps a reload from opening a run that the reader has left.
+const forgetAddress = () => history.replaceState(null, "", location.pathname);
+
 // Fills a menu with groups of entries, each a caption and an action.
 function menu(selector, caption, groups) {
   const actions = [];
@@ -180,6 +193,7 @@ function menu(selector, caption, groups) {
     .filter(([, entries]) => entries.length)
     .map(([label, entries]) => html("optgroup", { label }, entries.map(option))));
   $(selector).onchange = ({ target }) => {
+    forgetAddress();
     inTurn(actions[target.value - 1]);
     target.value = 0;
   };
@@ -196,26 +210,32 @@ function addMenus() {
   menu("#layers", "New run", [["Layers", starts(layers)], ["Variants", starts(variants)]]);
   menu("#guided", "Guided runs", layers.map(layer => [layer, DATA.guided
     .filter(script => layerOf(script) === layer).map(script => entry(script.title, script.text))]));
-  const enable = name => () => {
-    const [start] = state.lines;
-    return begin(`${start.replace(/ mutant=\S+/, "")} mutant=${name}`);
+  // A mutant is enabled in the present layer if that runs its crate, and else in the first that does.
+  const enable = ({ name, layer }) => () => {
+    const present = state.lines[0]?.split(" ")[1], hosts = HOSTS[layer];
+    return begin(`start ${hosts.includes(present) ? present : hosts[0]} mutant=${name}`);
   };
-  const others = Map.groupBy(DATA.mutants.filter(it => !["wal", "cluster"].includes(it.layer)),
-    mutant => mutant.layer);
+  const others = Map.groupBy(DATA.mutants.filter(it => HOSTS[it.layer]), it => it.layer);
   menu("#mutants", "Break a rule", [
     ["See the harm", DATA.broken.map(it => entry(`${layerOf(it)}: ${it.title}`, it.text))],
     ...[...others].map(([layer, mutants]) => [`Find the harm yourself: ${layer}`,
-      mutants.map(({ name }) => [name, enable(name)])]),
+      mutants.map(mutant => [mutant.name, enable(mutant)])]),
   ]);
 }
 
 function addLiveControls() {
-  $("#command").onsubmit = event => {
+  $("#command").onsubmit = async event => {
     event.preventDefault();
-    execute($("#command input").value);
+    await execute($("#command input").value);
+    if (!$("#notice").hidden) return;
+    $("#command input").value = "";
+    $("#command button").focus();
   };
   $("#routine").onchange = ({ target }) => execute(target.checked ? "show-routine" : "hide-routine");
-  $("#text button").onclick = () => inTurn(() => load($("#text textarea").value));
+  $("#text button").onclick = () => {
+    forgetAddress();
+    inTurn(() => load($("#text textarea").value));
+  };
   $("#share").onclick = () => inTurn(async () => {
     history.replaceState(null, "", `#run=${encodeURIComponent(textUpTo(current()))}`);
     const isCopied = await navigator.clipboard.writeText(location.href).then(() => true, () => false);

@@ -24,9 +24,9 @@ const Stage = (() => {
       places.set(name, { x: x + dx * share, y: y + dy * share });
     });
     if (groups.size === 1) {
-      const height = isNarrow ? 400 : 330;
+      const height = isNarrow ? 340 : 330;
       if (isNarrow) line(0, 34, width, 0); else line(84, 0, 0, height);
-      const box = isNarrow ? { x: 0, y: 100, w: width, h: 296 }
+      const box = isNarrow ? { x: 0, y: 84, w: width, h: 252 }
         : { x: 250, y: 4, w: Math.min(width - 250, 620), h: height - 8 };
       ring(frame.nodes, box, 66);
       return { places, boxes, height };
@@ -61,7 +61,7 @@ const Stage = (() => {
   // Returns the free place for a label that is closest to `share` of the way from `a` to `b`.
   function findPlace(a, b, share, w, taken, width, height) {
     let best = null;
-    for (let step = 0; step <= 20; step++) for (let dy = -78; dy <= 78; dy += 13) {
+    for (let step = 0; step <= 20; step++) for (let dy = -130; dy <= 130; dy += 13) {
       const point = between(a, b, step / 20);
       const x = Math.min(Math.max(point.x, w / 2 + 2), width - w / 2 - 2), y = point.y + dy;
       const overlaps = taken.filter(it => Math.abs(it.x - x) < (it.w + w) / 2 + 2
@@ -79,7 +79,8 @@ const Stage = (() => {
     const pairs = frame.nodes.flatMap((a, i) => frame.nodes.slice(i + 1).map(b => [a, b]));
     return pairs.filter(([a, b]) => a.group === b.group).map(([a, b]) => {
       const [from, to] = [a, b].map(node => places.get(nameOf(node)));
-      const { x, y } = between(from, to, .5), link = `${nameOf(a)} ${nameOf(b)}`;
+      // Not in the middle, where links cross.
+      const { x, y } = between(from, to, .4), link = `${nameOf(a)} ${nameOf(b)}`;
       return svg("g", { class: `link ${isCut(a, b) ? "cut" : ""}`, "data-link": link,
         onclick: () => select({ link }) },
         svg("line", { class: "target", ...ends(from, to) }), svg("line", ends(from, to)),
@@ -87,13 +88,14 @@ const Stage = (() => {
     });
   }
 
-  function drawParties(frame, clients, places, seen, select) {
+  function drawParties(frame, clients, places, seen, selection, select) {
     for (const node of frame.nodes) {
       const name = nameOf(node), shown = element(name, "button", places.get(name), seen);
       const isLeader = node.is_up && node.is_leader;
       const role = node.is_up ? node.role.split(",")[0] : "down";
       shown.className = ["node", isLeader && "leader", !node.is_up && "down",
-        node.unsynced && "syncing", frame.event.actor === name && "actor"].filter(Boolean).join(" ");
+        node.unsynced && "syncing", frame.event.actor === name && "actor",
+        selection.node === node.id && "selected"].filter(Boolean).join(" ");
       shown.onclick = () => select({ node: node.id });
       shown.replaceChildren(html("b", {}, isLeader ? "★ " : node.is_up ? "" : "✕ ", name),
         html("small", {}, role), html("i", {}, node.faults[0]));
@@ -109,12 +111,14 @@ const Stage = (() => {
   }
 
   // `others` are further senders, such as the operator. `select` is told what the reader clicks.
-  function draw(frame, others, select) {
+  function draw(frame, others, selection, select) {
     const width = stage.clientWidth, seen = new Set();
     const clients = frame.clients.concat(others.map(name => ({ name })));
     const { places, boxes, height } = arrange(frame, clients, width);
     stage.style.height = `${height}px`;
-    drawParties(frame, clients, places, seen, select);
+    const row = boxes.length && width >= NARROW_WIDTH ? width / 2 : width;
+    stage.style.setProperty("--client", `${Math.min(124, row / clients.length - 4)}px`);
+    drawParties(frame, clients, places, seen, selection, select);
     const size = name => ({ w: elements.get(name).offsetWidth, h: elements.get(name).offsetHeight });
     const taken = [...places].map(([name, place]) => ({ ...place, ...size(name) }));
     taken.push(...boxes.map(({ x, y }) => ({ x: x + 45, y: y + 12, w: 90, h: 20 })));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use histcheck::{Invocation, Operation, Verdict};
+use histcheck::{Invocation, Verdict};
 use paxosrsm::message::Request;
 use protocol::{Gid, NodeId, Time};
 use shardkv::{Compare, MiniTransaction, Op, ShardId, TxnStatus};
@@ -13,10 +13,10 @@ use testkit::{
     b,
     simulation::{
         group::GroupParams,
-        kv::{self, KvStore, script::KvCluster},
+        kv::{self, KvStore, present::proposal, script::KvCluster},
         locks::{self, LockService},
-        pb::{self, PbStore, script::PbCluster},
-        present::{Groups, PrimaryBackup, client_name, proposal},
+        pb::{self, PbStore, PrimaryBackup, script::PbCluster},
+        present::{Groups, client_name},
         replacements::{STEP_INTERVAL, replace},
         shard::{self, ShardedStore, script::ShardedCluster, txn_script},
         sim_cluster::{SimCluster, SimStore, append, get, put, reliable_plan},
@@ -47,6 +47,8 @@ const CLIENT_DELAY: Duration = Duration::from_millis(1);
 const CLIENTS: usize = 2;
 /// The number of shards. Keys that start with `a`, `b`, `c` and `d` are in shards 1, 2, 3 and 0.
 const SHARDS: u16 = 4;
+/// The longest pause of a client that makes random operations.
+const THINK_TIME: Duration = Duration::from_millis(100);
 const LEASE: Duration = Duration::from_secs(10);
 /// The time in which a store settles before the reader sees it.
 const WARM_UP: Duration = Duration::from_millis(300);
@@ -59,6 +61,8 @@ struct Setup {
     plan: FaultPlan,
     group: GroupParams,
     workload: WorkloadParams,
+    /// The number of clients, including those that make random operations.
+    clients: usize,
 }
 
 /// Executes `start LAYER OPTION...`.
@@ -75,13 +79,11 @@ pub(crate) fn start(arguments: &mut Arguments<'_>) -> Result<Box<dyn Simulation>
     if let Some(bytes) = arguments.option("snapshot", (1, 1 << 30))? {
         (group.snapshot_bytes, group.trailing_slots) = (bytes, 0);
     }
-    let mut workload = WorkloadParams::SCRIPTED;
-    if let Some(clients) = arguments.option("load", (1, 2))? {
-        (workload.clients, workload.max_think_time) =
-            (clients as usize, Duration::from_millis(100));
-        (workload.mix.keys, workload.mix.has_cas) = (2, false);
-    }
-    let setup = Setup { plan, group, workload };
+    let load = arguments.option("load", (0, 2))?.unwrap_or(0) as usize;
+    ensure!(load == 0 || !matches!(layer, "paxos" | "txn2pc"), "this layer has no random clients");
+    let mut workload = WorkloadParams { max_think_time: THINK_TIME, ..WorkloadParams::SCRIPTED };
+    (workload.mix.keys, workload.mix.has_cas) = (2, false);
+    let setup = Setup { plan, group, workload, clients: CLIENTS + load };
     Ok(match layer {
         "paxos" => Box::new(Replicas::start(setup, false)),
         "kvpaxos" => Box::new(Replicas::start(setup, true)),
@@ -93,11 +95,20 @@ pub(crate) fn start(arguments: &mut Arguments<'_>) -> Result<Box<dyn Simulation>
     })
 }
 
+/// Lets the store settle, and then starts the clients after the first two.
+fn warm_up<S: SimStore>(cluster: &mut SimCluster<S>) {
+    cluster.run_for(WARM_UP);
+    for client in CLIENTS..cluster.world.system.workload().history.clients.len() {
+        cluster.world.system.workload_mut().random_clients.insert(client);
+        cluster.world.with_io(|store, io| store.on_submit(client, io));
+    }
+}
+
 /// Takes the name of one of the first `count` clients.
 fn client(arguments: &mut Arguments<'_>, count: usize) -> Result<usize> {
     let name = arguments.text("a client, such as A")?;
     let index = (0..count).find(|index| client_name(*index) == name);
-    index.with_context(|| format!("there is no client {name}"))
+    index.with_context(|| format!("{name} is no client that takes commands in this layer"))
 }
 
 /// Submits the operation that `parse` makes of the arguments after the client.
@@ -106,13 +117,9 @@ fn submit<S: SimStore>(
     arguments: &mut Arguments<'_>,
     parse: impl FnOnce(&mut Arguments<'_>) -> Result<Invocation>,
 ) -> Result<Option<String>> {
-    let workload = cluster.world.system.workload();
-    let client = client(arguments, workload.history.clients.len())?;
+    let count = cluster.world.system.workload().history.clients.len();
+    let client = client(arguments, count.min(CLIENTS))?;
     let name = client_name(client);
-    ensure!(
-        !workload.random_clients.contains(&client),
-        "{name} makes the load; use another client"
-    );
     ensure!(!cluster.is_busy(client), "{name} still waits for a reply; let the run go on first");
     cluster.submit(client, parse(arguments)?);
     Ok(Some(format!("{name} begins its operation.")))
@@ -152,8 +159,8 @@ impl Linearizability {
         else {
             return Ok(());
         };
-        let lines = Vec::from_iter(violation.counterexample.iter().map(Operation::to_string));
-        Err(format!("linearizability: these operations have no valid order:\n{}", lines.join("\n")))
+        let key = violation.culprit.key().unwrap_or_default().escape_ascii();
+        Err(format!("linearizability: no order of the operations on {key} explains this result"))
     }
 }
 
@@ -167,7 +174,7 @@ struct Replicas {
 }
 
 impl Replicas {
-    fn start(Setup { plan, group, workload }: Setup, has_clients: bool) -> Session<Self> {
+    fn start(Setup { plan, group, workload, clients }: Setup, has_clients: bool) -> Session<Self> {
         let nodes = Vec::from_iter((1..=group.replicas + group.spares).map(NodeId));
         let spare = nodes.last().copied().filter(|_| group.spares > 0);
         let mut cluster =
@@ -176,11 +183,11 @@ impl Replicas {
         let mut introduction = "The nodes start with empty logs, and without a leader.";
         if has_clients {
             let members = cluster.members();
-            let clients = cluster.add_clients(CLIENTS, &members);
+            let clients = cluster.add_clients(clients, &members);
             cluster.wait_for_leader(&members);
             cluster.execute(clients[0], put("x", "0"));
             cluster.execute(clients[1], get("x"));
-            cluster.run_for(WARM_UP);
+            warm_up(&mut cluster);
             introduction = "The store has a leader and one key.";
         }
         let layer = Self { history: Linearizability::default(), nodes, spare, replacing: None };
@@ -198,7 +205,8 @@ impl Layer for Replicas {
         arguments: &mut Arguments<'_>,
     ) -> Result<Option<String>> {
         match name {
-            "propose" => {
+            // The clients' history would lack such a write.
+            "propose" if cluster.world.system.workload().history.clients.is_empty() => {
                 let node = arguments.node(&self.nodes)?;
                 let (id, command) = proposal(arguments.text("a value")?);
                 let request = Request::command(command);
@@ -209,8 +217,10 @@ impl Layer for Replicas {
                 let old = arguments.node(&self.nodes)?;
                 let new = self.spare.take_if(|spare| *spare != old);
                 let new = new.context("no other node is a spare; start the run with spares=1")?;
+                // The simulation takes a node that stops after its removal for a failure.
+                cluster.inject(Fault::LoseDisk(old));
                 self.replacing = Some((old, new, Time::ZERO));
-                Ok(Some(format!("The operator begins to replace {old} by {new}.")))
+                Ok(Some(format!("The operator turns {old} off for good, to replace it by {new}.")))
             }
             _ => access_key(cluster, name, arguments),
         }
@@ -231,13 +241,13 @@ impl Layer for Replicas {
 struct Servers(Linearizability);
 
 impl Servers {
-    fn start(Setup { plan, group, workload }: Setup) -> Session<Self> {
+    fn start(Setup { plan, group, workload, clients }: Setup) -> Session<Self> {
         let params = pb::Params { workload, ..pb::Params::new(group.replicas.max(2)) };
         let mut cluster = PbCluster::paired(params, plan);
         cluster.world.present(Box::new(PrimaryBackup), CLIENT_DELAY);
-        let clients = cluster.add_clients(CLIENTS);
+        let clients = cluster.add_clients(clients);
         cluster.execute(clients[0], put("x", "0"));
-        cluster.run_for(WARM_UP);
+        warm_up(&mut cluster);
         let introduction = "n1 is the primary and n2 its backup. The servers keep no log.";
         Session::new(Self(Linearizability::default()), cluster, introduction)
     }
@@ -268,8 +278,7 @@ struct Shards {
 }
 
 impl Shards {
-    fn start(Setup { plan, group, mut workload }: Setup, has_txns: bool) -> Session<Self> {
-        workload.clients *= usize::from(!has_txns);
+    fn start(Setup { plan, group, workload, clients }: Setup, has_txns: bool) -> Session<Self> {
         let defaults = shard::Params::new(2, 0, SHARDS);
         let params = shard::Params { group, workload, scheme: Scheme::FirstByte, ..defaults };
         let mut cluster = ShardedCluster::new(params, plan);
@@ -285,13 +294,13 @@ impl Shards {
             }
             cluster.world.system.scripted_txns.begun.clear();
         } else {
-            for client in cluster.add_clients(CLIENTS) {
+            for client in cluster.add_clients(clients) {
                 for key in ["d", "c", "b", "a"] {
                     cluster.execute(client, put(key, "0"));
                 }
             }
         }
-        cluster.run_for(WARM_UP);
+        warm_up(&mut cluster);
         let layer = Self { history: Linearizability::default(), coordinators };
         Session::new(layer, cluster, "Two groups serve four shards, each with one key.")
     }
@@ -381,16 +390,16 @@ impl Layer for Shards {
 struct Locks;
 
 impl Locks {
-    fn start(Setup { plan, group, mut workload }: Setup) -> Session<Self> {
+    fn start(Setup { plan, group, mut workload, clients }: Setup) -> Session<Self> {
         // Longer than a long poll.
         workload.timeout = Duration::from_secs(1);
         let mut cluster = SimCluster::new(locks::Params { group, workload, lease: LEASE }, plan);
         cluster.world.present(Box::new(Groups::WithoutPaxos), CLIENT_DELAY);
-        for _ in 0..CLIENTS {
+        for _ in 0..clients {
             let client = cluster.world.system.add_client();
             cluster.execute(client, get("lease"));
         }
-        cluster.run_for(WARM_UP);
+        warm_up(&mut cluster);
         Session::new(
             Self,
             cluster,

@@ -67,8 +67,9 @@ async fn run(flags: Flags) -> Result<()> {
         if let Some(path) = flags.export {
             run["mutant"] = mutant.cloned().into();
             let page = lab::export(&script.title, run, Assets::Inline);
-            return fs::write(&path, page)
-                .with_context(|| format!("cannot write {}", path.display()));
+            fs::write(&path, page).with_context(|| format!("cannot write {}", path.display()))?;
+            println!("Wrote {}.", path.display());
+            return Ok(());
         }
         let lines: Vec<String> = serde_json::from_value(run["lines"].take())?;
         fragment = format!("#play={}", percent_encode(&lines.join("\n")));

@@ -61,7 +61,10 @@ pub fn export(title: &str, mut run: Value, assets: Assets) -> String {
             .for_each(|it: &mut Map<_, _>| it.retain(|_, v| !v.is_null()));
     }
     let frames = Vec::from_iter(frames.iter().map(Value::to_string)).join(",\n");
-    let (head, parts) = (json!({ "title": title, "mutant": run["mutant"] }), parts.join(",\n"));
+    let (head, parts) = (
+        json!({ "title": title, "mutant": run["mutant"], "is_alone": assets == Assets::Inline }),
+        parts.join(",\n"),
+    );
     let data = format!("{{\"run\": {head},\n\"parts\": [\n{parts}],\n\"frames\": [\n{frames}]}}");
     document(&data, assets)
 }

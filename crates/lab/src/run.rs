@@ -1,14 +1,14 @@
 //! A run as text: a golden script, or its commands alone, one in each line.
 
-use std::error::Error;
+use std::{collections::VecDeque, error::Error};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use goldenscript::{Command, Context, Runner};
 
 use crate::{
     arguments::Arguments,
     layers,
-    session::{Frame, MAX_FRAMES, Simulation},
+    session::{Frame, MAX_STEPS, Simulation, keep_latest},
 };
 
 /// The maximum number of lines of a run.
@@ -34,12 +34,12 @@ impl Run {
     ///
     /// If a command is invalid, or waits in vain. The run must not be used after that.
     pub fn execute(&mut self, text: &str) -> Result<Vec<Frame>> {
-        let mut frames = Vec::new();
+        let mut frames = VecDeque::new();
         for command in parse(text)? {
             frames.extend(self.execute_one(&command).with_context(|| command.to_string())?);
-            frames.drain(..frames.len().saturating_sub(MAX_FRAMES));
+            keep_latest(&mut frames);
         }
-        Ok(frames)
+        Ok(frames.into())
     }
 
     fn execute_one(&mut self, command: &Command) -> Result<Vec<Frame>> {
@@ -56,15 +56,17 @@ impl Run {
             return Ok(Vec::new());
         };
         arguments.finish()?;
-        // Steps add up in one line. What `next` has done is recorded as steps too.
-        let is_stepping = matches!(&*command.name, "step" | "next");
+        // `next` is recorded as steps, which add to those of the last line. No other command may
+        // merge lines, since the page keeps frames that refer to them by number.
+        let is_next = command.name == "next";
         let earlier = self.lines.last().and_then(|line| line.strip_prefix("step ")?.parse().ok());
-        let earlier = earlier.filter(|_| is_stepping).inspect(|_: &u64| drop(self.lines.pop()));
+        let earlier = earlier.filter(|earlier: &u64| is_next && earlier + steps <= MAX_STEPS);
+        self.lines.truncate(self.lines.len() - usize::from(earlier.is_some()));
         for frame in &mut frames {
             frame.lines = self.lines.len() + usize::from(frame.steps == 0);
             frame.steps += earlier.unwrap_or(0);
         }
-        self.lines.push(match is_stepping {
+        self.lines.push(match is_next {
             true => format!("step {}", earlier.unwrap_or(0) + steps),
             false => command.to_string(),
         });
@@ -104,8 +106,8 @@ fn parse(text: &str) -> Result<Vec<Command>> {
     let has_outputs = text.lines().any(|line| line == "---");
     let script = if has_outputs { text.to_owned() } else { format!("{}\n---\n", text.trim()) };
     let mut commands = Collect(Vec::new());
-    goldenscript::generate(&mut commands, &script).map_err(|error| {
-        anyhow!("this is not a list of commands; put special characters in quotes ({error})")
-    })?;
+    goldenscript::generate(&mut commands, &script)
+        .ok()
+        .context("this is not a list of commands; put text with special characters in quotes")?;
     Ok(commands.0)
 }

@@ -18,9 +18,9 @@ use testkit::simulation::sim_cluster::{SimCluster, SimStore};
 use crate::arguments::{Arguments, node_named};
 
 /// The maximum number of frames that a run returns at once. It returns the latest.
-pub(crate) const MAX_FRAMES: usize = 2000;
+const MAX_FRAMES: usize = 2000;
 /// The maximum number of steps of one command.
-const MAX_STEPS: u64 = 2_000_000;
+pub(crate) const MAX_STEPS: u64 = 2_000_000;
 /// Of a long `step`, only this many last steps yield frames, which saves most of its time.
 const EXPLAINED_STEPS: u64 = 5000;
 /// The virtual time after which `next` gives up.
@@ -42,6 +42,8 @@ pub struct Frame {
     pub lines: usize,
     /// The number of further steps.
     pub steps: u64,
+    /// Whether frames are missing before this one.
+    pub follows_gap: bool,
     /// The words of a guided run, which stops here.
     pub guide: Option<Guide>,
     /// The invariant that the event has violated. The run ends here.
@@ -64,6 +66,8 @@ pub struct Violation {
     pub invariant: Option<(String, String)>,
     /// The checker's words.
     pub message: String,
+    /// The words of the run's `cause` command.
+    pub cause: Option<String>,
 }
 
 impl Violation {
@@ -71,7 +75,7 @@ impl Violation {
         let name = message.split(':').next().unwrap_or_default();
         let row = INVARIANTS.lines().find_map(|row| row.strip_prefix(&format!("| {name} | ")));
         let invariant = row.map(|row| (name.to_owned(), row.trim_end_matches(" |").to_owned()));
-        Self { invariant, message }
+        Self { invariant, message, cause: None }
     }
 }
 
@@ -113,6 +117,7 @@ pub(crate) struct Session<L: Layer> {
     /// The sentence of the first frame, until that is shown.
     introduction: Option<String>,
     shows_routine: bool,
+    cause: Option<String>,
     has_failed: bool,
     latest: Explanation,
     /// The frames and the steps of the present command.
@@ -138,6 +143,7 @@ impl<L: Layer> Simulation for Session<L> {
             "step" | "next" | "run" | "until" => self.advance(name, arguments)?,
             "pick" | "drop" => self.choose(name, arguments)?,
             "say" | "ask" => self.guide(name, arguments)?,
+            "cause" => self.cause = Some(arguments.text("a text in quotes")?.into()),
             "show-routine" | "hide-routine" => {
                 self.shows_routine = name == "show-routine";
                 let word = if self.shows_routine { "shown" } else { "skipped" };
@@ -157,9 +163,17 @@ impl<L: Layer> Simulation for Session<L> {
 
 impl<L: Layer> Session<L> {
     pub(crate) fn new(layer: L, cluster: SimCluster<L::Store>, introduction: &str) -> Self {
-        let (shows_routine, has_failed, latest, frames, steps) = Default::default();
-        let introduction = Some(introduction.to_owned());
-        Self { layer, cluster, introduction, shows_routine, has_failed, latest, frames, steps }
+        Self {
+            layer,
+            cluster,
+            introduction: Some(introduction.to_owned()),
+            shows_routine: false,
+            cause: None,
+            has_failed: false,
+            latest: Explanation::default(),
+            frames: VecDeque::new(),
+            steps: 0,
+        }
     }
 
     /// Lets events happen in the order of their times.
@@ -176,15 +190,20 @@ impl<L: Layer> Session<L> {
             }
         }
         ensure!((1..=MAX_STEPS).contains(&count), "take 1 to {MAX_STEPS} steps");
+        let skipped = if name == "step" { count.saturating_sub(EXPLAINED_STEPS) } else { 0 };
         let mut is_shown = false;
         while self.steps < count && !self.has_failed {
             let next = self.cluster.world.next_event();
             let Some((id, _)) = next.filter(|(_, at)| *at <= end || self.steps == 0) else { break };
             self.steps += 1;
-            if name != "step" || count - self.steps < EXPLAINED_STEPS {
+            if self.steps > skipped {
                 self.cluster.world.begin_explanation();
             }
             is_shown = self.perform(|world| world.perform(id), None);
+            if self.steps == skipped && !is_shown {
+                self.show_time_passes();
+                self.frames[0].follows_gap = true;
+            }
             if is_shown && text.is_some_and(|text| self.latest.sentence.contains(text)) {
                 return Ok(());
             }
@@ -192,8 +211,7 @@ impl<L: Layer> Session<L> {
         ensure!(name != "until" || self.has_failed, "no such event within {UNTIL_TIMEOUT:?}");
         ensure!(self.steps > 0, "nothing can happen any more; restart a node");
         if !is_shown {
-            let sentence = "Time passes with routine events, such as heartbeats.".into();
-            self.show(Explanation { sentence, is_routine: true, ..Explanation::default() }, None);
+            self.show_time_passes();
         }
         Ok(())
     }
@@ -201,7 +219,7 @@ impl<L: Layer> Session<L> {
     /// Delivers or drops the event whose name equals or else contains the argument.
     fn choose(&mut self, name: &str, arguments: &mut Arguments<'_>) -> Result<()> {
         let text = arguments.text("the name of an event")?;
-        let nth = arguments.option("nth", (1, u64::MAX))?.unwrap_or(1) as usize;
+        let nth = arguments.option("nth", (1, 99))?.unwrap_or(1) as usize;
         let events = self.cluster.world.events();
         let is_exact = events.iter().any(|event| event.name == text);
         let is_meant =
@@ -217,7 +235,7 @@ impl<L: Layer> Session<L> {
             self.show_text(format!("The network loses “{}” from {from} to {to}.", label.text));
         } else {
             self.cluster.world.begin_explanation();
-            let sentence = format!("The {} changes nothing.", event.name);
+            let sentence = format!("“{}” changes nothing, or waits for a paused node.", event.name);
             self.perform(|world| world.perform(event.id), Some(sentence));
         }
         Ok(())
@@ -256,7 +274,9 @@ impl<L: Layer> Session<L> {
             }
             None => return false,
         };
-        self.show(event, failure.map(Violation::new));
+        let violation =
+            |message| Violation { cause: self.cause.clone(), ..Violation::new(message) };
+        self.show(event, failure.map(violation));
         true
     }
 
@@ -279,11 +299,18 @@ impl<L: Layer> Session<L> {
         name: &str,
         arguments: &mut Arguments<'_>,
     ) -> Result<Option<(Vec<Fault>, String)>> {
-        let nodes = Vec::from_iter(self.cluster.world.observe().nodes.iter().map(|node| node.id));
+        let machines = self.cluster.world.observe().nodes;
+        let nodes = Vec::from_iter(machines.iter().map(|node| node.id));
         let cut = |a, b| [Fault::Cut(a, b), Fault::Cut(b, a)];
         let fault = match name {
-            "crash" => Fault::Crash(arguments.node(&nodes)?),
-            "restart" => Fault::Restart(arguments.node(&nodes)?),
+            "crash" | "restart" => {
+                let node = arguments.node(&nodes)?;
+                let machine = machines.iter().find(|it| it.id == node).expect("it is one of them");
+                ensure!(!machine.faults.contains(&"disk lost"), "{node} is down for good");
+                let state = if machine.is_up { "running" } else { "down" };
+                ensure!(machine.is_up == (name == "crash"), "{node} is {state} already");
+                if machine.is_up { Fault::Crash(node) } else { Fault::Restart(node) }
+            }
             "lose-disk" => Fault::LoseDisk(arguments.node(&nodes)?),
             "pause" => Fault::Pause(arguments.node(&nodes)?, arguments.duration()?),
             "slow-disk" => Fault::SlowDisk(arguments.node(&nodes)?, arguments.duration()?),
@@ -297,6 +324,7 @@ impl<L: Layer> Session<L> {
             }
             "cut" => {
                 let (a, b) = (arguments.node(&nodes)?, arguments.node(&nodes)?);
+                ensure!(a != b, "name two different nodes");
                 return Ok(Some((
                     cut(a, b).into(),
                     format!("The link between {a} and {b} is cut."),
@@ -321,23 +349,34 @@ impl<L: Layer> Session<L> {
         Ok(Some((vec![fault], sentence)))
     }
 
+    fn show_time_passes(&mut self) {
+        let sentence = "Time passes.".into();
+        self.show(Explanation { sentence, is_routine: true, ..Explanation::default() }, None);
+    }
+
     fn show_text(&mut self, sentence: String) {
         self.show(Explanation { sentence, ..Explanation::default() }, None);
     }
 
     fn show(&mut self, event: Explanation, violation: Option<Violation>) {
-        if self.frames.len() == MAX_FRAMES {
-            self.frames.pop_front();
-        }
         self.latest = event.clone();
-        let (observation, steps) = (self.cluster.world.observe(), self.steps);
         self.frames.push_back(Frame {
-            observation,
+            observation: self.cluster.world.observe(),
             event,
             lines: 0,
-            steps,
+            steps: self.steps,
+            follows_gap: false,
             guide: None,
             violation,
         });
+        keep_latest(&mut self.frames);
+    }
+}
+
+/// Drops the frames before the last [`MAX_FRAMES`].
+pub(crate) fn keep_latest(frames: &mut VecDeque<Frame>) {
+    if frames.len() > MAX_FRAMES {
+        frames.drain(..frames.len() - MAX_FRAMES);
+        frames[0].follows_gap = true;
     }
 }

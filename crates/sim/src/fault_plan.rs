@@ -114,7 +114,7 @@ impl fmt::Display for Fault {
                 write!(f, "The link from {from} to {to} releases messages")
             }
             Self::Heal => write!(f, "All links work again"),
-            Self::Reconnect(node) => write!(f, "The links of {node} work again"),
+            Self::Reconnect(node) => write!(f, "The links of {node} are no longer cut"),
             Self::Pause(node, duration) => write!(f, "{node} is paused for {duration:?}"),
             Self::Resume(node) => write!(f, "{node} resumes"),
             Self::SlowDisk(node, duration) => write!(f, "{node}'s disk is slow for {duration:?}"),

@@ -46,7 +46,7 @@
 //!
 //! [`World`] for the simulator and [`FaultPlan`] for its faults. [`World::present`] and
 //! [`observation`] let the lab show a run. The other tools do not use the
-//! simulator: [`ScriptRunner`] for golden scripts, [`Golden`] for golden bytes, [`seeds`] for
+//! simulator: [`ScriptRunner`] for golden scripts, [`Golden`] for golden bytes, [`seeds()`] for
 //! seeds, [`Driver`] for a single core, and [`explore()`] for model checks.
 
 mod driver;
@@ -57,6 +57,7 @@ mod hardware;
 pub mod observation;
 mod runner;
 mod script_runner;
+mod seeds;
 mod world;
 
 pub use driver::Driver;
@@ -68,10 +69,11 @@ pub use golden::Golden;
 pub use hardware::{BusyTime, CpuCosts, Hardware};
 pub use runner::{
     in_own_process, is_replay, is_soak, is_tracing, panic_message, panic_text, report_skipped,
-    run_test, seed_range, seeds,
+    run_test, seed_range,
 };
 pub use script_runner::{ScriptRunner, run_scripts};
+pub use seeds::seeds;
 pub use world::{
     CheckResult, ClusterView, FaultStats, Io, Output, Payload, Record, Reply, SystemUnderTest,
-    Violation, WATCHDOG_TIMEOUT, World, is_recording,
+    Violation, WATCHDOG_TIMEOUT, World, is_recording, try_seed,
 };

@@ -1,4 +1,4 @@
-//! Runs a test with many seeds or in a separate process.
+//! Reads the settings of a test from its environment, and runs a test in a separate process.
 //!
 //! Tests are ordinary `#[test]` functions. `cargo xtask soak` and `cargo xtask replay` control them
 //! through environment variables.
@@ -7,7 +7,6 @@
 
 use std::{
     any::Any,
-    cell::Cell,
     env,
     io::{self, Write},
     ops::Range,
@@ -27,11 +26,6 @@ const CHILD: &str = "SYNOD_TEST_CHILD";
 
 /// The factor by which a soak round multiplies the number of seeds.
 const SOAK_FACTOR: u64 = 20;
-
-thread_local! {
-    /// The seed that [`seeds`] is running.
-    static RUNNING_SEED: Cell<Option<u64>> = const { Cell::new(None) };
-}
 
 fn env_number(variable: &str) -> Option<u64> {
     let text = env::var(variable).ok()?;
@@ -62,11 +56,11 @@ fn test_name() -> String {
     thread::current().name().expect("called from the test's own thread").to_owned()
 }
 
-/// Returns the command that repeats the running test with its present seed. `None` outside a test.
-pub(crate) fn replay_command() -> Option<String> {
+/// Returns the command that repeats the running test with this seed. `None` outside a test.
+pub(crate) fn replay_command(seed: Option<u64>) -> Option<String> {
     let test = thread::current().name().filter(|name| *name != "main")?.to_owned();
     let soak = if is_soak() { "SYNOD_SOAK=0 " } else { "" };
-    let seed = RUNNING_SEED.get().map(|seed| format!(" --seed {seed}")).unwrap_or_default();
+    let seed = seed.map(|seed| format!(" --seed {seed}")).unwrap_or_default();
     Some(format!("{soak}cargo xtask replay {test}{seed}"))
 }
 
@@ -78,33 +72,6 @@ pub fn seed_range(count: u64) -> Range<u64> {
         (None, Some(round)) => round * count * SOAK_FACTOR..(round + 1) * count * SOAK_FACTOR,
         (None, None) => 0..count,
     }
-}
-
-/// Calls `run` with `count` seeds, or twenty times as many in a soak round, and returns its
-/// results.
-///
-/// # Panics
-///
-/// If `run` panics. The message contains the command that replays the seed. A soak round runs all
-/// its seeds and lists every failure.
-pub fn seeds<T>(count: u64, mut run: impl FnMut(u64) -> T) -> Vec<T> {
-    let (mut results, mut failures) = (Vec::new(), Vec::new());
-    for seed in seed_range(count) {
-        RUNNING_SEED.set(Some(seed));
-        match panic::catch_unwind(AssertUnwindSafe(|| run(seed))) {
-            Ok(result) => results.push(result),
-            Err(_) => {
-                let replay = replay_command().unwrap_or(format!("{SEED}={seed}"));
-                failures.push(format!("replay: {replay}"));
-                if !is_soak() {
-                    break;
-                }
-            }
-        }
-    }
-    RUNNING_SEED.set(None);
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
-    results
 }
 
 /// Runs one test of this program in a new process, with `variable` set to `value`. Returns

@@ -22,7 +22,7 @@ use crate::{BusyTime, CpuCosts, Fault, FaultPlan};
 
 pub use nodes::FaultStats;
 pub(crate) use nodes::SimNode;
-pub use recording::is_recording;
+pub use recording::{is_recording, try_seed};
 pub use system::{CheckResult, Io, Output, Payload, Record, Reply, SystemUnderTest};
 pub use watchdog::WATCHDOG_TIMEOUT;
 

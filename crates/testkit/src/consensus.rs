@@ -3,10 +3,7 @@
 mod competing_leaders;
 mod scenarios;
 
-use std::{
-    fmt,
-    panic::{self, AssertUnwindSafe},
-};
+use std::fmt;
 
 use paxosrsm::ConsensusEngine;
 use protocol::NodeId;
@@ -57,7 +54,7 @@ pub fn check_consensus<E: ConsensusEngine>(sizes: &[u16], new_engine: fn(NodeId,
         for &size in sizes.iter().filter(|size| **size >= min_size) {
             for seed in sim::seed_range(seeds) {
                 let subject = Subject { params: kv::Params::new(size), new_engine };
-                if let Err(panic) = panic::catch_unwind(AssertUnwindSafe(|| check(subject, seed))) {
+                if let Err(panic) = sim::try_seed(seed, |seed| check(subject, seed)) {
                     panic!(
                         "{}\nfailed: a group of {size} {name}, with --seed {seed}\n\
                          to see every event: SYNOD_SEED={seed} SYNOD_TRACE=1 cargo test {}",

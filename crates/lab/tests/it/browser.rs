@@ -112,6 +112,18 @@ fn each_layer_is_run_cut_stepped_back_shared_and_saved() {
 }
 
 #[test]
+fn stepping_back_fetches_the_frames_that_a_long_run_has_skipped() {
+    let Some(mut browser) = Browser::start() else { return };
+    let lab = Lab::start(&[]);
+    browser.open_lab(&format!("{}#run=start paxos%0Astep 6000", origin(&lab)), 1280, "light");
+    assert_eq!(browser.evaluate("state.frames.length"), 3);
+    browser.click("#back");
+    browser.click("#back");
+    browser.picture();
+    assert!(browser.evaluate("current().event.sentence").as_str().unwrap().contains("Promise"));
+}
+
+#[test]
 fn keyboard_alone_answers_picks_and_causes_faults() {
     let Some(mut browser) = Browser::start() else { return };
     let lab = Lab::start(&["--run", "runs/01-election.txt"]);
@@ -179,7 +191,24 @@ fn violation_and_diff_of_a_mutant_are_shown() {
     browser.assert_clean("file://");
 }
 
-/// Each figure is the best of three, since other programs can only make it worse.
+/// This page is `histcheck`'s, but the browser is here.
+#[test]
+fn history_page_shows_the_operation_that_the_keyboard_selects() {
+    let Some(mut browser) = Browser::start() else { return };
+    let history = histcheck::read(&fs::read("../histcheck/tests/data/golden.jsonl").unwrap()[..]);
+    let history = history.unwrap();
+    let report = histcheck::check(&history.operations, std::time::Duration::from_secs(60));
+    let file = tempfile::Builder::new().suffix(".html").tempfile().unwrap();
+    fs::write(&file, histcheck::timeline(&history, &report)).unwrap();
+    browser.open(&format!("file://{}", file.path().display()), 400, "dark");
+    browser.tab_to("#scroll");
+    browser.press("ArrowRight");
+    browser.wait_for("document.querySelector('#details').textContent.includes('Called at')");
+    browser.assert_clean("file://");
+}
+
+/// Each figure is the best of three, since other programs can only make it worse. The step back is
+/// to a frame that the page has; opening the run, or a branch, takes much longer.
 #[test]
 fn timing_first_picture_drawing_and_stepping_back_are_fast() {
     let Some(mut browser) = Browser::start() else { return };
@@ -195,6 +224,7 @@ fn timing_first_picture_drawing_and_stepping_back_are_fast() {
     let long_run = format!("{}#run=start kvpaxos replicas=5 load=2%0Astep 100000", origin(&lab));
     let step_back = best(&mut |browser| {
         browser.open_lab(&long_run, 1280, "light");
+        println!("opened in {} ms", browser.evaluate("Math.round(performance.now())"));
         assert!(browser.evaluate("current().events").as_u64() > Some(99_000));
         browser.evaluate(
             "(async start => { await back(); await new Promise(requestAnimationFrame);

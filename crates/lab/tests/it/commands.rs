@@ -8,6 +8,12 @@ fn last_frame(text: &str) -> Frame {
     frames.into_iter().next_back().unwrap()
 }
 
+/// Returns the commands that lead to `frame`.
+fn text_up_to(run: &Run, frame: &Frame) -> String {
+    let steps = (frame.steps > 0).then(|| format!("step {}", frame.steps));
+    Vec::from_iter(run.lines()[..frame.lines].iter().cloned().chain(steps)).join("\n")
+}
+
 /// Draws a command that the page offers at `frame`.
 fn random_command(rng: &mut Rng, frame: &Frame, actions: &[&str]) -> String {
     let mut any = |count: usize| rng.below(count as u64) as usize;
@@ -37,26 +43,28 @@ fn random_commands_keep_the_invariants_and_each_position_leads_to_its_frame() {
         let (layer, actions) = LAYERS[seed as usize % LAYERS.len()];
         let (mut rng, mut run) = (Rng::new(seed), Run::default());
         let mut frames = run.execute(&format!("start {layer} seed={seed}")).unwrap();
-        for _ in 0..120 {
+        for round in 1..120 {
+            if round % 20 == 0 {
+                // The page sends this text with each command, and keeps its frames.
+                let text = text_up_to(&run, &frames[frames.len() - 1]);
+                run = Run::default();
+                run.execute(&text).unwrap();
+            }
             let command = random_command(&mut rng, &frames[frames.len() - 1], actions);
             match run.execute(&command) {
                 Ok(new) => frames.extend(new),
                 // These refusals change nothing.
                 Err(error) => {
                     let error = format!("{error:#}");
-                    assert!(
-                        error.contains("still waits") || error.contains("restart a node"),
-                        "{error}"
-                    );
+                    let reasons = ["still waits", "restart a node", "already", "different nodes"];
+                    assert!(reasons.iter().any(|reason| error.contains(reason)), "{error}");
                 }
             }
             let violation = &frames[frames.len() - 1].violation;
             assert!(violation.is_none(), "{violation:?}\n{}", run.lines().join("\n"));
         }
         for frame in frames.iter().step_by(frames.len() / 5) {
-            let steps = (frame.steps > 0).then(|| format!("step {}", frame.steps));
-            let lines = Vec::from_iter(run.lines()[..frame.lines].iter().cloned().chain(steps));
-            assert_eq!(last_frame(&lines.join("\n")).observation, frame.observation);
+            assert_eq!(last_frame(&text_up_to(&run, frame)).observation, frame.observation);
         }
     });
 }
@@ -84,6 +92,22 @@ fn picked_message_overtakes_the_others_and_dropped_one_never_arrives() {
 }
 
 #[test]
+fn running_node_is_replaced_without_a_violation() {
+    let frame = last_frame("start paxos spares=1\nrun 100\nreplace n1\nrun 3000");
+    assert!(frame.violation.is_none() && frame.observation.nodes[3].view.applied == 3, "{frame:?}");
+}
+
+#[test]
+fn reader_keeps_its_clients_under_load() {
+    for layer in ["kvpaxos", "pbservice", "shardkv"] {
+        let frame =
+            last_frame(&format!("start {layer} load=2\nput A x 7\nrun 200\nget B x\nrun 200"));
+        let clients = &frame.observation.clients;
+        assert!(clients[1].activity == "get x: value 7" && clients[3].activity.contains(" k"));
+    }
+}
+
+#[test]
 fn mistakes_are_refused_with_a_reason() {
     for (text, reason) in [
         ("crash n1", "begin the run with `start LAYER`"),
@@ -95,6 +119,10 @@ fn mistakes_are_refused_with_a_reason() {
         ("start paxos\ncrash", "add a node, such as n1"),
         ("start paxos\nstep many", "many is not a number of steps"),
         ("start paxos\nrun 99999999", "at most 60000 ms"),
+        ("start paxos\nrestart n1", "n1 is running already"),
+        ("start paxos\nlose-disk n1\nrestart n1", "n1 is down for good"),
+        ("start paxos load=1", "no random clients"),
+        ("start kvpaxos\npropose n1 x", "no such command"),
         ("start paxos\nfly", "no such command"),
         ("start paxos\npick Promise", "these are: timer of"),
         ("start paxos\ndrop timer", "only a message"),
@@ -102,7 +130,7 @@ fn mistakes_are_refused_with_a_reason() {
         ("start paxos\nreplace n1", "spares=1"),
         ("start paxos\nask why yes no", "answer=N"),
         ("start paxos\nsay \"open", "in quotes"),
-        ("start kvpaxos\nget C x", "there is no client C"),
+        ("start kvpaxos\nget C x", "C is no client"),
         ("start kvpaxos\nget A x\nget A x", "A still waits"),
         ("start txn2pc\ntxn A", "add a write"),
         ("start lockmgr\nacquire A m Y", "X or S"),

@@ -5,11 +5,12 @@
 //! them to that file.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::VecDeque,
     env, fs,
     panic::{self, AssertUnwindSafe},
     sync::Once,
+    thread,
     time::Duration,
 };
 
@@ -44,12 +45,28 @@ struct Frame {
 thread_local! {
     /// The recording of this thread's latest world. It has no frames unless [`RECORDING`] is set.
     static LATEST: RefCell<Option<Recording>> = const { RefCell::new(None) };
+    /// The seed that [`try_seed`] is running.
+    static RUNNING_SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
 /// Returns whether simulations record their events for the lab.
 #[must_use]
 pub fn is_recording() -> bool {
     env::var_os(RECORDING).is_some()
+}
+
+/// Calls `run` with `seed`. If a simulation fails in it, prints the command that opens that in the lab.
+///
+/// # Errors
+///
+/// The panic of `run`.
+pub fn try_seed<T>(seed: u64, run: impl FnOnce(u64) -> T) -> thread::Result<T> {
+    RUNNING_SEED.set(Some(seed));
+    let result = panic::catch_unwind(AssertUnwindSafe(|| run(seed)));
+    RUNNING_SEED.set(None);
+    // A later panic is not about this run.
+    LATEST.set(None);
+    result
 }
 
 struct DebugText;
@@ -107,7 +124,7 @@ fn on_panic(message: String) {
         let Some(recording) = recording.as_mut().filter(|it| it.failure.is_none()) else { return };
         recording.failure = Some(message);
         recording.write();
-        if let Some(replay) = replay_command().filter(|_| !is_recording()) {
+        if let Some(replay) = replay_command(RUNNING_SEED.get()).filter(|_| !is_recording()) {
             eprintln!("watch it in the lab: {replay} --lab");
         }
     });

@@ -1,6 +1,7 @@
 //! The simulated replicated store: one replica group and its clients.
 
 pub(crate) mod clients;
+pub mod present;
 pub mod random_run;
 pub mod script;
 
@@ -82,7 +83,7 @@ pub struct KvStore<E: ConsensusEngine = paxos::Config> {
     params: Params,
     pub group: ReplicaGroup<E>,
     pub probes: CodeProbes,
-    pub clients: Clients<Node<E::Consensus>>,
+    clients: Clients<Node<E::Consensus>>,
     hosts: Hosts,
 }
 

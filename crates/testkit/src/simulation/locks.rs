@@ -6,6 +6,8 @@
 //!
 //! **Mutual exclusion** is checked after every event: an exclusive holder is the only holder.
 
+mod present;
+
 use std::time::Duration;
 
 use histcheck::{Completion, Invocation, ReturnValue};
@@ -48,7 +50,7 @@ pub struct Params {
 pub struct LockService {
     params: Params,
     group: ReplicaGroup,
-    pub clients: Clients<Node>,
+    clients: Clients<Node>,
     probes: CodeProbes,
     hosts: Hosts,
 }
@@ -203,7 +205,7 @@ impl Session {
     }
 }
 
-pub(crate) fn lock_name(action: &Invocation) -> &[u8] {
+fn lock_name(action: &Invocation) -> &[u8] {
     match action {
         Invocation::Get { key }
         | Invocation::Put { key, .. }
@@ -215,7 +217,7 @@ pub(crate) fn lock_name(action: &Invocation) -> &[u8] {
 }
 
 /// Returns the mode in which `action` acquires its lock, if it does.
-pub(crate) fn mode_of(action: &Invocation) -> Option<LockMode> {
+fn mode_of(action: &Invocation) -> Option<LockMode> {
     match action {
         Invocation::Get { .. } | Invocation::Delete { .. } => None,
         Invocation::Append { .. } => Some(LockMode::S),

@@ -5,6 +5,7 @@ mod disks;
 mod invariants;
 pub mod node;
 pub mod params;
+mod present;
 pub mod script;
 
 use std::time::Duration;
@@ -21,13 +22,13 @@ pub use disks::ShadowDisks;
 pub use invariants::PbChecker;
 pub use node::Node;
 pub use params::Params;
+pub use present::PrimaryBackup;
 
 use crate::simulation::{
     clients::Clients,
     code_probes::CodeProbes,
     history::{assert_appended_once, assert_linearizable},
     hosts::Hosts,
-    present::PrimaryBackup,
     sim_cluster::{SimStore, StoreParams},
     workload::Workload,
 };

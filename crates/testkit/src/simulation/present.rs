@@ -1,22 +1,17 @@
 //! Puts the simulated stores into words, for the lab: their nodes, messages and events.
 //!
 //! Each sentence is made from what a core has received, saved and sent. It therefore stays true if
-//! the core breaks a rule. The rules themselves are in [`rules`].
+//! the core breaks a rule. The rules themselves are in [`rules`]. This module has the
+//! shared parts; each store has its own in its `present.rs`.
 
-mod groups;
-mod kv;
-mod locks;
-mod pb;
+pub(crate) mod groups;
 pub mod rules;
-mod shard;
 
 use histcheck::{Completion, Invocation, ReturnValue};
 use protocol::Core;
 use sim::observation::ClientView;
 
 pub use groups::Groups;
-pub use kv::proposal;
-pub use pb::PrimaryBackup;
 
 use crate::simulation::{clients::Clients, workload::Workload};
 
@@ -25,7 +20,7 @@ const MAX_SHOWN_BYTES: usize = 12;
 /// The maximum number of keys shown of a store or a shard.
 const MAX_SHOWN_KEYS: usize = 4;
 /// The name of the sender of administrative requests.
-const OPERATOR: &str = "operator";
+pub(crate) const OPERATOR: &str = "operator";
 
 /// Returns the name of a client: `A` for the first.
 pub fn client_name(index: usize) -> String {
@@ -36,17 +31,19 @@ pub fn client_name(index: usize) -> String {
 }
 
 /// Returns a key or value as text. Of a long one it keeps the end, where appends go.
-fn text(bytes: &[u8]) -> String {
+pub(crate) fn text(bytes: &[u8]) -> String {
     let cut = bytes.len().saturating_sub(MAX_SHOWN_BYTES);
     format!("{}{}", if cut > 0 { "…" } else { "" }, bytes[cut..].escape_ascii())
 }
 
-fn value_text(value: Option<impl AsRef<[u8]>>) -> String {
+pub(crate) fn value_text(value: Option<impl AsRef<[u8]>>) -> String {
     value.map_or("no value".into(), |value| format!("value {}", text(value.as_ref())))
 }
 
 /// Returns a line for each of the first keys.
-fn entries<K: AsRef<[u8]>, V: AsRef<[u8]>>(pairs: impl Iterator<Item = (K, V)>) -> Vec<String> {
+pub(crate) fn entries<K: AsRef<[u8]>, V: AsRef<[u8]>>(
+    pairs: impl Iterator<Item = (K, V)>,
+) -> Vec<String> {
     let line = |(key, value): (K, V)| format!("{} = {}", text(key.as_ref()), text(value.as_ref()));
     let mut lines = Vec::from_iter(pairs.map(line));
     lines.sort();
@@ -56,7 +53,7 @@ fn entries<K: AsRef<[u8]>, V: AsRef<[u8]>>(pairs: impl Iterator<Item = (K, V)>) 
     lines
 }
 
-fn operation_text(action: &Invocation) -> String {
+pub(crate) fn operation_text(action: &Invocation) -> String {
     match action {
         Invocation::Get { key } => format!("get {}", text(key)),
         Invocation::Put { key, value } => format!("put {} {}", text(key), text(value)),
@@ -68,7 +65,10 @@ fn operation_text(action: &Invocation) -> String {
 }
 
 /// Describes the pending or latest operation of each client of `workload`.
-fn client_views(workload: &Workload, describe: fn(&Invocation) -> String) -> Vec<ClientView> {
+pub(crate) fn client_views(
+    workload: &Workload,
+    describe: fn(&Invocation) -> String,
+) -> Vec<ClientView> {
     let views = workload.history.clients.iter().enumerate().map(|(index, client)| {
         let result = match (&client.pending, &client.last_outcome) {
             (Some(_), _) | (_, None) => String::new(),
@@ -89,6 +89,6 @@ fn client_views(workload: &Workload, describe: fn(&Invocation) -> String) -> Vec
 }
 
 /// Returns the name of the client that waits for the reply to `request_id`.
-fn sender<C: Core>(clients: &Clients<C>, request_id: u64) -> Option<String> {
+pub(crate) fn sender<C: Core>(clients: &Clients<C>, request_id: u64) -> Option<String> {
     Some(client_name(clients.pending.get(&request_id)?.attempt_id?.0))
 }

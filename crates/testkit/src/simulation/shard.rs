@@ -11,6 +11,7 @@ mod invariants;
 pub mod network;
 pub mod node;
 pub mod params;
+mod present;
 pub mod script;
 pub mod throughput;
 pub mod txn_script;
@@ -63,11 +64,11 @@ pub struct ShardedStore {
     pub probes: CodeProbes,
     rng: Rng,
     admins: Vec<Admin>,
-    pub(crate) clients: Vec<clients::Client>,
+    clients: Vec<clients::Client>,
     /// The clients that register a new id before the old one expires.
     renewing_clients: Vec<usize>,
     /// The client of each stream. A stream runs one operation at a time; a client may have several.
-    pub stream_clients: Vec<usize>,
+    stream_clients: Vec<usize>,
     workload: Workload,
     txn_workload: txn_workload::TxnWorkload,
     pub scripted_txns: txn_script::ScriptedTxns,
@@ -79,7 +80,7 @@ pub struct ShardedStore {
     /// Every configuration that any shardmaster replica has created.
     maps: BTreeMap<shardkv::ConfigNum, shardmaster::ShardMap>,
     leaders: BTreeSet<NodeId>,
-    pub(crate) pending: network::PendingRequests,
+    pending: network::PendingRequests,
     timers: Timers<Callback<()>>,
     link_profile: LinkProfile,
     fault_phase_end: Time,

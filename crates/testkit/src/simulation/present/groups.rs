@@ -34,7 +34,7 @@ pub enum Groups {
     WithoutPaxos,
 }
 
-pub(super) type Node<S> = Replica<Paxos, <S as Service>::Machine>;
+pub(crate) type Node<S> = Replica<Paxos, <S as Service>::Machine>;
 
 /// What differs between the services. `node` is a replica of the group in question.
 #[allow(unused_variables, reason = "the defaults suit most services")]
@@ -214,7 +214,7 @@ fn value_text<S: Service>(node: NodeId, value: &Value) -> String {
 }
 
 /// Labels a routine message by the name of its variant.
-pub(super) fn other(debug_text: &str) -> Label {
+pub(crate) fn other(debug_text: &str) -> Label {
     let name = debug_text.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
     Label::new(Tone::Request, name).routine_if(true)
 }
@@ -225,9 +225,10 @@ fn paxos_request<S: Service>(system: &S, node: NodeId, request: &core::Request) 
         core::Request::Peer(_, PeerRequest::Prepare(prepare, _)) => {
             label(format!("Prepare {}", prepare.ballot), rules::PREPARE)
         }
-        core::Request::Peer(_, PeerRequest::Accept(accept)) => {
-            label(format!("Accept {}", value_text::<S>(node, &accept.value)), rules::PROPOSE)
-        }
+        core::Request::Peer(_, PeerRequest::Accept(accept)) => label(
+            format!("Accept {} at {}", value_text::<S>(node, &accept.value), accept.ballot),
+            rules::PROPOSE,
+        ),
         core::Request::Peer(_, PeerRequest::Heartbeat(heartbeat))
             if system.is_reading(heartbeat.ballot.node) =>
         {
@@ -244,8 +245,9 @@ fn paxos_reply<S: Service>(system: &S, node: NodeId, reply: &core::Reply) -> Lab
     let yes = |text: String, rule| Label::new(Tone::Yes, text).rule(rule);
     match reply {
         core::Reply::Promise(promise) => {
-            let vote = |it: &paxos::agreement::Proposal| value_text::<S>(node, &it.value);
-            let votes = promise.votes.last().map(|last| format!(" (voted {})", vote(last)));
+            let votes = promise.votes.last().map(|last| {
+                format!(" (voted {} at {})", value_text::<S>(node, &last.value), last.ballot)
+            });
             yes(format!("Promise {}{}", promise.ballot, votes.unwrap_or_default()), rules::PROMISE)
         }
         core::Reply::Accepted(vote) => yes(format!("Accepted slot {}", vote.slot), rules::VOTE),

@@ -4,7 +4,7 @@ use sim::observation::Rule;
 
 macro_rules! rules {
     ($($constant:ident: $name:literal, $paper:literal, $file:literal, $text:literal;)*) => {
-        $(pub(super) const $constant: Rule =
+        $(pub(crate) const $constant: Rule =
             Rule { name: $name, text: $text, paper: $paper, file: $file };)*
         /// All rules.
         pub const ALL: &[Rule] = &[$($constant),*];
@@ -26,8 +26,8 @@ rules! {
         "If a promise reports a vote, that value may be chosen already, and the leader cannot tell. \
          So it proposes the reported value with the highest ballot.";
     FILL: "Fill gaps with no-ops", "Paxos Made Simple, section 3", "paxos/src/core/replication.rs",
-        "A new leader proposes a no-op in a slot that no promise reports, so that later slots can \
-         be applied.";
+        "A new leader proposes a no-op in a slot for which no promise reports a command, so that \
+         later slots can be applied.";
     PROPOSE: "Phase 2a: propose", "Paxos Made Simple, section 2.2", "paxos/src/agreement/proposer.rs",
         "A leader proposes one value in each slot, and votes for it like any other acceptor.";
     VOTE: "Phase 2b: vote", "Paxos Made Simple, section 2.2", "paxos/src/agreement/acceptor.rs",
@@ -36,7 +36,7 @@ rules! {
     REFUSE: "Keep the promise", "Paxos Made Simple, section 2.2", "paxos/src/agreement/acceptor.rs",
         "An acceptor refuses every ballot below its promise. A proposer that hears of a higher \
          ballot gives up its own.";
-    CHOOSE: "A majority chooses", "Paxos Made Simple, section 2.3", "paxos/src/agreement/proposer.rs",
+    CHOOSE: "A majority chooses", "Paxos Made Simple, section 2.2", "paxos/src/agreement/proposer.rs",
         "A value is chosen once a majority has durable votes for it at one ballot. It never changes \
          again.";
     LEARN: "Learn from the leader", "Paxos Made Simple, section 2.3", "paxos/src/agreement/learner.rs",
@@ -122,10 +122,13 @@ rules! {
         "viewservice/src/core/succession.rs",
         "The backup may take over only after the primary has acknowledged the view: the backup has \
          the whole state, and every reply waits for it.";
-    REPLICATE: "Every reply waits for the backup", "MIT 6.824, lab on primary/backup",
+    REPLICATE: "Replies wait for a complete backup", "MIT 6.824, lab on primary/backup",
         "pbservice/src/core/primary.rs",
-        "The primary replies after the backup has confirmed, even to a get. The only server that \
-         can have replaced it is that backup.";
+        "Once the backup has the whole state, the primary replies only after it has confirmed, even \
+         to a get. The only server that can have replaced the primary is that backup.";
+    ALONE: "Without a complete backup, reply alone", "MIT 6.824, lab on primary/backup",
+        "pbservice/src/core/primary.rs",
+        "Until the primary acknowledges the view, nobody can replace it. So it need not ask anyone.";
     TRANSFER: "State transfer", "MIT 6.824, lab on primary/backup", "pbservice/src/state.rs",
         "A new backup receives the state in chunks. Until the last one, the primary replies alone.";
     STALE_VIEW: "Refuse a primary of an older view", "MIT 6.824, lab on primary/backup",

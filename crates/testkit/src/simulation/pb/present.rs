@@ -7,10 +7,10 @@ use protocol::NodeId;
 use sim::observation::{ClientView, Effect, Label, Message, NodeView, Presenter, Step, Tone};
 use viewservice::{MemberAddr, View};
 
-use super::{
+use super::{Node, PbStore, node::Record};
+use crate::simulation::present::{
     client_views, entries, groups::other, operation_text, rules, sender, text, value_text,
 };
-use crate::simulation::pb::{Node, PbStore, node::Record};
 
 /// The presenter of the primary/backup store.
 pub struct PrimaryBackup;
@@ -93,6 +93,11 @@ impl Presenter<PbStore> for PrimaryBackup {
         } else if before.state != after.state && after.role != "view service" {
             effects.push(Effect::new("applies it", None));
         }
+        let has_answered =
+            step.sent.iter().any(|it| matches!(it.reply, Some(Reply::Client(Ok(_)))));
+        if has_answered && matches!(&*after.role, "primary, alone" | "primary, copying") {
+            effects.push(Effect::new("asks no backup", rules::ALONE));
+        }
         effects
     }
 }
@@ -162,7 +167,7 @@ fn request_label(request: &Request) -> Label {
 }
 
 fn reply_label(reply: &Reply) -> Label {
-    let yes = |text: &str| Label::new(Tone::Yes, text).rule(rules::REPLICATE);
+    let yes = |text: &str| Label::new(Tone::Yes, text);
     match reply {
         Reply::Client(Ok(ClientReply::SessionOpened(_))) => yes("a session"),
         Reply::Client(Ok(ClientReply::Applied(_))) => yes("ok"),
@@ -171,7 +176,7 @@ fn reply_label(reply: &Reply) -> Label {
             Label::new(Tone::No, "not the primary").rule(rules::VIEW)
         }
         Reply::Client(Err(error)) => Label::new(Tone::No, other(&format!("{error:?}")).text),
-        Reply::Forward(Ok(_)) => yes("Ack"),
+        Reply::Forward(Ok(_)) => yes("Ack").rule(rules::REPLICATE),
         Reply::Forward(Err(ForwardError::StaleView { known, .. })) => {
             Label::new(Tone::No, format!("Refusal (view {known})")).rule(rules::STALE_VIEW)
         }

@@ -11,12 +11,12 @@ use paxosrsm::{
 use protocol::NodeId;
 use sim::observation::{ClientView, Effect, Label, Step, Tone};
 
-use super::{
+use super::KvStore;
+use crate::simulation::present::{
     client_views, entries,
     groups::{Node, Service},
     operation_text, rules, sender, text, value_text,
 };
-use crate::simulation::kv::KvStore;
 
 /// The request id of all [`proposal`]s. The clients' ids are lower.
 const PROPOSAL_ID: u64 = 1 << 32;

@@ -8,12 +8,12 @@ use paxosrsm::{ClientRequest, Codec};
 use protocol::NodeId;
 use sim::observation::{ClientView, Effect, Label, Step, Tone};
 
-use super::{
+use super::{LockService, lock_name, mode_of};
+use crate::simulation::present::{
     client_views,
     groups::{Node, Service, other},
     rules, sender, text,
 };
-use crate::simulation::locks::{LockService, lock_name, mode_of};
 
 impl Service for LockService {
     type Machine = LockStateMachine;

@@ -16,17 +16,15 @@ use sim::observation::{ClientView, Effect, Label, Step, Tone};
 use txn2pc::Outcome;
 
 use super::{
+    ShardedStore,
+    node::{Machine, gid_of},
+};
+use crate::simulation::present::{
     OPERATOR, client_name, client_views, entries,
     groups::{Node, Service, other},
     operation_text, rules, text, value_text,
 };
-use crate::simulation::{
-    shard::{
-        ShardedStore,
-        node::{Machine, gid_of},
-    },
-    sim_cluster::SimStore,
-};
+use crate::simulation::sim_cluster::SimStore;
 
 impl ShardedStore {
     /// Returns the indexes of the clients that do not run on a node. They are named in this order.
