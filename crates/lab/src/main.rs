@@ -13,6 +13,10 @@ use anyhow::{Context, Result, ensure};
 use clap::{Parser, builder::PossibleValuesParser};
 use lab::{Assets, Catalog, LAYERS, Script, Worker};
 use serde_json::Value;
+use tokio::net::TcpListener;
+
+/// The same port on every machine lets a link work there too.
+const DEFAULT_PORT: u16 = 7070;
 
 /// Show a layer at work in the browser: step back, cause faults, break a rule.
 #[derive(Parser)]
@@ -28,9 +32,9 @@ struct Flags {
     /// Write that run to a page that needs no server, and exit.
     #[arg(long, value_name = "FILE.html", requires = "run")]
     export: Option<PathBuf>,
-    /// Listen on this port of 127.0.0.1; 0 picks a free one.
-    #[arg(long, default_value_t = 7070)]
-    port: u16,
+    /// Listen on this port of 127.0.0.1 [default: 7070, or a free one if that is taken].
+    #[arg(long)]
+    port: Option<u16>,
     /// Use this working tree.
     #[arg(long, hide = true, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))]
     root: PathBuf,
@@ -80,9 +84,12 @@ async fn run(flags: Flags) -> Result<()> {
         fragment = "#end".into();
     }
     let recording = recording.map(|run| lab::export("A failed test", run, Assets::Linked));
-    let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, flags.port)).await;
-    let listener = listener
-        .with_context(|| format!("cannot use port {}; choose one with --port", flags.port))?;
+    let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
+    let listener = match bind(flags.port.unwrap_or(DEFAULT_PORT)).await {
+        Err(_) if flags.port.is_none() => bind(0).await,
+        listener => listener,
+    };
+    let listener = listener.context("cannot listen; choose another --port")?;
     let address = format!("http://{}/{fragment}", listener.local_addr()?);
     println!("The lab is at {address}\nCtrl-C stops it.");
     if std::io::stdout().is_terminal() {
