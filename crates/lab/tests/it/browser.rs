@@ -202,8 +202,10 @@ fn history_page_shows_the_operation_that_the_keyboard_selects() {
     fs::write(&file, histcheck::timeline(&history, &report)).unwrap();
     browser.open(&format!("file://{}", file.path().display()), 400, "dark");
     browser.tab_to("#scroll");
-    browser.press("ArrowRight");
-    browser.wait_for("document.querySelector('#details').textContent.includes('Called at')");
+    let details = "document.querySelector('#details').textContent";
+    let before = browser.evaluate(details);
+    browser.press("ArrowDown");
+    browser.wait_for(&format!("{details} !== {before} && {details}.includes('Called at')"));
     browser.assert_clean("file://");
 }
 
