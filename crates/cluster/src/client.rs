@@ -1,9 +1,12 @@
 //! The client for programs: keys, transactions and locks behind one address.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kvpaxos::{Expect, Version};
+use kvpaxos::{
+    Entry, Expect, Expiry, KeyRange, Scan, Version,
+    watch::{Position, Watch, WatchError},
+};
 use lockmgr::{OwnerOptions, Session};
 use net::{Addr, Network, TcpNetwork, random_nonce};
 use txn2pc::Txn;
@@ -23,6 +26,9 @@ pub enum Error {
     /// An operation on keys has failed.
     #[error(transparent)]
     Store(#[from] shardkv::Error),
+    /// A watch has failed or ended.
+    #[error(transparent)]
+    Watch(#[from] WatchError),
     /// A transaction has failed.
     #[error(transparent)]
     Transaction(#[from] txn2pc::Error),
@@ -138,6 +144,49 @@ impl Client {
         value: impl Into<Bytes>,
     ) -> Result<Option<Version>, Error> {
         Ok(self.store.cas(key.into(), expect, value.into()).await?.ok())
+    }
+
+    /// Like [`put`](Self::put), but the key is deleted at `expiry`.
+    pub async fn put_expiring(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        expiry: Expiry,
+    ) -> Result<Version, Error> {
+        Ok(self.store.put_expiring(key.into(), value.into(), expiry).await?)
+    }
+
+    /// Sets, renews or removes the deadline of `key`, and returns whether the key existed.
+    pub async fn expire(&self, key: impl Into<Bytes>, expiry: Expiry) -> Result<bool, Error> {
+        Ok(self.store.expire(key.into(), expiry).await?)
+    }
+
+    /// Returns all keys of `range`. Each was current at some moment of the call, but together they
+    /// are not a snapshot. For a large range, read pages with [`shardkv::Client::scan`].
+    pub async fn list(&self, range: KeyRange) -> Result<BTreeMap<Bytes, Entry>, Error> {
+        let (mut entries, mut next) = (BTreeMap::new(), Some(range.start));
+        while let Some(start) = next {
+            let page =
+                self.store.scan(Scan::new(KeyRange { start, end: range.end.clone() })).await?;
+            entries.extend(page.entries);
+            next = page.next;
+        }
+        Ok(entries)
+    }
+
+    /// Watches `range` from now on, or from the `saved` position of an earlier watch.
+    ///
+    /// To mirror a range: start the watch, [`list`](Self::list) the keys, and
+    /// [apply](kvpaxos::Change::apply_to) each change to them.
+    pub async fn watch(&self, range: KeyRange, saved: Option<Position>) -> Result<Watch, Error> {
+        Ok(self.store.watch(range, saved).await?)
+    }
+
+    /// Returns the client of the sharded store, which also has pages, backups, and a
+    /// compare-and-set with an expiry.
+    #[must_use]
+    pub fn store(&self) -> &shardkv::Client {
+        &self.store
     }
 
     /// Runs `body` in a strictly serializable transaction and commits it. After a conflict, `body`

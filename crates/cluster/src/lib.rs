@@ -69,7 +69,9 @@ pub use bytes::Bytes;
 pub use client::{Client, Error};
 pub use config::{Config, DEFAULT_ADDR};
 pub use error::{AdminError, NodeError};
-pub use kvpaxos::{Expect, Version};
+pub use kvpaxos::{
+    Change, Entry, Expect, Expiry, KeyRange, Projection, Scan, Timestamp, Version, Write, watch,
+};
 pub use lockmgr;
 pub use message::SERVICE;
 pub use node::Node;

@@ -1,17 +1,21 @@
 //! The async client of the store.
 
+mod backup;
+mod expiry;
+mod watch;
+
 use std::time::Duration;
 
 use bytes::Bytes;
 use paxosrsm::{Codec, RetryingClient};
 
 use crate::{
-    command::{
-        Command, Cursor, Expect, Page, Projection, Query, QueryResult, Response, Version,
-        VersionedValue,
-    },
+    Page, Scan, Version,
+    command::{Command, Expect, Query, QueryResult, Response, VersionedValue},
     state_machine::Store,
+    watch::SharedByWatches,
 };
+pub use backup::Backup;
 
 /// Connections to the servers of a store, which any number of clients can share.
 pub type Connections = paxosrsm::Connections<Store>;
@@ -23,6 +27,7 @@ pub type Error = net::ClientError;
 /// twice.
 pub struct Client {
     inner: RetryingClient,
+    watch_connections: SharedByWatches<paxosrsm::Connections<()>>,
     /// The time limit of an operation, including all retries. Default: 5 seconds.
     pub timeout: Duration,
 }
@@ -31,7 +36,8 @@ impl Client {
     /// Creates a client. `seed` randomizes its retries, and should differ between clients.
     #[must_use]
     pub fn new(connections: Connections, seed: u64) -> Self {
-        Self { inner: RetryingClient::new(connections, seed), timeout: Duration::from_secs(5) }
+        let inner = RetryingClient::new(connections, seed);
+        Self { inner, watch_connections: Default::default(), timeout: Duration::from_secs(5) }
     }
 
     /// Sets `key` to `value` and returns the new version.
@@ -47,10 +53,7 @@ impl Client {
 
     /// Deletes `key` and returns whether it existed.
     pub async fn delete(&mut self, key: Bytes) -> Result<bool, Error> {
-        match self.submit(Command::Delete(key)).await? {
-            Response::Deleted(existed) => Ok(existed),
-            _ => Err(Error::OutcomeUnknown),
-        }
+        self.write_existing(Command::Delete(key)).await
     }
 
     /// Sets `key` to `value` if the key's current state matches `expect`.
@@ -63,11 +66,7 @@ impl Client {
         expect: Expect,
         value: Bytes,
     ) -> Result<Result<Version, Option<Version>>, Error> {
-        match self.submit(Command::Cas(key, expect, value)).await? {
-            Response::Written(version) => Ok(Ok(version)),
-            Response::CompareFailed(version) => Ok(Err(version)),
-            _ => Err(Error::OutcomeUnknown),
-        }
+        self.write_if(Command::Cas(key, expect, value)).await
     }
 
     /// Returns the value and version of `key`. The read is linearizable.
@@ -112,18 +111,11 @@ impl Client {
         }
     }
 
-    /// Returns one page of the keys that start with `prefix`.
+    /// Returns the first keys of a range in byte order, as they are at one moment.
     ///
-    /// Pass [`Cursor::START`] first, then [`Page::next`] until it is `None`; an empty page does not
-    /// end the scan. A key that exists throughout the scan is returned at least once. A key that is
-    /// created or deleted during the scan may be missed.
-    pub async fn scan(
-        &mut self,
-        prefix: Bytes,
-        cursor: Cursor,
-        projection: Projection,
-    ) -> Result<Page, Error> {
-        match self.query(&Query::Scan { prefix, cursor, projection }).await? {
+    /// To list the whole range, repeat the call from [`Page::next`] until that is `None`.
+    pub async fn scan(&mut self, scan: Scan) -> Result<Page, Error> {
+        match self.query(&Query::Scan(scan)).await? {
             QueryResult::Page(page) => Ok(page),
             _ => Err(Error::Malformed),
         }
@@ -143,6 +135,24 @@ impl Client {
     async fn write(&mut self, command: Command) -> Result<Version, Error> {
         match self.submit(command).await? {
             Response::Written(version) => Ok(version),
+            _ => Err(Error::OutcomeUnknown),
+        }
+    }
+
+    async fn write_if(
+        &mut self,
+        command: Command,
+    ) -> Result<Result<Version, Option<Version>>, Error> {
+        match self.submit(command).await? {
+            Response::Written(version) => Ok(Ok(version)),
+            Response::CompareFailed(version) => Ok(Err(version)),
+            _ => Err(Error::OutcomeUnknown),
+        }
+    }
+
+    async fn write_existing(&mut self, command: Command) -> Result<bool, Error> {
+        match self.submit(command).await? {
+            Response::Existed(existed) => Ok(existed),
             _ => Err(Error::OutcomeUnknown),
         }
     }

@@ -4,36 +4,25 @@
 //! bytes it returns.
 
 use bytes::Bytes;
-use paxosrsm::state_machine::{Codec, Reader, put_bytes};
+use paxosrsm::state_machine::{Codec, Reader, decode, encode, put_bytes};
 use serde::{Deserialize, Serialize};
 
-/// The maximum size of a key in bytes.
-pub const MAX_KEY: usize = 1 << 10;
-/// The maximum size of a value in bytes.
-pub const MAX_VALUE: usize = 1 << 20;
+use crate::{
+    BackupSummary, Expiry, MAX_KEY, MAX_VALUE, Page, Scan, Timestamp, Version,
+    watch::{Changes, ChangesQuery},
+};
+
 /// The maximum size of an encoded command in bytes, enough for the largest key and value.
 pub const MAX_COMMAND: usize = MAX_VALUE + (8 << 10);
 /// The maximum number of keys in one multi-key operation.
 pub const MAX_KEYS_PER_CALL: usize = 1024;
 /// The maximum total size of the values in one query result, which must fit in a client frame.
 pub const MAX_RESULT_BYTES: usize = 3 << 20;
-/// The maximum number of keys that one scan page visits, including those without the prefix.
-pub const MAX_SCAN_KEYS: usize = 2048;
-/// The total size of keys and values at which a scan page ends.
-pub const MAX_SCAN_BYTES: usize = 1 << 20;
 
 const _: () = assert!(
     MAX_COMMAND + (1 << 10) <= paxosrsm::consensus::MAX_COMMAND_BYTES,
     "a command and its session header must fit in one slot"
 );
-
-/// The store's write counter at the time a key was last written.
-///
-/// The counter is shared by all keys, so a key's version increases even across deletion.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct Version(pub u64);
 
 /// A write to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,10 +37,35 @@ pub enum Command {
     Cas(Bytes, Expect, Bytes),
     /// Writes 1 to [`MAX_KEYS_PER_CALL`] pairs atomically, in order.
     PutMany(Vec<(Bytes, Bytes)>),
+    /// A write that sets a deadline. The leader fills in its time.
+    Expiring(Timestamp, ExpiringCommand),
+    /// Deletes keys whose deadline is not after this time. Only the leader proposes it.
+    Tick(Timestamp),
+    /// Makes the store record its changes from now on.
+    StartWatch,
+    /// Leaves the versions up to this one unused.
+    SkipVersions(Version),
+}
+
+/// A write that sets or removes a deadline.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ExpiringCommand {
+    /// Like [`Command::PutMany`].
+    PutMany(Vec<(Bytes, Bytes, Expiry)>),
+    /// Like [`Command::Cas`].
+    Cas(Bytes, Expect, Bytes, Expiry),
+    /// Changes only the deadline of a key.
+    Expire(Bytes, Expiry),
+}
+
+impl ExpiringCommand {
+    pub(crate) fn needs_space(&self) -> bool {
+        !matches!(self, Self::Expire(..))
+    }
 }
 
 /// The condition of a compare-and-set.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expect {
     /// The key does not exist.
     Absent,
@@ -64,10 +78,10 @@ pub enum Expect {
 /// The result of a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response {
-    /// The key was written and has this version. For `PutMany` it is the version of the last pair.
+    /// The command was applied, and this is the store's latest version: that of the last key written.
     Written(Version),
-    /// The key is now absent. The flag tells whether it existed.
-    Deleted(bool),
+    /// Whether the key existed that was to be deleted or given a deadline.
+    Existed(bool),
     /// Not applied: the condition is false. Contains the key's version if the key exists.
     CompareFailed(Option<Version>),
     /// Not applied: the command or the resulting value exceeds a size limit.
@@ -97,6 +111,28 @@ impl Command {
                     && 9 + size <= MAX_COMMAND
                     && pairs.iter().all(|(key, value)| is_valid_pair(key, value))
             }
+            Self::Expiring(_, command) => {
+                let is_valid = match command {
+                    ExpiringCommand::PutMany(puts) => {
+                        (1..=MAX_KEYS_PER_CALL).contains(&puts.len())
+                            && puts.iter().all(|(key, value, _)| is_valid_pair(key, value))
+                    }
+                    ExpiringCommand::Cas(key, _, value, _) => is_valid_pair(key, value),
+                    ExpiringCommand::Expire(key, _) => key.len() <= MAX_KEY,
+                };
+                // The overhead is a tag and a time.
+                is_valid && 10 + protocol::codec::size(command) <= MAX_COMMAND as u64
+            }
+            Self::SkipVersions(clock) => *clock < Version::SKIP_LIMIT,
+            Self::Tick(_) | Self::StartWatch => true,
+        }
+    }
+
+    /// Decodes `bytes` only if they are an [`Expiring`](Self::Expiring) command.
+    pub(crate) fn decode_if_expiring(bytes: &Bytes) -> Option<ExpiringCommand> {
+        match Self::decode(Some(bytes).filter(|bytes| bytes.first() == Some(&EXPIRING))?)? {
+            Self::Expiring(_, command) => Some(command),
+            _ => None,
         }
     }
 }
@@ -111,58 +147,16 @@ pub enum Query {
     Get(Bytes),
     /// Reads several keys atomically.
     GetMany(Vec<Bytes>),
-    /// Reads one page of the keys that start with `prefix`.
-    Scan {
-        /// The prefix to match. An empty prefix matches all keys.
-        prefix: Bytes,
-        /// The position at which the page starts.
-        cursor: Cursor,
-        /// The fields to return.
-        projection: Projection,
-    },
-}
-
-/// The position of a scan.
-///
-/// The store keeps its keys in an array. A new key is appended, and a deleted key is replaced by
-/// the last one, so keys only move toward the front. A scan runs from back to front and therefore
-/// cannot miss an unvisited key. The array is the same on all replicas and in snapshots, so a
-/// cursor stays valid after a restart or a change of leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Cursor(pub u64);
-
-impl Cursor {
-    /// The position before the first page.
-    pub const START: Self = Self(u64::MAX);
-}
-
-/// The fields that a scan returns for each key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Projection {
-    /// Keys and versions.
-    Keys,
-    /// Keys, versions and values.
-    Values,
-}
-
-/// One page of a scan.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Page {
-    /// The matching keys, unordered. May be empty even if more pages follow.
-    pub entries: Vec<ScanEntry>,
-    /// The cursor of the next page, or `None` if the scan is complete.
-    pub next: Option<Cursor>,
-}
-
-/// A key returned by a scan.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScanEntry {
-    /// The key.
-    pub key: Bytes,
-    /// The version of the key's last write.
-    pub version: Version,
-    /// The value, if the scan used [`Projection::Values`].
-    pub value: Option<Bytes>,
+    /// Reads one page of a range of keys.
+    Scan(Scan),
+    /// Reads the changes for a watch.
+    Changes(ChangesQuery),
+    /// Makes the leader keep an image of the store.
+    BeginBackup,
+    /// Reads the page that starts at this key, from the image with this version.
+    BackupPage(Version, Bytes),
+    /// Frees the image with this version.
+    EndBackup(Version),
 }
 
 /// The result of a [`Query`].
@@ -172,8 +166,14 @@ pub enum QueryResult {
     One(Option<VersionedValue>),
     /// The result of [`Query::GetMany`], in the order of the keys.
     Many(Vec<Option<VersionedValue>>),
-    /// The result of [`Query::Scan`].
+    /// The result of [`Query::Scan`] and [`Query::BackupPage`].
     Page(Page),
+    /// The result of [`Query::Changes`].
+    Changes(Changes),
+    /// The result of [`Query::BeginBackup`].
+    Backup(BackupSummary),
+    /// The leader does not have the image, or has freed it.
+    NoImage,
     /// The values exceed [`MAX_RESULT_BYTES`] in total, or the query itself exceeds a limit.
     TooLarge,
 }
@@ -188,17 +188,25 @@ impl Query {
                 (1..=MAX_KEYS_PER_CALL).contains(&keys.len())
                     && keys.iter().all(|key| key.len() <= MAX_KEY)
             }
-            Self::Scan { prefix, .. } => prefix.len() <= MAX_KEY,
+            Self::Scan(scan) => scan.range.is_within_limits(),
+            Self::Changes(query) => query.range.is_within_limits() && query.after.len() == 1,
+            Self::BackupPage(_, start) => start.len() <= MAX_KEY,
+            Self::BeginBackup | Self::EndBackup(_) => true,
         }
     }
 }
 
-// The tags of an encoded `Command`.
+// The tags of an encoded `Command`. The frequent requests and results are encoded by hand, so that
+// decoding copies nothing.
 const PUT: u8 = 0;
 const APPEND: u8 = 1;
 const DELETE: u8 = 2;
 const CAS: u8 = 3;
 const PUT_MANY: u8 = 4;
+const EXPIRING: u8 = 5;
+const TICK: u8 = 6;
+const START_WATCH: u8 = 7;
+const SKIP_VERSIONS: u8 = 8;
 
 impl Codec for Command {
     fn encode(&self, buf: &mut Vec<u8>) {
@@ -225,23 +233,21 @@ impl Codec for Command {
                     put_bytes(buf, value);
                 }
             }
+            Self::Expiring(now, command) => encode(&(EXPIRING, now, command), buf),
+            Self::Tick(now) => encode(&(TICK, now), buf),
+            Self::StartWatch => buf.push(START_WATCH),
+            Self::SkipVersions(clock) => encode(&(SKIP_VERSIONS, clock), buf),
         }
     }
 
     fn decode(bytes: &Bytes) -> Option<Self> {
         let mut reader = Reader::new(bytes);
-        let tag = reader.u8()?;
-        if tag == PUT_MANY {
-            let pairs = read_list(&mut reader, |reader| Some((reader.bytes()?, reader.bytes()?)))?;
-            return reader.finish(Self::PutMany(pairs));
-        }
-        let key = reader.bytes()?;
-        let command = match tag {
-            PUT => Self::Put(key, reader.bytes()?),
-            APPEND => Self::Append(key, reader.bytes()?),
-            DELETE => Self::Delete(key),
+        let command = match reader.u8()? {
+            PUT => Self::Put(reader.bytes()?, reader.bytes()?),
+            APPEND => Self::Append(reader.bytes()?, reader.bytes()?),
+            DELETE => Self::Delete(reader.bytes()?),
             CAS => {
-                let value = reader.bytes()?;
+                let (key, value) = (reader.bytes()?, reader.bytes()?);
                 let expect = match reader.u8()? {
                     0 => Expect::Absent,
                     1 => Expect::Value(reader.bytes()?),
@@ -250,6 +256,13 @@ impl Codec for Command {
                 };
                 Self::Cas(key, expect, value)
             }
+            PUT_MANY => {
+                Self::PutMany(read_list(&mut reader, |it| Some((it.bytes()?, it.bytes()?)))?)
+            }
+            EXPIRING => return decode(&bytes[1..]).map(|(now, it)| Self::Expiring(now, it)),
+            TICK => return decode(&bytes[1..]).map(Self::Tick),
+            START_WATCH => Self::StartWatch,
+            SKIP_VERSIONS => return decode(&bytes[1..]).map(Self::SkipVersions),
             _ => return None,
         };
         reader.finish(command)
@@ -267,7 +280,7 @@ impl Codec for Response {
     fn encode(&self, buf: &mut Vec<u8>) {
         let (tag, number) = match self {
             Self::Written(version) => (0, version.0),
-            Self::Deleted(existed) => (1, u64::from(*existed)),
+            Self::Existed(existed) => (1, u64::from(*existed)),
             Self::CompareFailed(Some(version)) => (2, version.0),
             Self::CompareFailed(None) => (3, 0),
             Self::TooLarge => (4, 0),
@@ -281,8 +294,8 @@ impl Codec for Response {
         let (tag, number) = (reader.u8()?, reader.u64()?);
         let response = match (tag, number) {
             (0, version) => Self::Written(Version(version)),
-            (1, 0) => Self::Deleted(false),
-            (1, 1) => Self::Deleted(true),
+            (1, 0) => Self::Existed(false),
+            (1, 1) => Self::Existed(true),
             (2, version) => Self::CompareFailed(Some(Version(version))),
             (3, 0) => Self::CompareFailed(None),
             (4, 0) => Self::TooLarge,
@@ -308,6 +321,10 @@ fn read_list<T>(
 const GET: u8 = 0;
 const GET_MANY: u8 = 1;
 const SCAN: u8 = 2;
+const CHANGES: u8 = 3;
+const BEGIN_BACKUP: u8 = 4;
+const BACKUP_PAGE: u8 = 5;
+const END_BACKUP: u8 = 6;
 
 impl Codec for Query {
     fn encode(&self, buf: &mut Vec<u8>) {
@@ -321,12 +338,11 @@ impl Codec for Query {
                 buf.extend_from_slice(&(keys.len() as u64).to_le_bytes());
                 keys.iter().for_each(|key| put_bytes(buf, key));
             }
-            Self::Scan { prefix, cursor, projection } => {
-                buf.push(SCAN);
-                put_bytes(buf, prefix);
-                buf.extend_from_slice(&cursor.0.to_le_bytes());
-                buf.push(u8::from(*projection == Projection::Values));
-            }
+            Self::Scan(scan) => encode(&(SCAN, scan), buf),
+            Self::Changes(query) => encode(&(CHANGES, query), buf),
+            Self::BeginBackup => buf.push(BEGIN_BACKUP),
+            Self::BackupPage(clock, start) => encode(&(BACKUP_PAGE, clock, start), buf),
+            Self::EndBackup(clock) => encode(&(END_BACKUP, clock), buf),
         }
     }
 
@@ -335,15 +351,11 @@ impl Codec for Query {
         let query = match reader.u8()? {
             GET => Self::Get(reader.bytes()?),
             GET_MANY => Self::GetMany(read_list(&mut reader, |reader| reader.bytes())?),
-            SCAN => {
-                let (prefix, cursor) = (reader.bytes()?, Cursor(reader.u64()?));
-                let projection = match reader.u8()? {
-                    0 => Projection::Keys,
-                    1 => Projection::Values,
-                    _ => return None,
-                };
-                Self::Scan { prefix, cursor, projection }
-            }
+            SCAN => return decode(&bytes[1..]).map(Self::Scan),
+            CHANGES => return decode(&bytes[1..]).map(Self::Changes),
+            BEGIN_BACKUP => Self::BeginBackup,
+            BACKUP_PAGE => return decode(&bytes[1..]).map(|(at, key)| Self::BackupPage(at, key)),
+            END_BACKUP => return decode(&bytes[1..]).map(Self::EndBackup),
             _ => return None,
         };
         reader.finish(query)
@@ -356,6 +368,9 @@ const PRESENT: u8 = 1;
 const MANY: u8 = 2;
 const PAGE: u8 = 3;
 const TOO_LARGE: u8 = 4;
+const CHANGED: u8 = 5;
+const BACKUP: u8 = 6;
+const NO_IMAGE: u8 = 7;
 
 impl Codec for QueryResult {
     fn encode(&self, buf: &mut Vec<u8>) {
@@ -377,25 +392,10 @@ impl Codec for QueryResult {
                     put_optional_value(buf, value);
                 }
             }
-            Self::Page(page) => {
-                // 32 and 24 are upper bounds for the fixed fields of the page and of an entry.
-                let size = |entry: &ScanEntry| {
-                    entry.key.len() + entry.value.as_ref().map_or(0, Bytes::len)
-                };
-                buf.reserve(32 + page.entries.iter().map(|entry| 24 + size(entry)).sum::<usize>());
-                buf.push(PAGE);
-                // 0 stands for `None`: a scan that has reached position 0 is complete.
-                let next = page.next.map_or(0, |next| next.0);
-                for number in [next, page.entries.len() as u64] {
-                    buf.extend_from_slice(&number.to_le_bytes());
-                }
-                for ScanEntry { key, version, value } in &page.entries {
-                    put_bytes(buf, key);
-                    buf.extend_from_slice(&version.0.to_le_bytes());
-                    buf.push(u8::from(value.is_some()));
-                    value.iter().for_each(|value| put_bytes(buf, value));
-                }
-            }
+            Self::Page(page) => encode(&(PAGE, page), buf),
+            Self::Changes(changes) => encode(&(CHANGED, changes), buf),
+            Self::Backup(summary) => encode(&(BACKUP, summary), buf),
+            Self::NoImage => buf.push(NO_IMAGE),
             Self::TooLarge => buf.push(TOO_LARGE),
         }
     }
@@ -409,7 +409,10 @@ impl Codec for QueryResult {
                 return Some(Self::One(Some((reader.remaining(), version))));
             }
             MANY => Self::Many(read_list(&mut reader, read_optional_value)?),
-            PAGE => Self::Page(read_page(&mut reader)?),
+            PAGE => return decode(&bytes[1..]).map(Self::Page),
+            CHANGED => return decode(&bytes[1..]).map(Self::Changes),
+            BACKUP => return decode(&bytes[1..]).map(Self::Backup),
+            NO_IMAGE => Self::NoImage,
             TOO_LARGE => Self::TooLarge,
             _ => return None,
         };
@@ -436,20 +439,4 @@ fn read_optional_value(reader: &mut Reader<'_>) -> Option<Option<VersionedValue>
         }
         _ => None,
     }
-}
-
-fn read_page(reader: &mut Reader<'_>) -> Option<Page> {
-    let next = Some(Cursor(reader.u64()?)).filter(|next| next.0 > 0);
-    let count = usize::try_from(reader.u64()?).ok().filter(|count| *count <= MAX_SCAN_KEYS)?;
-    let mut entries = Vec::new();
-    for _ in 0..count {
-        let (key, version) = (reader.bytes()?, Version(reader.u64()?));
-        let value = match reader.u8()? {
-            0 => None,
-            1 => Some(reader.bytes()?),
-            _ => return None,
-        };
-        entries.push(ScanEntry { key, version, value });
-    }
-    Some(Page { entries, next })
 }

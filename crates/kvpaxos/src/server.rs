@@ -4,7 +4,7 @@ use bytes::Bytes;
 use paxosrsm::{
     Codec, Config, ConsensusEngine, NetworkConfig, RequestError, Sessions,
     client_service::{self, RequestValidator},
-    server::{OpenError, ReplicaNode},
+    server::{OpenError, ReplicaNode, run_clock},
     sessions,
     storage::NodeStorage,
 };
@@ -28,19 +28,23 @@ pub async fn open<E: ConsensusEngine>(
 ) -> Result<ReplicaNode<E>, OpenError> {
     let log = storage.wal.clone();
     let initial = Sessions::new(Store::default());
-    paxosrsm::server::open(engine, config, storage, network_config, initial, |server, handles| {
-        client_service::mount::<E, Store>(server, handles, log)
-    })
-    .await
+    let mount = |server, handles: &_| client_service::mount::<E, Store>(server, handles, log);
+    let mut node =
+        paxosrsm::server::open(engine, config, storage, network_config, initial, mount).await?;
+    node.tasks.spawn(run_clock::<E>(node.handle.clone()));
+    Ok(node)
 }
 
-/// Rejects oversized and malformed requests, and writes without a session, before they are logged.
+/// Rejects oversized and malformed requests, ticks, and writes without a session.
 impl RequestValidator for Store {
     const SERVICE: &'static str = "kv";
 
     fn validate_command(_: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
         match sessions::Command::<Command>::decode(bytes) {
             Some(sessions::Command::Register { .. }) => Ok(()),
+            Some(sessions::Command::Execute { command: Command::Tick(_), .. }) => {
+                Err(RequestError::Malformed)
+            }
             Some(sessions::Command::Execute { command, .. }) if command.is_within_limits() => {
                 Ok(())
             }

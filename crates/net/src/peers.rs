@@ -126,6 +126,18 @@ impl<Q, R: DeserializeOwned + Send + 'static> Peers<Q, R> {
         let shared = Arc::new(Shared { network, identity, service, limits, decode, table });
         Self { pool: Arc::new(ConnectionPool { shared }), call_timeout, reply: PhantomData }
     }
+
+    /// Returns the same peers, with connections of their own.
+    #[must_use]
+    pub fn reopen(&self) -> Self {
+        let Shared { network, identity, service, limits, table, .. } = &*self.pool.shared;
+        let mut table = lock(table);
+        let addrs = table.peers.iter().map(|(node, peer)| (*node, peer.addr.clone())).collect();
+        let (identity, service, seed) = (identity.clone(), service.clone(), table.rng.next_u64());
+        let (limits, call_timeout) = (*limits, self.call_timeout);
+        let config = PeersConfig { identity, service, addrs, limits, call_timeout, seed };
+        Self::new(Arc::clone(network), config)
+    }
 }
 
 impl PeerTable {

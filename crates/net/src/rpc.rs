@@ -155,17 +155,18 @@ pub enum ClientError<R = Infallible> {
     Refused(#[from] R),
 }
 
-impl ClientError {
-    /// Converts this error to that of a service with refusal type `R`.
+impl<R> ClientError<R> {
+    /// Converts the error of a request that its service never refuses. A refusal would show that the
+    /// server has misread the request, and becomes [`Malformed`](Self::Malformed).
     #[must_use]
-    pub fn widen<R>(self) -> ClientError<R> {
+    pub fn widen<S>(self) -> ClientError<S> {
         match self {
             Self::OutcomeUnknown => ClientError::OutcomeUnknown,
             Self::Unreachable(reason) => ClientError::Unreachable(reason),
             Self::TooLarge => ClientError::TooLarge,
             Self::NoSpace(node) => ClientError::NoSpace(node),
             Self::ReplyTooLarge => ClientError::ReplyTooLarge,
-            Self::Malformed => ClientError::Malformed,
+            Self::Malformed | Self::Refused(_) => ClientError::Malformed,
         }
     }
 }

@@ -18,17 +18,14 @@ use crate::{
     clerk::{Attempt, AttemptResult, Clerk, NextStep},
     client_service::RequestValidator,
     consensus::{RequestError, Slot},
-    message::{ClientRequest, Never, NodeStatus, Reply, Request, SnapshotFileChunk},
-    snapshot::{ChunkRequest, Digest},
+    message::{ClientRequest, Never, NodeStatus, Reply, Request},
+    snapshot::Digest,
     state_machine::Codec,
 };
 use directory::Directory;
 
 /// The time after which a client tries another server. [`net::attempt_timeout`] extends it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
-
-/// The timeout for a snapshot chunk, which allows for a link of 64 KiB/s.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// A client that sends one request at a time, and retries it until it succeeds or times out.
 ///
@@ -48,6 +45,12 @@ impl RetryingClient {
             clerk: Clerk::new(connections.servers().to_vec(), seed, net::random_nonce()),
             connections,
         }
+    }
+
+    /// Returns the client's connections.
+    #[must_use]
+    pub fn connections(&self) -> &Connections<()> {
+        &self.connections
     }
 
     /// Submits a command, which is applied at most once despite retries.
@@ -173,10 +176,7 @@ impl<V: RequestValidator> Connections<V> {
     ) -> Self {
         let (servers, given) = (addrs.keys().copied().collect(), addrs.clone());
         let service = V::SERVICE.to_owned();
-        let call_timeout = |(_, request): &ServiceRequest| match request {
-            Request::Chunk(_) => CHUNK_TIMEOUT,
-            _ => ATTEMPT_TIMEOUT,
-        };
+        let call_timeout = |_: &ServiceRequest| ATTEMPT_TIMEOUT;
         let config =
             PeersConfig { identity, service, addrs, limits: V::LIMITS, call_timeout, seed };
         let peers = Peers::new(network, config);
@@ -210,6 +210,15 @@ impl<V> Connections<V> {
     pub fn untyped(self) -> Connections<()> {
         let Self { peers, group, servers, directory, .. } = self;
         Connections { peers, group, servers, directory, service: PhantomData }
+    }
+
+    /// Returns connections to the same servers that share no socket with these, so that calls which
+    /// wait for long do not hold up the others.
+    #[must_use]
+    pub fn reopen(&self) -> Self {
+        let peers = self.peers.reopen();
+        let directory = self.directory.as_ref().map(|directory| directory.reopen(peers.clone()));
+        Self { peers, directory, ..self.clone() }
     }
 
     /// Returns the cluster id, once a server has accepted a connection.
@@ -276,21 +285,6 @@ impl<V> Connections<V> {
     ) -> Result<Option<Slot>, CallError> {
         let extract = |reply| if let Reply::Snapshot(body) = reply { Some(body.0) } else { None };
         self.request(server, Request::Snapshot { covering }, extract).await
-    }
-
-    /// Tells `server` that its snapshot at `upto` is corrupt, so that it writes a new one.
-    pub async fn report_damaged(&self, server: NodeId, upto: Slot) -> Result<(), CallError> {
-        self.request(server, Request::SnapshotDamaged(upto), |_| Some(())).await
-    }
-
-    /// Fetches a snapshot chunk. Its `total` is 0 if `server` cannot serve that snapshot.
-    pub async fn snapshot_chunk(
-        &self,
-        server: NodeId,
-        request: ChunkRequest,
-    ) -> Result<SnapshotFileChunk, CallError> {
-        let extract = |reply| if let Reply::Chunk(body) = reply { Some(body) } else { None };
-        self.request(server, Request::Chunk(request), extract).await
     }
 
     /// Carries out one attempt of a clerk, and records the cause of a failure in `retries`.

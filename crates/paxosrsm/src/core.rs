@@ -7,6 +7,7 @@
 #![deny(clippy::disallowed_methods)]
 
 mod application;
+mod clock;
 mod download;
 mod reads;
 mod scheduling;
@@ -90,6 +91,7 @@ pub struct ReplicaCore<C, S: ?Sized> {
     forwarded_bytes: usize,
     read_queue: ReadQueue,
     space: space::SpaceState,
+    clock: clock::GroupClock,
     is_disk_stalled: bool,
     /// Whether this replica was the leader at the end of the last step.
     was_leader: bool,
@@ -238,6 +240,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 Self::send_result(completion, fx);
             }
         }
+        self.application.on_batch_applied();
         fx.output_immediately(Output::Applied { index, commands, applied_hash: self.applied_hash });
         if self.applied.0.is_multiple_of(HASH_INTERVAL_SLOTS) {
             self.recent_hashes.push_front((self.applied, self.applied_hash));
@@ -292,6 +295,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             forwarded_bytes: 0,
             read_queue: ReadQueue::default(),
             space: space::SpaceState::default(),
+            clock: clock::GroupClock::default(),
             is_disk_stalled: false,
             was_leader: false,
             scheduled_due: None,
@@ -414,6 +418,14 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             }
             Request::PeerHeadroom(headroom) => {
                 self.on_peer_headroom(&responder, headroom);
+                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
+            }
+            Request::WallClock(unix) => {
+                self.on_wall_clock(now, unix, fx);
+                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
+            }
+            Request::PeerClock(reading) => {
+                self.on_peer_clock(now, &responder, reading.0);
                 fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
             }
             Request::Client(request) => self.on_client_request(now, responder, request, fx),

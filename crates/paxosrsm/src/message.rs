@@ -2,7 +2,7 @@
 //!
 //! A message that implements [`Immediate`] may be sent before pending log records are durable.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use protocol::{Immediate, NodeId};
@@ -50,6 +50,8 @@ pub enum Request<Q> {
         /// The change.
         change: MembershipChange,
     },
+    /// Tells a voter the sender's time.
+    PeerClock(PeerClock),
     /// Local: the node is about to stop, so the replica should hand over its leadership.
     #[serde(skip)]
     Resign,
@@ -57,6 +59,9 @@ pub enum Request<Q> {
     /// [`SPACE_INTERVAL`](wal::space::SPACE_INTERVAL).
     #[serde(skip)]
     Headroom(u64),
+    /// Local: this machine's clock shows this time since 1970.
+    #[serde(skip)]
+    WallClock(Duration),
     /// Local: the snapshot worker has finished an [`Output::Job`].
     #[serde(skip)]
     JobDone(JobResult),
@@ -98,6 +103,13 @@ impl<Q> Request<Q> {
 pub struct PeerHeadroom(pub u64);
 impl Immediate for PeerHeadroom {
     const SAFE_BECAUSE: &'static str = "it only limits which commands the leader admits";
+}
+
+/// A reading of a replica's wall clock: the time since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerClock(pub Duration);
+impl Immediate for PeerClock {
+    const SAFE_BECAUSE: &'static str = "it depends on no record";
 }
 
 /// A reply of a replica. `R` is the reply type of its consensus core.
@@ -257,6 +269,7 @@ impl_from!(
     Request::Client(ClientRequest),
     Request::Chunk(ChunkRequest),
     Request::PeerHeadroom(PeerHeadroom),
+    Request::PeerClock(PeerClock),
     Reply::Done(ClientReply),
     Reply::Error(RequestError),
     Reply::Chunk(SnapshotFileChunk),

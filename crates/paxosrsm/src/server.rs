@@ -1,5 +1,6 @@
 //! Starts a node: recovers its replicas, serves their peers, and runs their drivers.
 
+mod clock;
 pub(crate) mod engine;
 mod handover;
 mod members;
@@ -26,6 +27,7 @@ use crate::{
     snapshot_worker::SnapshotWorker,
     state_machine::StateMachine,
 };
+pub use clock::run_clock;
 use engine::{ConsensusEngine, NetworkConfig};
 pub use members::MembershipWatch;
 use members::{AddressBook, StartingReplica, Startup};

@@ -7,6 +7,8 @@
 //! then receives [`Response::Expired`], so its retries are never applied. The table is part of the
 //! snapshot, because all replicas must make the same decisions.
 
+mod scheduler;
+
 use std::fmt;
 
 use bytes::Bytes;
@@ -17,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::state_machine::{
     Codec, LazySnapshot, Reader, SnapshotReader, StateMachine, put_bytes, read_serde,
 };
+pub use scheduler::SessionScheduler;
 
 /// The default capacity of the session table.
 pub const MAX_SESSIONS: usize = 131_072;
@@ -116,8 +119,7 @@ impl<R> Session<R> {
 
 /// A state machine that wraps `M` and deduplicates its commands.
 ///
-/// `M` cannot have a [`Scheduler`](crate::Scheduler): a command that the scheduler proposes again
-/// would be taken for a duplicate.
+/// [`SessionScheduler`] says what the [`Scheduler`](crate::Scheduler) of `M` may do.
 #[derive(Debug)]
 pub struct Sessions<M: StateMachine> {
     machine: M,
@@ -194,12 +196,12 @@ impl<M: StateMachine> Sessions<M> {
     }
 }
 
-impl<M: StateMachine<Scheduler = ()>> StateMachine for Sessions<M> {
+impl<M: StateMachine> StateMachine for Sessions<M> {
     type Command = Command<M::Command>;
     type Response = Response<M::Response>;
     type Query = M::Query;
     type QueryResult = M::QueryResult;
-    type Scheduler = ();
+    type Scheduler = SessionScheduler<M::Scheduler>;
 
     fn apply(&mut self, command: Self::Command) -> Self::Response {
         match command {

@@ -119,7 +119,8 @@ pub trait StateMachine: Sized + Send + 'static {
 
     /// Captures the current state, to be serialized later on another thread.
     ///
-    /// The replica waits for this call, so keep large data in a [`PagedMap`](crate::PagedMap).
+    /// The replica waits for this call, so keep large data in a persistent collection, such as
+    /// those of `imbl`, whose clones share their contents.
     fn snapshot(&self) -> LazySnapshot;
 
     /// Returns an estimate of the bytes that commands have freed since the last call.

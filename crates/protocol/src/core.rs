@@ -56,7 +56,7 @@ pub enum Input<C: Core> {
 }
 
 /// A single-use handle for replying to a request. Only a [`DurableCore`](crate::DurableCore)
-/// creates one.
+/// creates one that reaches a caller.
 #[must_use = "dropping a responder leaves its request unanswered"]
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Responder(pub(crate) Origin);
@@ -65,9 +65,15 @@ pub struct Responder(pub(crate) Origin);
 pub(crate) enum Origin {
     Loopback { me: NodeId, call: CallId },
     External { peer: Option<NodeId>, request_id: u64 },
+    Detached,
 }
 
 impl Responder {
+    /// Returns a responder for work that nobody has requested. Its reply is dropped.
+    pub fn detached() -> Self {
+        Self(Origin::Detached)
+    }
+
     /// Returns the node that sent the request, which may be this one. Returns `None` for a client
     /// or the local process.
     #[must_use]
@@ -75,6 +81,7 @@ impl Responder {
         match self.0 {
             Origin::Loopback { me, .. } => Some(me),
             Origin::External { peer, .. } => peer,
+            Origin::Detached => None,
         }
     }
 
@@ -82,7 +89,7 @@ impl Responder {
     #[must_use]
     pub fn request_id(&self) -> Option<u64> {
         match self.0 {
-            Origin::Loopback { .. } => None,
+            Origin::Loopback { .. } | Origin::Detached => None,
             Origin::External { request_id, .. } => Some(request_id),
         }
     }
@@ -318,6 +325,7 @@ impl<C: Core> Effects<C> {
             Origin::External { request_id, .. } => {
                 self.ready.push_back(Action::Reply { request_id, reply: reply.into() })
             }
+            Origin::Detached => {}
         }
     }
 

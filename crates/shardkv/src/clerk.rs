@@ -110,7 +110,7 @@ pub struct PendingRequest {
     /// Whether the clerk assigns this request's id, and may therefore replace it.
     is_id_assigned_by_clerk: bool,
     may_have_applied: bool,
-    /// Whether a new map was requested because the cached one has the keys in several groups.
+    /// Whether a new map was requested because the keys seemed to be in several groups.
     has_rechecked_map: bool,
     backoff: Backoff,
     /// Attempts that ended without a result or a usable leader hint.
@@ -250,8 +250,14 @@ impl Clerk {
         body: MiniTransaction,
         start: impl Into<TxnStart>,
     ) -> (PendingRequest, Step) {
-        let start = start.into();
-        let exec = Command::Exec { id: TxnId::NONE, first_incomplete: SeqNum(0), body, start };
+        let (start, leader_time) = (start.into(), body.time_placeholder());
+        let exec = Command::Exec {
+            leader_time,
+            id: TxnId::NONE,
+            first_incomplete: SeqNum(0),
+            body,
+            start,
+        };
         self.begin(ShardRequest::Command(Vec::new(), exec), true)
     }
 
@@ -541,7 +547,9 @@ impl Clerk {
                     _ => Step::Done(ShardReply::Response(response)),
                 }
             }
-            Some(Response::Blocked(_) | Response::SessionFull) => self.retry(pending),
+            Some(Response::Blocked(_) | Response::SessionFull | Response::Paused) => {
+                self.retry(pending)
+            }
             Some(Response::ClientExpired) if pending.may_have_applied => {
                 self.finish(pending, Step::OutcomeUnknown)
             }
@@ -604,6 +612,12 @@ impl Clerk {
             // Some shards may have migrated and others not, so that no group serves them all.
             if shards.len() > 1 && !is_per_shard {
                 if pending.can_be_split() {
+                    // The parts are new requests, which would all start from the stale map again.
+                    if wrong_group.config > cached_config
+                        && !std::mem::replace(&mut pending.has_rechecked_map, true)
+                    {
+                        return Step::FetchMap(cached_config, Duration::ZERO);
+                    }
                     return Step::Done(ShardReply::Split);
                 }
                 // The answer of one old owner does not show this: the new owner may have all the

@@ -1,7 +1,11 @@
 //! The async client: runs the [`Clerk`] over real connections and renews the client id.
 
+mod backup;
 mod decisions;
+mod expiry;
 mod master;
+mod scan;
+mod watch;
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use kvpaxos::{Expect, Version};
+use kvpaxos::{Expect, Expiry, Version, watch::SharedByWatches};
 use net::{Addr, Network, Retries, deadline_after};
 use paxosrsm::{ClientId, ClientRequest, clerk};
 use protocol::{Gid, NodeId};
@@ -23,12 +27,13 @@ use tokio::{
 
 use crate::{
     AbortReason, Clerk, Command, Compare, Group, MiniTransaction, Op, OpResult, ParticipantCommand,
-    Query, QueryResult, ReadResult, Response, StartTimestamp, TxnId, TxnStart,
+    QueryResult, ReadResult, Response, StartTimestamp, TxnId, TxnStart,
     clerk::{Attempt, MAX_MAP_WAIT, PendingRequest, RefusalReason, ShardReply, ShardRequest, Step},
     participant::{Correction, wall_clock},
     session::RequestOutcome,
 };
 
+pub use backup::Backup;
 use master::{MasterCalls, MasterRequest};
 
 /// The maximum number of calls to one node that may wait for a key. The rest of the connection's
@@ -151,6 +156,7 @@ struct Shared {
     connections: Connections,
     master: MasterCalls,
     correction: Mutex<Option<Correction>>,
+    watch_client: SharedByWatches<Client>,
 }
 
 /// Abandons a pending request when its future is dropped.
@@ -184,6 +190,7 @@ impl Client {
             master: MasterCalls::new(&connections.master, seed ^ 0x3A57),
             connections,
             correction: Mutex::default(),
+            watch_client: SharedByWatches::default(),
         };
         Self {
             shared: Arc::new(shared),
@@ -241,15 +248,29 @@ impl Client {
         expect: Expect,
         value: Bytes,
     ) -> Result<Result<Version, Option<Version>>, Error> {
+        self.put_if(key, Some(expect), value, Expiry::Never).await
+    }
+
+    async fn put_if(
+        &self,
+        key: Bytes,
+        expect: Option<Expect>,
+        value: Bytes,
+        expiry: Expiry,
+    ) -> Result<Result<Version, Option<Version>>, Error> {
         let checks = match expect {
-            Expect::Absent => vec![Compare::Absent],
-            Expect::Value(value) => vec![Compare::Value(value)],
-            Expect::Version(version) => vec![Compare::Exists, Compare::Version(version)],
+            None => Vec::new(),
+            Some(Expect::Absent) => vec![Compare::Absent],
+            Some(Expect::Value(value)) => vec![Compare::Value(value)],
+            Some(Expect::Version(version)) => vec![Compare::Exists, Compare::Version(version)],
         };
         let compares = checks.into_iter().map(|compare| (key.clone(), compare)).collect();
-        let body = MiniTransaction { compares, ops: vec![(key, Op::Put(value))] };
-        match self.exec(body).await? {
-            Ok(mut results) => written_version(results.pop().ok_or(Error::OutcomeUnknown)?).map(Ok),
+        let mut ops = vec![(key.clone(), Op::Put(value))];
+        ops.extend((expiry != Expiry::Never).then_some((key, Op::Expire(expiry))));
+        match self.exec(MiniTransaction { compares, ops }).await? {
+            Ok(results) => {
+                written_version(results.into_iter().next().ok_or(Error::OutcomeUnknown)?).map(Ok)
+            }
             Err(AbortReason::CompareFailed(_, current)) => Ok(Err(current)),
             Err(_) => Err(Error::TooLarge),
         }
@@ -330,30 +351,6 @@ impl Client {
             ShardReply::QueryResult(QueryResult::Read(found)) => Ok(Some(found)),
             ShardReply::QueryResult(QueryResult::Blocked(_)) => Ok(None),
             ShardReply::QueryResult(QueryResult::TooLarge) => Err(Error::ReplyTooLarge),
-            _ => Err(Error::Malformed),
-        }
-    }
-
-    /// Returns one page of the keys in `shard` that start with `prefix`, and the cursor of the next
-    /// page.
-    ///
-    /// Every key that exists throughout the scan is returned. If the shard migrates, the scan
-    /// restarts and may return keys twice.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn scan(
-        &self,
-        shard: ShardId,
-        prefix: Bytes,
-        from: Option<u64>,
-    ) -> Result<(Vec<(Bytes, ReadResult)>, Option<u64>), Error> {
-        match self
-            .request(ShardRequest::Query(vec![shard], Query::Scan(shard, prefix, from)))
-            .await?
-        {
-            ShardReply::QueryResult(QueryResult::Page(found, next)) => Ok((found, next)),
             _ => Err(Error::Malformed),
         }
     }

@@ -4,16 +4,19 @@
 //! command gets the answer of its nested enum, or does not compile until it has its own.
 
 use bytes::Bytes;
-use kvpaxos::Version;
+use kvpaxos::{
+    Page, Scan, Timestamp, Version,
+    watch::{Changes, ChangesQuery},
+};
 use lockmgr::StartTimestamp;
-use paxosrsm::{SeqNum, impl_codec};
+use paxosrsm::{Codec, SeqNum, impl_codec};
 use protocol::codec;
 use serde::{Deserialize, Serialize};
-use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupMembers, ShardId, ShardMap};
+use shardmaster::{ConfigNum, ExpiredClients, Gid, GroupMembers, MAX_SHARDS, ShardId, ShardMap};
 use strum::EnumDiscriminants;
 
 use crate::{
-    MiniTransaction, ReadResult, TxnId, TxnStart,
+    BackupCommand, BackupQuery, BackupReply, MiniTransaction, ReadResult, TxnId, TxnStart,
     participant::{TxnStatus, Vote},
     session::RequestOutcome,
     transfer::{TransferChunk, TransferCursor},
@@ -29,6 +32,9 @@ pub const MAX_DECISIONS: usize = 256;
 pub enum Command {
     /// Executes a transaction whose keys are all in this group.
     Exec {
+        /// The leader's time, if the body sets a deadline; see [`MiniTransaction::time_placeholder`].
+        /// It comes first, so that the leader need not decode other commands.
+        leader_time: Option<Timestamp>,
         /// The request id, the same in every retry.
         id: TxnId,
         /// The client's lowest unfinished sequence number. Earlier requests can be forgotten.
@@ -45,13 +51,24 @@ pub enum Command {
     Forget(Vec<(TxnId, ShardId)>),
     /// A change of the configuration or of a shard's ownership.
     Migrator(MigratorCommand),
+    /// Deletes keys whose deadline is not after this time. Only the leader proposes it.
+    Tick(Timestamp),
+    /// Makes these shards record their changes from now on.
+    StartWatch(Vec<ShardId>),
+    /// Makes these shards leave the versions up to this one unused.
+    SkipVersions(Vec<ShardId>, Version),
+    /// A step of a backup.
+    Backup(BackupCommand),
 }
 
 /// A step of two-phase commit, sent by a coordinator or a resolver.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, EnumDiscriminants)]
+#[strum_discriminants(name(ParticipantKind), vis(), derive(Deserialize))]
 pub enum ParticipantCommand {
     /// Phase 1: each shard that `body` touches votes on the transaction.
     Prepare {
+        /// As in [`Command::Exec`].
+        leader_time: Option<Timestamp>,
         /// The transaction.
         id: TxnId,
         /// The client's lowest unfinished sequence number. Earlier requests can be forgotten.
@@ -163,6 +180,31 @@ impl Command {
         codec::decode_prefix(&mut bytes).ok()
     }
 
+    /// Decodes `bytes` only if they are a transaction that waits for the leader's time.
+    pub(crate) fn decode_if_needs_time(bytes: &Bytes) -> Option<Self> {
+        let rest = &mut &bytes[..];
+        let has_time_field = match codec::decode_prefix(rest).ok()? {
+            CommandKind::Participant => {
+                codec::decode_prefix(rest).ok() == Some(ParticipantKind::Prepare)
+            }
+            kind => kind == CommandKind::Exec,
+        };
+        let leader_time: Option<Timestamp> =
+            has_time_field.then(|| codec::decode_prefix(rest).ok())??;
+        leader_time.and_then(|_| Self::decode(bytes))
+    }
+
+    /// Sets the leader's time in a transaction.
+    #[must_use]
+    pub fn with_leader_time(mut self, time: Timestamp) -> Self {
+        if let Self::Exec { leader_time, .. }
+        | Self::Participant(ParticipantCommand::Prepare { leader_time, .. }) = &mut self
+        {
+            *leader_time = Some(time);
+        }
+        self
+    }
+
     /// Returns whether the command's ids, participant list and sizes are valid.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
@@ -171,11 +213,15 @@ impl Command {
         };
         // Client ids and sequence numbers start at 1.
         let is_valid_id = |id: &TxnId| id.client.number > 0 && id.seq.0 > 0;
+        let is_valid_body = |body: &MiniTransaction, leader_time: &Option<_>| {
+            body.is_within_limits() && leader_time.is_some() == body.time_placeholder().is_some()
+        };
         match self {
-            Self::Exec { id, first_incomplete, body, .. } => {
-                is_valid_id(id) && *first_incomplete <= id.seq && body.is_within_limits()
+            Self::Exec { leader_time, id, first_incomplete, body, .. } => {
+                is_valid_id(id) && *first_incomplete <= id.seq && is_valid_body(body, leader_time)
             }
             Self::Participant(ParticipantCommand::Prepare {
+                leader_time,
                 id,
                 first_incomplete,
                 body,
@@ -184,7 +230,7 @@ impl Command {
             }) => {
                 is_valid_id(id)
                     && *first_incomplete <= id.seq
-                    && body.is_within_limits()
+                    && is_valid_body(body, leader_time)
                     && is_valid_set(participants)
             }
             Self::Participant(ParticipantCommand::Decide { decisions, .. }) => {
@@ -196,10 +242,17 @@ impl Command {
             Self::Participant(ParticipantCommand::Fence { id, participants, .. }) => {
                 is_valid_id(id) && is_valid_set(participants)
             }
+            Self::StartWatch(shards) => is_shard_list(shards),
+            Self::SkipVersions(shards, to) => is_shard_list(shards) && *to < Version::SKIP_LIMIT,
             // These create no record from a client's input. `Install` checks its own chunk.
-            Self::Forget(_) | Self::Migrator(_) => true,
+            Self::Forget(_) | Self::Migrator(_) | Self::Tick(_) | Self::Backup(_) => true,
         }
     }
+}
+
+/// Returns whether `shards` is not empty, and no longer than a store's list of shards can be.
+pub(crate) fn is_shard_list<T>(shards: &[T]) -> bool {
+    (1..=usize::from(MAX_SHARDS)).contains(&shards.len())
 }
 
 /// The result of a [`Command`].
@@ -233,6 +286,12 @@ pub enum Response {
     /// This attempt was not applied: the start timestamp of the new transaction is too old.
     /// Carries the leader's time.
     ClockBehind(StartTimestamp),
+    /// The latest versions of those of the command's shards that this group serves.
+    Clocks(Vec<(ShardId, Version)>),
+    /// The reply to a step of a backup.
+    Backup(BackupReply),
+    /// Not applied: the group is paused for a backup. The leader passes this on as `Busy`.
+    Paused,
 }
 
 /// Routing hints from a group that does not serve a requested shard.
@@ -250,9 +309,8 @@ pub struct WrongGroup {
 pub enum Query {
     /// Reads these keys atomically.
     Read(Vec<Bytes>),
-    /// Reads one page of a shard's keys with this prefix. The cursor comes from the previous page,
-    /// or is `None` for the first.
-    Scan(ShardId, Bytes, Option<u64>),
+    /// Reads one page from those of these shards that the group serves.
+    Scan(Vec<ShardId>, Scan),
     /// Returns a transaction's status in a shard.
     TxnStatus(TxnId, ShardId),
     /// Reads the next chunk of an outgoing shard. Only nodes may send this.
@@ -284,10 +342,12 @@ pub enum Query {
     OrphanedTxns(Option<(ShardId, TxnId)>),
     /// Lists the prepared transactions, for operators.
     PreparedTxns,
-    /// Tells the leader's scheduler the wall-clock time. Only the replica's own node sends this.
-    SetClock(StartTimestamp),
     /// Returns the configuration at the replica that is asked, which needs no leader.
     LocalMap,
+    /// Reads the changes for a watch.
+    Changes(ChangesQuery),
+    /// A read for a backup.
+    Backup(BackupQuery),
 }
 
 /// The result of a [`Query`].
@@ -295,8 +355,8 @@ pub enum Query {
 pub enum QueryResult {
     /// The values, in the order of the requested keys.
     Read(Vec<ReadResult>),
-    /// One page of a scan, and the cursor of the next page if there is one.
-    Page(Vec<(Bytes, ReadResult)>, Option<u64>),
+    /// One page of a scan, and the shards that it lacks because this group does not serve them.
+    Page(Page, Vec<ShardId>),
     /// This group does not serve a shard that the query needs.
     WrongGroup(WrongGroup),
     /// This prepared transaction holds a write lock on a requested key.
@@ -332,6 +392,10 @@ pub enum QueryResult {
     ClockBehind(StartTimestamp),
     /// The replica's configuration.
     Map(Box<ShardMap>),
+    /// The changes for a watch.
+    Changes(Changes),
+    /// The result of a read for a backup.
+    Backup(BackupReply),
 }
 
 /// A summary of a prepared transaction, for operators. The key and waiter lists may be truncated.

@@ -2,17 +2,22 @@
 //!
 //! A group serves a shard only if its own log says so, and reads pass the same ownership check as
 //! writes. `migration.rs` changes ownership, `execute.rs` writes, and `queries.rs` reads.
+//! `scan.rs`, `expiry.rs`, `watch.rs` and `backup.rs` each add one feature.
 
 #![deny(clippy::disallowed_methods)]
 
+mod backup;
 mod execute;
+mod expiry;
 mod lost;
 mod migration;
 mod queries;
+mod scan;
+mod watch;
 
 use std::collections::BTreeMap;
 
-use kvpaxos::Version;
+use kvpaxos::{Table, Timestamp};
 use serde::{Deserialize, Serialize};
 use shardmaster::{ConfigNum, ExpiredClients, Gid, Scheme, ShardId, ShardMap};
 
@@ -22,13 +27,17 @@ use crate::{
     shard::Shard,
     transfer::TransferCursor,
 };
+pub use backup::{
+    BackupCommand, BackupId, BackupQuery, BackupReply, ImageQuery, Inventory, MAX_PAUSE, ShardCopy,
+};
+pub(crate) use backup::{BackupPhase, MAX_TXNS_PER_QUERY};
 
 /// The maximum number of entries in the lists for the migrator, recovery and operators. Incoming
 /// shards are counted per old owner.
 pub(crate) const MAX_LISTED: usize = 32;
 
 /// The migration phase of an owned shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
     /// The shard is served and is not migrating.
     Serving,
@@ -45,8 +54,6 @@ pub enum Phase {
         config: ConfigNum,
         /// The position that the copy has reached.
         cursor: TransferCursor,
-        /// The shard's latest version at the old owner when the last installed chunk was read.
-        as_of: Version,
     },
 }
 
@@ -93,6 +100,11 @@ pub struct Group {
     /// For each shard, the last configuration that reassigned it while this group held it unfrozen.
     /// It proves to a group that waits under an earlier configuration that the shard will not come.
     last_held: Map<ShardId, ConfigNum>,
+    /// The leader's time in the latest command that had one. `None` until a key has a deadline.
+    pub(crate) now: Option<Timestamp>,
+    /// `None` until a shard is watched.
+    history_budget: Option<watch::HistoryBudget>,
+    pub(crate) backup: backup::BackupState,
     /// Bytes freed by deletes and from dropped shards since the last call of `take_freed_bytes`.
     #[serde(skip)]
     pub(crate) freed_bytes: u64,
@@ -109,6 +121,9 @@ impl Group {
             owned: BTreeMap::new(),
             retired: BTreeMap::new(),
             last_held: Map::default(),
+            now: None,
+            history_budget: None,
+            backup: backup::BackupState::default(),
             freed_bytes: 0,
         }
     }
@@ -139,7 +154,11 @@ impl Group {
     /// Returns the shard of `key`, if this group serves it.
     #[must_use]
     pub fn shard_for_key(&self, key: &[u8]) -> Option<&Shard> {
-        let owned = self.owned.get(&self.map.shard_of(key))?;
+        self.serving(self.map.shard_of(key))
+    }
+
+    pub(crate) fn serving(&self, shard: ShardId) -> Option<&Shard> {
+        let owned = self.owned.get(&shard)?;
         owned.phase.is_serving().then_some(&owned.shard)
     }
 
@@ -157,18 +176,39 @@ impl Group {
         served.map(|(shard, owned)| (*shard, &owned.shard))
     }
 
+    /// Calls `update` for those of `shards` that are served here, and returns their clocks.
+    pub(crate) fn update_tables(
+        &mut self,
+        shards: &[ShardId],
+        update: impl Fn(&mut Table),
+    ) -> Response {
+        self.reject_if_none_served(shards).unwrap_or_else(|| {
+            let clocks = shards.iter().filter_map(|shard| {
+                let table = &mut self.serving_mut(*shard)?.table;
+                update(table);
+                Some((*shard, table.clock()))
+            });
+            Response::Clocks(clocks.collect())
+        })
+    }
+
     /// Returns a `WrongGroup` response if none of `shards` is served here.
     pub(crate) fn reject_if_none_served(&self, shards: &[ShardId]) -> Option<Response> {
+        self.wrong_group_for_all(shards).map(Response::WrongGroup)
+    }
+
+    /// Returns routing hints if none of `shards` is served here.
+    fn wrong_group_for_all(&self, shards: &[ShardId]) -> Option<WrongGroup> {
         if shards.iter().any(|shard| self.is_serving(*shard)) {
             return None;
         }
-        self.wrong_group(shards).map(Response::WrongGroup)
+        self.wrong_group(shards)
     }
 
     /// Returns routing hints if any of `shards` is not served here.
     pub(crate) fn wrong_group(&self, shards: &[ShardId]) -> Option<WrongGroup> {
         let missing = shards.iter().find(|shard| !self.is_serving(**shard))?;
-        let previous_owner = match self.owned.get(missing).map(|owned| owned.phase) {
+        let previous_owner = match self.owned.get(missing).map(|owned| &owned.phase) {
             Some(Phase::Incoming { .. }) => self.map.sources(*missing).next().unwrap_or(Gid::NONE),
             _ => Gid::NONE,
         };

@@ -24,6 +24,8 @@
 //! - **A dead new owner is skipped.** The old owner serves a shard until the new owner has nearly
 //!   copied it and *freezes* it. Before that, a later configuration can give the shard to another
 //!   group.
+//! - **Listing, expiry and watches** as in `kvpaxos`, also while shards move. A [`Backup`] is the
+//!   whole store at one moment, with each transaction wholly or not at all.
 //!
 //! # Assumptions
 //!
@@ -33,23 +35,27 @@
 //!
 //! # Limits
 //!
-//! This crate is only the participant in cross-group transactions; `txn2pc` coordinates them. Scans
-//! are unordered. A migrating shard is unavailable between its freeze and its last chunk.
+//! This crate is only the participant in cross-group transactions; `txn2pc` coordinates them. A
+//! listing is not a snapshot. A migrating shard is unavailable between its freeze and its last chunk.
 //!
 //! # Where to start reading
 //!
 //! - A migration: `group/migration.rs` has the rules, `transfer.rs` copies, [`migrator`] drives.
 //! - A request: `txn.rs`, `command.rs`, `group/execute.rs`, `session.rs`, `clerk.rs`.
 //! - A cross-group transaction: `participant/`, beginning with `votes.rs`.
+//! - Listing, expiry, watches and backups: one file each in `group/` and `client/`, and `backup.rs`.
+//!   The rest can be read without them.
 //!
 //! [`Client`] and [`server`] add the I/O. `docs/shardkv.md` explains the design.
 
+mod backup;
 mod clerk;
 mod client;
 mod command;
 mod group;
 pub mod migrator;
 mod participant;
+mod scheduler;
 pub mod server;
 mod session;
 mod shard;
@@ -57,22 +63,27 @@ mod state_machine;
 mod transfer;
 mod txn;
 
+pub use backup::{BackupDriver, BackupRequest};
 pub use clerk::{
     Attempt, Clerk, MAX_MAP_WAIT, PendingRequest, RefusalReason, ShardReply, ShardRequest, Step,
 };
-pub use client::{Client, Connections, Error, MAX_WAITING_CALLS, MultipleGroups};
+pub use client::{Backup, Client, Connections, Error, MAX_WAITING_CALLS, MultipleGroups};
 pub use command::{
     Command, Decision, GroupOverview, IncomingShard, MAX_DECISIONS, MigratorCommand,
     ParticipantCommand, PendingMigrations, PreparedTxn, Query, QueryResult, Response, WrongGroup,
 };
-pub use group::{Group, OwnedShard, Phase, RetiredShard};
-pub use kvpaxos::Version;
+pub use group::{
+    BackupCommand, BackupId, BackupQuery, BackupReply, Group, ImageQuery, Inventory, MAX_PAUSE,
+    OwnedShard, Phase, RetiredShard, ShardCopy,
+};
+pub use kvpaxos::{Entry, Expiry, KeyRange, Page, Projection, Scan, Timestamp, Version, Write};
 pub use lockmgr::{StartTimestamp, Token};
 pub use net::deadline_after;
 pub use participant::{
     Intent, QUEUE_TIMEOUT, StuckTxn, TxnScheduler, TxnStart, TxnStatus, Vote, wall_clock,
 };
 pub use paxosrsm::{ClientId, SeqNum};
+pub use scheduler::GroupScheduler;
 pub use session::{
     MAX_KEPT_READ_BYTES, MAX_RECORDS, RequestOutcome, RequestRecord, SessionState, ShardSessions,
 };
@@ -81,7 +92,7 @@ pub use shardmaster::{ConfigNum, Gid, ShardId, ShardMap};
 pub use transfer::{MAX_CHUNK_BYTES, TransferChunk, TransferCursor, TransferItem};
 pub use txn::{
     AbortReason, Compare, MAX_BYTES_PER_GROUP, MAX_OPERATIONS, MAX_PARTICIPANTS, MiniTransaction,
-    Op, OpResult, Plan, ReadResult, StoredValue, TxnId, Write, plan,
+    Op, OpResult, Plan, ReadResult, StoredValue, TxnId, plan,
 };
 
 /// A hash map whose order depends only on its insertions and removals. It generates much less

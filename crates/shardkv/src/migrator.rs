@@ -120,10 +120,7 @@ impl Source {
     }
 }
 
-/// Identifies one attempt to pull a shard.
-///
-/// Replies to an earlier attempt must be ignored. Deletions reorder the old owner's keys, so mixing
-/// chunks of two attempts could lose a key.
+/// Identifies one attempt to pull a shard. Replies to an earlier attempt are ignored.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct PullId {
     source: Source,
@@ -144,7 +141,7 @@ struct ShardPull {
 }
 
 /// The step of a pull that a request performs.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 enum PullStep {
     Fetch,
     /// Carries the cursor after the chunk, and whether to freeze the old owner next.
@@ -516,7 +513,7 @@ impl Migrator {
 
     fn fetch(&mut self, source: Source, requests: &mut Requests) {
         let Some(pull) = self.pulls.get(&source) else { return };
-        let (pull_id, from) = (PullId { source, attempt: pull.attempt }, pull.cursor);
+        let (pull_id, from) = (PullId { source, attempt: pull.attempt }, pull.cursor.clone());
         let query = Query::Chunk { shard: source.shard, config: source.config, from };
         let request = MigratorRequest::RemoteQuery(source.gid, pull.members.clone(), query);
         self.send(Purpose::Pull(pull_id, PullStep::Fetch), request, requests);
@@ -534,13 +531,13 @@ impl Migrator {
     fn install_next(&mut self, source: Source, requests: &mut Requests) {
         let Some(pull) = self.pulls.get_mut(&source) else { return };
         let Some(chunk) = pull.prefetched.take() else { return };
-        let (from, next) = (pull.cursor, chunk.next);
+        let (from, next) = (pull.cursor.clone(), chunk.next.clone());
         if chunk.items.is_empty() && next == from {
             return self.freeze_old_owner(source, requests);
         }
-        pull.catch_up_rounds += u32::from(matches!(next, TransferCursor::Changes(_)));
+        pull.catch_up_rounds += u32::from(matches!(next, TransferCursor::Changes(..)));
         let should_freeze = chunk.is_caught_up || pull.catch_up_rounds == MAX_CATCH_UP_ROUNDS;
-        (pull.cursor, pull.is_installing) = (next, true);
+        (pull.cursor, pull.is_installing) = (next.clone(), true);
         let pull_id = PullId { source, attempt: pull.attempt };
         let install = Command::Migrator(MigratorCommand::Install {
             shard: source.shard,
@@ -549,7 +546,7 @@ impl Migrator {
             chunk,
         });
         self.send(
-            Purpose::Pull(pull_id, PullStep::Install(next, should_freeze)),
+            Purpose::Pull(pull_id, PullStep::Install(next.clone(), should_freeze)),
             MigratorRequest::LocalCommand(install),
             requests,
         );

@@ -18,7 +18,9 @@ use paxosrsm::{
     Codec, Config, ConsensusEngine, Members, NetworkConfig, RequestError, RetryingClient,
     client_service::{self, RequestValidator},
     message::{Reply, Request},
-    server::{OpenError, ReplicaHandle, ReplicaHandles, RunningReplica, into_result, open_all},
+    server::{
+        OpenError, ReplicaHandle, ReplicaHandles, RunningReplica, into_result, open_all, run_clock,
+    },
     storage::NodeStorage,
 };
 use protocol::{Gid, NodeId, Rng, Time};
@@ -30,16 +32,14 @@ use tokio::{
 use crate::{
     Command, Connections, Group, MigratorCommand, Query,
     client::addrs,
+    command::is_shard_list,
     migrator::{Migrator, MigratorReply, MigratorRequest, MigratorRequestId},
-    participant::{StuckTxn, wall_clock},
+    participant::StuckTxn,
     txn::MAX_OPERATIONS,
 };
 
 /// The timeout of one migrator request with its retries: enough for large chunks on a slow link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How often a replica is told the wall-clock time.
-const CLOCK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The options of a node, shared by all groups that it hosts.
 pub struct NodeOptions {
@@ -97,7 +97,7 @@ pub async fn open<E: ConsensusEngine>(
     for RunningReplica { group: gid, handle, notifications, .. } in replicas {
         let seed = seed ^ u64::from(gid.0);
         let is_leader = Arc::new(AtomicBool::new(false));
-        node.tasks.spawn(run_clock::<E>(handle.clone(), me));
+        node.tasks.spawn(run_clock::<E>(handle.clone()));
         let transport = MigratorTransport {
             me,
             gid,
@@ -116,8 +116,8 @@ pub async fn open<E: ConsensusEngine>(
     Ok(node.with_handle(master_members))
 }
 
-/// Clients may send transaction commands. Other nodes may also copy and freeze a shard.
-/// All other commands come from the local migrator, which bypasses this service.
+/// Clients may send the commands of transactions, watches and backups. Other nodes may also copy and
+/// freeze a shard. The rest come from the local migrator and scheduler, which bypass this service.
 impl RequestValidator for Group {
     const SERVICE: &'static str = "shards";
 
@@ -129,8 +129,9 @@ impl RequestValidator for Group {
         let command = Command::decode(bytes).ok_or(RequestError::Malformed)?;
         let is_allowed = match &command {
             Command::Exec { .. } | Command::Participant(_) | Command::Forget(_) => true,
+            Command::StartWatch(_) | Command::SkipVersions(..) | Command::Backup(_) => true,
             Command::Migrator(MigratorCommand::Freeze { .. }) => node.is_some(),
-            Command::Migrator(_) => false,
+            Command::Migrator(_) | Command::Tick(_) => false,
         };
         match (is_allowed, command.is_within_limits()) {
             (true, true) => Ok(()),
@@ -151,9 +152,19 @@ impl RequestValidator for Group {
             Query::Validate(expected) if expected.len() > MAX_OPERATIONS => {
                 Err(RequestError::TooLarge)
             }
-            Query::PendingMigrations | Query::SetClock(_) => Err(RequestError::Malformed),
+            Query::Scan(shards, scan)
+                if !is_shard_list(&shards) || !scan.range.is_within_limits() =>
+            {
+                Err(RequestError::TooLarge)
+            }
+            Query::Changes(it) if !is_shard_list(&it.after) || !it.range.is_within_limits() => {
+                Err(RequestError::TooLarge)
+            }
+            Query::PendingMigrations => Err(RequestError::Malformed),
             Query::Read(_)
             | Query::Scan(..)
+            | Query::Changes(_)
+            | Query::Backup(_)
             | Query::TxnStatus(..)
             | Query::Chunk { .. }
             | Query::Overview
@@ -227,18 +238,6 @@ struct MigratorTransport<E: ConsensusEngine> {
     seed: u64,
     /// Updated at each tick of the migrator, and shared with the [`ResolverContext`].
     is_leader: Arc<AtomicBool>,
-}
-
-/// Sends the wall-clock time to a replica until the replica stops. Its deterministic core may not
-/// read a clock.
-fn run_clock<E: ConsensusEngine>(handle: ReplicaHandle<E>, me: NodeId) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        let query = || Request::query(Query::SetClock(wall_clock()).to_bytes());
-        // Naming a node as the sender keeps a follower from forwarding the query to the leader.
-        while handle.request(Some(me), query()).await.is_ok() {
-            tokio::time::sleep(CLOCK_INTERVAL).await;
-        }
-    })
 }
 
 /// Runs a replica's migrator until the replica stops.

@@ -4,24 +4,21 @@
 //! its writes, and a key's version is the clock at its last write.
 
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::BTreeMap,
     ops::Bound::{Excluded, Unbounded},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
 use bytes::Bytes;
-use kvpaxos::Version;
-use paxosrsm::PagedMap;
+use imbl::OrdMap;
+use kvpaxos::{Entry, Table, Version, Write};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     TxnId,
     participant::{Intent, KeyLocks},
     session::ShardSessions,
-    txn::{StoredValue, Write, append_bytes},
+    txn::StoredValue,
 };
 
 /// The keys written or deleted since the shard began to migrate.
@@ -29,48 +26,32 @@ use crate::{
 pub(crate) struct ChangeTracker {
     /// The shard's clock when tracking began.
     pub(crate) since: Version,
-    /// The changed keys, by the version of their last change, in pages of consecutive versions.
-    pages: BTreeMap<u64, ChangePage>,
+    /// The changed keys, by the version of their last change.
+    #[serde(deserialize_with = "kvpaxos::read_collection::<_, (Version, Bytes), _>")]
+    changed: OrdMap<Version, Bytes>,
     /// The deleted keys, with the version of their deletion.
-    deleted: PagedMap<Version>,
+    #[serde(deserialize_with = "kvpaxos::read_collection::<_, (Bytes, Version), _>")]
+    deleted: OrdMap<Bytes, Version>,
 }
 
 /// How far the number of tracked deletions may exceed the number of live keys. Beyond this the
 /// tracker is reset and the copy restarts.
 const MAX_EXCESS_DELETIONS: usize = 65_536;
 
-const VERSIONS_PER_PAGE: u64 = 1024;
-
-/// The changed keys in one range of versions. Copy-on-write, so that taking a snapshot is cheap.
-type ChangePage = Arc<BTreeMap<Version, Bytes>>;
-
 impl ChangeTracker {
     /// Returns the keys whose last change is later than `version`, oldest first.
     pub(crate) fn after(&self, version: Version) -> impl Iterator<Item = (&Version, &Bytes)> {
-        let pages = self.pages.range(version.0 / VERSIONS_PER_PAGE..);
-        pages.flat_map(move |(_, page)| page.range((Excluded(version), Unbounded)))
+        self.changed.range((Excluded(version), Unbounded))
     }
 
-    fn record(
-        &mut self,
-        key: &Bytes,
-        old_version: Option<Version>,
-        new_version: Version,
-        is_deleted: bool,
-    ) {
-        if let Some(old_version) = old_version.or_else(|| self.deleted.swap_remove(key))
-            && let Entry::Occupied(mut page) = self.pages.entry(old_version.0 / VERSIONS_PER_PAGE)
-        {
-            Arc::make_mut(page.get_mut()).remove(&old_version);
-            if page.get().is_empty() {
-                page.remove();
-            }
+    fn record(&mut self, key: &Bytes, old: Option<Version>, new: Version, is_deleted: bool) {
+        if let Some(old) = old.or_else(|| self.deleted.remove(key)) {
+            self.changed.remove(&old);
         }
         if is_deleted {
-            self.deleted.insert(key.clone(), new_version);
+            self.deleted.insert(key.clone(), new);
         }
-        let page = self.pages.entry(new_version.0 / VERSIONS_PER_PAGE).or_default();
-        Arc::make_mut(page).insert(new_version, key.clone());
+        self.changed.insert(new, key.clone());
     }
 }
 
@@ -106,12 +87,8 @@ impl Eq for OpCounter {}
 /// One partition of the key space, and the unit of migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
-    pub(crate) entries: PagedMap<(Bytes, Version)>,
-    /// The number of writes, including those at earlier owners. It is also the latest version.
-    pub(crate) clock: Version,
-    /// The version of the last deletion, which every missing key reports as its own. It lets
-    /// validation notice a key that was created and deleted between two reads.
-    pub(crate) last_deletion: Version,
+    /// The keys. Its clock also counts the writes at earlier owners.
+    pub(crate) table: Table,
     /// The records that deduplicate requests and store votes.
     pub sessions: ShardSessions,
     pub(crate) intents: BTreeMap<TxnId, Intent>,
@@ -126,19 +103,25 @@ impl Shard {
     /// Returns the number of keys.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.entries.len()
+        self.table.len()
     }
 
     /// Returns the version of the latest write.
     #[must_use]
     pub fn clock(&self) -> Version {
-        self.clock
+        self.table.clock()
     }
 
     /// Returns whether the shard has no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.table.is_empty()
+    }
+
+    /// Returns the keys and what is stored under them.
+    #[must_use]
+    pub fn table(&self) -> &Table {
+        &self.table
     }
 
     /// Returns the prepared transactions.
@@ -150,48 +133,32 @@ impl Shard {
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn debug_dump(&self) -> String {
-        let entries: BTreeMap<_, _> = self.entries.iter().collect();
-        let Self { clock, last_deletion, sessions, intents, locks, .. } = self;
-        format!("{clock:?} {last_deletion:?} {entries:?} {sessions:?} {intents:?} {locks:?}")
+        let Self { table, sessions, intents, locks, .. } = self;
+        format!("{table:?} {sessions:?} {intents:?} {locks:?}")
     }
 
-    /// Returns the value and version of `key`, ignoring locks.
+    /// Returns what is stored under `key`, ignoring locks.
+    ///
+    /// A missing key has the version of the shard's last deletion. That lets validation notice a
+    /// key that was created and deleted between two reads.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> StoredValue<'_> {
-        self.entries
-            .get(key)
-            .map_or((None, self.last_deletion), |(value, version)| (Some(value), *version))
+        match self.table.get(key) {
+            Some(Entry { value, version, deadline }) => {
+                StoredValue { value: Some(value), version: *version, deadline: *deadline }
+            }
+            None => StoredValue { version: self.table.last_deletion(), ..StoredValue::default() },
+        }
     }
 
-    /// Applies a write and advances the clock. Deleting a missing key has no effect.
-    pub(crate) fn write(&mut self, key: &Bytes, write: Write) {
-        let new_version = Version(self.clock.0 + 1);
-        let is_deleted = write == Write::Delete;
-        let old_version = match write {
-            Write::Delete => {
-                let Some((_, old_version)) = self.entries.swap_remove(key) else { return };
-                self.last_deletion = new_version;
-                Some(old_version)
-            }
-            Write::Set(value) => {
-                let old = self.entries.insert(key.clone(), (value, new_version));
-                old.map(|(_, old_version)| old_version)
-            }
-            Write::Append(tail) => match self.entries.get_mut(key) {
-                Some((value, version)) => {
-                    *value = append_bytes(std::mem::take(value), &tail);
-                    Some(std::mem::replace(version, new_version))
-                }
-                None => {
-                    self.entries.insert(key.clone(), (tail, new_version));
-                    None
-                }
-            },
-        };
-        self.clock = new_version;
-        if let Some(changes) = &mut self.changes {
-            changes.record(key, old_version, new_version, is_deleted);
-            if changes.deleted.len() > self.entries.len() + MAX_EXCESS_DELETIONS {
+    /// Applies a write, and notes it for a migration. Deleting a missing key has no effect.
+    pub(crate) fn write(&mut self, key: &Bytes, write: &Write) {
+        let old = self.changes.as_ref().and_then(|_| Some(self.table.get(key)?.version));
+        if self.table.write(key, write)
+            && let Some(changes) = &mut self.changes
+        {
+            changes.record(key, old, self.table.clock(), *write == Write::Delete);
+            if changes.deleted.len() > self.table.len() + MAX_EXCESS_DELETIONS {
                 self.track_changes();
             }
         }
@@ -199,7 +166,7 @@ impl Shard {
 
     /// Starts or restarts tracking changes for a migration.
     pub(crate) fn track_changes(&mut self) {
-        self.changes = Some(ChangeTracker { since: self.clock, ..ChangeTracker::default() });
+        self.changes = Some(ChangeTracker { since: self.clock(), ..ChangeTracker::default() });
     }
 
     /// Stores an intent and locks its keys.
@@ -218,9 +185,8 @@ impl Shard {
     /// Removes at most `max_keys` keys from a dropped shard and returns the number of bytes freed.
     pub(crate) fn free(&mut self, max_keys: usize) -> u64 {
         self.changes = None;
-        let removed = std::iter::from_fn(|| self.entries.pop()).take(max_keys);
-        let freed = removed.map(|(key, (value, _))| (key.len() + value.len()) as u64).sum();
-        if self.entries.is_empty() {
+        let freed = self.table.free(max_keys);
+        if self.table.is_empty() {
             *self = Self::default();
         }
         freed

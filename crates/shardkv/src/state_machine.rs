@@ -6,30 +6,32 @@ use bytes::Bytes;
 use paxosrsm::state_machine::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
 
 use crate::{
-    Group, TxnId,
+    Group, GroupScheduler, TxnId,
     command::{
         Command, MigratorCommand, ParticipantCommand, Query, QueryKind, QueryResult, Response,
     },
-    participant::TxnScheduler,
     transfer::TransferCursor,
 };
 
 /// The format version, stored in the first byte of a snapshot.
-const SNAPSHOT_VERSION: u8 = 4;
+const SNAPSHOT_VERSION: u8 = 5;
 
 impl StateMachine for Group {
     type Command = Command;
     type Response = Response;
     type Query = Query;
     type QueryResult = QueryResult;
-    type Scheduler = TxnScheduler;
+    type Scheduler = GroupScheduler;
 
     fn apply(&mut self, command: Command) -> Response {
         if !command.is_within_limits() {
             return Response::Refused;
         }
-        match command {
-            Command::Exec { id, first_incomplete, body, .. } => {
+        let response = match command {
+            Command::Backup(command) => Response::Backup(self.apply_backup(command)),
+            _ if self.is_paused() => return Response::Paused,
+            Command::Exec { leader_time, id, first_incomplete, body, .. } => {
+                self.now = leader_time.or(self.now);
                 self.exec(id, first_incomplete, &body)
             }
             Command::Participant(command) => self.apply_participant(command),
@@ -38,7 +40,12 @@ impl StateMachine for Group {
                 Response::Ok
             }
             Command::Migrator(command) => self.apply_migrator(command),
-        }
+            Command::Tick(now) => self.tick(now),
+            Command::StartWatch(shards) => self.start_watch(&shards),
+            Command::SkipVersions(shards, to) => self.update_tables(&shards, |it| it.skip_to(to)),
+        };
+        self.trim_histories();
+        response
     }
 
     fn cached_response(&self, command: &Bytes) -> Option<Response> {
@@ -60,7 +67,10 @@ impl StateMachine for Group {
             // Later chunks may follow the freeze, and must be accepted. In the rare case that a copy
             // starts over after the freeze, the shard waits for space: it may exceed the reserve.
             Command::Migrator(MigratorCommand::Install { from, .. }) => {
-                matches!(from, TransferCursor::Start | TransferCursor::Keys(..))
+                matches!(
+                    from,
+                    TransferCursor::Start | TransferCursor::History(..) | TransferCursor::Keys(..)
+                )
             }
             // A full group must still release locks, hand over shards and free space.
             Command::Participant(
@@ -76,7 +86,11 @@ impl StateMachine for Group {
                 | MigratorCommand::StartEmpty { .. }
                 | MigratorCommand::StopIfBehind(_),
             )
-            | Command::Forget(_) => false,
+            | Command::Forget(_)
+            | Command::Tick(_)
+            | Command::StartWatch(_)
+            | Command::SkipVersions(..)
+            | Command::Backup(_) => false,
         }
     }
 
@@ -85,11 +99,12 @@ impl StateMachine for Group {
             Query::Read(keys) => self.read(&keys, TxnId::NONE),
             Query::ReadForUpdate(id, _, keys) => self.read(&keys, id),
             Query::Validate(expected) => self.validate(&expected),
-            Query::Scan(shard, prefix, from) => self.scan(shard, &prefix, from),
+            Query::Scan(shards, scan) => self.scan(&shards, scan),
+            Query::Changes(query) => self.changes(&query),
+            Query::Backup(query) => QueryResult::Backup(self.query_backup(query)),
             Query::TxnStatus(id, shard) => self.txn_status(id, shard),
             Query::Participants(id) => QueryResult::Participants(self.participants(id)),
             Query::OrphanedTxns(after) => QueryResult::OrphanedTxns(self.orphaned_txns(after)),
-            Query::SetClock(_) => QueryResult::Unchanged,
             Query::PreparedTxns => QueryResult::PreparedTxns(self.prepared_txns()),
             Query::Chunk { shard, config, from } => self.transfer_chunk(shard, config, from),
             Query::PendingMigrations => {
@@ -109,7 +124,7 @@ impl StateMachine for Group {
     }
 
     fn snapshot(&self) -> LazySnapshot {
-        // The clone shares the pages of the shards instead of copying them.
+        // The clone shares the keys of the shards instead of copying them.
         LazySnapshot::from_serde(SNAPSHOT_VERSION, self.clone())
     }
 

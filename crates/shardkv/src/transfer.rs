@@ -1,17 +1,19 @@
 //! Copies a shard in chunks while it is being written.
 //!
 //! ```text
-//!   ◀── the old owner serves ──▶ Freeze ◀────────── no group serves ──────────▶
-//!   Start ── Keys ── Changes ──────┴────── Changes ── Sessions ── Intents ── End
+//!   ◀──────── the old owner serves ────────▶ Freeze ◀──────── no group serves ────────▶
+//!   Start ── History ── Keys ── Changes ───────┴─── Changes ── Sessions ── Intents ── End
 //! ```
 //!
-//! The keys are stored in an array and copied from the last index to the first. A deletion moves
-//! the last key into the gap, so keys only move to lower indexes and the copy misses none. Keys
-//! written or deleted during the copy are sent again as changes, in version order. Sessions and
-//! prepared transactions are copied after the freeze, when they can no longer change.
+//! The keys are copied in byte order. Keys written or deleted during the copy are sent again as
+//! changes, in version order. Sessions and prepared transactions are copied after the freeze, when
+//! they can no longer change.
+//!
+//! A watched shard also has a history. What it held when the migration began is copied first, and
+//! the rest along with the changes. The copy of the keys does not rely on it, because it is bounded.
 
 use bytes::Bytes;
-use kvpaxos::{MAX_KEY, MAX_VALUE, Version};
+use kvpaxos::{Change, Entry, History, MAX_KEY, MAX_VALUE, Version};
 use paxosrsm::{ClientId, SeqNum};
 use protocol::codec;
 use serde::{Deserialize, Serialize};
@@ -30,15 +32,17 @@ const MAX_VERSION: u64 = 1 << 62;
 const ITEM_OVERHEAD: usize = 24;
 
 /// The position that a copy has reached. Each variant implies that the earlier stages are complete.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TransferCursor {
     /// Nothing has been copied.
     #[default]
     Start,
-    /// The keys at this index and above are copied. Changes after this version will be sent again.
-    Keys(u64, Version),
-    /// Changes up to this version are copied.
-    Changes(Version),
+    /// The history is copied up to the first version. Changes are tracked after the second.
+    History(Version, Version),
+    /// The keys below this one are copied. Changes after this version will be sent again.
+    Keys(Bytes, Version),
+    /// The changed keys are copied up to the first version, and the history up to the second.
+    Changes(Version, Version),
     /// Session records up to this client and sequence number are copied.
     Sessions(ClientId, SeqNum),
     /// Prepared transactions up to this one are copied.
@@ -50,16 +54,18 @@ pub enum TransferCursor {
 /// One entry of a [`TransferChunk`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferItem {
-    /// A key, its value and version.
-    Key(Bytes, Bytes, Version),
+    /// A key, and what is stored under it.
+    Key(Bytes, Entry),
     /// A key that was deleted during the copy.
     Deleted(Bytes),
     /// A client, its `first_incomplete`, and optionally one of its request records.
     Session(ClientId, SeqNum, Option<(SeqNum, RequestRecord)>),
     /// A prepared transaction.
     Intent(TxnId, Intent),
-    /// The versions of the shard's last write and of its last deletion.
-    Clocks(Version, Version),
+    /// The versions of the shard's last write and last deletion, and the start of its history.
+    Clocks(Version, Version, Option<Version>),
+    /// A change in the shard's history.
+    Change(Change),
 }
 
 /// A part of a shard, installed with one log entry.
@@ -70,9 +76,6 @@ pub struct TransferChunk {
     /// The cursor after this chunk. [`TransferCursor::Start`] tells the receiver to discard its
     /// copy.
     pub next: TransferCursor,
-    /// The shard's latest version when the chunk was read. Chunks with the same start cursor and
-    /// `as_of` hold the same keys.
-    pub as_of: Version,
     /// Whether nothing is left to copy until the next write or the freeze.
     pub is_caught_up: bool,
     /// The expired clients. The old owner has discarded their responses, so the new owner must
@@ -97,84 +100,80 @@ impl Shard {
             is_caught_up: false,
         };
         // Without a change tracker, there are no changes to send after the keys.
-        let tracked_since = self.changes.as_ref().map_or(self.clock, |changes| changes.since);
+        let tracked_since = self.changes.as_ref().map_or(self.clock(), |changes| changes.since);
         let is_outdated = match from {
-            TransferCursor::Keys(_, since) => since != tracked_since,
-            TransferCursor::Changes(since) => since < tracked_since,
+            TransferCursor::History(_, since) | TransferCursor::Keys(_, since) => {
+                since != tracked_since
+            }
+            TransferCursor::Changes(since, _) => since < tracked_since,
             _ => false,
         };
         if is_outdated {
             // The tracker overflowed and was reset, so the copy must restart.
-            return TransferChunk {
-                next: TransferCursor::Start,
-                as_of: self.clock,
-                ..TransferChunk::default()
-            };
+            return TransferChunk { next: TransferCursor::Start, ..TransferChunk::default() };
         }
         let mut next = from;
         while !writer.is_full && !writer.is_caught_up && next != TransferCursor::End {
             next = match next {
-                TransferCursor::Start => {
-                    TransferCursor::Keys(self.entries.len() as u64, tracked_since)
+                TransferCursor::Start => TransferCursor::History(Version(0), tracked_since),
+                TransferCursor::History(after, since) => {
+                    match self.copy_history(after, since, &mut writer) {
+                        copied if writer.is_full => TransferCursor::History(copied, since),
+                        _ => TransferCursor::Keys(Bytes::new(), since),
+                    }
                 }
-                TransferCursor::Keys(position, since) => {
-                    self.copy_keys(position, since, &mut writer)
+                TransferCursor::Keys(start, since) => self.copy_keys(&start, since, &mut writer),
+                TransferCursor::Changes(since, history) => {
+                    self.copy_changes((since, history), is_frozen, &mut writer)
                 }
-                TransferCursor::Changes(since) => self.copy_changes(since, is_frozen, &mut writer),
                 _ if !is_frozen => break,
                 TransferCursor::Sessions(after, seq) => self.copy_sessions(after, seq, &mut writer),
                 TransferCursor::Intents(after) => self.copy_intents(after, &mut writer),
                 TransferCursor::End => TransferCursor::End,
             };
         }
-        TransferChunk {
-            items: writer.items,
-            next,
-            as_of: self.clock,
-            is_caught_up: writer.is_caught_up,
-            expired,
-        }
+        TransferChunk { items: writer.items, next, is_caught_up: writer.is_caught_up, expired }
     }
 
-    fn copy_keys(&self, position: u64, since: Version, writer: &mut ChunkWriter) -> TransferCursor {
-        let mut index = usize::try_from(position).unwrap_or(usize::MAX).min(self.entries.len());
-        while let Some((key, (value, version))) =
-            index.checked_sub(1).and_then(|index| self.entries.get_index(index))
-        {
-            let item = || TransferItem::Key(key.clone(), value.clone(), *version);
-            if !writer.try_push(key.len() + value.len(), item) {
-                return TransferCursor::Keys(index as u64, since);
+    fn copy_keys(&self, start: &[u8], since: Version, writer: &mut ChunkWriter) -> TransferCursor {
+        for (key, entry) in self.table.iter_from(start) {
+            if !writer.try_push_key(key, Some(entry)) {
+                return TransferCursor::Keys(key.clone(), since);
             }
-            index -= 1;
         }
-        TransferCursor::Changes(since)
+        TransferCursor::Changes(since, since)
     }
 
     fn copy_changes(
         &self,
-        since: Version,
+        (mut last_copied, history): (Version, Version),
         is_frozen: bool,
         writer: &mut ChunkWriter,
     ) -> TransferCursor {
-        let mut last_copied = since;
-        let changes = self.changes.iter().flat_map(|changes| changes.after(since));
-        for (version, key) in changes {
-            let added = match self.get(key) {
-                (Some(value), current) => writer.try_push(key.len() + value.len(), || {
-                    TransferItem::Key(key.clone(), value.clone(), current)
-                }),
-                (None, _) => writer.try_push(key.len(), || TransferItem::Deleted(key.clone())),
-            };
-            if !added {
-                return TransferCursor::Changes(last_copied);
+        let since = last_copied;
+        for (version, key) in self.changes.iter().flat_map(|changes| changes.after(since)) {
+            if !writer.try_push_key(key, self.table.get(key)) {
+                return TransferCursor::Changes(last_copied, history);
             }
             last_copied = *version;
         }
-        if is_frozen {
+        let history = self.copy_history(history, self.clock(), writer);
+        if is_frozen && !writer.is_full {
             return TransferCursor::Sessions(ClientId::lowest(0), SeqNum(0));
         }
-        writer.is_caught_up = true;
-        TransferCursor::Changes(last_copied)
+        writer.is_caught_up = !writer.is_full;
+        TransferCursor::Changes(last_copied, history)
+    }
+
+    /// Copies the history between two versions, and returns the last version copied.
+    fn copy_history(&self, after: Version, upto: Version, writer: &mut ChunkWriter) -> Version {
+        let changes =
+            self.table.history().into_iter().flat_map(|history| history.iter_after(after));
+        let copied = changes.take_while(|change| {
+            change.version <= upto
+                && writer.try_push(change.size(), || TransferItem::Change((*change).clone()))
+        });
+        copied.last().map_or(after, |change| change.version)
     }
 
     fn copy_sessions(
@@ -221,7 +220,9 @@ impl Shard {
             }
             last_copied = Some(*id);
         }
-        if !writer.try_push(0, || TransferItem::Clocks(self.clock, self.last_deletion)) {
+        let (deleted, history) =
+            (self.table.last_deletion(), self.table.history().map(History::start));
+        if !writer.try_push(0, || TransferItem::Clocks(self.clock(), deleted, history)) {
             return TransferCursor::Intents(last_copied);
         }
         TransferCursor::End
@@ -234,15 +235,17 @@ impl Shard {
         owns_key: impl Fn(&Bytes) -> bool,
     ) -> bool {
         let versions = chunk.items.iter().filter_map(|item| match item {
-            TransferItem::Key(.., version) => Some(*version),
+            TransferItem::Key(_, entry) => Some(entry.version),
             _ => None,
         });
-        let latest = versions.max().unwrap_or_default().max(self.clock);
+        let latest = versions.max().unwrap_or_default().max(self.clock());
+        let is_valid_write = |key: &Bytes, bytes: usize, version: Version| {
+            let is_within_limits = key.len() <= MAX_KEY && bytes <= MAX_VALUE;
+            is_within_limits && (1..=MAX_VERSION).contains(&version.0) && owns_key(key)
+        };
         let is_valid = |item: &TransferItem| match item {
-            TransferItem::Key(key, value, version) => {
-                let is_within_limits = key.len() <= MAX_KEY && value.len() <= MAX_VALUE;
-                is_within_limits && (1..=MAX_VERSION).contains(&version.0) && owns_key(key)
-            }
+            TransferItem::Key(key, entry) => is_valid_write(key, entry.value.len(), entry.version),
+            TransferItem::Change(it) => is_valid_write(&it.key, it.write.size(), it.version),
             TransferItem::Deleted(key) => owns_key(key),
             TransferItem::Session(..) => true,
             TransferItem::Intent(_, intent) => {
@@ -250,7 +253,7 @@ impl Shard {
                     && intent.writes.iter().all(|(key, _)| owns_key(key))
                     && intent.reads.iter().all(&owns_key)
             }
-            TransferItem::Clocks(clock, deleted) => {
+            TransferItem::Clocks(clock, deleted, _) => {
                 deleted <= clock && latest <= *clock && clock.0 <= MAX_VERSION
             }
         };
@@ -259,17 +262,16 @@ impl Shard {
         }
         for item in &chunk.items {
             match item.clone() {
-                TransferItem::Key(key, value, version) => {
-                    self.entries.insert(key, (value, version));
-                    self.clock = self.clock.max(version);
-                }
-                TransferItem::Deleted(key) => drop(self.entries.swap_remove(&key)),
+                TransferItem::Key(key, entry) => self.table.install(key, Some(entry)),
+                TransferItem::Deleted(key) => self.table.install(key, None),
+                TransferItem::Change(change) => self.table.install_change(change),
                 TransferItem::Session(client, first_incomplete, record) => {
                     self.sessions.install(client, first_incomplete, record);
                 }
                 TransferItem::Intent(id, intent) => self.prepare(id, intent),
-                TransferItem::Clocks(clock, deleted) => {
-                    (self.clock, self.last_deletion) = (clock, deleted)
+                TransferItem::Clocks(clock, deleted, history) => {
+                    self.table.install_clocks(clock, deleted);
+                    self.table.install_history_start(history);
                 }
             }
         }
@@ -290,6 +292,14 @@ struct ChunkWriter {
 }
 
 impl ChunkWriter {
+    /// Adds a key, or its deletion, if it fits.
+    fn try_push_key(&mut self, key: &Bytes, entry: Option<&Entry>) -> bool {
+        self.try_push(key.len() + entry.map_or(0, |entry| entry.value.len()), || match entry {
+            Some(entry) => TransferItem::Key(key.clone(), entry.clone()),
+            None => TransferItem::Deleted(key.clone()),
+        })
+    }
+
     /// Adds an item if it fits, and returns whether it did. The first item always fits.
     fn try_push(&mut self, size: usize, item: impl FnOnce() -> TransferItem) -> bool {
         let size = size + ITEM_OVERHEAD;

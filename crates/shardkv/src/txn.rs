@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use bytes::Bytes;
-use kvpaxos::{MAX_COMMAND, MAX_KEY, MAX_VALUE, Version};
+use kvpaxos::{Expiry, MAX_COMMAND, MAX_KEY, MAX_VALUE, Timestamp, Version, Write, append};
 use lockmgr::Token;
 use paxosrsm::{ClientId, SeqNum};
 use serde::{Deserialize, Serialize};
@@ -49,7 +49,7 @@ impl fmt::Display for TxnId {
 pub enum Op {
     /// Reads the value.
     Get,
-    /// Sets the value.
+    /// Sets the value, and removes the deadline.
     Put(Bytes),
     /// Appends to the value. A missing key counts as empty.
     Append(Bytes),
@@ -67,6 +67,8 @@ pub enum Op {
     },
     /// Stores a fencing token. Aborts the transaction if the key already holds a larger one.
     Token(Token),
+    /// Sets or removes the deadline of the key, if it exists. Put it after the write of the value.
+    Expire(Expiry),
 }
 
 impl Op {
@@ -75,9 +77,8 @@ impl Op {
     pub fn is_read_only(&self) -> bool {
         match self {
             Self::Get => true,
-            Self::Put(_) | Self::Append(_) | Self::Delete | Self::Add { .. } | Self::Token(_) => {
-                false
-            }
+            Self::Put(_) | Self::Append(_) | Self::Delete => false,
+            Self::Add { .. } | Self::Token(_) | Self::Expire(_) => false,
         }
     }
 
@@ -85,7 +86,7 @@ impl Op {
     pub(crate) fn needs_space(&self) -> bool {
         match self {
             Self::Put(_) | Self::Append(_) | Self::Add { .. } | Self::Token(_) => true,
-            Self::Get | Self::Delete => false,
+            Self::Get | Self::Delete | Self::Expire(_) => false,
         }
     }
 
@@ -94,7 +95,7 @@ impl Op {
     pub fn size(&self) -> usize {
         match self {
             Self::Put(value) | Self::Append(value) => value.len(),
-            Self::Get | Self::Delete | Self::Add { .. } | Self::Token(_) => 0,
+            Self::Get | Self::Delete | Self::Add { .. } | Self::Token(_) | Self::Expire(_) => 0,
         }
     }
 }
@@ -140,6 +141,14 @@ impl MiniTransaction {
     pub(crate) fn accesses(&self) -> impl Iterator<Item = (&Bytes, bool)> {
         let compares = self.compares.iter().map(|(key, _)| (key, false));
         compares.chain(self.ops.iter().map(|(key, op)| (key, !op.is_read_only())))
+    }
+
+    /// Returns what a client sends as the leader's time: a placeholder if the transaction
+    /// sets a deadline, and otherwise `None`.
+    #[must_use]
+    pub fn time_placeholder(&self) -> Option<Timestamp> {
+        let sets_deadline = |op: &Op| matches!(op, Op::Expire(expiry) if *expiry != Expiry::Never);
+        self.ops.iter().any(|(_, op)| sets_deadline(op)).then(Timestamp::default)
     }
 
     /// Returns whether the transaction is non-empty and within all size limits.
@@ -193,6 +202,8 @@ pub enum OpResult {
     /// The result of a `Get` in a resent request, if the shard no longer keeps the value that was
     /// read. The transaction has committed.
     Discarded,
+    /// Whether the key of an `Expire` existed.
+    DeadlineSet(bool),
 }
 
 impl OpResult {
@@ -236,17 +247,6 @@ pub enum AbortReason {
     NoSpace(protocol::NodeId),
 }
 
-/// The net effect of a transaction on one key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Write {
-    /// Sets the value.
-    Set(Bytes),
-    /// Appends to the stored value.
-    Append(Bytes),
-    /// Deletes the key.
-    Delete,
-}
-
 /// The writes and results that a transaction produces if it commits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
@@ -256,20 +256,30 @@ pub struct Plan {
     pub results: Vec<OpResult>,
 }
 
-/// A key's stored value, if any, and its version.
-pub type StoredValue<'a> = (Option<&'a Bytes>, Version);
+/// What a shard has stored under a key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoredValue<'a> {
+    /// The value, or `None` if the key does not exist.
+    pub value: Option<&'a Bytes>,
+    /// The version, as in a [`ReadResult`].
+    pub version: Version,
+    /// The time at which the key expires.
+    pub deadline: Option<Timestamp>,
+}
 
-/// Evaluates `body` against the values that `lookup` returns, without writing anything.
+/// Evaluates `body` against the values that `lookup` returns, without writing anything. Deadlines
+/// count from `now`.
 ///
 /// # Errors
 ///
 /// If a compare or an operation fails.
 pub fn plan<'a>(
     body: &MiniTransaction,
+    now: Timestamp,
     lookup: impl Fn(&Bytes) -> StoredValue<'a>,
 ) -> Result<Plan, AbortReason> {
     for (key, compare) in &body.compares {
-        let (value, version) = lookup(key);
+        let StoredValue { value, version, .. } = lookup(key);
         let holds = match compare {
             Compare::Version(expected) => *expected == version,
             Compare::Value(expected) => value == Some(expected),
@@ -280,10 +290,10 @@ pub fn plan<'a>(
             return Err(AbortReason::CompareFailed(key.clone(), value.map(|_| version)));
         }
     }
-    let mut builder = PlanBuilder::default();
+    let mut builder = PlanBuilder { now, ..PlanBuilder::default() };
     for (key, op) in &body.ops {
         // A put does not depend on the stored value, so it needs no lookup.
-        let stored = if matches!(op, Op::Put(_)) { (None, Version(0)) } else { lookup(key) };
+        let stored = if matches!(op, Op::Put(_)) { StoredValue::default() } else { lookup(key) };
         let result = builder.evaluate(key, op, stored)?;
         builder.plan.results.push(result);
     }
@@ -294,6 +304,7 @@ pub fn plan<'a>(
 #[derive(Default)]
 struct PlanBuilder {
     plan: Plan,
+    now: Timestamp,
     /// The index of each key in `plan.writes`.
     write_index: BTreeMap<Bytes, usize>,
     bytes_read: usize,
@@ -323,13 +334,27 @@ impl PlanBuilder {
     /// Returns the key's value including this transaction's earlier writes.
     fn value(&self, key: &Bytes, stored: Option<&Bytes>) -> Option<Bytes> {
         match self.pending_write(key) {
-            None => stored.cloned(),
-            Some(Write::Set(value)) => Some(value.clone()),
-            Some(Write::Append(tail)) => {
-                Some(append_bytes(stored.cloned().unwrap_or_default(), tail))
-            }
+            None | Some(Write::Deadline(_)) => stored.cloned(),
+            Some(Write::Set(value, _)) => Some(value.clone()),
+            Some(Write::Append(tail)) => Some(append(stored.cloned().unwrap_or_default(), tail)),
             Some(Write::Delete) => None,
         }
+    }
+
+    /// Sets the key's value, and keeps its deadline.
+    fn replace_value(&mut self, key: &Bytes, value: String, stored: StoredValue<'_>) {
+        let deadline = match self.pending_write(key) {
+            None | Some(Write::Append(_)) => stored.deadline,
+            Some(Write::Set(_, deadline) | Write::Deadline(deadline)) => *deadline,
+            Some(Write::Delete) => None,
+        };
+        self.write(key, Write::Set(value.into(), deadline));
+    }
+
+    /// Counts a stored value that the plan will hold, and fails if there are too many.
+    fn count_read(&mut self, value: Option<&Bytes>) -> Result<(), AbortReason> {
+        self.bytes_read += value.map_or(0, Bytes::len) + ENTRY_OVERHEAD;
+        if self.bytes_read > MAX_READ_BYTES { Err(AbortReason::TooLarge) } else { Ok(()) }
     }
 
     fn evaluate(
@@ -338,79 +363,95 @@ impl PlanBuilder {
         op: &Op,
         stored: StoredValue<'_>,
     ) -> Result<OpResult, AbortReason> {
-        let (stored, version) = stored;
         Ok(match op {
             Op::Get => {
-                let value = self.value(key, stored);
-                self.bytes_read += value.as_ref().map_or(0, Bytes::len) + ENTRY_OVERHEAD;
-                if self.bytes_read > MAX_READ_BYTES {
-                    return Err(AbortReason::TooLarge);
-                }
+                let value = self.value(key, stored.value);
+                self.count_read(value.as_ref())?;
                 let is_own_write = self.pending_write(key).is_some();
-                OpResult::Read(ReadResult {
-                    value,
-                    version: if is_own_write { Version(0) } else { version },
-                })
+                let version = if is_own_write { Version(0) } else { stored.version };
+                OpResult::Read(ReadResult { value, version })
             }
             Op::Put(value) => {
-                self.write(key, Write::Set(value.clone()));
+                self.write(key, Write::Set(value.clone(), None));
                 OpResult::Written(Version(0))
             }
             Op::Append(tail) => {
-                let write = match self.take_write(key) {
-                    None if stored.is_some() => Write::Append(tail.clone()),
-                    None | Some(Write::Delete) => Write::Set(tail.clone()),
-                    Some(Write::Set(value)) => Write::Set(append_bytes(value, tail)),
-                    Some(Write::Append(before)) => Write::Append(append_bytes(before, tail)),
-                };
-                let length = match &write {
-                    Write::Append(tail) => stored.map_or(0, Bytes::len) + tail.len(),
-                    Write::Set(value) => value.len(),
-                    Write::Delete => 0,
-                };
-                if length > MAX_VALUE {
-                    return Err(AbortReason::TooLarge);
-                }
-                self.write(key, write);
+                self.append(key, tail, stored.value)?;
                 OpResult::Written(Version(0))
             }
             Op::Delete => {
-                let existed = self.value(key, stored).is_some();
-                if stored.is_some() || self.pending_write(key).is_some() {
+                let existed = self.value(key, stored.value).is_some();
+                if stored.value.is_some() || self.pending_write(key).is_some() {
                     self.write(key, Write::Delete);
                 }
                 OpResult::Deleted(existed)
             }
             Op::Add { delta, min, max } => {
-                let sum = parse_number(self.value(key, stored).as_ref())
+                let sum = parse_number(self.value(key, stored.value).as_ref())
                     .ok_or_else(|| AbortReason::NotANumber(key.clone()))?
                     .checked_add(*delta)
                     .filter(|sum| (min..=max).contains(&sum))
                     .ok_or_else(|| AbortReason::OutOfBounds(key.clone()))?;
-                self.write(key, Write::Set(Bytes::from(sum.to_string())));
+                self.replace_value(key, sum.to_string(), stored);
                 OpResult::Sum(sum)
             }
             Op::Token(Token(token)) => {
-                let highest = parse_number(self.value(key, stored).as_ref())
+                let highest = parse_number(self.value(key, stored.value).as_ref())
                     .ok_or_else(|| AbortReason::NotANumber(key.clone()))?;
                 if u64::try_from(highest).is_ok_and(|highest| highest > *token) {
                     return Err(AbortReason::StaleToken(key.clone()));
                 }
-                self.write(key, Write::Set(Bytes::from(token.to_string())));
+                self.replace_value(key, token.to_string(), stored);
                 OpResult::Written(Version(0))
             }
+            Op::Expire(expiry) => OpResult::DeadlineSet(self.expire(key, *expiry, stored.value)?),
         })
     }
-}
 
-/// Appends `tail`, in place unless a snapshot or a reader shares the value.
-pub(crate) fn append_bytes(value: Bytes, tail: &[u8]) -> Bytes {
-    match value.try_into_mut() {
-        Ok(mut buffer) => {
-            buffer.extend_from_slice(tail);
-            buffer.freeze()
+    fn append(
+        &mut self,
+        key: &Bytes,
+        tail: &Bytes,
+        stored: Option<&Bytes>,
+    ) -> Result<(), AbortReason> {
+        let write = match self.take_write(key) {
+            None if stored.is_some() => Write::Append(tail.clone()),
+            None | Some(Write::Delete) => Write::Set(tail.clone(), None),
+            Some(Write::Set(value, deadline)) => Write::Set(append(value, tail), deadline),
+            Some(Write::Append(before)) => Write::Append(append(before, tail)),
+            Some(Write::Deadline(deadline)) => {
+                self.count_read(stored)?;
+                Write::Set(append(stored.cloned().unwrap_or_default(), tail), deadline)
+            }
+        };
+        let kept = stored.filter(|_| matches!(write, Write::Append(_))).map_or(0, Bytes::len);
+        if kept + write.size() > MAX_VALUE {
+            return Err(AbortReason::TooLarge);
         }
-        Err(shared) => [&shared[..], tail].concat().into(),
+        self.write(key, write);
+        Ok(())
+    }
+
+    /// Sets the key's deadline, and returns whether the key exists.
+    fn expire(
+        &mut self,
+        key: &Bytes,
+        expiry: Expiry,
+        stored: Option<&Bytes>,
+    ) -> Result<bool, AbortReason> {
+        let Some(value) = self.value(key, stored) else { return Ok(false) };
+        let deadline = expiry.deadline(self.now);
+        let write = match self.pending_write(key) {
+            _ if deadline.is_some_and(|deadline| deadline <= self.now) => Write::Delete,
+            None | Some(Write::Deadline(_)) => Write::Deadline(deadline),
+            Some(Write::Set(..) | Write::Delete) => Write::Set(value, deadline),
+            Some(Write::Append(_)) => {
+                self.count_read(stored)?;
+                Write::Set(value, deadline)
+            }
+        };
+        self.write(key, write);
+        Ok(true)
     }
 }
 

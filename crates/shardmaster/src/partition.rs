@@ -1,5 +1,7 @@
 //! The mapping from keys to shards.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 /// The id of a shard: a subset of the keys, and the unit of migration.
@@ -30,20 +32,27 @@ impl Scheme {
     pub fn shard(self, key: &[u8], shards: u16) -> ShardId {
         let shards = u32::from(shards.max(1));
         let hash = match self {
-            Self::HashTag => crc32c::crc32c(hash_tag(key)),
+            Self::HashTag => crc32c::crc32c(hash_tag(key).map_or(key, |tag| &key[tag])),
             Self::FirstByte => u32::from(key.first().copied().unwrap_or_default()),
         };
         // The remainder fits in a `u16`, because the shard count does.
         ShardId((hash % shards) as u16)
     }
+
+    /// Returns the beginning of `key` that puts every key with that beginning into the same shard,
+    /// if there is one.
+    #[must_use]
+    pub fn deciding_prefix(self, key: &[u8]) -> Option<&[u8]> {
+        match self {
+            Self::HashTag => hash_tag(key).map(|tag| &key[..=tag.end]),
+            Self::FirstByte => key.get(..1),
+        }
+    }
 }
 
-/// Returns the key's hash tag, or the whole key if it has none.
-fn hash_tag(key: &[u8]) -> &[u8] {
-    let Some(open) = key.iter().position(|byte| *byte == b'{') else { return key };
-    let after_open = &key[open + 1..];
-    match after_open.iter().position(|byte| *byte == b'}') {
-        Some(close) if close > 0 => &after_open[..close],
-        _ => key,
-    }
+/// Returns the position of the key's hash tag, without its braces.
+fn hash_tag(key: &[u8]) -> Option<Range<usize>> {
+    let start = key.iter().position(|byte| *byte == b'{')? + 1;
+    let length = key[start..].iter().position(|byte| *byte == b'}')?;
+    (length > 0).then_some(start..start + length)
 }

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::{
     commands::{
+        backup::{self, BackupFlags},
         bench::{self, BenchFlags},
         chaos::{self, ChaosFlags},
         check::{self, CheckFlags},
@@ -18,13 +19,14 @@ use crate::{
         lock::{self, LockFlags},
         member::{self, MemberArgs},
         node::NodeArgs,
+        restore::{self, RestoreFlags},
         serve::Layer,
         shell::{self, ShellFlags},
-        snapshot::SnapshotFlags,
         start::{self, StartFlags},
         status::{self, StatusFlags},
         txn::TxnFlags,
         wal::WalFlags,
+        watch::{self, WatchFlags},
     },
     error::CliError,
     flags::{ClientFlags, Format},
@@ -90,6 +92,9 @@ pub(crate) enum CliCommand {
     /// Read or write keys. [`command`] adds [`ClientFlags`] to these commands.
     #[command(flatten)]
     KeyValue(KvCommand),
+    /// Print each change of the keys with a prefix.
+    #[command(after_help = watch::HELP)]
+    Watch(WatchFlags),
     /// Run, inspect or resolve transactions in a sharded store.
     Txn(TxnFlags),
     /// Run commands from an interactive prompt or a script.
@@ -103,9 +108,13 @@ pub(crate) enum CliCommand {
     Status(StatusFlags),
     /// Inspect a node's write-ahead log.
     Wal(WalFlags),
-    /// Save a store to a file, or restore a new one from it.
-    Snapshot(SnapshotFlags),
-    /// Check a recorded history.
+    /// Save the whole store, as it is at one moment, to a file.
+    #[command(after_help = backup::HELP)]
+    Backup(BackupFlags),
+    /// Write a backup into a new store.
+    #[command(after_help = restore::HELP)]
+    Restore(RestoreFlags),
+    /// Check a recorded history or a backup.
     #[command(after_help = check::HELP)]
     Check(CheckFlags),
     /// Measure throughput and latency.

@@ -1,19 +1,23 @@
 //! One module per command or family of commands, with its flags, implementation and help text.
 
+pub(crate) mod backup;
 pub(crate) mod bench;
 pub(crate) mod chaos;
 pub(crate) mod check;
 pub(crate) mod cluster;
 pub(crate) mod demo;
+pub(crate) mod expiry;
 pub(crate) mod kv;
 pub(crate) mod load;
 pub(crate) mod lock;
 pub(crate) mod member;
 pub(crate) mod node;
+pub(crate) mod restore;
+pub(crate) mod scan;
 pub(crate) mod serve;
 pub(crate) mod shell;
-pub(crate) mod snapshot;
 pub(crate) mod start;
 pub(crate) mod status;
 pub(crate) mod txn;
 pub(crate) mod wal;
+pub(crate) mod watch;

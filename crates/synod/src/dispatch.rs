@@ -12,10 +12,10 @@ use tokio::runtime::{Builder, Runtime};
 use crate::{
     cli::{self, Cli, CliCommand},
     commands::{
-        bench, chaos,
+        backup, bench, chaos,
         check::{self, CheckCommand},
-        cluster, demo, kv, load, lock, member, node, serve, shell, snapshot, start, status, txn,
-        wal,
+        cluster, demo, kv, load, lock, member, node, restore, serve, shell, start, status, txn,
+        wal, watch,
     },
     config,
     error::{CliError, Exit},
@@ -77,16 +77,18 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
             let client_flags = ClientFlags::from_arg_matches(flags).map_err(CliError::usage)?;
             block_on(pin!(kv::run(command, &client_flags, format)))
         }
+        CliCommand::Watch(flags) => block_on(pin!(watch::run(&flags, format))),
         CliCommand::Txn(flags) => block_on(pin!(txn::run(&flags, format))),
         CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, format))),
         CliCommand::Load(flags) => block_on(pin!(load::run(&flags, format))),
         CliCommand::Status(flags) => block_on(pin!(status::run(&flags, format))),
         CliCommand::Wal(flags) => wal::run(&flags, format),
-        CliCommand::Snapshot(flags) => block_on(pin!(snapshot::run(&flags, format))),
-        CliCommand::Check(flags) => {
-            let CheckCommand::History { file, html } = flags.command;
-            check::check_history(&file, &html, format)
-        }
+        CliCommand::Backup(flags) => block_on(pin!(backup::run(&flags, format))),
+        CliCommand::Restore(flags) => block_on(pin!(restore::run(&flags, format))),
+        CliCommand::Check(flags) => match flags.command {
+            CheckCommand::History { file, html } => check::check_history(&file, &html, format),
+            CheckCommand::Backup { file } => restore::check(&file, format),
+        },
         CliCommand::Bench(flags) => block_on(pin!(bench::run(&flags, format))),
         CliCommand::Demo(flags) => block_on(pin!(demo::run(&flags, format))),
         CliCommand::Chaos(flags) => block_on(pin!(chaos::run(&flags, format))),

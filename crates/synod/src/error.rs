@@ -2,7 +2,10 @@
 
 use std::fmt;
 
-use kvpaxos::{MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE};
+use kvpaxos::{
+    BackupError, MAX_KEY, MAX_KEYS_PER_CALL, MAX_VALUE,
+    watch::{WatchEnded, WatchError},
+};
 use net::ClientError;
 use testbed::ErrorKind;
 
@@ -155,6 +158,40 @@ impl From<ClientError> for CliError {
 impl From<shardkv::Error> for CliError {
     fn from(error: shardkv::Error) -> Self {
         from_store_error(&error)
+    }
+}
+
+impl From<BackupError> for CliError {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Refused(failure) => Self::new(Exit::Environment, failure),
+            _ => from_store_error(&error),
+        }
+    }
+}
+
+impl From<WatchEnded> for CliError {
+    fn from(ended: WatchEnded) -> Self {
+        let message = match ended {
+            WatchEnded::Compacted => {
+                "the store no longer has the changes that this watch needs: start again with \
+                 --initial, and without the old position file"
+            }
+            WatchEnded::ForeignPosition => {
+                "the position is of another store or prefix: check --addr, or start again with \
+                 --initial and without the old position file"
+            }
+        };
+        Self::new(Exit::Refused, message)
+    }
+}
+
+impl From<WatchError> for CliError {
+    fn from(error: WatchError) -> Self {
+        match error {
+            WatchError::Refused(ended) => ended.into(),
+            _ => from_store_error(&error),
+        }
     }
 }
 

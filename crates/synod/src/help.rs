@@ -11,8 +11,8 @@ const MAX_WIDTH: usize = 100;
 /// The headings of the list of commands, each with its commands.
 const GROUPS: [(&str, &str); 6] = [
     ("Run", "start serve"),
-    ("Keys", "put get delete append cas mget mset scan txn load lock shell"),
-    ("Operate", "node member cluster snapshot"),
+    ("Keys", "put get delete append cas mget mset scan expire ttl watch txn load lock shell"),
+    ("Operate", "node member cluster backup restore"),
     ("Inspect", "status wal"),
     ("Test", "demo chaos bench check"),
     ("Other", "completions version"),
@@ -108,7 +108,11 @@ fn synonym(parent: &str, word: &str) -> Option<&'static str> {
         ("synod", "list" | "ls" | "keys") => "use `synod scan`",
         ("synod", "rm") => "use `synod delete`",
         ("synod", "incr") => "use `synod txn run 'add KEY 1'`",
-        ("synod", "backup") => "use `synod scan -o json`, which `synod load` reads back",
+        ("synod", "snapshot" | "save" | "dump" | "export") => {
+            "use `synod backup`, and `synod restore` to read the file back"
+        }
+        ("synod", "persist") => "use `synod expire KEY --never`",
+        ("synod", "subscribe") => "use `synod watch`",
         ("synod", "ping" | "health" | "endpoint") | ("cluster" | "node", "status") => {
             "use `synod status`"
         }
@@ -145,7 +149,8 @@ fn advise_flag(command: &Command, word: &str) -> Option<&'static str> {
         "store" if is_client => Some("the node at --addr tells the kind of store"),
         "json" => Some("use -o json"),
         "prefix" if command.get_name() == "get" => Some("use `synod scan --prefix`"),
-        "ttl" if command.get_name() == "put" => Some("keys do not expire, only locks do"),
+        "prefix" if command.get_name() == "watch" => Some("write `synod watch PREFIX`"),
+        "ttl" if is_client => Some("`put` and `cas` take it, and `synod expire KEY 30s` sets one"),
         "layer" if has("store") => Some("use --store"),
         "seconds" if has("duration") => Some("use --duration, as in --duration 60s"),
         "addr" | "port" if has("listen") => Some("a node takes --listen HOST:PORT"),

@@ -42,6 +42,7 @@ macro_rules! eprintln {
 }
 
 mod addresses;
+mod backup_file;
 mod cli;
 mod color;
 mod commands;
@@ -49,6 +50,7 @@ mod config;
 mod data_dir;
 mod dispatch;
 mod endpoints;
+mod entries;
 mod error;
 mod flags;
 mod help;
@@ -58,6 +60,7 @@ mod local_cluster;
 mod logging;
 mod output;
 mod output_file;
+mod progress;
 mod settings;
 mod signals;
 mod store;
@@ -72,7 +75,7 @@ pub use error::{CliError, Exit};
 pub use flags::Format;
 pub use local_cluster::supervise;
 pub use output::format_ranges;
-pub use store::{Client, Connections};
+pub use store::{Client, Connections, Put};
 
 /// Compiles the README's Rust example as a doctest.
 #[cfg(doctest)]

@@ -71,7 +71,7 @@ pub(crate) fn write_in_background() -> io::Result<()> {
     Ok(())
 }
 
-/// Writes `line`, which must end with a newline. Errors are ignored.
+/// Writes `line`, which must end with a newline or a carriage return. Errors are ignored.
 pub(crate) fn write_line(line: &[u8]) {
     match &mut *lock_queue() {
         None => drop(io::stderr().write_all(line)),

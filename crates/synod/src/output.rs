@@ -3,14 +3,21 @@
 //! A closed pipe, as in `synod scan | head`, is not a failure. The print functions then return a
 //! silent error with exit code 0, which ends the command.
 
-use std::io::{self, IsTerminal, Write};
+use std::{
+    io::{self, IsTerminal, Write},
+    time::SystemTime,
+};
 
+use kvpaxos::Timestamp;
 use serde_json::Value;
 
 use crate::{
     error::{CliError, Exit},
     flags::Format,
 };
+
+/// The last time that RFC 3339 can express: the end of the year 9999.
+const MAX_PRINTABLE_TIME: Timestamp = Timestamp(253_402_300_799_999_999);
 
 /// Returns the requested format. The default is a table on a terminal, otherwise plain text.
 #[must_use]
@@ -43,6 +50,16 @@ pub fn format_ranges(numbers: impl IntoIterator<Item = u16>) -> String {
         _ => run[0].to_string(),
     });
     Vec::from_iter(ranges).join(",")
+}
+
+/// Converts a time for `humantime`, which cannot format one after [`MAX_PRINTABLE_TIME`].
+pub(crate) fn printable_time(time: Timestamp) -> SystemTime {
+    time.min(MAX_PRINTABLE_TIME).into()
+}
+
+/// Formats a time by RFC 3339, in UTC and with microseconds.
+pub(crate) fn format_time(time: Timestamp) -> String {
+    humantime::format_rfc3339_micros(printable_time(time)).to_string()
 }
 
 /// Prints `object`, `plain` or `table`, depending on `format`. An empty string prints no line.

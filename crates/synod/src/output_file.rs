@@ -6,7 +6,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Write},
+    io::{self, IsTerminal, Write},
     os::{
         fd::AsFd,
         unix::fs::{FileTypeExt, MetadataExt},
@@ -59,11 +59,11 @@ impl OutputFile {
         matches!(self.target, Target::Stdout)
     }
 
-    /// Returns a directory for temporary data of the same size as the output.
-    pub(crate) fn scratch_dir(&self) -> PathBuf {
+    pub(crate) fn is_terminal(&self) -> bool {
         match &self.target {
-            Target::Regular(path) => parent_dir(path).to_owned(),
-            Target::Stdout | Target::Stream(_) => std::env::temp_dir(),
+            Target::Stdout => io::stdout().is_terminal(),
+            Target::Stream(file) => file.is_terminal(),
+            Target::Regular(_) => false,
         }
     }
 
@@ -72,21 +72,75 @@ impl OutputFile {
         &self,
         contents: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<(), CliError> {
-        let write = || match &self.target {
-            Target::Stdout => contents(&mut io::stdout()).and_then(|()| io::stdout().flush()),
-            Target::Stream(file) => contents(&mut &*file),
+        let mut draft = self.begin()?;
+        contents(&mut draft).map_err(|error| self.error(&error))?;
+        draft.finish()
+    }
+
+    /// Begins an output that is written in parts.
+    pub(crate) fn begin(&self) -> Result<Draft<'_>, CliError> {
+        let sink = match &self.target {
+            Target::Stdout => Sink::Direct(Box::new(io::stdout())),
+            Target::Stream(file) => Sink::Direct(Box::new(file)),
             Target::Regular(path) => {
-                let mut temporary = NamedTempFile::new_in(parent_dir(path))?;
-                contents(temporary.as_file_mut())?;
+                let temporary = NamedTempFile::new_in(parent_dir(path));
+                Sink::Temporary(temporary.map_err(|error| self.error(&error))?, path)
+            }
+        };
+        Ok(Draft { file: self, sink })
+    }
+
+    /// Converts the error of a write to a [`Draft`].
+    pub(crate) fn error(&self, error: &io::Error) -> CliError {
+        write_error(&self.name, error)
+    }
+}
+
+/// An output that is being written. Dropping it leaves a regular file as it was.
+pub(crate) struct Draft<'a> {
+    file: &'a OutputFile,
+    sink: Sink<'a>,
+}
+
+enum Sink<'a> {
+    Direct(Box<dyn Write + 'a>),
+    /// A temporary file, and its final path.
+    Temporary(NamedTempFile, &'a Path),
+}
+
+impl Draft<'_> {
+    /// Completes the output. A regular file is synced and gets its name.
+    pub(crate) fn finish(self) -> Result<(), CliError> {
+        let Self { file, sink } = self;
+        let finish = || match sink {
+            Sink::Direct(mut output) => output.flush(),
+            Sink::Temporary(temporary, path) => {
                 temporary.as_file().sync_all()?;
-                match self.can_replace {
+                match file.can_replace {
                     true => temporary.persist(path)?,
                     false => temporary.persist_noclobber(path)?,
                 };
                 File::open(parent_dir(path))?.sync_all()
             }
         };
-        write().map_err(|error| write_error(&self.name, &error))
+        finish().map_err(|error| file.error(&error))
+    }
+
+    fn output(&mut self) -> &mut dyn Write {
+        match &mut self.sink {
+            Sink::Direct(output) => output,
+            Sink::Temporary(temporary, _) => temporary.as_file_mut(),
+        }
+    }
+}
+
+impl Write for Draft<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.output().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.output().flush()
     }
 }
 

@@ -1,17 +1,41 @@
-//! What every server process does: it says where it listens, and stops on a signal.
+//! Stopping on a signal, for servers and for commands that clean up. A server also says where it
+//! listens.
 
-use std::io;
+use std::{io, time::Duration};
 
 use rustix::process::Signal as Number;
 use serde_json::json;
 use tokio::{
     runtime::Builder,
     signal::unix::{Signal, SignalKind, signal},
+    sync::oneshot,
 };
 
 use crate::{error::Exit, flags::Format, output};
 
-/// The signal handlers of a server.
+/// The time that a client command has to clean up after a signal.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Takes over SIGTERM and SIGINT for a client command, and returns a future of the exit code.
+///
+/// The command may be blocked on a pipe that nothing reads, so another thread receives the signal.
+/// It ends the process after [`CLEANUP_TIMEOUT`], or at a second signal.
+pub(crate) fn interruption() -> io::Result<impl Future<Output = Exit>> {
+    let mut signals = Signals::install(None)?;
+    let (sender, receiver) = oneshot::channel();
+    std::thread::Builder::new().spawn(move || {
+        let Ok(runtime) = Builder::new_current_thread().enable_all().build() else { return };
+        runtime.block_on(async {
+            let exit = signals.next().await;
+            let _ = sender.send(exit);
+            let _ = tokio::time::timeout(CLEANUP_TIMEOUT, signals.next()).await;
+            std::process::exit(exit as i32);
+        });
+    })?;
+    Ok(async { receiver.await.unwrap_or(Exit::Environment) })
+}
+
+/// The signal handlers of a process.
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,

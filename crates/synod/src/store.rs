@@ -4,11 +4,13 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use kvpaxos::{Cursor, Expect, Projection, ScanEntry, Version};
+use kvpaxos::{
+    BackupSummary, Entry, Expect, Expiry, KeyRange, Projection, Scan, Timestamp, Version,
+    watch::{Position, Watch},
+};
 use net::{Addr, Network, TcpNetwork};
 use paxosrsm::Codec;
-use protocol::NodeId;
-use shardkv::ShardId;
+use protocol::{ClusterId, NodeId};
 use txn2pc::{MiniTransaction, Op, OpResult};
 
 use crate::{
@@ -26,6 +28,11 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 const DELETE_BATCH_KEYS: usize = 100_000;
 /// The number of clients that delete a batch concurrently.
 const DELETE_CLIENTS: usize = 32;
+
+/// A key, its value, and its deadline if it expires.
+pub type Put = (Bytes, Bytes, Option<Timestamp>);
+/// Receives the keys of a scan, page by page.
+type OnPage<'a> = &'a mut dyn FnMut(Vec<(Bytes, Entry)>) -> Result<(), CliError>;
 
 /// What a command needs at `--addr`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -219,6 +226,16 @@ impl From<testbed::Connections> for Connections {
 }
 
 impl Connections {
+    /// Returns the id of the cluster, or 0 if no node has answered yet or the store is
+    /// primary/backup.
+    pub(crate) fn cluster(&self) -> ClusterId {
+        match self {
+            Self::Kv(connections) => connections.cluster().unwrap_or_default(),
+            Self::Shard(connections) => connections.master().cluster().unwrap_or_default(),
+            Self::Pb(_) => ClusterId::default(),
+        }
+    }
+
     /// Deletes the keys that begin with `prefix`, not atomically, and returns the count.
     pub(crate) async fn delete_prefix(
         &self,
@@ -234,21 +251,24 @@ impl Connections {
         };
         let seeds = (u64::from(std::process::id())..).take(DELETE_CLIENTS);
         let mut clients = Vec::from_iter(seeds.map(|seed| Client::new(self, seed, timeout)));
+        let mut range = KeyRange::prefix(prefix);
         let mut deleted = 0;
         loop {
             let mut keys = Vec::new();
-            let mut collect = |page: Vec<ScanEntry>| {
-                keys.extend(page.into_iter().map(|entry| entry.key));
-                Ok(keys.len() < DELETE_BATCH_KEYS)
+            let mut collect = |page: Vec<(Bytes, Entry)>| {
+                keys.extend(page.into_iter().map(|(key, _)| key));
+                Ok(())
             };
-            let scanned = clients[0].scan(prefix.clone(), Projection::Keys, &mut collect).await;
-            scanned.map_err(|error| if deleted == 0 { error } else { incomplete(error) })?;
+            let (limit, projection) = (DELETE_BATCH_KEYS, Projection::Keys);
+            let scan = Scan { range: range.clone(), limit, projection };
+            let next = clients[0].scan(scan, &mut collect).await;
+            let next =
+                next.map_err(|error| if deleted == 0 { error } else { incomplete(error) })?;
             let shares = keys.chunks(keys.len() / DELETE_CLIENTS + 1).zip(&mut clients);
             let counts = try_join_all(shares.map(|(keys, client)| client.delete_each(keys))).await;
             deleted += counts.map_err(incomplete)?.iter().sum::<u64>();
-            if keys.len() < DELETE_BATCH_KEYS {
-                return Ok(deleted);
-            }
+            let Some(next) = next else { return Ok(deleted) };
+            range.start = next;
         }
     }
 }
@@ -289,7 +309,7 @@ impl Client {
         }
     }
 
-    /// Sets a key if it matches `expect`.
+    /// Sets a key if it matches `expect`. With a `ttl`, the key expires after that time.
     ///
     /// The inner result holds the new version, or the current one if the comparison failed.
     pub async fn cas(
@@ -297,11 +317,18 @@ impl Client {
         key: Bytes,
         expect: Expect,
         value: Bytes,
+        ttl: Option<Duration>,
     ) -> Result<Result<Version, Option<Version>>, CliError> {
-        Ok(match self {
-            Self::Kv(client) => client.cas(key, expect, value).await?,
-            Self::Shard(client) => client.store().cas(key, expect, value).await?,
-            Self::Pb(_) => return Err(unsupported_by_pb("cas")),
+        Ok(match (self, ttl.map(Expiry::In)) {
+            (Self::Kv(client), None) => client.cas(key, expect, value).await?,
+            (Self::Kv(client), Some(expiry)) => {
+                client.cas_expiring(key, expect, value, expiry).await?
+            }
+            (Self::Shard(client), None) => client.store().cas(key, expect, value).await?,
+            (Self::Shard(client), Some(expiry)) => {
+                client.store().cas_expiring(key, expect, value, expiry).await?
+            }
+            (Self::Pb(_), _) => return Err(unsupported_by_pb("cas")),
         })
     }
 
@@ -349,30 +376,27 @@ impl Client {
         })
     }
 
-    /// Sets several keys, not atomically: after an error, some may be set. The pairs must fit into
-    /// one command.
-    pub async fn put_batch(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), CliError> {
-        if let Self::Pb(client) = self {
-            for (key, value) in pairs {
-                client.put(key, value).await?;
+    /// Sets several keys, not atomically: after an error, some may be set. They must fit into one
+    /// command, in which a deadline counts as a second operation on its key.
+    pub async fn put_batch(&mut self, puts: Vec<Put>) -> Result<(), CliError> {
+        let has_deadline = puts.iter().any(|(.., deadline)| deadline.is_some());
+        match self {
+            Self::Kv(client) if has_deadline => {
+                let expiring = |(key, value, deadline): Put| {
+                    (key, value, deadline.map_or(Expiry::Never, Expiry::At))
+                };
+                client.put_many_expiring(puts.into_iter().map(expiring).collect()).await?;
             }
-            return Ok(());
-        }
-        let Self::Shard(client) = self else { return self.put_many(pairs).await.map(drop) };
-        let map = match client.store().map() {
-            Some(map) => map,
-            None => client.store().latest_map().await?.into(),
-        };
-        // Split the pairs by group, then by shard: a transaction within one group needs no
-        // two-phase commit. With a stale map the writes are slower but still correct.
-        let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
-        for pair in pairs {
-            let shard = map.shard_of(&pair.0);
-            groups.entry(map.owner(shard)).or_default().entry(shard).or_default().push(pair);
-        }
-        for shards in groups.into_values() {
-            for part in Vec::from_iter(shards.into_values()).chunks(shardkv::MAX_PARTICIPANTS) {
-                self.put_many(part.concat()).await?;
+            Self::Kv(client) => {
+                let pairs = puts.into_iter().map(|(key, value, _)| (key, value));
+                client.put_many(pairs.collect()).await?;
+            }
+            Self::Shard(client) => put_by_group(client, puts).await?,
+            Self::Pb(_) if has_deadline => return Err(unsupported_by_pb("expiry")),
+            Self::Pb(client) => {
+                for (key, value, _) in puts {
+                    client.put(key, value).await?;
+                }
             }
         }
         Ok(())
@@ -386,44 +410,90 @@ impl Client {
         }
     }
 
-    /// Passes the keys that begin with `prefix` to `on_page`, for as long as it returns `true`.
+    /// Passes the first `scan.limit` keys of a range to `on_page`, in byte order. Returns the key
+    /// at which to continue, or `None` if the range is complete.
     pub(crate) async fn scan(
         &mut self,
-        prefix: Bytes,
-        projection: Projection,
-        on_page: &mut dyn FnMut(Vec<ScanEntry>) -> Result<bool, CliError>,
-    ) -> Result<(), CliError> {
-        match self {
-            Self::Kv(client) => {
-                let mut next = Some(Cursor::START);
-                while let Some(from) = next {
-                    let page = client.scan(prefix.clone(), from, projection).await?;
-                    next = if on_page(page.entries)? { page.next } else { None };
-                }
-            }
-            Self::Shard(client) => {
-                let entry = |(key, read): (Bytes, shardkv::ReadResult)| {
-                    let value = read.value.filter(|_| projection == Projection::Values);
-                    ScanEntry { key, version: read.version, value }
-                };
-                let store = client.store();
-                let mut shard = 0;
-                let mut from = None;
-                let shards = store.latest_map().await?.assignments.len();
-                while usize::from(shard) < shards {
-                    let (found, next) = store.scan(ShardId(shard), prefix.clone(), from).await?;
-                    if !on_page(found.into_iter().map(entry).collect())? {
-                        break;
-                    }
-                    if next.is_none() {
-                        shard += 1;
-                    }
-                    from = next;
-                }
-            }
-            Self::Pb(_) => return Err(unsupported_by_pb("scan")),
+        mut scan: Scan,
+        on_page: OnPage<'_>,
+    ) -> Result<Option<Bytes>, CliError> {
+        while scan.limit > 0 {
+            let page = match self {
+                Self::Kv(client) => client.scan(scan.clone()).await?,
+                Self::Shard(client) => client.store().scan(scan.clone()).await?,
+                Self::Pb(_) => return Err(unsupported_by_pb("listing or expiry")),
+            };
+            scan.limit = scan.limit.saturating_sub(page.entries.len());
+            on_page(page.entries)?;
+            let Some(next) = page.next else { return Ok(None) };
+            scan.range.start = next;
         }
-        Ok(())
+        Ok(Some(scan.range.start))
+    }
+
+    /// Returns the version and deadline of the first key in `range`, with an empty value.
+    pub(crate) async fn first_entry(&mut self, range: KeyRange) -> Result<Option<Entry>, CliError> {
+        let mut found = Vec::new();
+        let mut collect = |page| {
+            found.extend(page);
+            Ok(())
+        };
+        self.scan(Scan { range, limit: 1, projection: Projection::Keys }, &mut collect).await?;
+        Ok(found.pop().map(|(_, entry)| entry))
+    }
+
+    /// Sets a key that expires after `ttl`, and returns its new version.
+    pub(crate) async fn put_expiring(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        ttl: Duration,
+    ) -> Result<Version, CliError> {
+        Ok(match self {
+            Self::Kv(client) => client.put_expiring(key, value, Expiry::In(ttl)).await?,
+            Self::Shard(client) => client.store().put_expiring(key, value, Expiry::In(ttl)).await?,
+            Self::Pb(_) => return Err(unsupported_by_pb("expiry")),
+        })
+    }
+
+    /// Sets or removes the deadline of a key. Returns whether the key existed.
+    pub(crate) async fn expire(&mut self, key: Bytes, expiry: Expiry) -> Result<bool, CliError> {
+        Ok(match self {
+            Self::Kv(client) => client.expire(key, expiry).await?,
+            Self::Shard(client) => client.store().expire(key, expiry).await?,
+            Self::Pb(_) => return Err(unsupported_by_pb("expiry")),
+        })
+    }
+
+    /// Watches `range` from now on, or from the `saved` position.
+    pub(crate) async fn watch(
+        &mut self,
+        range: KeyRange,
+        saved: Option<Position>,
+    ) -> Result<Watch, CliError> {
+        Ok(match self {
+            Self::Kv(client) => client.watch(range, saved).await?,
+            Self::Shard(client) => client.store().watch(range, saved).await?,
+            Self::Pb(_) => return Err(unsupported_by_pb("watch")),
+        })
+    }
+
+    /// Begins a backup.
+    pub(crate) async fn backup(&mut self) -> Result<Backup<'_>, CliError> {
+        Ok(match self {
+            Self::Kv(client) => Backup::Kv(client.backup().await?),
+            Self::Shard(client) => Backup::Shard(Box::new(client.store().backup().await?)),
+            Self::Pb(_) => return Err(unsupported_by_pb("backup")),
+        })
+    }
+
+    /// Makes all later versions higher than `clock`.
+    pub(crate) async fn skip_versions(&mut self, clock: Version) -> Result<(), CliError> {
+        match self {
+            Self::Kv(client) => Ok(client.skip_versions(clock).await?),
+            Self::Shard(client) => Ok(client.store().skip_versions(clock).await?),
+            Self::Pb(_) => Err(unsupported_by_pb("restore")),
+        }
     }
 
     /// Returns the value of a key, and its version if the store has versions.
@@ -472,6 +542,51 @@ impl Client {
             Self::Kv(client) => client.delete(key).await?,
             Self::Pb(client) => client.delete(key).await?,
             Self::Shard(client) => client.store().delete(key).await?,
+        })
+    }
+}
+
+/// Writes `puts` by transactions that each stay within one group, and so need no two-phase commit.
+/// With a stale map the writes are slower but still correct.
+async fn put_by_group(client: &txn2pc::Client, puts: Vec<Put>) -> Result<(), CliError> {
+    let map = match client.store().map() {
+        Some(map) => map,
+        None => client.store().latest_map().await?.into(),
+    };
+    let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
+    for (key, value, deadline) in puts {
+        let shard = map.shard_of(&key);
+        let ops = groups.entry(map.owner(shard)).or_default().entry(shard).or_default();
+        ops.push((key.clone(), Op::Put(value)));
+        ops.extend(deadline.map(|deadline| (key, Op::Expire(Expiry::At(deadline)))));
+    }
+    for shards in groups.into_values() {
+        for part in Vec::from_iter(shards.into_values()).chunks(shardkv::MAX_PARTICIPANTS) {
+            client.txn(MiniTransaction { compares: Vec::new(), ops: part.concat() }).await?;
+        }
+    }
+    Ok(())
+}
+
+/// A store at one moment, which is downloaded page by page.
+pub(crate) enum Backup<'a> {
+    Kv(kvpaxos::Backup<'a>),
+    Shard(Box<shardkv::Backup>),
+}
+
+impl Backup<'_> {
+    pub(crate) fn summary(&self) -> BackupSummary {
+        match self {
+            Self::Kv(backup) => backup.summary(),
+            Self::Shard(backup) => backup.summary(),
+        }
+    }
+
+    /// Returns the next keys, or `None` after the last.
+    pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, Entry)>>, CliError> {
+        Ok(match self {
+            Self::Kv(backup) => backup.next_page().await?,
+            Self::Shard(backup) => backup.next_page().await?,
         })
     }
 }

@@ -192,6 +192,7 @@ impl Bank {
             let start = client.store().txn_start().timestamp.into();
             let participants = participants.clone();
             let prepare = Command::Participant(ParticipantCommand::Prepare {
+                leader_time: None,
                 id,
                 first_incomplete,
                 body,

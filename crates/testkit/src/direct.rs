@@ -17,7 +17,7 @@ use shardmaster::{
 };
 
 pub use migration::pending_migrations;
-pub use routing::{deliver, shards_of, value};
+pub use routing::{deliver, deliver_backup, shards_of, value};
 
 /// The identity of every group, unless a test replaces one. A new migrator has it too.
 pub const IDENTITY: GroupIdentity = GroupIdentity(0);

@@ -98,10 +98,12 @@ impl Coordinator {
     fn prepare(&mut self, shards: &[ShardId], by_owner: GroupByOwner<'_>) -> Vec<OutgoingRequest> {
         let mut requests = Vec::new();
         for group_shards in by_owner(shards) {
+            let body = self.body_for(&group_shards);
             let command = Command::Participant(ParticipantCommand::Prepare {
+                leader_time: body.time_placeholder(),
                 id: self.id,
                 first_incomplete: self.id.seq,
-                body: self.body_for(&group_shards),
+                body,
                 participants: self.participants.clone(),
                 start: self.start,
             });
@@ -323,7 +325,13 @@ impl RequestDriver for Coordinator {
             return self.prepare(&self.participants.clone(), by_owner);
         }
         let (id, first_incomplete, body) = (self.id, self.id.seq, self.body.clone());
-        let exec = Command::Exec { id, first_incomplete, body, start: self.start };
+        let exec = Command::Exec {
+            leader_time: body.time_placeholder(),
+            id,
+            first_incomplete,
+            body,
+            start: self.start,
+        };
         let request = ShardRequest::Command(self.participants.clone(), exec);
         vec![self.pending.issue(Purpose::Exec, Duration::ZERO, request)]
     }

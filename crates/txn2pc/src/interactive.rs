@@ -10,14 +10,15 @@ mod locking;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard},
+    time::SystemTime,
 };
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use shardkv::{
-    AbortReason, Compare, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, Query, QueryResult,
-    ReadResult, ShardId, ShardReply, ShardRequest, Token, TxnId, TxnStart, Version, deadline_after,
-    plan,
+    AbortReason, Compare, Expiry, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, Query,
+    QueryResult, ReadResult, ShardId, ShardReply, ShardRequest, StoredValue, Token, TxnId,
+    TxnStart, Version, deadline_after, plan,
 };
 use tokio::time::Instant;
 
@@ -257,8 +258,8 @@ impl Txn {
         let mut ops = own_ops;
         ops.push((key, Op::Get));
         let body = MiniTransaction { compares: Vec::new(), ops };
-        let lookup = |_: &Bytes| (read.value.as_ref(), read.version);
-        let planned = plan(&body, lookup).map_err(Error::Aborted)?;
+        let stored = StoredValue { value: read.value.as_ref(), ..StoredValue::default() };
+        let planned = plan(&body, SystemTime::now().into(), |_| stored).map_err(Error::Aborted)?;
         Ok(match planned.results.last() {
             Some(OpResult::Read(read)) => read.value.clone(),
             _ => None,
@@ -293,6 +294,12 @@ impl Txn {
     /// `min..=max` aborts the transaction.
     pub fn add(&self, key: impl Into<Bytes>, delta: i64, (min, max): (i64, i64)) {
         self.buffer(key, Op::Add { delta, min, max });
+    }
+
+    /// Sets or removes the deadline of `key` at commit, if the key exists. Call it after
+    /// [`put`](Self::put), which removes the deadline.
+    pub fn expire(&self, key: impl Into<Bytes>, expiry: Expiry) {
+        self.buffer(key, Op::Expire(expiry));
     }
 
     /// Stores a fencing token at `key` at commit. The transaction aborts if the key holds a larger

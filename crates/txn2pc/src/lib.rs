@@ -63,7 +63,7 @@ pub use message::{
 pub use recovery::{RecoveryManager, Resolver};
 pub use server::RecoveryRunner;
 pub use shardkv::{
-    AbortReason, Compare, Connections, MiniTransaction, Op, OpResult, ReadResult, ShardId,
+    AbortReason, Compare, Connections, Expiry, MiniTransaction, Op, OpResult, ReadResult, ShardId,
     StartTimestamp, Token, TxnId, Version,
 };
 pub use snapshot_read::{SnapshotRead, SnapshotReadResult};

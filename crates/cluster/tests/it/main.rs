@@ -17,3 +17,12 @@ mod whole_store;
 
 // A node on a real disk and port
 mod embedded;
+
+// The example
+#[path = "../../examples/discovery.rs"]
+mod discovery;
+
+#[test]
+fn discovery_example_runs() {
+    discovery::main().unwrap();
+}

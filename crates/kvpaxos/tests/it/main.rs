@@ -16,6 +16,11 @@ mod multi_key_client;
 mod shutdown;
 mod validation;
 
+// Expiry, watches and backups
+mod backup;
+mod expiry;
+mod watch;
+
 // Simulated scenarios
 mod scenarios;
 

@@ -1,11 +1,11 @@
 //! Multi-key operations and scans on the state machine.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvpaxos::{
-    Command, Cursor, Expect, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES, MAX_SCAN_BYTES, MAX_SCAN_KEYS,
-    MAX_VALUE, Page, Projection, Query, QueryResult, Response, Store, Version,
+    Command, Expect, KeyRange, MAX_KEYS_PER_CALL, MAX_PAGE_BYTES, MAX_PAGE_KEYS, MAX_RESULT_BYTES,
+    MAX_VALUE, Page, Projection, Query, QueryResult, Response, Scan, Store, Version,
 };
 use paxosrsm::StateMachine;
 use protocol::Rng;
@@ -16,8 +16,8 @@ fn get_many(store: &Store, keys: &[&str]) -> QueryResult {
     store.query(Query::GetMany(keys.iter().copied().map(b).collect()))
 }
 
-fn scan(store: &Store, prefix: &str, cursor: Cursor, projection: Projection) -> Page {
-    match store.query(Query::Scan { prefix: b(prefix), cursor, projection }) {
+fn scan(store: &Store, scan: Scan) -> Page {
+    match store.query(Query::Scan(scan)) {
         QueryResult::Page(page) => page,
         other => panic!("expected a page, got {other:?}"),
     }
@@ -25,9 +25,13 @@ fn scan(store: &Store, prefix: &str, cursor: Cursor, projection: Projection) -> 
 
 /// Returns the number of entries in each page of a whole scan.
 fn page_sizes(store: &Store, prefix: &str, projection: Projection) -> Vec<usize> {
-    let page_at = |cursor| scan(store, prefix, cursor, projection);
-    let pages = std::iter::successors(Some(page_at(Cursor::START)), |page| page.next.map(page_at));
-    pages.take(store.len() + 1).map(|page| page.entries.len()).collect()
+    let page_at = |start| {
+        let range = KeyRange { start, ..KeyRange::prefix(b(prefix)) };
+        scan(store, Scan { projection, ..Scan::new(range) })
+    };
+    let pages =
+        std::iter::successors(Some(page_at(b(prefix))), |page| page.next.clone().map(page_at));
+    pages.take(store.table().len() + 1).map(|page| page.entries.len()).collect()
 }
 
 #[test]
@@ -50,7 +54,7 @@ fn invalid_put_many_writes_nothing() {
     let command = Command::PutMany(vec![(b("a"), b("1")), (b("b"), large)]);
     assert_eq!(store.apply(command), Response::TooLarge);
     assert_eq!(store.apply(Command::PutMany(Vec::new())), Response::TooLarge);
-    assert!(store.is_empty());
+    assert!(store.table().is_empty());
     assert_eq!(store.apply(Command::Put(b("a"), b("1"))), Response::Written(Version(1)));
 }
 
@@ -72,26 +76,26 @@ fn get_many_result_size_is_limited() {
 #[test]
 fn scan_page_is_bounded_in_keys_and_bytes() {
     let mut store = Store::default();
-    let batches = 3 * MAX_SCAN_KEYS / MAX_KEYS_PER_CALL;
+    let batches = 3 * MAX_PAGE_KEYS / MAX_KEYS_PER_CALL;
     for batch in 0..batches {
         let pair = |n: usize| (b(&format!("{}{batch}.{n}", ["x", "y"][n % 2])), b("v"));
         store.apply(Command::PutMany((0..MAX_KEYS_PER_CALL).map(pair).collect()));
     }
-    assert_eq!(page_sizes(&store, "", Projection::Keys), [MAX_SCAN_KEYS; 3]);
-    let page = scan(&store, "", Cursor::START, Projection::Keys);
-    assert!(page.entries.iter().all(|entry| entry.value.is_none()));
-    // Keys without the prefix count toward the limit too.
-    let sizes = page_sizes(&store, "x", Projection::Keys);
-    assert_eq!((sizes.len(), sizes.iter().sum::<usize>()), (3, 3 * MAX_SCAN_KEYS / 2));
-    assert_eq!(page_sizes(&store, "z", Projection::Keys), [0; 3]);
-    // A client may send any cursor.
-    for cursor in [0, 1, u64::MAX - 1].map(Cursor) {
-        assert!(scan(&store, "", cursor, Projection::Keys).entries.len() <= MAX_SCAN_KEYS);
+    assert_eq!(page_sizes(&store, "", Projection::Keys), [MAX_PAGE_KEYS; 3]);
+    // Keys without the prefix do not count toward the limit.
+    assert_eq!(page_sizes(&store, "y", Projection::Keys), [MAX_PAGE_KEYS, MAX_PAGE_KEYS / 2]);
+    assert_eq!(page_sizes(&store, "z", Projection::Keys), [0]);
+    // A client may send any limit.
+    for (limit, size) in [(0, 1), (7, 7), (MAX_PAGE_KEYS + 1, MAX_PAGE_KEYS)] {
+        let (range, projection) = (KeyRange::default(), Projection::Keys);
+        let page = scan(&store, Scan { range, limit, projection });
+        assert_eq!(page.entries.len(), size);
+        assert!(page.entries.iter().all(|(_, entry)| entry.value.is_empty()));
     }
     // The page ends with the value that reaches the byte limit.
     let mut store = Store::default();
     for n in 0..4 {
-        store.apply(Command::Put(b(&format!("l{n}")), Bytes::from(vec![0; MAX_SCAN_BYTES / 2])));
+        store.apply(Command::Put(b(&format!("l{n}")), Bytes::from(vec![0; MAX_PAGE_BYTES / 2])));
     }
     assert_eq!(page_sizes(&store, "l", Projection::Values), [2, 2]);
     assert_eq!(page_sizes(&store, "l", Projection::Keys), [4]);
@@ -106,13 +110,13 @@ fn apply_random_command(
 ) {
     let key = |rng: &mut Rng| b(&format!("k{}", rng.below(key_count)));
     let mut value = rng.next_u64().to_string().into_bytes();
-    value.resize(4000, b'.'); // A few hundred of these values fill a page.
+    value.resize(4000, b'.'); // A few dozen of these values fill a page.
     let value = Bytes::from(value);
     let target = key(rng);
     match rng.below(8) {
         0 | 1 => {
             let response = store.apply(Command::Delete(target.clone()));
-            assert_eq!(response, Response::Deleted(model.remove(&target).is_some()));
+            assert_eq!(response, Response::Existed(model.remove(&target).is_some()));
         }
         2 => {
             let response = store.apply(Command::Cas(target.clone(), Expect::Absent, value.clone()));
@@ -135,7 +139,7 @@ fn apply_random_command(
 /// Between pages, other keys are created and deleted, and the store may be restored from a
 /// snapshot.
 #[test]
-fn scan_returns_every_key_present_throughout() {
+fn scan_returns_every_key_once_in_byte_order() {
     let (mut deleted, mut pages) = (0, 0);
     let runs = sim::seeds(10, |seed| {
         let mut rng = Rng::new(seed);
@@ -144,32 +148,26 @@ fn scan_returns_every_key_present_throughout() {
         for _ in 0..key_count {
             apply_random_command(&mut store, &mut model, &mut rng, key_count);
         }
-        let mut always_present: BTreeSet<Bytes> = model.keys().cloned().collect();
-        let mut found = BTreeSet::new();
-        let (mut next, mut cursors) = (Some(Cursor::START), BTreeSet::new());
-        while let Some(cursor) = next {
-            let page = scan(&store, "k", cursor, Projection::Values);
-            for entry in page.entries {
-                assert_eq!(model.get(&entry.key), entry.value.as_ref(), "wrong value");
-                found.insert(entry.key);
-            }
+        let mut next = Some(b("k"));
+        while let Some(start) = next {
+            deleted += usize::from(start != "k" && !model.contains_key(&start));
+            let range = KeyRange { start: start.clone(), ..KeyRange::prefix("k") };
+            let page = scan(&store, Scan::new(range));
+            assert!(page.next.as_ref().is_none_or(|next| *next > start), "the cursor must advance");
+            // The pages divide the range among them, and each holds exactly the keys of its part.
+            let part = KeyRange { start, end: page.next.clone() };
+            let found = page.entries.iter().map(|(key, entry)| (key, &entry.value));
+            assert!(found.eq(model.iter().filter(|(key, _)| part.contains(key))), "in {part:?}");
             pages += 1;
-            assert!(cursors.insert(cursor), "the cursor must advance");
             next = page.next;
             for _ in 0..rng.below(300) {
                 apply_random_command(&mut store, &mut model, &mut rng, key_count);
-                always_present.retain(|key| model.contains_key(key));
-            }
-            if next.is_some() {
-                deleted += found.iter().filter(|key| !model.contains_key(*key)).count();
             }
             if rng.chance(300) {
                 store = Store::restore(&Bytes::from(store.snapshot().into_bytes()))
                     .expect("a valid snapshot");
             }
         }
-        let missed: Vec<_> = always_present.difference(&found).collect();
-        assert!(missed.is_empty(), "the scan missed {missed:?}");
         let expected: BTreeMap<_, _> = model.iter().collect();
         let snapshot = Bytes::from(store.snapshot().into_bytes());
         let restored = Store::restore(&snapshot).expect("a valid snapshot");
@@ -178,15 +176,11 @@ fn scan_returns_every_key_present_throughout() {
                 .iter()
                 .all(|(key, value)| restored.get(key).is_some_and(|entry| entry.0 == *value))
         );
-        assert_eq!(
-            restored.snapshot().into_bytes(),
-            snapshot,
-            "a restore keeps the order of the keys"
-        );
+        assert_eq!(restored.snapshot().into_bytes(), snapshot, "a restore changes nothing");
     });
     let is_varied = pages > 2 * runs.len() && deleted > 0;
     assert!(
         is_varied || sim::is_replay(),
-        "weak coverage: {pages} pages, {deleted} keys deleted behind the cursor"
+        "weak coverage: {pages} pages, {deleted} cursors whose key was deleted"
     );
 }

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use kvpaxos::{Client, Cursor, Error, MAX_KEYS_PER_CALL, MAX_RESULT_BYTES, MAX_VALUE, Projection};
+use kvpaxos::{
+    Client, Error, KeyRange, MAX_KEYS_PER_CALL, MAX_PAGE_BYTES, MAX_RESULT_BYTES, MAX_VALUE, Scan,
+};
 
 use crate::{b, harness::in_memory};
 
@@ -65,23 +67,24 @@ async fn scan_continues_after_leader_change() {
     for n in 0..30 {
         let key = b(&format!("k{n}"));
         // Four of these values fill a page.
-        client.put(key.clone(), Bytes::from(vec![0; 300_000])).await.expect("put");
+        client.put(key.clone(), Bytes::from(vec![0; MAX_PAGE_BYTES / 4])).await.expect("put");
         expected.insert(key);
     }
-    let (mut found, mut next, mut pages) = (BTreeSet::new(), Some(Cursor::START), 0);
-    while let Some(cursor) = next {
-        let page = client.scan(b("k"), cursor, Projection::Values).await.expect("a page");
-        found.extend(page.entries.into_iter().map(|entry| entry.key));
+    let (mut found, mut next, mut pages) = (Vec::new(), Some(b("k")), 0);
+    while let Some(start) = next {
+        let range = KeyRange { start, ..KeyRange::prefix("k") };
+        let page = client.scan(Scan::new(range)).await.expect("a page");
+        found.extend(page.entries.into_iter().map(|(key, _)| key));
         next = page.next;
         pages += 1;
         if pages == 3 {
             let leader = cluster.kv_leader().await;
             cluster.stop(leader).await;
-            let deleted = b("k0");
+            let deleted = next.clone().expect("the first key of the next page");
             client.delete(deleted.clone()).await.expect("a majority is left");
             expected.remove(&deleted);
         }
     }
     assert!(pages >= 7, "{pages} pages");
-    assert!(found.is_superset(&expected), "{found:?}");
+    assert_eq!(found, Vec::from_iter(expected));
 }

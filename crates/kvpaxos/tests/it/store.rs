@@ -32,10 +32,10 @@ fn get_reflects_put_append_and_delete() {
     assert_eq!(store.query(Query::Get(b("new"))), QueryResult::One(Some((b("c"), Version(3)))));
     assert_eq!(put(&mut store, "k", "xy"), written(4));
     assert_eq!(store.query(Query::Get(b("k"))), QueryResult::One(Some((b("xy"), Version(4)))));
-    assert_eq!(store.apply(Command::Delete(b("k"))), Response::Deleted(true));
-    assert_eq!(store.apply(Command::Delete(b("k"))), Response::Deleted(false));
+    assert_eq!(store.apply(Command::Delete(b("k"))), Response::Existed(true));
+    assert_eq!(store.apply(Command::Delete(b("k"))), Response::Existed(false));
     assert_eq!(store.query(Query::Get(b("k"))), QueryResult::One(None));
-    assert_eq!(store.len(), 1);
+    assert_eq!(store.table().len(), 1);
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn overwrite_leaves_earlier_reads_and_snapshots_intact() {
     put(&mut store, "k", "four4444");
     assert_eq!(read, "one");
     let old = Store::restore(&Bytes::from(snapshot.into_bytes())).expect("a valid snapshot");
-    assert_eq!(old.get(b"k"), Some(&(b("one"), Version(1))));
+    assert_eq!(old.get(b"k"), Some((b("one"), Version(1))));
 }
 
 #[test]

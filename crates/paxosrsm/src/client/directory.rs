@@ -52,6 +52,13 @@ impl Directory {
         })
     }
 
+    /// Returns a directory for `peers` that knows what this one knows.
+    pub(super) fn reopen(&self, peers: Peers<ServiceRequest, ServiceReply>) -> Arc<Self> {
+        let directory = Self::new(peers, self.given.clone());
+        directory.learn(&self.newest.borrow());
+        directory
+    }
+
     /// Returns the newest members and the given servers. The members may be out of date themselves, if
     /// they came from a node that does not know of its removal.
     fn nodes(&self) -> Vec<NodeId> {

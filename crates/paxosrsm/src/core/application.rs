@@ -3,6 +3,8 @@
 //! Servers use it as a trait object, so the replica and its driver are compiled once for all state
 //! machines.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use protocol::{Responder, Time};
 
@@ -45,6 +47,8 @@ pub trait Application {
     fn set_machine(&mut self, machine: AnyMachine);
     fn tick(&mut self, now: Time);
     fn deadline(&self) -> Option<Time>;
+    fn set_clock(&mut self, epoch: Duration);
+    fn on_batch_applied(&mut self);
     fn on_leader_start(&mut self);
     fn on_leader_stop(&mut self) -> Vec<Responder>;
     fn has_scheduled(&self) -> bool;
@@ -152,6 +156,16 @@ impl<M: StateMachine> Application for TypedApplication<M> {
 
     fn deadline(&self) -> Option<Time> {
         self.machine.as_ref().and(self.scheduler.deadline())
+    }
+
+    fn set_clock(&mut self, epoch: Duration) {
+        self.scheduler.set_clock(epoch);
+    }
+
+    fn on_batch_applied(&mut self) {
+        if let Some(machine) = &self.machine {
+            self.scheduler.on_batch_applied(machine);
+        }
     }
 
     fn on_leader_start(&mut self) {

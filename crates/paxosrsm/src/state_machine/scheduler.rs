@@ -5,7 +5,7 @@
 //! queues such a command at the leader until it can succeed. Safety does not depend on it: the
 //! queue is kept in memory and dropped when the leader steps down.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use protocol::{Responder, Time};
@@ -15,7 +15,7 @@ use super::StateMachine;
 /// A request that the scheduler has released, and what the leader does with it.
 #[derive(Debug)]
 pub enum Scheduled {
-    /// Propose this command.
+    /// Propose this command. The scheduler's own commands have a [`Responder::detached`].
     Propose(Responder, Bytes),
     /// Start this query as if it had just arrived: the leader confirms its leadership first.
     Query(Responder, Bytes),
@@ -56,6 +56,13 @@ pub trait Scheduler<M: StateMachine>: fmt::Debug + Default + Send + 'static {
         None
     }
 
+    /// Tells the Unix time at [`Time::ZERO`], by the clocks of a majority. Called on every replica,
+    /// once that time is known and whenever it is corrected, if the servers
+    /// [run the clock](crate::server::run_clock).
+    fn set_clock(&mut self, epoch: Duration) {
+        let _ = epoch;
+    }
+
     /// Called when this replica becomes the leader.
     fn on_leader_start(&mut self, machine: &M) {
         let _ = machine;
@@ -89,6 +96,11 @@ pub trait Scheduler<M: StateMachine>: fmt::Debug + Default + Send + 'static {
     ) -> Option<(Responder, M::Response)> {
         let _ = (machine, command);
         Some((responder, response))
+    }
+
+    /// Called on every replica after it has applied the commands of a log entry.
+    fn on_batch_applied(&mut self, machine: &M) {
+        let _ = machine;
     }
 
     /// Called for each new query. Returns it to start it now, or `None` if it was queued.

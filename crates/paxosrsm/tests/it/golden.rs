@@ -1,6 +1,6 @@
 //! The encoding of every record and message, and the decoding of arbitrary bytes.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use paxos::{ChangeError, DiskId, Member, Membership, MembershipChange, PeerHealth};
@@ -146,6 +146,7 @@ fn replica_messages_match_golden_bytes() {
         Request::PeerHeadroom(paxosrsm::message::PeerHeadroom(5)),
         Request::Members,
         Request::ChangeMembership { expected: 2, change: MembershipChange::Promote(NodeId(4)) },
+        Request::PeerClock(paxosrsm::message::PeerClock(Duration::new(300, 5))),
     ];
     let (name_of, names) = sim::variants!(Request<u8>:
         "consensus" => Request::Consensus(_),
@@ -158,7 +159,11 @@ fn replica_messages_match_golden_bytes() {
         "damaged" => Request::SnapshotDamaged(_),
         "members" => Request::Members,
         "change membership" => Request::ChangeMembership { .. },
-        "local" => Request::Resign | Request::JobDone(_) | Request::Headroom(_),
+        "peer clock" => Request::PeerClock(_),
+        "local" => Request::Resign
+            | Request::JobDone(_)
+            | Request::Headroom(_)
+            | Request::WallClock(_),
     );
     // The last variant is local and has no encoding.
     golden.add_messages(&requests, (name_of, &names[..names.len() - 1]));

@@ -2,7 +2,6 @@
 
 // Sessions, the clerk and the map
 mod clerk;
-mod paged_map;
 mod sessions;
 
 // One replica

@@ -123,7 +123,7 @@ fn failed_snapshot_is_retried_soon() {
 #[test]
 fn snapshot_that_keeps_failing_is_retried_with_growing_bounded_pauses() {
     let mut node = start(CommandRecorder::default(), NO_SNAPSHOTS);
-    // Asks as often as `synod snapshot save` does, and returns the time until a snapshot starts.
+    // Asks as often as a polling client does, and returns the time until a snapshot starts.
     let millis_until = |node: &mut Node, result: fn(Slot) -> JobResult| {
         submit(node, "a");
         (0..100_000).step_by(100).find(|_| {

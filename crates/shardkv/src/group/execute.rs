@@ -1,7 +1,7 @@
 //! The write path: executes a transaction whose keys are all in this group, at most once.
 
 use bytes::Bytes;
-use kvpaxos::Version;
+use kvpaxos::{Change, Write};
 use paxosrsm::{Codec, SeqNum};
 use shardmaster::ShardId;
 
@@ -10,7 +10,7 @@ use crate::{
     Map, MiniTransaction, OpResult, TxnId,
     command::{Command, CommandKind, Response},
     session::{RequestOutcome, RequestRecord},
-    txn::{MAX_PARTICIPANTS, Plan, StoredValue, Write, plan},
+    txn::{MAX_PARTICIPANTS, Plan, StoredValue, plan},
 };
 
 impl Group {
@@ -41,7 +41,8 @@ impl Group {
         if let Some(blocker) = self.conflict(id, body, &shards) {
             return Response::Blocked(blocker);
         }
-        let planned = plan(body, |key| self.stored(key));
+        self.delete_due_keys(body);
+        let planned = plan(body, self.now.unwrap_or_default(), |key| self.stored(key));
         let outcome = match planned {
             Ok(plan) => RequestOutcome::Committed(self.apply_plan(body, plan)),
             Err(reason) => RequestOutcome::Aborted(reason),
@@ -110,7 +111,7 @@ impl Group {
     }
 
     pub(crate) fn stored(&self, key: &Bytes) -> StoredValue<'_> {
-        self.shard_for_key(key).map_or((None, Version(0)), |shard| shard.get(key))
+        self.shard_for_key(key).map(|shard| shard.get(key)).unwrap_or_default()
     }
 
     /// Returns whether any served shard that `body` touches has a record of request `id`.
@@ -163,26 +164,33 @@ impl Group {
         }))
     }
 
-    /// Returns the size of the keys and values that `writes` would delete.
-    pub(crate) fn deleted_bytes(&self, writes: &[(Bytes, Write)]) -> u64 {
+    /// Counts the bytes that `writes` are about to free, and to add to the histories.
+    pub(crate) fn count_writes(&mut self, writes: &[(Bytes, Write)]) {
         let deletes = writes.iter().filter(|(_, write)| matches!(write, Write::Delete));
-        let size = |key: &Bytes| Some(key.len() + self.shard_for_key(key)?.get(key).0?.len());
-        deletes.filter_map(|(key, _)| size(key)).sum::<usize>() as u64
+        let size = |key: &Bytes| Some(key.len() + self.stored(key).value?.len());
+        self.freed_bytes += deletes.filter_map(|(key, _)| size(key)).sum::<usize>() as u64;
+        if let Some(budget) = &mut self.history_budget {
+            budget.growth +=
+                writes.iter().map(|(key, write)| Change::size_of(key, write)).sum::<usize>();
+        }
+    }
+
+    pub(super) fn apply_writes(&mut self, writes: &[(Bytes, Write)]) {
+        self.count_writes(writes);
+        for (key, write) in writes {
+            if let Some(shard) = self.serving_mut(self.map.shard_of(key)) {
+                shard.write(key, write);
+            }
+        }
     }
 
     /// Applies the planned writes, and returns the results with the keys' new versions filled in.
     fn apply_plan(&mut self, body: &MiniTransaction, plan: Plan) -> Vec<OpResult> {
         let Plan { writes, mut results } = plan;
-        self.freed_bytes += self.deleted_bytes(&writes);
-        for (key, write) in writes {
-            let shard = self.map.shard_of(&key);
-            if let Some(shard) = self.serving_mut(shard) {
-                shard.write(&key, write);
-            }
-        }
+        self.apply_writes(&writes);
         for (result, (key, _)) in results.iter_mut().zip(&body.ops) {
             if let (OpResult::Written(version), Some(shard)) = (result, self.shard_for_key(key)) {
-                *version = shard.get(key).1;
+                *version = shard.get(key).version;
             }
         }
         results

@@ -20,7 +20,8 @@ impl Group {
             && !owned.phase.is_serving()
         {
             let clock = Version(config.0.saturating_mul(SKIPPED_VERSIONS).min(1 << 61));
-            owned.shard = Shard { clock, last_deletion: clock, ..Shard::default() };
+            owned.shard = Shard::default();
+            owned.shard.table.skip_to(clock);
             owned.phase = Phase::Serving;
         }
         Response::Ok
@@ -41,7 +42,7 @@ impl Group {
     /// missing writes may have had.
     pub fn skip_versions(&mut self) {
         for owned in self.owned.values_mut().filter(|owned| owned.phase.is_serving()) {
-            owned.shard.clock.0 += SKIPPED_VERSIONS;
+            owned.shard.table.skip_to(Version(owned.shard.clock().0 + SKIPPED_VERSIONS));
             // A new owner may have copied some of the missing writes, so it must start again.
             if owned.shard.changes.is_some() {
                 owned.shard.track_changes();

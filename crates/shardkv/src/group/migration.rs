@@ -12,7 +12,6 @@
 //! B. If B's `Freeze` is logged first, only B can receive the shard. If a later configuration that
 //! reassigns the shard is logged first, the shard *skips* B, and B abandons its partial copy.
 
-use kvpaxos::Version;
 use shardmaster::{ConfigNum, ExpiredClients, Gid, ShardAssignment, ShardId, ShardMap};
 
 use super::{Group, OwnedShard, Phase, RetiredShard};
@@ -95,9 +94,7 @@ impl Group {
             }
         } else if to == self.gid {
             let phase = match previous_owner.is_some() {
-                true => {
-                    Phase::Incoming { config, cursor: TransferCursor::Start, as_of: Version(0) }
-                }
+                true => Phase::Incoming { config, cursor: TransferCursor::Start },
                 false => Phase::Serving,
             };
             self.owned.insert(shard, OwnedShard { phase, shard: Shard::default() });
@@ -109,8 +106,8 @@ impl Group {
         if config > self.map.num {
             return Response::ConfigNotReached;
         }
-        match self.owned.get(&shard).map(|owned| owned.phase) {
-            Some(Phase::Outgoing { to, config: expected_config }) if expected_config == config => {
+        match self.owned.get(&shard).map(|owned| &owned.phase) {
+            Some(&Phase::Outgoing { to, config: expected_config }) if expected_config == config => {
                 self.retire(shard, to, config, false);
                 Response::Ok
             }
@@ -133,17 +130,14 @@ impl Group {
         let map = &self.map;
         // After a refusal, the migrator reads the cursor again and resumes from there.
         let Some(owned) = self.owned.get_mut(&shard) else { return Response::Refused };
-        let Phase::Incoming { config: expected_config, cursor, as_of } = owned.phase else {
+        let Phase::Incoming { config: expected_config, ref cursor } = owned.phase else {
             return Response::Refused;
         };
         if expected_config != config {
             return Response::Refused;
         }
-        if cursor != from {
-            // Acknowledge only an exact duplicate. A chunk that ends at the same cursor but was
-            // read at another version may hold different keys, so its sender must not continue from
-            // it.
-            let is_duplicate = cursor == chunk.next && as_of == chunk.as_of;
+        if *cursor != from {
+            let is_duplicate = *cursor == chunk.next;
             return if is_duplicate { Response::Ok } else { Response::Refused };
         }
         if chunk.next == TransferCursor::Start {
@@ -156,7 +150,7 @@ impl Group {
         if !owned.shard.install_chunk(chunk, |key| map.shard_of(key) == shard) {
             return Response::Refused;
         }
-        owned.phase = Phase::Incoming { config, cursor: chunk.next, as_of: chunk.as_of };
+        owned.phase = Phase::Incoming { config, cursor: chunk.next.clone() };
         // The old owner has forgotten the responses to expired clients. Without refusing the same
         // clients, this group would apply a late retry a second time.
         self.expire_clients(chunk.expired);
@@ -164,6 +158,12 @@ impl Group {
             && let Some(owned) = self.owned.get_mut(&shard)
         {
             owned.phase = Phase::Serving;
+            if owned.shard.has_deadlines() {
+                self.now.get_or_insert_default();
+            }
+            if let Some(history) = owned.shard.table.history() {
+                self.history_budget.get_or_insert_default().growth += history.bytes();
+            }
         }
         Response::Ok
     }

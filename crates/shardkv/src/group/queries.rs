@@ -1,13 +1,12 @@
-//! The read path: reads, scans and validation for clients, and the queries of migrators.
+//! The read path: reads and validation for clients, and the queries of migrators.
 
 use bytes::Bytes;
 use kvpaxos::Version;
-use paxosrsm::state_machine::fingerprint;
 use shardmaster::{ConfigNum, Gid, ShardId};
 
 use super::{Group, MAX_LISTED, OwnedShard, Phase};
 use crate::{
-    Map, ReadResult, TxnId,
+    Map, ReadResult, StoredValue, TxnId,
     command::{GroupOverview, IncomingShard, PendingMigrations, QueryResult},
     transfer::TransferCursor,
     txn::MAX_OPERATIONS,
@@ -15,10 +14,6 @@ use crate::{
 
 /// The maximum total size of the values in one read result. A single value always fits.
 const MAX_RESULT_BYTES: usize = 2 << 20;
-/// The maximum number of keys examined for one page of a scan.
-const MAX_SCANNED_KEYS: usize = 4096;
-/// The size at which a page ends. The last entry may exceed it.
-const MAX_PAGE_BYTES: usize = 256 << 10;
 
 impl Group {
     /// Reads `keys`, ignoring the locks held by transaction `id`.
@@ -38,7 +33,7 @@ impl Group {
             if let Some(blocker) = shard.locks.conflicting_txn(key, false, id) {
                 return QueryResult::Blocked(blocker);
             }
-            let (value, version) = shard.get(key);
+            let StoredValue { value, version, .. } = shard.get(key);
             let size = value.map_or(0, Bytes::len);
             let Some(remaining) = bytes_left.checked_sub(size) else {
                 return QueryResult::TooLarge;
@@ -47,45 +42,6 @@ impl Group {
             found.push(ReadResult { value: value.cloned(), version });
         }
         QueryResult::Read(found)
-    }
-
-    /// Scans backwards, like a [transfer](crate::transfer), so that concurrent deletions cannot
-    /// hide a key.
-    pub(crate) fn scan(&self, shard: ShardId, prefix: &[u8], from: Option<u64>) -> QueryResult {
-        if let Some(wrong_group) = self.wrong_group(&[shard]) {
-            return QueryResult::WrongGroup(wrong_group);
-        }
-        // Migration reorders the keys, so a cursor from another owner restarts the scan.
-        let epoch = self.ownership_epoch(shard);
-        let shard = &self.owned[&shard].shard;
-        if let Some(blocker) = shard.locks.writer_of_prefix(prefix) {
-            return QueryResult::Blocked(blocker);
-        }
-        let entries = &shard.entries;
-        // A cursor holds the epoch in its upper 32 bits and the index in its lower 32 bits.
-        let position =
-            from.filter(|from| from >> 32 == epoch).map(|from| from & u64::from(u32::MAX));
-        let position = position.and_then(|from| usize::try_from(from).ok()).unwrap_or(usize::MAX);
-        let start = position.min(entries.len());
-        let (mut found, mut size, mut index) = (Vec::new(), 0, start);
-        while index > start.saturating_sub(MAX_SCANNED_KEYS) && size < MAX_PAGE_BYTES {
-            index -= 1;
-            let Some((key, (value, version))) = entries.get_index(index) else { break };
-            if key.starts_with(prefix) {
-                size += key.len() + value.len();
-                found.push((
-                    key.clone(),
-                    ReadResult { value: Some(value.clone()), version: *version },
-                ));
-            }
-        }
-        QueryResult::Page(found, (index > 0).then_some(epoch << 32 | index as u64))
-    }
-
-    /// Returns a 32-bit hash that almost certainly changes whenever the shard changes owner.
-    fn ownership_epoch(&self, shard: ShardId) -> u64 {
-        let since = self.map.assignment(shard).unwrap_or_default().since;
-        fingerprint(u64::from(self.gid.0), &since.0.to_le_bytes()) >> 32
     }
 
     /// Checks that the keys are unchanged and not write-locked. Returns the current values if any
@@ -102,7 +58,7 @@ impl Group {
             if let Some(blocker) = shard.locks.conflicting_txn(key, false, TxnId::NONE) {
                 return QueryResult::Blocked(blocker);
             }
-            let (value, current) = shard.get(key);
+            let StoredValue { value, version: current, .. } = shard.get(key);
             is_unchanged &= (value.is_some(), current) == (*existed, *version);
         }
         if is_unchanged {
@@ -142,7 +98,7 @@ impl Group {
         let mut listed: Map<Gid, usize> = Map::default();
         let mut incoming = Vec::new();
         for (shard, owned) in self.owned() {
-            let Phase::Incoming { config, cursor, .. } = owned.phase else { continue };
+            let Phase::Incoming { config, ref cursor } = owned.phase else { continue };
             // Limit per old owner, so that one unreachable group cannot stall the other pulls.
             let counts = self.map.sources(shard).map(|from| {
                 let count = listed.entry(from).or_default();
@@ -152,7 +108,7 @@ impl Group {
             if counts.min() <= Some(MAX_LISTED) {
                 incoming.extend(self.map.sources(shard).map(|from| {
                     let members = self.map.members(from).cloned().unwrap_or_default();
-                    IncomingShard { shard, config, from, members, cursor }
+                    IncomingShard { shard, config, from, members, cursor: cursor.clone() }
                 }));
             }
         }

@@ -26,7 +26,15 @@ const MAX_INTENT_BYTES: u64 = MAX_BYTES_PER_GROUP as u64 + (4 << 10);
 impl Group {
     pub(crate) fn apply_participant(&mut self, command: ParticipantCommand) -> Response {
         match command {
-            ParticipantCommand::Prepare { id, first_incomplete, body, participants, start } => {
+            ParticipantCommand::Prepare {
+                leader_time,
+                id,
+                first_incomplete,
+                body,
+                participants,
+                start,
+            } => {
+                self.now = leader_time.or(self.now);
                 self.prepare(id, first_incomplete, &body, &participants, start.timestamp)
             }
             ParticipantCommand::Decide { decisions, .. } => {
@@ -74,6 +82,7 @@ impl Group {
                 None => yet_to_vote.push(shard),
             }
         }
+        self.delete_due_keys(body);
         let any_voted_no = votes.iter().any(|(_, vote)| matches!(vote, Vote::No(_)));
         let planned = if any_voted_no {
             Err(AbortReason::Preempted)
@@ -104,7 +113,7 @@ impl Group {
             && let Some(intent) =
                 self.owned.get(shard).and_then(|owned| owned.shard.intents.get(id))
         {
-            self.freed_bytes += self.deleted_bytes(&intent.writes);
+            self.count_writes(&intent.writes.clone());
         }
         let is_expired = self.expired.contains(id.client);
         let shard = self.serving_mut(*shard);
@@ -170,7 +179,7 @@ impl Group {
         if let Some(blocker) = self.conflict(id, &body, shards) {
             return Err(AbortReason::Conflict(blocker));
         }
-        let plan = plan(&body, |key| self.stored(key))?;
+        let plan = plan(&body, self.now.unwrap_or_default(), |key| self.stored(key))?;
         Ok((body, plan))
     }
 

@@ -9,11 +9,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kvpaxos::{KeyRange, Write};
 use lockmgr::StartTimestamp;
 use serde::{Deserialize, Serialize};
 use shardmaster::ShardId;
 
-use crate::{OpResult, TxnId, txn::Write};
+use crate::{OpResult, TxnId};
 
 /// One shard's part of a prepared transaction. Its keys stay locked until the decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,11 +55,18 @@ impl KeyLocks {
         }
     }
 
-    /// Returns a transaction that holds a write lock on a key that starts with `prefix`.
-    pub(crate) fn writer_of_prefix(&self, prefix: &[u8]) -> Option<TxnId> {
-        self.0.iter().find_map(|(key, lock)| match lock {
-            KeyLock::Exclusive(id) if key.starts_with(prefix) => Some(*id),
-            _ => None,
+    /// Returns whether any transaction has locked `key`.
+    pub(crate) fn is_locked(&self, key: &Bytes) -> bool {
+        self.0.contains_key(key)
+    }
+
+    /// Returns the lowest key in `range` that has a write lock, and its holder.
+    pub(crate) fn first_write_lock(&self, range: &KeyRange) -> Option<(&Bytes, TxnId)> {
+        let mut locks =
+            self.0.range::<Bytes, _>(&range.start..).take_while(|(key, _)| range.contains(key));
+        locks.find_map(|(key, lock)| match lock {
+            KeyLock::Exclusive(holder) => Some((key, *holder)),
+            KeyLock::Shared(_) => None,
         })
     }
 

@@ -153,11 +153,11 @@ struct TrackedTxn {
     next_check: Time,
 }
 
-/// The [`Scheduler`] of a [`Group`]: queues conflicting requests by key, oldest first.
+/// The part of a [`GroupScheduler`](crate::GroupScheduler) that queues conflicting requests by key, oldest first.
 #[derive(Debug)]
 pub struct TxnScheduler {
     now: Time,
-    /// The wall-clock time at [`Time::ZERO`]. Zero until the first [`Query::SetClock`].
+    /// The wall-clock time at [`Time::ZERO`]. Zero until it is known.
     epoch: Duration,
     table: Table,
     last_request: u32,
@@ -238,13 +238,17 @@ impl Scheduler<Group> for TxnScheduler {
         deadlines.chain(self.table.deadline()).chain(self.next_sweep).min()
     }
 
+    fn set_clock(&mut self, epoch: Duration) {
+        self.epoch = epoch;
+    }
+
     fn on_leader_start(&mut self, group: &Group) {
         self.sweep(group);
     }
 
     fn on_leader_stop(&mut self) -> Vec<Responder> {
-        let (now, last_request) = (self.now, self.last_request);
-        let old = std::mem::replace(self, Self { now, last_request, ..Self::default() });
+        let (now, epoch, last_request) = (self.now, self.epoch, self.last_request);
+        let old = std::mem::replace(self, Self { now, epoch, last_request, ..Self::default() });
         let queued = old.queued.into_values().map(|request| request.responder);
         let readers = old.readers.into_iter().map(|reader| reader.responder);
         let ready = old.ready.into_iter().chain(old.decisions).map(Scheduled::into_responder);
@@ -324,7 +328,7 @@ impl Scheduler<Group> for TxnScheduler {
         responder: Responder,
         query: Bytes,
     ) -> Option<(Responder, Bytes)> {
-        if !matches!(Query::peek(&query), Some(QueryKind::ReadForUpdate | QueryKind::SetClock)) {
+        if Query::peek(&query) != Some(QueryKind::ReadForUpdate) {
             return Some((responder, query));
         }
         match Query::decode(&query) {
@@ -339,13 +343,6 @@ impl Scheduler<Group> for TxnScheduler {
             Some(Query::ReadForUpdate(id, ..)) if !self.prepared.contains_key(&id) => {
                 self.release(id);
                 Some((responder, query))
-            }
-            Some(Query::SetClock(time)) => {
-                self.epoch =
-                    Duration::from_micros(time.0).saturating_sub(self.now.since(Time::ZERO));
-                self.ready
-                    .push_back(Scheduled::Reply(responder, QueryResult::Unchanged.to_bytes()));
-                None
             }
             _ => Some((responder, query)),
         }
@@ -411,7 +408,15 @@ impl TxnScheduler {
                 return Some((responder, command));
             }
             Some(CommandKind::Exec | CommandKind::Participant) => {}
-            Some(CommandKind::Forget | CommandKind::Migrator) | None => {
+            Some(
+                CommandKind::Forget
+                | CommandKind::Migrator
+                | CommandKind::Tick
+                | CommandKind::StartWatch
+                | CommandKind::SkipVersions
+                | CommandKind::Backup,
+            )
+            | None => {
                 return Some((responder, command));
             }
         }
@@ -441,13 +446,13 @@ impl TxnScheduler {
                 Some((responder, command))
             }
             // A retry takes no new locks, and a fence releases none of a prepared transaction.
-            Some(
-                Command::Exec { .. }
-                | Command::Participant(
-                    ParticipantCommand::Prepare { .. } | ParticipantCommand::Fence { .. },
-                ),
-            ) => Some((responder, command)),
-            Some(Command::Forget(_) | Command::Migrator(_)) | None => Some((responder, command)),
+            Some(Command::Participant(
+                ParticipantCommand::Prepare { .. } | ParticipantCommand::Fence { .. },
+            )) => Some((responder, command)),
+            Some(Command::Exec { .. } | Command::Forget(_) | Command::Migrator(_))
+            | Some(Command::Tick(_) | Command::StartWatch(_) | Command::SkipVersions(..))
+            | Some(Command::Backup(_))
+            | None => Some((responder, command)),
         }
     }
 

@@ -141,7 +141,7 @@ impl Shard {
                 }
                 if commit {
                     for (key, write) in writes {
-                        self.write(&key, write);
+                        self.write(&key, &write);
                     }
                 }
                 let outcome = if commit {

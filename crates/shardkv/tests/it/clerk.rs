@@ -486,3 +486,19 @@ fn blocked_read_is_retried_only_if_it_has_one_key() {
     expect_send(one_key);
     assert_eq!(two_keys, Step::Done(ShardReply::QueryResult(blocked)));
 }
+
+/// The parts of a split request are new requests. If none of them fetched the map, they could go
+/// back and forth between two former owners forever.
+#[test]
+fn newer_configuration_is_fetched_before_a_request_is_split() {
+    let mut clerk = clerk(second_map());
+    let read = Query::Read(vec![b("0a"), b("1a")]);
+    let (mut pending, _) = clerk.submit(ShardRequest::Query(vec![ShardId(0), ShardId(1)], read));
+    let wrong_group = |config, previous_owner| {
+        let details = WrongGroup { config: ConfigNum(config), previous_owner: Gid(previous_owner) };
+        AttemptResult::Done(QueryResult::WrongGroup(details).to_bytes(), None)
+    };
+    assert_eq!(expect_send(clerk.on_result(&mut pending, wrong_group(2, 1))).gid, Gid(1));
+    let step = clerk.on_result(&mut pending, wrong_group(3, 0));
+    assert_eq!(step, Step::FetchMap(ConfigNum(2), Duration::ZERO));
+}

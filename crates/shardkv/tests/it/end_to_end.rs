@@ -1,14 +1,15 @@
 //! End-to-end tests with real servers and log files.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
 use kvpaxos::{Expect, MAX_VALUE};
 use net::TcpNetwork;
 use protocol::NodeId;
 use shardkv::{
-    Client, Command, Decision, Error, Gid, MiniTransaction, Op, ParticipantCommand, QUEUE_TIMEOUT,
-    Response, ShardId, ShardReply, ShardRequest, TxnId, TxnStatus, server::NoResolver,
+    Client, Command, Decision, Error, Gid, KeyRange, MiniTransaction, Op, ParticipantCommand,
+    QUEUE_TIMEOUT, Response, Scan, ShardId, ShardReply, ShardRequest, TxnId, TxnStatus,
+    server::NoResolver,
 };
 use testkit::{Parts, SHARDS, TestCluster, b};
 
@@ -42,13 +43,12 @@ async fn keys_stay_available_as_groups_join_and_leave() {
     }
     let found = client.get_many(keys("{7}/")).await.expect("tagged keys share a group");
     assert!(found.iter().all(Option::is_some));
-    let mut count = 0;
-    for shard in (0..SHARDS).map(ShardId) {
-        let (page, next) = client.scan(shard, b("{7}"), None).await.expect("a page");
-        assert_eq!(next, None);
-        count += page.len();
+    // The first prefix is in one shard, and the second in all groups.
+    for (prefix, count) in [("{7}", 20), ("key/", 50)] {
+        let page = client.scan(Scan::new(KeyRange::prefix(prefix))).await.expect("a page");
+        assert_eq!((page.entries.len(), page.next), (count, None));
+        assert!(page.entries.is_sorted_by(|(a, _), (b, _)| a < b));
     }
-    assert_eq!(count, 20);
     cluster.leave(1).await;
     let key = b("key/7");
     let (_, version) = client.get(key.clone()).await.expect("get").expect("the key exists");
@@ -114,7 +114,7 @@ async fn data_survives_restart_of_all_groups() {
 
 /// The shard changes owner after each of the first two pages.
 #[tokio::test]
-async fn scan_finds_every_key_despite_migration() {
+async fn scan_finds_every_key_once_despite_migration() {
     let mut cluster = TestCluster::sharded(&[&[1, 2]]).await;
     cluster.join(1).await;
     cluster.join(2).await;
@@ -130,14 +130,13 @@ async fn scan_finds_every_key_despite_migration() {
             .expect("a reply")
             .expect("applied");
     }
-    let (mut found, mut next) = (BTreeSet::new(), None);
+    let (mut found, mut next) = (Vec::new(), Some(b("{7}")));
     for moves in 0.. {
-        let (page, cursor) = client.scan(shard, b("{7}"), next).await.expect("a page");
-        found.extend(page.into_iter().map(|(key, _)| key));
-        next = cursor;
-        if next.is_none() {
-            break;
-        }
+        let Some(start) = next else { break };
+        let range = KeyRange { start, ..KeyRange::prefix("{7}") };
+        let page = client.scan(Scan::new(range)).await.expect("a page");
+        found.extend(page.entries.into_iter().map(|(key, _)| key));
+        next = page.next;
         if moves < 2 {
             let mut master = cluster.master();
             let owner = master.map(None).await.expect("a map").owner(shard);
@@ -147,6 +146,7 @@ async fn scan_finds_every_key_despite_migration() {
         }
     }
     assert_eq!(found.len(), 10_000);
+    assert!(found.is_sorted_by(|a, b| a < b), "the keys must ascend");
     cluster.stop_all().await;
 }
 

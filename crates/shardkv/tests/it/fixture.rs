@@ -26,6 +26,7 @@ pub fn exec(group: &mut Group, id: TxnId, body: MiniTransaction) -> Response {
 
 pub fn exec_command(id: TxnId, first_incomplete: u64, body: MiniTransaction) -> Command {
     Command::Exec {
+        leader_time: body.time_placeholder(),
         id,
         first_incomplete: SeqNum(first_incomplete),
         body,
@@ -37,6 +38,7 @@ pub fn exec_command(id: TxnId, first_incomplete: u64, body: MiniTransaction) -> 
 pub fn prepare_command(id: TxnId, body: MiniTransaction, participants: &[u16]) -> Command {
     let participants = participants.iter().copied().map(ShardId).collect();
     Command::Participant(ParticipantCommand::Prepare {
+        leader_time: body.time_placeholder(),
         id,
         first_incomplete: SeqNum(1),
         body,

@@ -2,20 +2,28 @@
 //!
 //! Many samples use the number 300, because its encoding takes more than one byte.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use kvpaxos::{
+    Change,
+    watch::{Changes, ChangesQuery},
+};
 use lockmgr::{StartTimestamp, Token};
 use paxosrsm::{ClientId, SeqNum, StateMachine, conformance};
 use sim::Golden;
 
 use shardkv::{
-    AbortReason, Command, Compare, ConfigNum, Decision, Gid, Group, GroupOverview, IncomingShard,
-    Intent, MigratorCommand, MiniTransaction, Op, OpResult, ParticipantCommand, PendingMigrations,
-    PreparedTxn, Query, QueryResult, ReadResult, RequestOutcome, RequestRecord, Response, ShardId,
-    TransferChunk, TransferCursor, TransferItem, TxnStatus, Version, Vote, Write, WrongGroup,
+    AbortReason, BackupCommand, BackupId, BackupQuery, BackupReply, Command, Compare, ConfigNum,
+    Decision, Entry, Expiry, Gid, Group, GroupOverview, ImageQuery, IncomingShard, Intent,
+    Inventory, KeyRange, MigratorCommand, MiniTransaction, Op, OpResult, Page, ParticipantCommand,
+    PendingMigrations, PreparedTxn, Projection, Query, QueryResult, ReadResult, RequestOutcome,
+    RequestRecord, Response, Scan, ShardCopy, ShardId, Timestamp, TransferChunk, TransferCursor,
+    TransferItem, TxnStatus, Version, Vote, Write, WrongGroup,
 };
 use testkit::direct::{Harness, members};
 
-use crate::fixture::{b, exec, expired, id, pending_migrations, prepare_command};
+use crate::fixture::{append, b, body, exec, expired, id, pending_migrations, prepare_command};
 
 /// Pairs each item with the key `k`.
 fn keyed<T>(items: Vec<T>) -> Vec<(Bytes, T)> {
@@ -28,7 +36,11 @@ fn compares() -> Vec<Compare> {
 
 fn ops() -> Vec<Op> {
     let add = Op::Add { delta: -3, min: 0, max: 300 };
-    vec![Op::Get, Op::Put(b("v")), Op::Append(b("v")), Op::Delete, add, Op::Token(Token(300))]
+    let mut ops =
+        vec![Op::Get, Op::Put(b("v")), Op::Append(b("v")), Op::Delete, add, Op::Token(Token(300))];
+    let expiries = [Expiry::Never, Expiry::In(Duration::new(300, 5)), Expiry::At(Timestamp(300))];
+    ops.extend(expiries.map(Op::Expire));
+    ops
 }
 
 fn read_results() -> Vec<ReadResult> {
@@ -39,7 +51,7 @@ fn read_results() -> Vec<ReadResult> {
 fn op_results() -> Vec<OpResult> {
     let mut results: Vec<OpResult> = read_results().into_iter().map(OpResult::Read).collect();
     results.extend([OpResult::Written(Version(300)), OpResult::Deleted(true), OpResult::Sum(-3)]);
-    results.push(OpResult::Discarded);
+    results.extend([OpResult::Discarded, OpResult::DeadlineSet(true)]);
     results
 }
 
@@ -84,12 +96,48 @@ fn statuses() -> Vec<TxnStatus> {
 fn cursors() -> Vec<TransferCursor> {
     vec![
         TransferCursor::Start,
-        TransferCursor::Keys(5, Version(300)),
-        TransferCursor::Changes(Version(300)),
+        TransferCursor::History(Version(5), Version(300)),
+        TransferCursor::Keys(b("k"), Version(300)),
+        TransferCursor::Changes(Version(300), Version(5)),
         TransferCursor::Sessions(ClientId::lowest(300), SeqNum(5)),
         TransferCursor::Intents(None),
         TransferCursor::Intents(Some(id(300, 5))),
         TransferCursor::End,
+    ]
+}
+
+fn entry() -> Entry {
+    Entry { value: b("v"), version: Version(300), deadline: Some(Timestamp(900)) }
+}
+
+fn change() -> Change {
+    Change { key: b("k"), version: Version(300), write: Write::Set(b("v"), None) }
+}
+
+fn page() -> Page {
+    Page { entries: keyed(vec![entry()]), next: Some(b("n")) }
+}
+
+const BACKUP: BackupId = BackupId { number: 300, nonce: 5 };
+
+fn backup_replies() -> Vec<BackupReply> {
+    let (shard, config) = (ShardId(1), ConfigNum(300));
+    let copy = |frozen_for| ShardCopy {
+        shard,
+        frozen_for,
+        keys: 5,
+        has_prepared: true,
+        clock: Version(300),
+    };
+    let (copies, incoming) =
+        (vec![copy(None), copy(Some((Gid(2), config)))], vec![(shard, config)]);
+    vec![
+        BackupReply::Inventory(Inventory { last_backup: BACKUP, copies, incoming }),
+        BackupReply::Ok,
+        BackupReply::Refused,
+        BackupReply::Prepared(vec![(id(300, 5), vec![shard, ShardId(300)])]),
+        BackupReply::Committed(vec![id(300, 5)]),
+        BackupReply::Keys(page()),
     ]
 }
 
@@ -100,19 +148,25 @@ fn items() -> Vec<TransferItem> {
     let intent = Intent {
         participants: participants.clone(),
         start_ts: StartTimestamp(300),
-        writes: keyed(vec![Write::Set(b("v")), Write::Append(b("v")), Write::Delete]),
+        writes: keyed(vec![
+            Write::Set(b("v"), Some(Timestamp(300))),
+            Write::Append(b("v")),
+            Write::Deadline(None),
+            Write::Delete,
+        ]),
         reads: vec![b("r")],
         results: op_results(),
     };
     vec![
-        TransferItem::Key(b("k"), b("v"), Version(300)),
+        TransferItem::Key(b("k"), entry()),
         TransferItem::Deleted(b("k")),
         client(None),
         client(Some((SeqNum(5), RequestRecord::Prepared))),
         client(Some((SeqNum(5), finished(RequestOutcome::Committed(op_results()))))),
         client(Some((SeqNum(5), finished(RequestOutcome::Aborted(AbortReason::Preempted))))),
         TransferItem::Intent(id(300, 5), intent),
-        TransferItem::Clocks(Version(300), Version(5)),
+        TransferItem::Clocks(Version(300), Version(5), Some(Version(3))),
+        TransferItem::Change(change()),
     ]
 }
 
@@ -120,7 +174,6 @@ fn chunk() -> TransferChunk {
     TransferChunk {
         items: items(),
         next: TransferCursor::End,
-        as_of: Version(300),
         is_caught_up: false,
         expired: expired(7),
     }
@@ -132,10 +185,13 @@ fn commands() -> Vec<Command> {
     let participants = vec![shard, ShardId(300)];
     let body = MiniTransaction { compares: keyed(compares()), ops: keyed(ops()) };
     let decision = Decision { id, shard, commit: true, participants: participants.clone() };
+    let leader_time = Some(Timestamp(300));
     let map = Harness::new(4, &[1, 2]).master.latest().clone();
     vec![
-        Command::Exec { id, first_incomplete, body: body.clone(), start },
+        Command::Exec { leader_time, id, first_incomplete, body: body.clone(), start },
+        Command::Exec { leader_time: None, id, first_incomplete, body: append("k", "v"), start },
         Command::Participant(ParticipantCommand::Prepare {
+            leader_time,
             id,
             first_incomplete,
             body,
@@ -162,6 +218,12 @@ fn commands() -> Vec<Command> {
         Command::Migrator(MigratorCommand::Abandon { shard, config }),
         Command::Migrator(MigratorCommand::StartEmpty { shard, config }),
         Command::Migrator(MigratorCommand::StopIfBehind(ConfigNum(1))),
+        Command::Tick(Timestamp(300)),
+        Command::StartWatch(vec![shard, ShardId(300)]),
+        Command::SkipVersions(vec![shard], Version(300)),
+        Command::Backup(BackupCommand::Pause(BACKUP, Duration::new(1, 300))),
+        Command::Backup(BackupCommand::Resume(BACKUP)),
+        Command::Backup(BackupCommand::End(BACKUP)),
     ]
 }
 
@@ -185,15 +247,21 @@ fn responses() -> Vec<Response> {
         Response::Ok,
         Response::ConfigNotReached,
         Response::Refused,
+        Response::Clocks(vec![(ShardId(1), Version(300))]),
+        Response::Backup(BackupReply::Ok),
+        Response::Paused,
     ]
 }
 
 fn all_queries() -> Vec<Query> {
     let (shard, config) = (ShardId(1), ConfigNum(300));
+    let scan = |range, projection| Query::Scan(vec![shard], Scan { range, limit: 300, projection });
+    let image = |query| Query::Backup(BackupQuery::Image(BACKUP, shard, query));
+    let (range, after) = (KeyRange::prefix("p"), vec![(1, Version(300))]);
     vec![
         Query::Read(vec![b("k"), b("")]),
-        Query::Scan(shard, b("p"), None),
-        Query::Scan(shard, b("p"), Some(300)),
+        scan(range.clone(), Projection::Keys),
+        scan(KeyRange::default(), Projection::Values),
         Query::TxnStatus(id(300, 5), shard),
         Query::Chunk { shard, config, from: TransferCursor::Start },
         Query::PendingMigrations,
@@ -202,9 +270,13 @@ fn all_queries() -> Vec<Query> {
         Query::Validate(vec![(b("k"), true, Version(300))]),
         Query::Participants(id(300, 5)),
         Query::OrphanedTxns(Some((shard, id(300, 5)))),
-        Query::SetClock(StartTimestamp(300)),
         Query::PreparedTxns,
         Query::LocalMap,
+        Query::Changes(ChangesQuery { range, after, can_wait: true }),
+        Query::Backup(BackupQuery::Inventory),
+        image(ImageQuery::Prepared(id(300, 5))),
+        image(ImageQuery::Committed(vec![id(300, 5)])),
+        image(ImageQuery::Keys(b("k"), [id(300, 5)].into())),
     ]
 }
 
@@ -231,10 +303,17 @@ fn query_results() -> Vec<QueryResult> {
     let (start_ts, writes, reads) = (StartTimestamp(300), vec![b("k")], vec![b("r")]);
     let waiters = vec![id];
     let pending = PreparedTxn { id, start_ts, participants, writes, reads, waiters };
-    vec![
+    let changes = Changes {
+        changes: vec![(1, change())],
+        examined: vec![(1, Version(300))],
+        moved: vec![300],
+        is_partial: true,
+        is_compacted: false,
+    };
+    let mut results = vec![
         QueryResult::Read(read_results()),
-        QueryResult::Page(keyed(read_results()), None),
-        QueryResult::Page(keyed(read_results()), Some(300)),
+        QueryResult::Page(Page::default(), Vec::new()),
+        QueryResult::Page(page(), vec![shard]),
         QueryResult::WrongGroup(wrong_group()),
         QueryResult::Blocked(id),
         QueryResult::TooLarge,
@@ -252,7 +331,10 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::ClockBehind(start_ts),
         QueryResult::PreparedTxns(vec![pending]),
         QueryResult::Map(Box::default()),
-    ]
+        QueryResult::Changes(changes),
+    ];
+    results.extend(backup_replies().into_iter().map(QueryResult::Backup));
+    results
 }
 
 fn check_commands(golden: &mut Golden) {
@@ -272,6 +354,12 @@ fn check_commands(golden: &mut Golden) {
         "stop if behind" => Command::Migrator(MigratorCommand::StopIfBehind(_)),
         "drop" => Command::Migrator(MigratorCommand::Drop { .. }),
         "free dropped" => Command::Migrator(MigratorCommand::FreeDropped { .. }),
+        "tick" => Command::Tick(_),
+        "start watch" => Command::StartWatch(_),
+        "skip versions" => Command::SkipVersions(..),
+        "pause" => Command::Backup(BackupCommand::Pause(..)),
+        "resume" => Command::Backup(BackupCommand::Resume(_)),
+        "end backup" => Command::Backup(BackupCommand::End(_)),
     );
     golden.add_messages(&commands(), variants);
     golden.section("responses");
@@ -289,6 +377,9 @@ fn check_commands(golden: &mut Golden) {
         "ok" => Response::Ok,
         "config not reached" => Response::ConfigNotReached,
         "refused" => Response::Refused,
+        "clocks" => Response::Clocks(_),
+        "backup" => Response::Backup(_),
+        "paused" => Response::Paused,
     );
     golden.add_messages(&responses(), variants);
 }
@@ -306,9 +397,13 @@ fn check_queries(golden: &mut Golden) {
         "query validate" => Query::Validate(_),
         "query participants" => Query::Participants(_),
         "query orphaned txns" => Query::OrphanedTxns(_),
-        "query set clock" => Query::SetClock(_),
         "query local map" => Query::LocalMap,
         "query prepared txns" => Query::PreparedTxns,
+        "query changes" => Query::Changes(_),
+        "query inventory" => Query::Backup(BackupQuery::Inventory),
+        "query image prepared" => Query::Backup(BackupQuery::Image(.., ImageQuery::Prepared(..))),
+        "query image committed" => Query::Backup(BackupQuery::Image(.., ImageQuery::Committed(..))),
+        "query image keys" => Query::Backup(BackupQuery::Image(.., ImageQuery::Keys(..))),
     );
     golden.add_messages(&all_queries(), variants);
     golden.section("query results");
@@ -331,16 +426,27 @@ fn check_queries(golden: &mut Golden) {
         "result clock behind" => QueryResult::ClockBehind(_),
         "result map" => QueryResult::Map(_),
         "result prepared txns" => QueryResult::PreparedTxns(_),
+        "result changes" => QueryResult::Changes(_),
+        "result backup inventory" => QueryResult::Backup(BackupReply::Inventory(_)),
+        "result backup ok" => QueryResult::Backup(BackupReply::Ok),
+        "result backup refused" => QueryResult::Backup(BackupReply::Refused),
+        "result backup prepared" => QueryResult::Backup(BackupReply::Prepared(_)),
+        "result backup committed" => QueryResult::Backup(BackupReply::Committed(_)),
+        "result backup keys" => QueryResult::Backup(BackupReply::Keys(_)),
     );
     golden.add_messages(&query_results(), variants);
 }
 
-/// Returns two groups with one completed migration and one in progress.
+/// Returns two groups with one completed migration and one in progress, whose shard has a
+/// deadline and a history.
 fn mid_migration() -> Harness {
     let mut harness = Harness::new(4, &[1, 2]);
     let put = |key: &str| MiniTransaction::single(b(key), Op::Put(b("v")));
     exec(harness.group(1), id(300, 1), put("0k"));
     exec(harness.group(1), id(300, 2), put("2k"));
+    harness.group(1).apply(Command::StartWatch(vec![ShardId(2)]));
+    let expiring = [("2e", Op::Put(b("v"))), ("2e", Op::Expire(Expiry::At(Timestamp(900))))];
+    exec(harness.group(1), id(301, 1), body(&expiring));
     harness.group(1).apply(Command::Migrator(MigratorCommand::ExpireClients(expired(7))));
     harness.assign(0, 2);
     harness.finish_migrations();
@@ -393,6 +499,8 @@ fn group_passes_state_machine_conformance_suite() {
     let mut queries = all_queries();
     // This query's operation counts are not replicated.
     queries.retain(|query| *query != Query::PendingMigrations);
+    // The image of a backup is not in snapshots.
+    queries.retain(|query| !matches!(query, Query::Backup(BackupQuery::Image(..))));
     queries.extend([
         Query::Read(vec![b("2l")]),
         Query::Chunk { shard, config, from: TransferCursor::Start },

@@ -26,6 +26,12 @@ mod end_to_end;
 mod lost_groups;
 mod master_calls;
 
+// Listing, expiry, watches and backups
+mod backup;
+mod expiry;
+mod scan;
+mod watch;
+
 // Simulated scenarios
 mod scenarios;
 

@@ -6,8 +6,8 @@ use protocol::Time;
 use shardmaster::{GroupInfo, GroupMembers, GroupReport, Members};
 
 use shardkv::{
-    Command, ConfigNum, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query, QueryResult,
-    Response, ShardId, ShardMap, TransferChunk, TransferCursor, TransferItem, Version,
+    Command, ConfigNum, Entry, Gid, IncomingShard, MigratorCommand, PendingMigrations, Query,
+    QueryResult, Response, ShardId, ShardMap, TransferChunk, TransferCursor, TransferItem, Version,
     migrator::{
         MAX_PULLS_PER_GROUP, Migrator, MigratorReply, MigratorRequest, MigratorRequestId,
         POLL_INTERVAL, Requests,
@@ -85,10 +85,11 @@ fn freeze() -> MigratorRequest {
 
 /// Returns a chunk that holds all keys of the shard.
 fn caught_up_chunk() -> TransferChunk {
-    let items = vec![TransferItem::Key(b("0a"), b("v"), Version(3))];
+    let entry = Entry { value: b("v"), version: Version(3), deadline: None };
+    let items = vec![TransferItem::Key(b("0a"), entry)];
     TransferChunk {
         items,
-        next: TransferCursor::Changes(Version(3)),
+        next: TransferCursor::Changes(Version(3), Version(3)),
         is_caught_up: true,
         ..TransferChunk::default()
     }
@@ -175,7 +176,7 @@ fn old_owner_is_frozen_once_copy_catches_up() {
     assert_eq!(request, freeze());
     let (id, request) = only(migrator.on_reply(NOW, id, ok()));
     assert_eq!(request, fetch(caught_up_chunk().next));
-    let items = vec![TransferItem::Clocks(Version(3), Version(0))];
+    let items = vec![TransferItem::Clocks(Version(3), Version(0), None)];
     let last = TransferChunk {
         items,
         next: TransferCursor::End,
@@ -192,15 +193,15 @@ fn old_owner_is_frozen_once_copy_catches_up() {
 fn next_chunk_is_prefetched_during_install() {
     let mut migrator = Migrator::new(Gid(2));
     let (id, _) = only(fetches(poll(&mut migrator, &waiting_for(vec![incoming(0, 1)]))));
-    let midway = TransferCursor::Keys(1, Version(3));
-    let first = TransferChunk { next: midway, is_caught_up: false, ..caught_up_chunk() };
+    let midway = || TransferCursor::Keys(b("0b"), Version(3));
+    let first = TransferChunk { next: midway(), is_caught_up: false, ..caught_up_chunk() };
     let requests = migrator.on_reply(NOW, id, chunk_reply(first.clone()));
     let (ids, requests): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
-    assert_eq!(requests, [install(TransferCursor::Start, &first), fetch(midway)]);
+    assert_eq!(requests, [install(TransferCursor::Start, &first), fetch(midway())]);
     let early = migrator.on_reply(NOW, ids[1], chunk_reply(caught_up_chunk()));
     assert!(early.is_empty(), "installs are sequential: {early:?}");
     let (last, request) = only(migrator.on_reply(NOW, ids[0], ok()));
-    assert_eq!(request, install(midway, &caught_up_chunk()));
+    assert_eq!(request, install(midway(), &caught_up_chunk()));
     assert_eq!(only(migrator.on_reply(NOW, last, ok())).1, freeze());
 }
 
@@ -209,8 +210,8 @@ fn chunk_of_failed_pull_is_ignored() {
     let mut migrator = Migrator::new(Gid(2));
     let migrations = waiting_for(vec![incoming(0, 1)]);
     let (id, _) = only(fetches(poll(&mut migrator, &migrations)));
-    let midway = TransferCursor::Keys(1, Version(3));
-    let first = TransferChunk { next: midway, is_caught_up: false, ..caught_up_chunk() };
+    let midway = || TransferCursor::Keys(b("0b"), Version(3));
+    let first = TransferChunk { next: midway(), is_caught_up: false, ..caught_up_chunk() };
     let in_flight = migrator.on_reply(NOW, id, chunk_reply(first.clone()));
     assert!(
         migrator
@@ -219,11 +220,10 @@ fn chunk_of_failed_pull_is_ignored() {
     );
     let (again, request) = only(fetches(poll(&mut migrator, &migrations)));
     assert_eq!(request, fetch(TransferCursor::Start));
-    // Both pulls fetch a chunk from `midway`. The old pull's chunk must not be used: a cursor is an
-    // index into the keys, which may have been reordered since.
+    // Both pulls fetch a chunk from `midway`. Only the new pull's chunk is used.
     let restarted = migrator.on_reply(NOW, again, chunk_reply(first.clone()));
     let requests: Vec<_> = restarted.iter().map(|(_, request)| request.clone()).collect();
-    assert_eq!(requests, [install(TransferCursor::Start, &first), fetch(midway)]);
+    assert_eq!(requests, [install(TransferCursor::Start, &first), fetch(midway())]);
     let late = TransferChunk { items: vec![TransferItem::Deleted(b("0b"))], ..caught_up_chunk() };
     assert!(migrator.on_reply(NOW, in_flight[1].0, chunk_reply(late)).is_empty());
     assert!(
@@ -231,7 +231,7 @@ fn chunk_of_failed_pull_is_ignored() {
         "the late chunk is not installed"
     );
     let (_, request) = only(migrator.on_reply(NOW, restarted[1].0, chunk_reply(caught_up_chunk())));
-    assert_eq!(request, install(midway, &caught_up_chunk()));
+    assert_eq!(request, install(midway(), &caught_up_chunk()));
 }
 
 #[test]

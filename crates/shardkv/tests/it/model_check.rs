@@ -163,7 +163,7 @@ impl<'a> State<'a> {
             let Some(served) = serving.first().and_then(|group| group.shard_for_key(&key)) else {
                 continue;
             };
-            let value = served.get(&key).0.cloned().unwrap_or_default();
+            let value = served.get(&key).value.cloned().unwrap_or_default();
             self.check_exactly_once(shard, &value)?;
         }
         Ok(())

@@ -7,10 +7,10 @@ use kvpaxos::{MAX_KEY, MAX_VALUE};
 use paxosrsm::{ClientId, StateMachine};
 
 use shardkv::{
-    AbortReason, Command, Compare, ConfigNum, Decision, Gid, Group, MAX_OPERATIONS,
+    AbortReason, Command, Compare, ConfigNum, Decision, Gid, Group, KeyRange, MAX_OPERATIONS,
     MAX_PARTICIPANTS, MAX_RECORDS, MigratorCommand, MiniTransaction, Op, OpResult,
-    ParticipantCommand, Query, QueryResult, ReadResult, RequestOutcome, Response, ShardId, TxnId,
-    TxnStatus, Version, Vote, WrongGroup,
+    ParticipantCommand, Query, QueryResult, ReadResult, RequestOutcome, Response, Scan, ShardId,
+    TxnId, TxnStatus, Version, Vote, WrongGroup,
 };
 use testkit::direct::Harness;
 
@@ -298,9 +298,15 @@ fn prepared_transaction_holds_locks_until_decided() {
     }
     let read = group.query(Query::Read(vec![b("0r"), b("0w")]));
     assert_eq!(read, QueryResult::Blocked(holder));
-    let scan = |group: &Group, prefix| group.query(Query::Scan(ShardId(0), b(prefix), None));
-    assert_eq!(scan(&group, "0"), QueryResult::Blocked(holder));
-    assert!(matches!(scan(&group, "0r"), QueryResult::Page(found, None) if found.len() == 1));
+    let scan = |prefix: &str| {
+        group.query(Query::Scan(vec![ShardId(0)], Scan::new(KeyRange::prefix(b(prefix)))))
+    };
+    assert_eq!(scan("0w"), QueryResult::Blocked(holder));
+    // A page ends before the locked key.
+    for (prefix, next) in [("0", Some(b("0w"))), ("0r", None)] {
+        let QueryResult::Page(page, _) = scan(prefix) else { panic!("no page for {prefix}") };
+        assert_eq!((page.entries.len(), page.next), (1, next));
+    }
     // A read lock blocks only writes.
     assert_eq!(value(&group, "0r"), Some(b("r")));
     let found = ReadResult { value: Some(b("r")), version: Version(1) };

@@ -10,7 +10,7 @@ use protocol::Rng;
 use shardmaster::Change;
 
 use shardkv::{
-    Command, ConfigNum, Decision, Gid, Group, IncomingShard, Intent, MAX_CHUNK_BYTES,
+    Command, ConfigNum, Decision, Entry, Gid, Group, IncomingShard, Intent, MAX_CHUNK_BYTES,
     MigratorCommand, MiniTransaction, Op, ParticipantCommand, Query, QueryResult, RequestOutcome,
     Response, ShardId, TransferChunk, TransferCursor, TransferItem, TxnId, Version, Write,
     WrongGroup,
@@ -65,6 +65,7 @@ impl Writers {
         if self.rng.chance(200) {
             let (participants, start) = (participants.clone(), StartTimestamp(seq).into());
             group.apply(Command::Participant(ParticipantCommand::Prepare {
+                leader_time: None,
                 id,
                 first_incomplete,
                 body,
@@ -162,26 +163,30 @@ fn shard_arrives_intact_despite_writes_and_reordering() {
     sim::seeds(25, |seed| drop(random_migration(seed, false)));
 }
 
-/// A deposed leader and its successor both read the first chunk, and a key changes position in
-/// between.
+/// A deposed leader and its successor both read the first chunk, and the keys change in between.
+/// Whichever is installed, the sender of the other may continue from its cursor.
 #[test]
-fn chunk_read_at_other_version_is_not_duplicate() {
-    let mut harness = Harness::new(1, &[1, 2]);
-    let large = Bytes::from(vec![b'x'; MAX_CHUNK_BYTES / 3 - 1000]);
-    let put = |key: &str| MiniTransaction::single(b(key), Op::Put(large.clone()));
-    for (seq, key) in (1..).zip(["0a", "0b", "0c", "0d", "0e", "0f"]) {
-        exec(harness.group(1), id(1, seq), put(key));
+fn copy_is_exact_despite_chunks_read_at_different_versions() {
+    for is_early_first in [true, false] {
+        let mut harness = Harness::new(1, &[1, 2]);
+        let large = Bytes::from(vec![b'x'; MAX_CHUNK_BYTES / 3 - 1000]);
+        let put = |key: &str| MiniTransaction::single(b(key), Op::Put(large.clone()));
+        for (seq, key) in (1..).zip(["0a", "0b", "0c", "0d", "0e", "0f"]) {
+            exec(harness.group(1), id(1, seq), put(key));
+        }
+        harness.begin_migration(0);
+        let (incoming, early) = harness.fetch(Gid(2)).expect("a chunk");
+        exec(harness.group(1), id(1, 7), MiniTransaction::single(b("0a"), Op::Delete));
+        exec(harness.group(1), id(1, 8), put("0bb"));
+        let (_, late) = harness.fetch(Gid(2)).expect("a chunk");
+        assert!(early.next == late.next && early.items != late.items, "{:?}", early.next);
+        for chunk in if is_early_first { [early, late] } else { [late, early] } {
+            assert_eq!(harness.install(Gid(2), &incoming, &chunk), Response::Ok);
+        }
+        harness.finish_migrations();
+        let (old, new) = harness.old_and_new_copy(Gid(2), &incoming);
+        assert!(old.debug_dump() == new.debug_dump(), "the copies differ");
     }
-    harness.begin_migration(0);
-    let (incoming, early) = harness.fetch(Gid(2)).expect("a chunk");
-    // The deletion moves the last key to index 0, and a new key takes the last index.
-    exec(harness.group(1), id(1, 7), MiniTransaction::single(b("0a"), Op::Delete));
-    exec(harness.group(1), id(1, 8), put("0g"));
-    let (_, late) = harness.fetch(Gid(2)).expect("a chunk");
-    assert!(early.next == late.next && early.items != late.items, "{:?}", early.next);
-    assert_eq!(harness.install(Gid(2), &incoming, &early), Response::Ok);
-    assert_eq!(harness.install(Gid(2), &incoming, &early), Response::Ok, "a duplicate");
-    assert_eq!(harness.install(Gid(2), &incoming, &late), Response::Refused);
 }
 
 #[test]
@@ -281,7 +286,7 @@ fn transfer_restarts_after_too_many_deletions() {
         assert!(matches!(response, Response::Outcome(RequestOutcome::Committed(_))));
     }
     let (incoming, chunk) = harness.fetch(Gid(2)).expect("a chunk");
-    assert_eq!((chunk.items.len(), chunk.next), (0, TransferCursor::Start));
+    assert_eq!((chunk.items.len(), &chunk.next), (0, &TransferCursor::Start));
     assert_eq!(harness.install(Gid(2), &incoming, &chunk), Response::Ok);
     harness.finish_migrations();
     assert_eq!(value(harness.group(2), "0old"), Some(b("v")));
@@ -344,21 +349,30 @@ fn partly_copied_group() -> (Group, TransferCursor) {
 
 fn install(
     group: &mut Group,
-    from: TransferCursor,
+    from: &TransferCursor,
     next: TransferCursor,
     items: Vec<TransferItem>,
 ) -> Response {
-    let chunk = TransferChunk { items, next, as_of: Version(3), ..TransferChunk::default() };
+    let chunk = TransferChunk { items, next, ..TransferChunk::default() };
     group.apply(Command::Migrator(MigratorCommand::Install {
         shard: ShardId(0),
         config: ConfigNum(2),
-        from,
+        from: from.clone(),
         chunk,
     }))
 }
 
 fn key(key: &str, version: u64) -> TransferItem {
-    TransferItem::Key(b(key), b("v"), Version(version))
+    item(b(key), b("v"), version)
+}
+
+fn item(key: Bytes, value: Bytes, version: u64) -> TransferItem {
+    TransferItem::Key(key, Entry { value, version: Version(version), deadline: None })
+}
+
+fn deletion(key: &str, version: u64) -> TransferItem {
+    let (key, version) = (b(key), Version(version));
+    TransferItem::Change(kvpaxos::Change { key, version, write: Write::Delete })
 }
 
 #[test]
@@ -380,34 +394,40 @@ fn invalid_chunk_is_refused_and_changes_nothing() {
     };
     let invalid = [
         key("1a", 2),
-        TransferItem::Key(long(MAX_KEY + 1), b("v"), Version(2)),
-        TransferItem::Key(b("0b"), long(MAX_VALUE + 1), Version(2)),
+        item(long(MAX_KEY + 1), b("v"), 2),
+        item(b("0b"), long(MAX_VALUE + 1), 2),
         key("0b", 0),
         key("0b", u64::MAX),
         TransferItem::Deleted(b("1a")),
+        deletion("1a", 2),
+        deletion("0b", 0),
+        deletion("0b", u64::MAX),
         intent(&[], "0b", "0c"),
         intent(&[0], "1b", "0c"),
         intent(&[0], "0b", "1c"),
-        TransferItem::Clocks(Version(0), Version(0)),
+        TransferItem::Clocks(Version(0), Version(0), None),
         // Below the version of a key in the same chunk.
-        TransferItem::Clocks(Version(1), Version(0)),
-        TransferItem::Clocks(Version(3), Version(4)),
-        TransferItem::Clocks(Version(u64::MAX), Version(0)),
+        TransferItem::Clocks(Version(1), Version(0), None),
+        TransferItem::Clocks(Version(3), Version(4), None),
+        TransferItem::Clocks(Version(u64::MAX), Version(0), None),
     ];
     for (index, item) in invalid.into_iter().enumerate() {
         // The valid item before it must not be installed either.
-        let response = install(&mut group, cursor, TransferCursor::End, vec![key("0b", 2), item]);
+        let response = install(&mut group, &cursor, TransferCursor::End, vec![key("0b", 2), item]);
         assert_eq!(response, Response::Refused, "case {index}");
         assert!(group == before, "case {index} changed something");
     }
     assert_eq!(
-        install(&mut group, cursor, TransferCursor::Start, vec![key("1a", 2)]),
+        install(&mut group, &cursor, TransferCursor::Start, vec![key("1a", 2)]),
         Response::Refused
     );
     assert!(group == before, "a refused restart discarded the copy");
-    let valid =
-        vec![key("0b", 2), intent(&[0], "0c", "0d"), TransferItem::Clocks(Version(3), Version(3))];
-    assert_eq!(install(&mut group, cursor, TransferCursor::End, valid), Response::Ok);
+    let valid = vec![
+        key("0b", 2),
+        intent(&[0], "0c", "0d"),
+        TransferItem::Clocks(Version(3), Version(3), None),
+    ];
+    assert_eq!(install(&mut group, &cursor, TransferCursor::End, valid), Response::Ok);
     assert_eq!(value(&group, "0b"), Some(b("v")));
 }
 

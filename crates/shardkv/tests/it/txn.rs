@@ -7,7 +7,7 @@ use kvpaxos::{MAX_VALUE, Version};
 use lockmgr::Token;
 
 use shardkv::{AbortReason, Compare, MiniTransaction, Op, OpResult, ReadResult};
-use shardkv::{Plan, Write, plan};
+use shardkv::{Plan, StoredValue, Timestamp, Write, plan};
 
 use crate::fixture::b;
 
@@ -20,8 +20,10 @@ fn planned(
     let store = BTreeMap::from([(b("a"), (b("one"), Version(3))), (b("n"), (b("7"), Version(4)))]);
     let compares = compares.iter().map(|(key, compare)| (b(key), compare.clone())).collect();
     let ops = ops.iter().map(|(key, op)| (b(key), op.clone())).collect();
-    plan(&MiniTransaction { compares, ops }, |key| {
-        store.get(key).map_or((None, Version(2)), |(value, version)| (Some(value), *version))
+    plan(&MiniTransaction { compares, ops }, Timestamp(0), |key| {
+        let (value, version) =
+            store.get(key).map_or((None, Version(2)), |(value, version)| (Some(value), *version));
+        StoredValue { value, version, deadline: None }
     })
 }
 
@@ -64,8 +66,11 @@ fn operations_see_earlier_ones_and_writes_are_merged() {
         ],
     );
     let plan = plan.expect("every operation succeeds");
-    let writes =
-        [(b("a"), Write::Append(b("+-"))), (b("x"), Write::Delete), (b("n"), Write::Set(b("0!")))];
+    let writes = [
+        (b("a"), Write::Append(b("+-"))),
+        (b("x"), Write::Delete),
+        (b("n"), Write::Set(b("0!"), None)),
+    ];
     assert_eq!(plan.writes, writes);
     let written = || OpResult::Written(Version(0));
     let results = [

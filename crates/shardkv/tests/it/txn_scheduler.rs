@@ -143,7 +143,7 @@ fn blocked_reads_beyond_byte_limit_are_still_answered() {
 fn slow_clock_does_not_win_conflict() {
     const NOW: u64 = 60_000_000;
     let mut leader = Leader::new();
-    leader.0.call(None, Request::query(Query::SetClock(StartTimestamp(NOW)).to_bytes()));
+    leader.0.call(None, Request::WallClock(Duration::from_micros(NOW)));
     let mut send = |timestamp, should_check, tail| {
         let mut command = exec_command(id(2, timestamp), 1, append("0a", tail));
         let Command::Exec { start, .. } = &mut command else { unreachable!() };

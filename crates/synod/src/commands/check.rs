@@ -11,6 +11,7 @@ use histcheck::{TxnVerdict, Verdict};
 use serde_json::json;
 
 use crate::{
+    commands::restore,
     error::{CliError, Exit},
     flags::Format,
     history_page::{self, CHECK_TIMEOUT, HtmlFlag},
@@ -34,6 +35,12 @@ pub(crate) enum CheckCommand {
         file: PathBuf,
         #[command(flatten)]
         html: HtmlFlag,
+    },
+    /// Verify a backup, and print what it holds.
+    #[command(after_help = restore::CHECK_HELP)]
+    Backup {
+        /// Read this file or pipe; `-` is standard input.
+        file: PathBuf,
     },
 }
 
@@ -120,8 +127,9 @@ fn judge_txns(verdict: &TxnVerdict) -> &'static str {
 }
 
 pub(crate) const HELP: &str = "\
-Example:
-  synod check history run.jsonl";
+Examples:
+  synod check history run.jsonl
+  synod check backup monday.backup";
 
 const HISTORY_HELP: &str = "\
 Examples:

@@ -1,18 +1,18 @@
 //! The commands that read and write keys, on the command line and in the shell.
 
-use std::{
-    collections::BTreeMap, io::Read, os::unix::ffi::OsStringExt, path::PathBuf, time::Duration,
-};
+use std::{io::Read, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
-use clap::{
-    Args, Subcommand,
-    builder::{FalseyValueParser, OsStringValueParser, TypedValueParser},
-};
-use kvpaxos::{Expect, Projection, ScanEntry, Version};
-use serde_json::{Value, json};
+use clap::{Args, Subcommand, builder::FalseyValueParser};
+use kvpaxos::{Entry, Expect, Projection, Version};
+use serde_json::json;
 
 use crate::{
+    commands::{
+        expiry::{self, ExpireFlags, TtlFlag},
+        scan::{self, ScanFlags},
+    },
+    entries::{entry_to_json, format_entry, not_found, raw_bytes},
     error::{CliError, Exit},
     flags::{ClientFlags, Format},
     output,
@@ -25,7 +25,12 @@ use crate::{
 pub(crate) enum KvCommand {
     /// Set a key.
     #[command(visible_alias = "set", after_help = PUT_HELP)]
-    Put(KeyValue),
+    Put {
+        #[command(flatten)]
+        pair: KeyValue,
+        #[command(flatten)]
+        ttl: TtlFlag,
+    },
     /// Append to a key's value.
     #[command(after_help = APPEND_HELP)]
     Append(KeyValue),
@@ -52,6 +57,8 @@ pub(crate) enum KvCommand {
         pair: KeyValue,
         #[command(flatten)]
         condition: CasCondition,
+        #[command(flatten)]
+        ttl: TtlFlag,
     },
     /// Read several keys atomically.
     #[command(after_help = MGET_HELP)]
@@ -68,14 +75,19 @@ pub(crate) enum KvCommand {
         #[arg(allow_negative_numbers = true, value_parser = raw_bytes())]
         pairs: Vec<Bytes>,
     },
-    /// List all keys, or those with a prefix.
-    #[command(after_help = SCAN_HELP)]
+    /// List keys in byte order: all, by prefix or by range.
+    #[command(after_help = scan::HELP)]
     Scan(ScanFlags),
-}
-
-/// Parses an argument as bytes, which need not be UTF-8.
-fn raw_bytes() -> impl TypedValueParser<Value = Bytes> {
-    OsStringValueParser::new().map(|argument| Bytes::from(argument.into_vec()))
+    /// Set, renew or remove the time after which a key is deleted.
+    #[command(after_help = expiry::EXPIRE_HELP)]
+    Expire(ExpireFlags),
+    /// Print the time until a key expires.
+    #[command(after_help = expiry::TTL_HELP)]
+    Ttl {
+        /// Read the deadline of this key.
+        #[arg(value_parser = raw_bytes())]
+        key: Bytes,
+    },
 }
 
 /// The flags of `synod get`.
@@ -103,27 +115,6 @@ pub(crate) struct KeyValue {
     value: Bytes,
 }
 
-/// The flags of `synod scan`.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct ScanFlags {
-    /// List only keys with this prefix.
-    #[arg(long, env = "SYNOD_PREFIX", default_value = "", hide_default_value = true)]
-    #[arg(value_parser = raw_bytes())]
-    prefix: Bytes,
-    /// List at most this many keys.
-    #[arg(long, env = "SYNOD_LIMIT")]
-    limit: Option<usize>,
-    /// Print keys without their values.
-    #[arg(long, env = "SYNOD_KEYS_ONLY", value_parser = FalseyValueParser::new())]
-    keys_only: bool,
-    /// Print only the number of keys.
-    #[arg(long, env = "SYNOD_COUNT_ONLY", value_parser = FalseyValueParser::new())]
-    count_only: bool,
-    /// List the keys in byte order. The result is held in memory.
-    #[arg(long, env = "SYNOD_SORTED", value_parser = FalseyValueParser::new())]
-    sorted: bool,
-}
-
 /// The condition of a compare-and-set. Exactly one flag is required.
 #[derive(Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
@@ -148,7 +139,7 @@ pub(crate) async fn run(
 ) -> Result<(), CliError> {
     let store_addr = StoreAddr::find(flags, Need::Keys).await?;
     let mut client = store_addr.client(flags.timeout)?;
-    if let KvCommand::Put(pair) | KvCommand::Append(pair) | KvCommand::Cas { pair, .. } =
+    if let KvCommand::Put { pair, .. } | KvCommand::Append(pair) | KvCommand::Cas { pair, .. } =
         &mut command
         && pair.value == "-"
     {
@@ -172,8 +163,12 @@ pub(crate) async fn execute(
     format: Format,
 ) -> Result<(), CliError> {
     match command {
-        KvCommand::Put(KeyValue { key, value }) => {
-            print_written(&key, client.put(key.clone(), value).await?, format)
+        KvCommand::Put { pair: KeyValue { key, value }, ttl: TtlFlag { ttl } } => {
+            let version = match ttl {
+                Some(ttl) => Some(client.put_expiring(key.clone(), value, ttl).await?),
+                None => client.put(key.clone(), value).await?,
+            };
+            print_written(&key, version, format)
         }
         KvCommand::Append(KeyValue { key, value }) => {
             print_written(&key, client.append(key.clone(), value).await?, format)
@@ -195,21 +190,7 @@ pub(crate) async fn execute(
             let table = format!("ok, keys deleted: {count}");
             output::print_result(format, &json!({"count": count}), &count.to_string(), &table)
         }
-        KvCommand::Cas { pair: KeyValue { key, value }, condition } => {
-            let expect = match (condition.if_value, condition.if_version) {
-                (Some(value), _) => Expect::Value(value),
-                (None, Some(version)) => Expect::Version(Version(version)),
-                (None, None) => Expect::Absent,
-            };
-            let actual = match client.cas(key.clone(), expect, value).await? {
-                Ok(version) => return print_written(&key, Some(version), format),
-                Err(Some(version)) => format!("has version {}", version.0),
-                Err(None) => "does not exist".to_owned(),
-            };
-            let key = output::lossy_text(&key);
-            let message = format!("not applied: the comparison failed; key {key:?} {actual}");
-            Err(CliError::new(Exit::Refused, message))
-        }
+        KvCommand::Cas { pair, condition, ttl } => cas(client, pair, condition, ttl, format).await,
         KvCommand::Mget { keys } => mget(client, keys, format).await,
         KvCommand::Mset { pairs } => {
             let (pairs, []) = pairs.as_chunks::<2>() else {
@@ -224,7 +205,9 @@ pub(crate) async fn execute(
                 .zip(versions)
                 .try_for_each(|([key, _], version)| print_written(key, version, format))
         }
-        KvCommand::Scan(flags) => scan(client, flags, format).await,
+        KvCommand::Scan(flags) => scan::run(client, &flags, format).await,
+        KvCommand::Expire(flags) => expiry::expire(client, flags, format).await,
+        KvCommand::Ttl { key } => expiry::ttl(client, key, format).await,
     }
 }
 
@@ -236,11 +219,6 @@ fn decode_key(argument: &Bytes, is_base64: bool) -> Result<Bytes, CliError> {
     let text = output::lossy_text(argument);
     let key = histcheck::bytes_from_json(&json!({"b64": text})).map(Bytes::from);
     key.ok_or_else(|| CliError::usage(format!("{text:?} is not base64: omit --base64")))
-}
-
-fn not_found(keys: &[Bytes]) -> CliError {
-    let keys = keys.iter().map(|key| format!("{:?}", output::lossy_text(key)));
-    CliError::new(Exit::NotFound, format!("key not found: {}", output::comma_separated(keys)))
 }
 
 fn print_written(key: &[u8], version: Option<Version>, format: Format) -> Result<(), CliError> {
@@ -266,15 +244,35 @@ async fn get(client: &mut Client, flags: GetFlags, format: Format) -> Result<(),
     }
 }
 
+async fn cas(
+    client: &mut Client,
+    KeyValue { key, value }: KeyValue,
+    condition: CasCondition,
+    TtlFlag { ttl }: TtlFlag,
+    format: Format,
+) -> Result<(), CliError> {
+    let expect = match (condition.if_value, condition.if_version) {
+        (Some(value), _) => Expect::Value(value),
+        (None, Some(version)) => Expect::Version(Version(version)),
+        (None, None) => Expect::Absent,
+    };
+    let actual = match client.cas(key.clone(), expect, value, ttl).await? {
+        Ok(version) => return print_written(&key, Some(version), format),
+        Err(Some(version)) => format!("has version {}", version.0),
+        Err(None) => "does not exist".to_owned(),
+    };
+    let key = output::lossy_text(&key);
+    let message = format!("not applied: the comparison failed; key {key:?} {actual}");
+    Err(CliError::new(Exit::Refused, message))
+}
+
 async fn mget(client: &mut Client, keys: Vec<Bytes>, format: Format) -> Result<(), CliError> {
     let entries = client.get_many(keys.clone()).await?;
     let mut missing = Vec::new();
     for (key, entry) in keys.into_iter().zip(entries) {
         if let Some((value, version)) = entry {
-            output::print_data(&format_entry(
-                &ScanEntry { key, version, value: Some(value) },
-                format,
-            ))?;
+            let entry = Entry { value, version, deadline: None };
+            output::print_data(&format_entry(&key, &entry, Projection::Values, format))?;
         } else {
             let object = json!({"key": histcheck::bytes_to_json(&key), "value": null});
             output::print_if_json(format, &object)?;
@@ -282,76 +280,6 @@ async fn mget(client: &mut Client, keys: Vec<Bytes>, format: Format) -> Result<(
         }
     }
     if missing.is_empty() { Ok(()) } else { Err(not_found(&missing)) }
-}
-
-async fn scan(client: &mut Client, flags: ScanFlags, format: Format) -> Result<(), CliError> {
-    let ScanFlags { prefix, limit, keys_only, count_only, sorted } = flags;
-    let projection = if keys_only || count_only { Projection::Keys } else { Projection::Values };
-    let limit = limit.unwrap_or(usize::MAX);
-    let mut remaining = limit;
-    let mut ambiguous = 0;
-    let mut print_page = |mut page: Vec<ScanEntry>| {
-        page.truncate(remaining);
-        remaining -= page.len();
-        let lines = Vec::from_iter(page.iter().map(|entry| format_entry(entry, format)));
-        for (entry, line) in page.iter().zip(&lines) {
-            ambiguous += u64::from(entry.key.contains(&b'\t') || line.contains(&b'\n'));
-        }
-        if !lines.is_empty() {
-            output::print_data(&lines.join(&b'\n'))?;
-        }
-        Ok(remaining > 0)
-    };
-    if sorted || count_only {
-        // Counting needs the map too, because a scan can return a key twice.
-        let mut entries = BTreeMap::new();
-        let mut collect = |page: Vec<ScanEntry>| {
-            entries.extend(page.into_iter().map(|entry| (entry.key.clone(), entry)));
-            while entries.len() > limit {
-                entries.pop_last();
-            }
-            Ok(true)
-        };
-        client.scan(prefix, projection, &mut collect).await?;
-        if count_only {
-            let count = entries.len().to_string();
-            return output::print_result(format, &json!({"count": entries.len()}), &count, &count);
-        }
-        print_page(entries.into_values().collect())?;
-    } else {
-        client.scan(prefix, projection, &mut print_page).await?;
-    }
-    if ambiguous > 0 && format == Format::Plain {
-        eprintln!(
-            "{ambiguous} entries contain tabs or newlines: use -o json for unambiguous output"
-        );
-    }
-    Ok(())
-}
-
-fn format_entry(ScanEntry { key, version, value }: &ScanEntry, format: Format) -> Vec<u8> {
-    match (format, value.as_ref()) {
-        (Format::Json, value) => entry_to_json(key, value, Some(*version)).to_string().into_bytes(),
-        (Format::Plain, Some(value)) => [key, &b"\t"[..], value].concat(),
-        (Format::Plain, None) => key.to_vec(),
-        (Format::Table, value) => {
-            let value =
-                value.map_or(String::new(), |value| format!(" = {}", output::escape_cell(value)));
-            format!("{}{value}  (version {})", output::escape_cell(key), version.0).into_bytes()
-        }
-    }
-}
-
-fn entry_to_json(key: &[u8], value: Option<&Bytes>, version: Option<Version>) -> Value {
-    let mut object = json!({"key": histcheck::bytes_to_json(key)});
-    if let Some(value) = value {
-        object["value"] = histcheck::bytes_to_json(value);
-    }
-    if let Some(version) = version {
-        // A string, because many JSON parsers round 64-bit integers.
-        object["version"] = version.0.to_string().into();
-    }
-    object
 }
 
 const GET_HELP: &str = "\
@@ -373,6 +301,7 @@ const PUT_HELP: &str = "\
 Examples:
   synod put greeting \"good morning\"
   synod put picture - < picture.png
+  synod put service/web-1 10.0.0.7 --ttl 30s     renew it with synod expire
 
 Prints the key's new version, except in a primary/backup store. Put -- before a non-numeric
 value that starts with a dash: synod put greeting -- --hello--";
@@ -397,19 +326,9 @@ Example:
 
 Prints the new versions in order. Put -- before non-numeric arguments that start with a dash.";
 
-const SCAN_HELP: &str = "\
-Examples:
-  synod scan --prefix user/ --sorted --limit 10
-  synod scan --prefix user/ --count-only
-  synod scan -o json > dump.jsonl          then: synod load dump.jsonl --format json
-
-A scan is not a consistent snapshot. It may miss keys that are created or
-deleted concurrently, and concurrent deletes may cause a key to be listed twice. Plain output
-has lines of key, tab, value; use -o json if the data contains tabs or newlines.";
-
 const CAS_HELP: &str = "\
 Examples:
-  synod cas lock mine --if-absent
+  synod cas leader web-1 --if-absent --ttl 10s
   synod cas greeting hello --if-value \"good morning\"
   synod cas greeting hello --if-version 7
 

@@ -2,6 +2,7 @@
 //!
 //! A hash of the key chooses the client, and each client writes its batches in order, so the last
 //! line for a key wins. Every line is a put: after a failure the whole load can be repeated.
+//! `synod restore` writes in the same way.
 
 use std::{
     fs::File,
@@ -21,12 +22,15 @@ use crate::{
     error::{CliError, Exit},
     flags::{ClientFlags, Format},
     output,
-    store::{Client, Need, StoreAddr},
+    store::{Client, Need, Put, StoreAddr},
 };
 
 const MAX_BATCH_LINES: usize = 256;
 /// The size limit for the keys and values of a batch. A larger line is sent on its own.
 const MAX_BATCH_BYTES: usize = 256 << 10;
+// A line with a deadline takes two operations, each with the key.
+const _: () = assert!(2 * MAX_BATCH_LINES <= shardkv::MAX_OPERATIONS);
+const _: () = assert!(2 * MAX_BATCH_BYTES <= MAX_VALUE);
 /// The capacity of each client's queue.
 const MAX_QUEUED_BATCHES: usize = 2;
 /// Enough for the largest key and value as JSON, with every byte escaped as `\u00XX`.
@@ -38,7 +42,8 @@ const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 pub(crate) enum InputFormat {
     /// Read lines of key, tab, value. Nothing is escaped: the first tab ends the key.
     Tsv,
-    /// Read lines of {"key": ..., "value": ...}, as written by `scan -o json`.
+    /// Read lines of {"key": ..., "value": ...} and an optional "expires_at", as written by
+    /// `scan -o json`.
     Json,
 }
 
@@ -50,43 +55,35 @@ pub(crate) struct LoadFlags {
     /// Set the input format.
     #[arg(long, env = "SYNOD_FORMAT", default_value = "tsv")]
     format: InputFormat,
+    #[command(flatten)]
+    writers: WriterFlags,
+}
+
+/// The flags of a command that writes with several clients.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct WriterFlags {
     /// Use this many concurrent clients.
     #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 8)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
     clients: u16,
     #[command(flatten)]
-    client: ClientFlags,
+    pub(crate) client: ClientFlags,
 }
 
-type Batch = Vec<(Bytes, Bytes)>;
+type Batch = Vec<Put>;
 
 pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliError> {
     let start = Instant::now();
-    // The low bits are left free for each client's number.
-    let seed = u64::from(std::process::id()) << 16;
-    let connections = StoreAddr::find(&flags.client, Need::Keys).await?.connect(seed)?;
-    let mut writers = JoinSet::new();
-    let mut queues = Vec::new();
-    for number in 0..flags.clients {
-        let (queue, batches) = mpsc::channel(MAX_QUEUED_BATCHES);
-        let client = Client::new(&connections, seed + u64::from(number), flags.client.timeout);
-        writers.spawn(write_batches(client, batches));
-        queues.push(queue);
-    }
-    let file = flags.file.clone();
-    let input_format = flags.format;
-    let reader =
-        std::thread::Builder::new().spawn(move || read_batches(&file, input_format, &queues))?;
-    let mut lines = 0;
-    while let Some(written) = writers.join_next().await {
-        lines += written.expect("a writer does not panic").map_err(|error| {
-            let message =
-                format!("a batch failed ({error}); others may have been applied: repeat the load");
-            CliError::new(Exit::Unknown, message)
-        })?;
-    }
-    // The writers end only after the reader has dropped their queues.
-    reader.join().expect("the reader does not panic").map_err(|CliError { exit, message }| {
+    let store_addr = StoreAddr::find(&flags.writers.client, Need::Keys).await?;
+    let (file, input_format) = (flags.file.clone(), flags.format);
+    let read = move |batches: &mut Batches| read_lines(&file, input_format, batches);
+    let written = write_all(&store_addr, &flags.writers, read).await;
+    let Written { count: lines, input } = written.map_err(|error| {
+        let message =
+            format!("a batch failed ({error}); others may have been applied: repeat the load");
+        CliError::new(Exit::Unknown, message)
+    })?;
+    input.map_err(|CliError { exit, message }| {
         CliError::new(
             // `Environment` would claim that nothing was applied.
             if exit == Exit::Environment && lines > 0 { Exit::Unknown } else { exit },
@@ -97,6 +94,77 @@ pub(crate) async fn run(flags: &LoadFlags, format: Format) -> Result<(), CliErro
     match format {
         Format::Json => output::print_json(&json!({"loaded": lines, "seconds": seconds})),
         _ => output::print_line(format!("loaded {lines} lines in {seconds:.1} s")),
+    }
+}
+
+/// The outcome of [`write_all`] if all its batches were written.
+pub(crate) struct Written {
+    count: usize,
+    /// The result of reading the input. After an error, the keys before it are written.
+    pub(crate) input: Result<(), CliError>,
+}
+
+/// Runs `read` on a thread, and writes the keys that it pushes. Fails if a batch does.
+pub(crate) async fn write_all(
+    store_addr: &StoreAddr,
+    flags: &WriterFlags,
+    read: impl FnOnce(&mut Batches) -> Result<(), CliError> + Send + 'static,
+) -> Result<Written, CliError> {
+    // The low bits are left free for each client's number.
+    let seed = u64::from(std::process::id()) << 16;
+    let connections = store_addr.connect(seed)?;
+    let mut writers = JoinSet::new();
+    let mut batches = Batches(Vec::new());
+    for number in 0..flags.clients {
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_BATCHES);
+        let client = Client::new(&connections, seed + u64::from(number), flags.client.timeout);
+        writers.spawn(write_batches(client, receiver));
+        batches.0.push(Queue { sender, unsent: Batch::new(), unsent_bytes: 0 });
+    }
+    let reader = std::thread::Builder::new().spawn(move || {
+        let result = read(&mut batches);
+        batches.0.iter_mut().try_for_each(Queue::send).and(result)
+    })?;
+    let mut count = 0;
+    while let Some(written) = writers.join_next().await {
+        count += written.expect("a writer does not panic")?;
+    }
+    // The writers end only after the reader has dropped their queues.
+    Ok(Written { count, input: reader.join().expect("the reader does not panic") })
+}
+
+/// Collects keys into batches for the clients.
+pub(crate) struct Batches(Vec<Queue>);
+
+/// The batches of one client.
+struct Queue {
+    sender: mpsc::Sender<Batch>,
+    unsent: Batch,
+    unsent_bytes: usize,
+}
+
+impl Batches {
+    /// Adds a key. Blocks while its client's queue is full, and fails if the client has failed.
+    pub(crate) fn push(&mut self, put: Put) -> Result<(), CliError> {
+        let (key, value, _) = &put;
+        let client = crc32c::crc32c(key) as usize % self.0.len();
+        let (queue, size) = (&mut self.0[client], key.len() + value.len());
+        if queue.unsent.len() == MAX_BATCH_LINES || queue.unsent_bytes + size > MAX_BATCH_BYTES {
+            queue.send()?;
+        }
+        queue.unsent_bytes += size;
+        queue.unsent.push(put);
+        Ok(())
+    }
+}
+
+impl Queue {
+    fn send(&mut self) -> Result<(), CliError> {
+        self.unsent_bytes = 0;
+        match mem::take(&mut self.unsent) {
+            batch if batch.is_empty() => Ok(()),
+            batch => self.sender.blocking_send(batch).map_err(|_| CliError::silent(Exit::Unknown)),
+        }
     }
 }
 
@@ -114,25 +182,19 @@ async fn write_batches(
     Ok(lines)
 }
 
-/// Distributes the lines of `file` over the queues, up to the first invalid line.
-fn read_batches(
+/// Pushes the lines of `file`, up to the first invalid line.
+fn read_lines(
     file: &Path,
     input_format: InputFormat,
-    queues: &[mpsc::Sender<Batch>],
+    batches: &mut Batches,
 ) -> Result<(), CliError> {
     let input: Box<dyn Read> = match file == Path::new("-") {
         true => Box::new(std::io::stdin()),
         false => Box::new(File::open(file)?),
     };
     let (mut input, is_crlf) = detect_line_ends(BufReader::with_capacity(MAX_BATCH_BYTES, input))?;
-    // For each client: its unsent batch and the batch's size in bytes.
-    let mut pending = vec![(Batch::new(), 0); queues.len()];
-    let send = |client: usize, batch: Batch| match batch.is_empty() {
-        true => Ok(()),
-        false => queues[client].blocking_send(batch).map_err(|_| CliError::silent(Exit::Unknown)),
-    };
     let mut line_number = 0_u64;
-    let result = loop {
+    loop {
         line_number += 1;
         let mut line = read_line(&mut input)?;
         if line_number == 1 && line.starts_with(BYTE_ORDER_MARK) {
@@ -142,28 +204,14 @@ fn read_batches(
         if is_crlf && line.ends_with(b"\r\n") {
             line.remove(line.len() - 2);
         }
-        let (key, value) = match &line[..] {
-            b"" => break Ok(()),
-            b"\n" => continue,
-            _ => match parse_line(line, input_format) {
-                Ok(pair) => pair,
-                Err(error) => {
-                    break Err(CliError::new(error.exit, format!("line {line_number}: {error}")));
-                }
-            },
-        };
-        let client = crc32c::crc32c(&key) as usize % queues.len();
-        let size = key.len() + value.len();
-        let (batch, bytes) = &mut pending[client];
-        if batch.len() == MAX_BATCH_LINES || *bytes + size > MAX_BATCH_BYTES {
-            send(client, mem::take(batch))?;
-            *bytes = 0;
+        match &line[..] {
+            b"" => return Ok(()),
+            b"\n" => {}
+            _ => batches.push(parse_line(line, input_format).map_err(|error| {
+                CliError::new(error.exit, format!("line {line_number}: {error}"))
+            })?)?,
         }
-        *bytes += size;
-        batch.push((key, value));
-    };
-    pending.into_iter().enumerate().try_for_each(|(client, (batch, _))| send(client, batch))?;
-    result
+    }
 }
 
 /// Reads a line with its line end. Stops one byte beyond [`MAX_LINE_BYTES`].
@@ -198,7 +246,7 @@ fn detect_line_ends(mut input: impl BufRead) -> std::io::Result<(impl BufRead, b
     Ok((BufReader::new(ahead).chain(input), is_crlf))
 }
 
-fn parse_line(mut line: Vec<u8>, input_format: InputFormat) -> Result<(Bytes, Bytes), CliError> {
+fn parse_line(mut line: Vec<u8>, input_format: InputFormat) -> Result<Put, CliError> {
     let check_size = |part: &str, bytes: &[u8], limit: usize| match bytes.len() <= limit {
         true => Ok(()),
         false => Err(CliError::new(Exit::Refused, format!("the {part} exceeds {limit} bytes"))),
@@ -206,22 +254,30 @@ fn parse_line(mut line: Vec<u8>, input_format: InputFormat) -> Result<(Bytes, By
     check_size("line", &line, MAX_LINE_BYTES)?;
     line.pop_if(|last| *last == b'\n');
     let line = Bytes::from(line);
-    let pair = match input_format {
+    let put = match input_format {
         InputFormat::Tsv => {
             let tab = line.iter().position(|byte| *byte == b'\t');
-            let pair = tab.map(|tab| (line.slice(..tab), line.slice(tab + 1..)));
-            pair.ok_or("there is no tab between key and value (JSON needs --format json)")
+            let put = tab.map(|tab| (line.slice(..tab), line.slice(tab + 1..), None));
+            put.ok_or("there is no tab between key and value (JSON needs --format json)")
         }
-        InputFormat::Json => {
-            let object: Value = serde_json::from_slice(&line).unwrap_or_default();
-            let field = |name: &str| histcheck::bytes_from_json(object.get(name)?).map(Bytes::from);
-            field("key").zip(field("value")).ok_or("expected an object with a key and a value")
-        }
+        InputFormat::Json => parse_json(&line),
     };
-    let (key, value) = pair.map_err(CliError::usage)?;
+    let (key, value, deadline) = put.map_err(CliError::usage)?;
     check_size("key", &key, MAX_KEY)?;
     check_size("value", &value, MAX_VALUE)?;
-    Ok((key, value))
+    Ok((key, value, deadline))
+}
+
+fn parse_json(line: &[u8]) -> Result<Put, &'static str> {
+    let object: Value = serde_json::from_slice(line).unwrap_or_default();
+    let field = |name: &str| histcheck::bytes_from_json(object.get(name)?).map(Bytes::from);
+    let pair = field("key").zip(field("value"));
+    let (key, value) = pair.ok_or("expected an object with a key and a value")?;
+    let deadline = object.get("expires_at").filter(|time| !time.is_null()).map(|time| {
+        let time = humantime::parse_rfc3339(time.as_str().unwrap_or_default());
+        time.map(Into::into).map_err(|_| "expires_at is not a time such as 2030-01-31T12:00:00Z")
+    });
+    Ok((key, value, deadline.transpose()?))
 }
 
 pub(crate) const HELP: &str = "\

@@ -5,12 +5,14 @@ use std::{collections::BTreeSet, path::PathBuf};
 use anyhow::Context;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use kvpaxos::Expiry;
 use lockmgr::Token;
 use serde_json::{Value, json};
 use shardkv::{Query, QueryResult, ReadResult, ShardReply, ShardRequest};
 use txn2pc::{Client, Compare, Error, GlobalTxnStatus, MiniTransaction, Op, OpResult, Txn};
 
 use crate::{
+    commands::expiry::parse_ttl,
     error::{CliError, Exit},
     flags::{ClientFlags, Format},
     line_editor::split_commands,
@@ -145,6 +147,10 @@ async fn run_if_else(
                 result = OpResult::Deleted(txn.get(key.clone()).await?.is_some());
                 txn.delete(key.clone());
             }
+            Op::Expire(expiry) => {
+                result = OpResult::DeadlineSet(txn.get(key.clone()).await?.is_some());
+                txn.expire(key.clone(), *expiry);
+            }
             Op::Add { delta, min, max } => {
                 txn.add(key.clone(), *delta, (*min, *max));
                 let sum = txn.get(key.clone()).await?.unwrap_or_default();
@@ -201,6 +207,7 @@ fn result_to_json(key: &Bytes, result: &OpResult) -> Value {
         OpResult::Discarded => object["discarded"] = json!(true),
         OpResult::Written(_) => object["written"] = json!(true),
         OpResult::Deleted(existed) => object["deleted"] = json!(existed),
+        OpResult::DeadlineSet(existed) => object["deadline_set"] = json!(existed),
         OpResult::Sum(sum) => object["sum"] = json!(sum.to_string()),
     }
     object
@@ -355,6 +362,8 @@ fn parse_op(words: &[&str]) -> Result<(Bytes, Op), String> {
         ["add", key, delta] => (key, add(delta, i64::MIN, i64::MAX)?),
         ["add", key, delta, min] => (key, add(delta, parse_number(min)?, i64::MAX)?),
         ["add", key, delta, min, max] => (key, add(delta, parse_number(min)?, parse_number(max)?)?),
+        ["expire", key, "never"] => (key, Op::Expire(Expiry::Never)),
+        ["expire", key, ttl] => (key, Op::Expire(Expiry::In(parse_ttl(ttl)?))),
         ["token", key, token] => (key, Op::Token(Token(parse_number(token)?))),
         _ => return Err("not a step: quote each one, as in 'put a 1' 'get b'".into()),
     };
@@ -375,6 +384,7 @@ Examples:
   END
 
 Steps: get KEY, put KEY VALUE, append KEY VALUE, delete KEY, add KEY NUMBER [MIN [MAX]],
+expire KEY DURATION or expire KEY never (after the key's put, which removes a deadline),
 token KEY TOKEN (store a fencing token; abort if the key holds a larger one).
 
 Conditions: if KEY is VALUE, if KEY version NUMBER, if KEY exists, if KEY absent.

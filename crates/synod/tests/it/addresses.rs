@@ -72,7 +72,7 @@ fn unreachable_default_address_says_how_to_start_a_store() {
         return sim::report_skipped("something listens at the default address");
     }
     let hint = "run `synod start`, or pass --addr";
-    for line in ["get k", "cluster members", "member list", "lock list", "snapshot save never"] {
+    for line in ["get k", "cluster members", "member list", "lock list", "backup never"] {
         assert_fails(&run(&format!("{line} --timeout 50ms")), EXIT_ENVIRONMENT, hint);
     }
     assert_not_serving(&run("status"), hint);

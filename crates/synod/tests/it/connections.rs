@@ -143,7 +143,7 @@ fn failed_connection_names_address_and_cause_and_fails_at_once_if_waiting_cannot
     store.run_ok("put k v");
     store.kill(NODES[1]).unwrap();
     let dead_node = store.addr(NODES[1]);
-    for command in ["put k v", "txn run 'put k v'", "lock list", "snapshot save never.snap"] {
+    for command in ["put k v", "txn run 'put k v'", "lock list", "backup never"] {
         for id in ["", "1="] {
             let start = Instant::now();
             // The resolver rejects this name without asking a name server.

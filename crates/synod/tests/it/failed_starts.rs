@@ -111,16 +111,12 @@ fn late_failure_removes_the_new_node_and_claims_no_existing_one() {
 
 #[test]
 fn failed_write_of_the_first_log_leaves_no_directory() {
-    let store = TestCluster::kv();
-    store.run_ok("put k v");
-    store.run_ok("snapshot save saved");
-    let kv = "serve kvpaxos --id 1 --peers 1=127.0.0.1:0 --bootstrap";
-    for line in [kv, "snapshot restore saved --id 1"] {
-        let script = format!("trap '' XFSZ; ulimit -f 8; exec \"$0\" {line} --data new/node");
-        let output = program("sh").args(["-c", &script, SYNOD]).current_dir(&store.dir).output();
-        assert_fails(&output.unwrap(), EXIT_STORAGE, "File too large");
-        assert!(!store.dir.path().join("new").exists(), "{line}");
-    }
+    let host = TestCluster::unstarted(Topology::Kv);
+    let line = "serve kvpaxos --id 1 --peers 1=127.0.0.1:0 --bootstrap";
+    let script = format!("trap '' XFSZ; ulimit -f 8; exec \"$0\" {line} --data new/node");
+    let output = program("sh").args(["-c", &script, SYNOD]).current_dir(&host.dir).output();
+    assert_fails(&output.unwrap(), EXIT_STORAGE, "File too large");
+    assert!(!host.dir.path().join("new").exists());
 }
 
 #[test]
@@ -176,7 +172,7 @@ fn error_names_what_is_wrong_with_the_directory() {
         "serve kvpaxos --id 1 --data",
         "serve kvpaxos --id 1 --bootstrap --data",
         "wal verify",
-        "snapshot save saved --from",
+        "backup saved --from",
         "chaos --dir",
     ] {
         for (dir, cause) in [

@@ -87,15 +87,12 @@ fn assert_private(path: &Path) {
 fn data_is_readable_by_its_owner_alone() {
     let mut store = TestCluster::kv();
     store.run_ok("put password secret");
-    store.run_ok("snapshot save saved --node 1");
-    store.run_ok("snapshot restore saved --id 1 --data restored");
+    crate::snapshots::take_snapshot(&store, NODES[0]);
     store.kill(NODES[0]).unwrap();
     let mut cluster = TestCluster::launch(Topology::Start(1));
     cluster.run_ok("put password secret");
     cluster.kill(NODES[0]).unwrap();
-    for dir in
-        [store.data_dir(NODES[0]), store.dir.path().join("restored"), cluster.data_dir(NODES[0])]
-    {
+    for dir in [store.data_dir(NODES[0]), cluster.data_dir(NODES[0])] {
         assert_private(&dir);
         paths_below(&dir).iter().for_each(|path| assert_private(path));
     }

@@ -49,6 +49,8 @@ fn every_flag_has_matching_environment_variable() {
             // `SYNOD_WAIT` is the time to wait for a lock, and nothing else.
             let is_command_line_only = match long {
                 "help" | "version" | "base64" | "to" | "yes" | "lost" => true,
+                "ttl" | "never" => true,
+                "force" => path.ends_with("restore"),
                 "prefix" => path.ends_with("delete"),
                 "wait" => !path.ends_with("lock with"),
                 _ => false,
@@ -151,7 +153,7 @@ fn help_wraps_and_shows_own_flags_first() {
         assert_eq!(long, None, "{path}");
     }
     let help = assert_ok(&run("scan -h"));
-    let places = ["--sorted", "--addr", "--output"].map(|flag| help.find(flag).expect(flag));
+    let places = ["--after", "--addr", "--output"].map(|flag| help.find(flag).expect(flag));
     assert!(places.is_sorted(), "{help}");
 }
 
@@ -168,6 +170,8 @@ fn wrong_words_lead_to_the_right_ones() {
         ("init --id 1", "--bootstrap"),
         ("server", "`synod start`"),
         ("ls", "`synod scan`"),
+        ("snapshot save file", "`synod backup`"),
+        ("watch --prefix a", "`synod watch PREFIX`"),
         ("stop", "SIGTERM"),
         ("node add h:1", "`synod start --join ADDR`"),
         ("node recover", "`synod member recover`"),

@@ -171,7 +171,7 @@ fn node_of_another_cluster_is_refused() {
         let mut store = TestCluster::kv();
         store.run_ok(&format!("put bank {name}"));
         store.wait_for_status("3 of 3 nodes up");
-        store.run_ok("snapshot save saved --node 3");
+        crate::snapshots::take_snapshot(&store, NODES[2]);
         store.kill(NODES[2]).unwrap();
         store
     });
@@ -198,27 +198,6 @@ fn node_of_another_cluster_is_refused() {
     wait_until("the copied snapshot is refused", || {
         production.log(NODES[2]).contains("5000: it belongs to another cluster")
     });
-}
-
-#[test]
-fn stores_restored_from_one_file_are_different_clusters() {
-    let mut clusters = std::collections::BTreeSet::new();
-    let old = TestCluster::kv();
-    old.run_ok("put k v");
-    clusters.insert(old.run_json("snapshot save saved")["cluster"].to_string());
-    for _ in 0..2 {
-        let mut new = TestCluster::unstarted(Topology::Kv);
-        for node in NODES {
-            old.run_ok(&format!(
-                "snapshot restore saved --id {} --data {:?}",
-                node.0,
-                new.data_dir(node)
-            ));
-        }
-        new.start_all().unwrap();
-        assert_eq!(new.run_ok("get k"), "v");
-        assert!(clusters.insert(new.run_json("snapshot save again")["cluster"].to_string()));
-    }
 }
 
 #[test]

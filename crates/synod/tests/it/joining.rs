@@ -156,19 +156,3 @@ fn new_node_says_whom_it_waits_for_and_services_do_not_found_a_group_together() 
     store.start(NODES[2]).unwrap();
     store.run_ok("put k v");
 }
-
-#[test]
-fn nodes_restored_from_different_files_do_not_found_a_group() {
-    let (old, mut new) = (TestCluster::kv(), TestCluster::unstarted(Topology::Kv));
-    for file in ["a", "b"] {
-        old.run_ok(&format!("put k {file}"));
-        old.run_ok(&format!("snapshot save {file}"));
-    }
-    for (node, file) in NODES.into_iter().zip(["a", "a", "b"]) {
-        let data = new.data_dir(node);
-        old.run_ok(&format!("snapshot restore {file} --id {} --data {data:?}", node.0));
-    }
-    new.start_all().unwrap();
-    wait_until("the node names the difference", || new.log(NODES[0]).contains("from snapshot"));
-    assert_fails(&new.run("get k --timeout 500ms"), EXIT_ENVIRONMENT, "is new and waits");
-}

@@ -40,10 +40,7 @@ fn keys_are_counted_sorted_and_deleted_by_prefix() {
     let lines: String = (0..count).rev().map(|n| format!("user/{n:06}\t{n}\n")).collect();
     assert_ok(&store.run_with_stdin("load -", lines + "user\tkept\n"));
     assert_eq!(store.run_json("scan --prefix user/ --count-only")["count"], count);
-    assert_eq!(
-        store.run_ok("scan --sorted --limit 3"),
-        "user\tkept\nuser/000000\t0\nuser/000001\t1"
-    );
+    assert_eq!(store.run_ok("scan --limit 3"), "user\tkept\nuser/000000\t0\nuser/000001\t1");
     assert_fails(&store.run("delete --prefix ''"), EXIT_USAGE, "every key");
     assert_eq!(store.run_ok("delete --prefix user/"), count.to_string());
     assert_eq!(store.run_ok("delete --prefix user/"), "0");

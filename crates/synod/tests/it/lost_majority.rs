@@ -73,7 +73,7 @@ fn store_goes_on_from_one_directory_and_old_majority_is_retired() {
     assert!(slots[0] > slots[1], "{slots:?}");
 
     recover(&mut store, 3);
-    assert_eq!(store.run_ok("scan --sorted"), "kept\tv");
+    assert_eq!(store.run_ok("scan"), "kept\tv");
     assert!(version(&store, "put new v") > lost_version);
     start(&mut store, &[1, 2]);
     for node in [1, 2].map(NodeId) {
@@ -82,7 +82,7 @@ fn store_goes_on_from_one_directory_and_old_majority_is_retired() {
     kill(&mut store, &[3]);
     assert_fails(&store.run("member recover --data node-1 --yes"), EXIT_NOT_FOUND, "was removed");
     start(&mut store, &[3]);
-    assert_eq!(store.run_ok("scan --sorted"), "kept\tv\nnew\tv");
+    assert_eq!(store.run_ok("scan"), "kept\tv\nnew\tv");
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn group_behind_finished_moves_neither_serves_nor_awaits_their_shards() {
     assert!(remarks.contains(&format!("LOSE ALL KEYS: {arrived};")), "{remarks}");
     let mut expected = [format!("{kept}\told"), format!("{left}\tnew")];
     expected.sort();
-    assert_eq!(store.run_ok("scan --sorted"), expected.join("\n"));
+    assert_eq!(store.run_ok("scan"), expected.join("\n"));
     for (key, lost) in [kept, arrived].into_iter().zip(lost_versions) {
         assert!(version(&store, &format!("put {key} new")) > lost);
     }
@@ -222,7 +222,7 @@ fn new_group_replaces_a_lost_one_whose_transaction_is_then_resolved() {
     for _ in 0..2 {
         store.run_ok("cluster leave --group 1 --lost");
     }
-    assert_eq!(store.run_ok("scan --sorted"), format!("{kept}\told"));
+    assert_eq!(store.run_ok("scan"), format!("{kept}\told"));
     store.run_ok(&write("new"));
     store.wait_for_status("healthy");
     start(&mut store, &[11, 12, 13]);

@@ -14,7 +14,7 @@ use crate::harness::{
 
 /// The commands up to the name of their output, and a text that the output contains.
 const WRITERS: [(&str, &str); 3] = [
-    ("snapshot save --force", "secret"),
+    ("backup --force", "secret"),
     ("get k --to", "secret"),
     ("check history history --html", "<html"),
 ];
@@ -37,7 +37,7 @@ fn output_goes_into_a_named_pipe() {
     let store = store_with_history();
     let pipe = store.dir.path().join("pipe");
     assert_ok(&program("mkfifo").arg(&pipe).output().unwrap());
-    for (line, text) in WRITERS.into_iter().chain([("snapshot save", "secret")]) {
+    for (line, text) in WRITERS.into_iter().chain([("backup", "secret")]) {
         let reader = BackgroundProcess::start(program("cat").arg(&pipe));
         store.run_ok(&format!("{line} pipe"));
         assert!(fs::metadata(&pipe).unwrap().file_type().is_fifo(), "{line}");
@@ -54,11 +54,9 @@ fn cluster_of_start_leaves_a_named_pipe_in_place() {
     let reader = BackgroundProcess::start(program("cat").arg(&pipe));
     store.run_ok("get k --to pipe");
     assert_eq!(reader.wait_for_exit().1, "secret");
-    let _reader = BackgroundProcess::start(program("cat").arg(&pipe));
-    assert!(
-        !store.run("snapshot save pipe --force").status.success(),
-        "a sharded store has no snapshot"
-    );
+    let reader = BackgroundProcess::start(program("cat").arg(&pipe));
+    store.run_ok("backup pipe --force");
+    assert!(reader.wait_for_exit().1.contains("secret"));
     assert!(fs::metadata(&pipe).unwrap().file_type().is_fifo());
 }
 
@@ -75,23 +73,28 @@ fn output_goes_through_a_link_and_is_private() {
             assert_eq!(fs::metadata(&target).unwrap().permissions().mode() & 0o077, 0, "{line}");
             fs::write(&target, "old").unwrap();
         }
-        assert_fails(&store.run("snapshot save sub/link"), EXIT_REFUSED, "--force");
+        assert_fails(&store.run("backup sub/link"), EXIT_REFUSED, "--force");
         fs::remove_file(&target).unwrap();
         assert_fails(&store.run(&format!("{line} sub")), EXIT_ENVIRONMENT, "Is a directory");
     }
 }
 
 #[test]
-fn snapshot_on_standard_output_is_complete_and_alone() {
+fn backup_on_standard_output_is_complete_and_alone() {
     let store = store_with_history();
     for name in ["-", "/dev/fd/1"] {
-        let output = store.run(&format!("snapshot save {name} -o json"));
+        let output = store.run(&format!("backup {name} -o json"));
         assert_ok(&output);
         fs::write(store.dir.path().join("saved"), output.stdout).unwrap();
-        assert_eq!(store.run_json("snapshot info saved")["keys"], 1);
+        assert_eq!(store.run_json("check backup saved")["keys"], 1);
     }
-    let output = store.run_with_closed_stdout("snapshot save -", "");
+    let output = store.run_with_closed_stdout("backup -", "");
     assert_fails(&output, EXIT_ENVIRONMENT, "cannot write");
+    for line in ["backup -", "restore -"] {
+        let Some(terminal) = BackgroundProcess::start_on_terminal(line, &[]) else { return };
+        let (exit, output) = terminal.wait_for_exit();
+        assert!(exit == EXIT_USAGE && output.contains("is binary"), "{output}");
+    }
 }
 
 #[test]

@@ -95,7 +95,9 @@ fn pb_store_supports_only_basic_commands() {
     });
     store.wait_for_status("\tpaired\t");
     check_limits(&store, pbservice::MAX_VALUE);
-    for line in ["cas k v --if-absent", "mget k", "mset k v", "scan", "snapshot save f"] {
+    let expiry = ["put k v --ttl 1h", "expire k 1h", "ttl k"];
+    let others = ["cas k v --if-absent", "mget k", "mset k v", "scan", "watch", "backup f"];
+    for line in expiry.into_iter().chain(others) {
         assert_fails(&store.run(line), EXIT_USAGE, "a primary/backup store does not support");
     }
 }

@@ -59,7 +59,7 @@ fn script_runs_client_commands_with_settings_of_shell() {
     fs::write(store.dir.path().join("pairs"), "a\t1\n").unwrap();
     let line = format!("shell -o json --addr {}", store.addr(NODES[0]));
     let script = format!(
-        "load pairs\nload -\nsnapshot save copy\nsynod member list\nput a 2 --addr {}\n\
+        "load pairs\nload -\nbackup copy\nsynod member list\nput a 2 --addr {}\n\
          get a -o plain\nmember promote 9\nput a 3\n",
         other.client_addr()
     );
@@ -73,7 +73,7 @@ fn script_runs_client_commands_with_settings_of_shell() {
     let json = json_lines(printed.strip_suffix("\n1").expect(&printed));
     assert_eq!(json.iter().filter(|line| line["state"] == "up").count(), 3, "{printed}");
     assert_eq!([store.run_ok("get a"), other.run_ok("get a")], ["1", "2"]);
-    store.run_ok("snapshot info copy");
+    store.run_ok("check backup copy");
 }
 
 #[test]

@@ -20,7 +20,7 @@ use paxosrsm::{consensus::Role, message::NodeStatus};
 use protocol::NodeId;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::harness::{EXIT_ENVIRONMENT, NODES, TIMEOUT, TestCluster, assert_fails, wait_until};
+use crate::harness::{NODES, TIMEOUT, TestCluster, wait_until};
 
 const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
 
@@ -90,6 +90,27 @@ impl Operator {
     }
 }
 
+/// Makes `node` take a snapshot of all acknowledged writes, and returns its file. All nodes must
+/// be running.
+pub(crate) fn take_snapshot(store: &TestCluster, node: NodeId) -> PathBuf {
+    let operator = Operator::new(store);
+    NODES.into_iter().for_each(|peer| operator.wait_until_caught_up(node, peer));
+    operator.snapshot(&[node]);
+    snapshot_files(store, node).pop().unwrap()
+}
+
+/// Makes `node` install a peer's snapshot, from which its log then continues. Returns its file.
+pub(crate) fn install_snapshot(store: &mut TestCluster, node: NodeId) -> PathBuf {
+    let mut operator = Operator::new(store);
+    let peers = Vec::from_iter(NODES.into_iter().filter(|peer| *peer != node));
+    store.kill(node).unwrap();
+    operator.exceed_log_retention();
+    operator.snapshot(&peers);
+    store.start(node).unwrap();
+    operator.wait_until_caught_up(node, peers[0]);
+    snapshot_files(store, node).pop().unwrap()
+}
+
 /// Returns the snapshot files of a node, oldest first, including unfinished ones.
 fn snapshot_files(store: &TestCluster, node: NodeId) -> Vec<PathBuf> {
     let entries = fs::read_dir(store.data_dir(node)).unwrap().flatten();
@@ -152,30 +173,6 @@ fn damaged_snapshots_are_replaced() {
     damage_newest_snapshot(&store, node);
     store.start(node).unwrap();
     operator.wait_until_caught_up(node, leader);
-
-    damage_newest_snapshot(&store, node);
-    assert_eq!(store.run_json(&format!("snapshot save saved --node {}", node.0))["keys"], 1);
-}
-
-#[test]
-fn backup_needs_leader_and_restores_into_new_file_system() {
-    let store = TestCluster::kv();
-    let mut operator = Operator::new(&store);
-    // A follower cannot tell whether it has every acknowledged write. Retry if the chosen
-    // follower has meanwhile become the leader.
-    wait_until("a follower alone is refused", || {
-        let [.., node] = operator.leader_first();
-        let peers = format!("{}={}", node.0, store.addr(node));
-        let output = store.run(&format!("snapshot save saved --force --addr {peers}"));
-        if !output.status.success() {
-            assert_fails(&output, EXIT_ENVIRONMENT, "is the leader; add it to --addr");
-        }
-        !output.status.success()
-    });
-    store.run_ok("snapshot save saved --force");
-    fs::create_dir_all(store.dir.path().join("mount/lost+found")).unwrap();
-    store.run_ok("snapshot restore saved --id 1 --data mount");
-    assert_eq!(store.run_json("snapshot save again --from mount")["keys"], 1);
 }
 
 /// Returns a field of a node's `/proc/PID/status`, in megabytes.

@@ -143,7 +143,7 @@ fn every_client_command_works_through_a_spare() {
     cluster.run_ok("load pairs.tsv");
     cluster.run_ok("mset c 3 d 4");
     cluster.run_ok("txn pending");
-    assert_eq!(cluster.run_ok("scan --sorted"), "a\t1\nb\t2\nc\t3\nd\t4");
+    assert_eq!(cluster.run_ok("scan"), "a\t1\nb\t2\nc\t3\nd\t4");
     assert_eq!(cluster.run_ok("lock with name -- echo held"), "held");
     cluster.run_ok("lock list");
     cluster.run_ok("cluster rebalance --automatic on");
@@ -156,7 +156,7 @@ fn every_client_command_works_through_a_spare() {
         let flags = "--clients 2 --duration 200ms --warmup 0s";
         cluster.run_ok(&format!("bench {workload} {flags} --addr {}", cluster.addr(4)));
     }
-    assert_fails(&cluster.run("snapshot save file"), EXIT_USAGE, "a sharded store");
+    cluster.run_ok("backup file");
 }
 
 #[test]
@@ -377,7 +377,7 @@ fn offline_tools_read_each_replica() {
     }
     assert_fails(&host.run("wal dump data-1"), EXIT_USAGE, "data-1/group-1, data-1/registry");
     for dir in ["data-1", "data-1/locks"] {
-        let output = host.run(&format!("snapshot save file --from {dir}"));
+        let output = host.run(&format!("backup file --from {dir}"));
         assert_fails(&output, EXIT_USAGE, "a sharded store");
     }
 }

@@ -16,7 +16,7 @@ const KEYS: usize = 20;
 fn write_keys(cluster: &Machines) -> String {
     let pairs = String::from_iter((0..KEYS).map(|key| format!(" k{key} v")));
     cluster.run_ok(&format!("mset{pairs}"));
-    cluster.run_ok("scan --sorted")
+    cluster.run_ok("scan")
 }
 
 #[track_caller]
@@ -82,7 +82,7 @@ fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
     assert!(exit_code(&output) == EXIT_REFUSED && stderr(&output).contains("--yes"));
     assert_eq!(json_lines(&stdout(&output)).len(), 4);
     recover(&mut cluster, 3);
-    assert_eq!(cluster.run_ok("scan --sorted"), keys);
+    assert_eq!(cluster.run_ok("scan"), keys);
     assert!(token(&cluster) > lost_token);
     cluster.start([1, 2]);
     wait_until_healthy(&cluster, 6);
@@ -91,7 +91,7 @@ fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
     cluster.start([7, 8, 9]);
     wait_until_healthy(&cluster, 9);
     assert!(number(&cluster.node(9)["group"]) > 1000);
-    assert_eq!(cluster.run_ok("scan --sorted"), keys);
+    assert_eq!(cluster.run_ok("scan"), keys);
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn survivor_learns_of_nodes_and_a_group_that_it_has_missed() {
     assert!(!recover(&mut cluster, 3).contains("no other node answers"));
     cluster.start([1]);
     wait_until_healthy(&cluster, 6);
-    assert_eq!(cluster.run_ok("scan --sorted"), keys);
+    assert_eq!(cluster.run_ok("scan"), keys);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn later_set_goes_on_from_one_node_or_is_given_up() {
     cluster.kill(&[6]);
     assert_fails(&cluster.run("member recover --data data-6 --group 1"), EXIT_NOT_FOUND, "another");
     recover(&mut cluster, 6);
-    assert_eq!(cluster.run_ok("scan --sorted"), keys);
+    assert_eq!(cluster.run_ok("scan"), keys);
     cluster.start([7]);
     wait_until_healthy(&cluster, 6);
 
@@ -161,6 +161,6 @@ fn later_set_goes_on_from_one_node_or_is_given_up() {
     let kept = Vec::from_iter(keys.lines().filter(is_kept)).join("\n");
     cluster.lose(&[4, 6, 7]);
     cluster.run_ok("cluster leave --group 2 --lost");
-    assert_eq!(cluster.run_ok("scan --sorted"), kept);
+    assert_eq!(cluster.run_ok("scan"), kept);
     wait_until_healthy(&cluster, 3);
 }

@@ -63,8 +63,9 @@ impl Harness {
     pub fn fetch(&self, to: Gid) -> Option<(IncomingShard, TransferChunk)> {
         let migrations = pending_migrations(&self.groups[&to]);
         migrations.incoming.into_iter().find_map(|incoming| {
-            let IncomingShard { shard, config, cursor, .. } = incoming;
-            match self.groups[&incoming.from].query(Query::Chunk { shard, config, from: cursor }) {
+            let IncomingShard { shard, config, ref cursor, .. } = incoming;
+            let from = cursor.clone();
+            match self.groups[&incoming.from].query(Query::Chunk { shard, config, from }) {
                 QueryResult::Chunk(chunk) => Some((incoming, chunk)),
                 _ => None,
             }
@@ -77,7 +78,7 @@ impl Harness {
         incoming: &IncomingShard,
         chunk: &TransferChunk,
     ) -> Response {
-        let IncomingShard { shard, config, cursor, .. } = *incoming;
+        let IncomingShard { shard, config, cursor, .. } = incoming.clone();
         let chunk = chunk.clone();
         self.group(to.0).apply(Command::Migrator(MigratorCommand::Install {
             shard,

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use paxosrsm::StateMachine;
-use shardkv::{Group, ShardId, ShardReply, ShardRequest};
+use shardkv::{
+    BackupReply, BackupRequest, Group, QueryResult, Response, ShardId, ShardReply, ShardRequest,
+};
 use txn2pc::RequestResult;
 
 use super::Harness;
@@ -23,9 +25,22 @@ pub fn deliver(group: &mut Group, request: ShardRequest) -> RequestResult {
     })
 }
 
+pub fn deliver_backup(group: &mut Group, request: BackupRequest) -> BackupReply {
+    match request {
+        BackupRequest::Command(command) => match group.apply(command) {
+            Response::Backup(reply) => reply,
+            other => panic!("a backup is answered with {other:?}"),
+        },
+        BackupRequest::Query(query) => match group.query(query) {
+            QueryResult::Backup(reply) => reply,
+            other => panic!("a backup is answered with {other:?}"),
+        },
+    }
+}
+
 /// Returns the stored value of `key`, ignoring locks.
 pub fn value(group: &Group, key: &str) -> Option<Bytes> {
-    group.shard_for_key(key.as_bytes())?.get(key.as_bytes()).0.cloned()
+    group.shard_for_key(key.as_bytes())?.get(key.as_bytes()).value.cloned()
 }
 
 impl Harness {

@@ -108,6 +108,12 @@ pub fn run_transactions(seed: u64) -> RunSummary {
     run(&params, shard::params::random_plan(seed, &params))
 }
 
+/// Runs transactions beside listings, watches, backups and keys that expire.
+pub fn run_data_model(seed: u64) -> RunSummary {
+    let params = shard::Params { has_data_model: true, ..shard::Params::with_transactions(seed) };
+    run(&params, shard::params::random_plan(seed, &params))
+}
+
 /// Draws a plan of frequent power cuts, some of which hit all nodes at once.
 pub fn power_cut_plan(seed: u64, nodes: &[NodeId]) -> FaultPlan {
     let mut rng = Rng::new(seed).fork(0x8909);

@@ -7,6 +7,7 @@
 pub mod admin;
 pub mod background;
 pub mod clients;
+mod data_model;
 mod invariants;
 pub mod network;
 pub mod node;
@@ -71,6 +72,7 @@ pub struct ShardedStore {
     stream_clients: Vec<usize>,
     workload: Workload,
     txn_workload: txn_workload::TxnWorkload,
+    data_model: data_model::DataModel,
     pub scripted_txns: txn_script::ScriptedTxns,
     /// While this is set, the invariants are not checked, because that takes most of a run's time.
     measurement: Option<throughput::Measurement>,
@@ -110,6 +112,7 @@ impl ShardedStore {
                 plan.fault_phase_end,
             ),
             txn_workload: Default::default(),
+            data_model: Default::default(),
             scripted_txns: Default::default(),
             measurement: None,
             groups: (0..=params.groups).map(group).collect(),
@@ -294,6 +297,9 @@ impl SystemUnderTest for ShardedStore {
                 let client = self.add_client(None);
                 self.schedule_txn(io, client, None);
             }
+            if self.params.has_data_model {
+                self.start_data_model(io);
+            }
             return self.poll(io);
         }
         match self.timers.pending.remove(&token) {
@@ -368,7 +374,8 @@ impl SystemUnderTest for ShardedStore {
             return Err("configurations are still being changed".into());
         }
         invariants::check_quiescent(view, self.maps.values().next_back())?;
-        self.groups.values().try_for_each(|group| group.check_quiescent(view))
+        self.groups.values().try_for_each(|group| group.check_quiescent(view))?;
+        self.check_data_model(view)
     }
 }
 

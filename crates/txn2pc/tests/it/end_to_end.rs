@@ -159,6 +159,7 @@ async fn timing_crashed_client_leaves_nothing_locked() {
             let body = MiniTransaction::single(account(number), Op::Put(b("7")));
             let (first_incomplete, participants) = (id.seq, participants.clone());
             let prepare = Command::Participant(ParticipantCommand::Prepare {
+                leader_time: None,
                 id,
                 first_incomplete,
                 body,
@@ -412,6 +413,7 @@ async fn blocked_read_too_large_for_transaction_is_retried() {
     let (body, participants) =
         (MiniTransaction::single(b("a"), Op::Put(large.clone())), shards.clone());
     let prepare = Command::Participant(ParticipantCommand::Prepare {
+        leader_time: None,
         id,
         first_incomplete: id.seq,
         body,

@@ -4,6 +4,8 @@
 //! coordinator may stop in any state, and a resolver must then finish the transaction alone.
 //! [`Limits`] enables further events.
 
+mod backup;
+
 use std::{collections::BTreeMap, fmt::Debug, hash::Hash, rc::Rc};
 
 use paxosrsm::{
@@ -126,8 +128,13 @@ impl World {
     }
 
     fn send_exec(&mut self, shard: u16, id: TxnId, body: MiniTransaction) {
-        let exec =
-            Command::Exec { id, first_incomplete: id.seq, body, start: StartTimestamp(0).into() };
+        let exec = Command::Exec {
+            leader_time: None,
+            id,
+            first_incomplete: id.seq,
+            body,
+            start: StartTimestamp(0).into(),
+        };
         self.send(&ShardRequest::Command(vec![ShardId(shard)], exec));
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use testkit::simulation::{
-    random_runs::{run, run_seeds, run_transactions, with_drift},
+    random_runs::{run, run_data_model, run_seeds, run_transactions, with_drift},
     replacements,
     shard::{Params, params::random_plan},
     sim_cluster::scenario,
@@ -26,6 +26,16 @@ const PROBES: &[&str] = &[
 #[test]
 fn transactions_survive_faults() {
     run_seeds(150, run_transactions, PROBES);
+}
+
+#[test]
+fn listings_watches_backups_and_expiry_survive_faults() {
+    let probes = ["keys listed", "backup taken", "key expired", "watched shard moved"];
+    let runs = run_seeds(60, run_data_model, &probes);
+    for label in probes.into_iter().filter(|_| !sim::is_replay()) {
+        let reached = runs.iter().filter(|(probes, _)| probes.count(label) > 0).count();
+        assert!(2 * reached >= runs.len(), "only {reached} runs: {label}");
+    }
 }
 
 #[test]

@@ -64,10 +64,10 @@ fn client(testbed: &Testbed, seed: u64) -> Client {
 async fn fill(testbed: &Testbed, keys: &[Bytes]) -> Result<()> {
     let mut fillers = JoinSet::new();
     for (share, seed) in keys.chunks(keys.len() / FILLERS + 1).zip(0..) {
-        let pairs = Vec::from_iter(share.iter().map(|key| (key.clone(), VALUE)));
+        let puts = Vec::from_iter(share.iter().map(|key| (key.clone(), VALUE, None)));
         let mut client = client(testbed, seed);
         fillers.spawn_local(async move {
-            for batch in pairs.chunks(FILL_BATCH_KEYS) {
+            for batch in puts.chunks(FILL_BATCH_KEYS) {
                 client.put_batch(batch.to_vec()).await?;
             }
             Ok(())

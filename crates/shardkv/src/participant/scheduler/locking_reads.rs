@@ -102,7 +102,7 @@ impl TxnScheduler {
         let [key] = &keys[..] else { return None };
         let intent = group.shard_for_key(key)?.intents.get(&blocker)?;
         match intent.writes.iter().find(|(written, _)| written == key)? {
-            (_, Write::Set(value)) if value.len() <= MAX_PASSED_VALUE_BYTES => {
+            (_, Write::Set(value, _)) if value.len() <= MAX_PASSED_VALUE_BYTES => {
                 let read = ReadResult { value: Some(value.clone()), version: Version(0) };
                 Some(QueryResult::Read(vec![read]))
             }

@@ -35,7 +35,7 @@ use shardmaster::ShardMaster;
 use wal::{NodeStorage, OpenError, SnapshotId, StreamId};
 
 use crate::{
-    commands::{snapshot::SKIPPED_VERSIONS, status::PROBE_TIMEOUT},
+    commands::{restore::SKIPPED_VERSIONS, status::PROBE_TIMEOUT},
     data_dir::{self, DataDir},
     endpoints::Endpoints,
     error::{CliError, Exit},
@@ -129,7 +129,7 @@ async fn recover_layer(recovery: &Recovery<'_>) -> Result<(), CliError> {
             let initial = |_| Sessions::new(kvpaxos::Store::default());
             let prepare = async |store: &mut Sessions<kvpaxos::Store>, _: &Membership| {
                 store.machine_mut().skip_versions(SKIPPED_VERSIONS);
-                Ok(format!("it has {} keys", store.machine().len()))
+                Ok(format!("it has {} keys", store.machine().table().len()))
             };
             recovery.run(node, storages, initial, prepare).await
         }

@@ -54,11 +54,14 @@ impl Commands {
     pub(super) fn of(store: &StoreAddr) -> Self {
         let lacking = match store {
             StoreAddr::Kv { .. } => "txn cluster node lock",
-            StoreAddr::Pb { .. } => "txn cluster node lock cas mget mset scan member snapshot",
-            StoreAddr::Shard { .. } => "node lock snapshot",
-            StoreAddr::Cluster { .. } => "snapshot",
+            StoreAddr::Pb { .. } => {
+                "txn cluster node lock cas mget mset scan expire ttl watch member backup restore"
+            }
+            StoreAddr::Shard { .. } => "node lock",
+            StoreAddr::Cluster { .. } => "",
             StoreAddr::Locks { .. } => {
-                "txn cluster node cas mget mset scan snapshot put get append delete load"
+                "txn cluster node cas mget mset scan expire ttl watch backup restore put get \
+                 append delete load"
             }
         };
         let root = Builtin::augment_subcommands(cli::command()).mut_subcommands(|command| {

@@ -86,7 +86,7 @@ pub(crate) fn decode(action: &Invocation, bytes: &Bytes) -> OperationResult {
     };
     match Response::decode(bytes).expect("a response") {
         Response::Written(version) => (Completion::Ok(answer), Some(version.0)),
-        Response::Deleted(_) => (Completion::Ok(answer), None),
+        Response::Existed(_) => (Completion::Ok(answer), None),
         Response::CompareFailed(_) => (Completion::Ok(ReturnValue::Swapped(false)), None),
         Response::TooLarge => (Completion::Fail, None),
     }

@@ -1,10 +1,10 @@
 //! Describes the key/value store on one group.
 
 use bytes::Bytes;
-use kvpaxos::{Command, Cursor, Projection, Query, QueryResult, Response, Store};
+use kvpaxos::{Command, Query, QueryResult, Response, Store};
 use paxos::Slot;
 use paxosrsm::{
-    ClientRequest, Codec, Sessions, StateMachine,
+    ClientRequest, Codec, Sessions,
     message::{Reply, Request},
     sessions,
 };
@@ -40,13 +40,8 @@ impl Service for KvStore {
     }
 
     fn state(machine: &Sessions<Store>) -> Vec<String> {
-        let (prefix, cursor, projection) = (Bytes::new(), Cursor::START, Projection::Values);
-        let QueryResult::Page(page) =
-            machine.machine().query(Query::Scan { prefix, cursor, projection })
-        else {
-            return Vec::new();
-        };
-        let pairs = page.entries.into_iter().filter_map(|entry| Some((entry.key, entry.value?)));
+        let pairs = machine.machine().table().iter_from(&[]);
+        let pairs = pairs.map(|(key, entry)| (key.clone(), entry.value.clone()));
         entries(pairs.filter(|(_, value)| !value.is_empty()))
     }
 
@@ -90,7 +85,7 @@ impl Service for KvStore {
         let response = sessions::Response::<Response>::decode(result)?;
         let label = match response {
             sessions::Response::Registered(_) => Label::new(Tone::Yes, "a session"),
-            sessions::Response::Done(Response::Written(_) | Response::Deleted(_)) => {
+            sessions::Response::Done(Response::Written(_) | Response::Existed(_)) => {
                 Label::new(Tone::Yes, "ok").rule(rules::APPLY)
             }
             _ => Label::new(Tone::No, "refused").rule(rules::APPLY),
@@ -133,5 +128,6 @@ fn command_text(command: &Command) -> String {
         Command::Delete(key) => format!("delete {}", text(key)),
         Command::Cas(key, _, value) => format!("cas {} {}", text(key), text(value)),
         Command::PutMany(pairs) => format!("put {} keys", pairs.len()),
+        other => format!("{other:?}"),
     }
 }

@@ -261,7 +261,7 @@ pub(super) fn final_value(world: &World<ShardedStore>, key: &[u8]) -> Bytes {
     let view = world.view();
     let groups = view.cores().filter_map(|(_, core)| core.machine()?.group());
     let mut serving = groups.filter_map(|group| group.shard_for_key(key));
-    serving.next().and_then(|shard| shard.get(key).0.cloned()).unwrap_or_default()
+    serving.next().and_then(|shard| shard.get(key).value.cloned()).unwrap_or_default()
 }
 
 /// Asserts that operations are linearizable and transactions serializable.

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use paxosrsm::{
-    Clerk, ClientRequest,
+    Clerk, ClientRequest, Codec,
     clerk::{Attempt, AttemptResult, NextStep},
     message::{Reply, Request},
 };
@@ -41,6 +41,13 @@ pub struct PendingRequests {
     pub senders: BTreeMap<u64, NodeId>,
 }
 
+impl PendingRequests {
+    pub fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+}
+
 pub fn command(bytes: Bytes) -> ClientRequest {
     ClientRequest { is_command: true, bytes, membership: None }
 }
@@ -67,17 +74,17 @@ impl ShardedStore {
         attempt: Attempt,
         callback: Callback<AttemptResult>,
     ) -> u64 {
-        self.pending.last_id += 1;
-        let request_id = self.pending.last_id;
+        let request_id = self.pending.next_id();
         self.pending.callbacks.insert(request_id, callback);
         self.pending.in_transit.insert(request_id);
         self.pending.senders.extend(from.map(|node| (request_id, node)));
-        self.complete(
-            io,
-            attempt.delay + self.params.workload.timeout,
-            request_id,
-            AttemptResult::NoReply,
-        );
+        let mut timeout = attempt.delay + self.params.workload.timeout;
+        if self.params.has_data_model
+            && let Some(shardkv::Query::Changes(query)) = Codec::decode(&attempt.request.bytes)
+        {
+            timeout = query.timeout(timeout);
+        }
+        self.complete(io, timeout, request_id, AttemptResult::NoReply);
         let is_duplicated =
             io.now < self.fault_phase_end && io.rng.chance(self.link_profile.duplication);
         for copy in 0..=u8::from(is_duplicated) {

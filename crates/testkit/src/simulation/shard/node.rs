@@ -1,7 +1,7 @@
 //! Wraps the shardmaster and the groups in one `StateMachine`, because a simulation has one node
 //! type.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use paxosrsm::{
@@ -9,7 +9,7 @@ use paxosrsm::{
     state_machine::fingerprint,
 };
 use protocol::{Gid, NodeId, Responder, Time};
-use shardkv::{Command, ConfigNum, Group, MigratorCommand, Shard, ShardId, TxnId, TxnScheduler};
+use shardkv::{Command, ConfigNum, Group, GroupScheduler, MigratorCommand, Shard, ShardId, TxnId};
 use shardmaster::ShardMaster;
 
 /// An encoded command, query or result, passed through unchanged.
@@ -182,9 +182,9 @@ impl StateMachine for Machine {
     }
 }
 
-/// Delegates to a `TxnScheduler` on a group's nodes, and admits every request on the shardmaster's.
+/// Delegates to a `GroupScheduler` on a group's nodes, and admits every request on the shardmaster's.
 #[derive(Debug, Default)]
-pub struct MachineScheduler(TxnScheduler);
+pub struct MachineScheduler(GroupScheduler);
 
 impl Scheduler<Machine> for MachineScheduler {
     fn tick(&mut self, now: Time, machine: &Machine) {
@@ -195,6 +195,16 @@ impl Scheduler<Machine> for MachineScheduler {
 
     fn deadline(&self) -> Option<Time> {
         self.0.deadline()
+    }
+
+    fn set_clock(&mut self, epoch: Duration) {
+        self.0.set_clock(epoch);
+    }
+
+    fn on_batch_applied(&mut self, machine: &Machine) {
+        if let Some(group) = machine.group() {
+            self.0.on_batch_applied(group);
+        }
     }
 
     fn on_leader_start(&mut self, machine: &Machine) {

@@ -32,6 +32,8 @@ pub struct Params {
     pub txn_clients: usize,
     /// The share of transactions during which the client crashes, per mille.
     pub txn_crash_rate: u64,
+    /// Whether further clients list, watch, take backups and set deadlines.
+    pub has_data_model: bool,
 }
 
 impl Params {
@@ -50,6 +52,7 @@ impl Params {
             expiring_client_rate: 0,
             txn_clients: 0,
             txn_crash_rate: 0,
+            has_data_model: false,
         }
     }
 

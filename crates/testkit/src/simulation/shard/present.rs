@@ -1,15 +1,12 @@
 //! Describes the sharded store and its transactions. `T4.1` is request 1 of the client with id 4.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use paxos::Slot;
 use paxosrsm::{ClientRequest, Codec, sessions};
 use protocol::{Gid, NodeId};
 use shardkv::{
     Command, Group, MigratorCommand, MiniTransaction, Op, OpResult, ParticipantCommand, Phase,
-    Query, QueryResult, RequestOutcome, Response, Shard, ShardId, TransferCursor, TransferItem,
-    TxnStatus, Vote,
+    Query, QueryResult, RequestOutcome, Response, Shard, ShardId, TransferCursor, TxnStatus, Vote,
 };
 use shardmaster::{Change, ShardMaster};
 use sim::observation::{ClientView, Effect, Label, Step, Tone};
@@ -118,7 +115,7 @@ impl Service for ShardedStore {
                 label(format!("Drop {shard}"), rules::DROP)
             }
             Command::Migrator(command) => other(&format!("{command:?}")),
-            Command::Forget(_) => other("Forget"),
+            command => other(&format!("{command:?}")),
         };
         Some(label.details(format!("{command:?}")))
     }
@@ -313,13 +310,8 @@ fn master_state(master: &ShardMaster) -> Vec<String> {
 
 fn group_state(group: &Group) -> Vec<String> {
     let line = |id: ShardId, phase: &str, shard: &Shard| {
-        let chunk = shard.chunk(TransferCursor::Start, false, Default::default());
-        let pairs = chunk.items.into_iter().filter_map(|item| match item {
-            TransferItem::Key(key, value, _) => Some((key, value)),
-            _ => None,
-        });
-        // A chunk has a changed key twice.
-        let mut items = entries(BTreeMap::from_iter(pairs).into_iter());
+        let pairs = shard.table().iter_from(&[]);
+        let mut items = entries(pairs.map(|(key, entry)| (key.clone(), entry.value.clone())));
         items.extend(shard.intents().map(|(txn, _)| format!("locked by T{txn}")));
         format!("{id}{phase}: {}", if items.is_empty() { "empty".into() } else { items.join(", ") })
     };

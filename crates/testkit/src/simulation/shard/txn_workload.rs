@@ -75,10 +75,14 @@ impl TxnWorkload {
 }
 
 impl ShardedStore {
+    pub(super) fn list_count(&self) -> u64 {
+        self.params.workload.mix.keys.clamp(2, 8)
+    }
+
     /// Draws a transaction. The returned `bool` is true for two-phase commit, and false for a
     /// snapshot read, which takes no locks. A client's last transaction reads all lists.
     fn random_txn(&mut self, io: &mut Io, is_last: bool) -> (TxnKind, MiniTransaction, bool) {
-        let (rng, lists) = (&mut io.rng, self.params.workload.mix.keys.clamp(2, 8));
+        let (rng, lists) = (&mut io.rng, self.list_count());
         let index = self.txn_workload.history.len();
         let step = |kind, list, value| TxnStep { kind, key: format!("list {list}").into(), value };
         let txn_of = |ops| MiniTransaction { compares: Vec::new(), ops };
@@ -269,7 +273,7 @@ fn account_key(number: u64) -> Bytes {
 }
 
 /// Parses a value such as `[1][2]` into a JSON list.
-fn parse_list(value: Option<&Bytes>) -> Value {
+pub(super) fn parse_list(value: Option<&Bytes>) -> Value {
     let text = String::from_utf8_lossy(value.map_or(&[][..], |value| value)).into_owned();
     let items = text.split_inclusive(']').map(|item| json!(item.trim_matches(['[', ']'])));
     Value::Array(items.collect())

@@ -167,6 +167,7 @@ pub(super) async fn catch_up(
     let maps = missed_maps(group, &overview, installed, &mut master).await?;
     let elsewhere = served_elsewhere(group, &maps, &overview, store, timeout).await?;
 
+    group.end_backup();
     let mut emptied = BTreeSet::new();
     for map in [None].into_iter().chain(maps.into_iter().map(Some)) {
         if let Some(map) = map {
@@ -270,7 +271,7 @@ fn finish_moves(
     use MigratorCommand::{Abandon, Drop, Freeze, StartEmpty};
     let (mut commands, mut emptied) = (Vec::new(), BTreeSet::new());
     for (shard, owned) in group.owned() {
-        match (owned.phase, elsewhere.contains(&shard)) {
+        match (owned.phase.clone(), elsewhere.contains(&shard)) {
             (Phase::Outgoing { config, .. }, true) => {
                 commands.extend([Freeze { shard, config }, Drop { shard, config }]);
             }
@@ -299,7 +300,9 @@ async fn empty_dropped_shards(
     let groups =
         paxosrsm::Connections::<Group>::with_identity(network, node.clone(), [].into(), seed);
     let mut emptied = BTreeSet::new();
-    for (shard, phase) in Vec::from_iter(group.owned().map(|(shard, owned)| (shard, owned.phase))) {
+    for (shard, phase) in
+        Vec::from_iter(group.owned().map(|(shard, owned)| (shard, owned.phase.clone())))
+    {
         let Phase::Incoming { config, cursor, .. } = phase else { continue };
         // Between several old owners, the shard may be moving while they are asked.
         let [from] = Vec::from_iter(group.map().sources(shard))[..] else { continue };

@@ -1,0 +1,197 @@
+//! The format of a backup, which is the same for all stores and is written and read as a stream.
+//!
+//! ```text
+//! file    = "SYNODBAK" version:u32 record(header) record(key, value, deadline)* trailer
+//! record  = length:u32 bytes
+//! trailer = 0:u32 keys:u64 checksum:u32
+//! ```
+//!
+//! Integers are little-endian, and records are encoded by [`protocol::codec`]. The checksum is the
+//! CRC-32C of all bytes before it. Nothing may follow it.
+
+use std::io::{self, BufReader, BufWriter, Read, Write};
+
+use kvpaxos::{BackupSummary, MAX_KEY, MAX_VALUE, Timestamp};
+use protocol::{ClusterId, codec};
+
+use crate::store::Put;
+
+const MAGIC: &[u8; 8] = b"SYNODBAK";
+const FORMAT_VERSION: u32 = 1;
+/// Enough for the largest key and value, their lengths and a deadline.
+const MAX_RECORD_BYTES: u64 = (MAX_KEY + MAX_VALUE + 64) as u64;
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// The origin of a backup.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Header {
+    pub(crate) cluster: ClusterId,
+    /// When the backup was taken, by the clock of the machine that took it.
+    pub(crate) time: Timestamp,
+    pub(crate) summary: BackupSummary,
+}
+
+/// What has been written or read so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Totals {
+    pub(crate) keys: u64,
+    pub(crate) bytes: u64,
+    pub(crate) checksum: u32,
+}
+
+impl Totals {
+    fn add(&mut self, bytes: &[u8]) {
+        self.bytes += bytes.len() as u64;
+        self.checksum = crc32c::crc32c_append(self.checksum, bytes);
+    }
+
+    /// Returns the totals of a whole file, given those of all bytes before its checksum.
+    fn with_checksum(self) -> Self {
+        Self { bytes: self.bytes + size_of_val(&self.checksum) as u64, ..self }
+    }
+}
+
+/// Writes a backup. Without [`finish`](Self::finish), the output is refused as incomplete.
+pub(crate) struct Writer<W: Write> {
+    output: BufWriter<W>,
+    totals: Totals,
+}
+
+impl<W: Write> Writer<W> {
+    pub(crate) fn new(output: W, Header { cluster, time, summary }: Header) -> io::Result<Self> {
+        let output = BufWriter::with_capacity(BUFFER_BYTES, output);
+        let mut writer = Self { output, totals: Totals::default() };
+        writer.write(MAGIC)?;
+        writer.write(&FORMAT_VERSION.to_le_bytes())?;
+        let header = codec::encode(&(cluster, time, summary), MAX_RECORD_BYTES);
+        writer.write_record(&header.map_err(io::Error::other)?)?;
+        Ok(writer)
+    }
+
+    pub(crate) fn add(&mut self, put: &Put) -> io::Result<()> {
+        self.totals.keys += 1;
+        self.write_record(&codec::encode(put, MAX_RECORD_BYTES).map_err(io::Error::other)?)
+    }
+
+    pub(crate) fn totals(&self) -> Totals {
+        self.totals
+    }
+
+    /// Writes the trailer, and flushes the output.
+    pub(crate) fn finish(mut self) -> io::Result<Totals> {
+        self.write_record(&[])?;
+        self.write(&self.totals.keys.to_le_bytes())?;
+        self.output.write_all(&self.totals.checksum.to_le_bytes())?;
+        self.output.flush()?;
+        Ok(self.totals.with_checksum())
+    }
+
+    fn write_record(&mut self, record: &[u8]) -> io::Result<()> {
+        self.write(&(record.len() as u32).to_le_bytes())?;
+        self.write(record)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.totals.add(bytes);
+        self.output.write_all(bytes)
+    }
+}
+
+/// The reason why an input cannot be used as a backup.
+#[derive(Debug)]
+pub(crate) enum ReadError {
+    Io(io::Error),
+    /// The input is not a backup.
+    Foreign,
+    /// The backup has this version of the format.
+    OtherVersion(u32),
+    /// The input ends before its trailer does.
+    Incomplete,
+    /// The input was changed, as this clause says.
+    Damaged(&'static str),
+}
+
+impl From<io::Error> for ReadError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof => Self::Incomplete,
+            _ => Self::Io(error),
+        }
+    }
+}
+
+const INVALID_RECORD: ReadError = ReadError::Damaged("a record is invalid");
+
+/// Reads a backup. Its header and keys are verified only once [`next`](Self::next) returns `None`.
+pub(crate) struct Reader<R> {
+    input: BufReader<R>,
+    totals: Totals,
+}
+
+impl<R: Read> Reader<R> {
+    pub(crate) fn open(input: R) -> Result<(Self, Header), ReadError> {
+        let input = BufReader::with_capacity(BUFFER_BYTES, input);
+        let mut reader = Self { input, totals: Totals::default() };
+        // Byte by byte, so that a short file of another kind does not count as incomplete.
+        for expected in MAGIC {
+            if reader.read()? != [*expected] {
+                return Err(ReadError::Foreign);
+            }
+        }
+        let version = u32::from_le_bytes(reader.read()?);
+        if version != FORMAT_VERSION {
+            return Err(ReadError::OtherVersion(version));
+        }
+        let header = codec::decode(&reader.read_record()?, MAX_RECORD_BYTES);
+        let (cluster, time, summary) = header.map_err(|_| INVALID_RECORD)?;
+        Ok((reader, Header { cluster, time, summary }))
+    }
+
+    /// Returns the next key, or `None` after the last. Do not call it again after that.
+    pub(crate) fn next(&mut self) -> Result<Option<Put>, ReadError> {
+        let record = self.read_record()?;
+        if record.is_empty() {
+            return self.read_trailer().map(|()| None);
+        }
+        self.totals.keys += 1;
+        let is_within_limits =
+            |(key, value, _): &Put| key.len() <= MAX_KEY && value.len() <= MAX_VALUE;
+        let put = codec::decode(&record, MAX_RECORD_BYTES).ok().filter(is_within_limits);
+        put.map(Some).ok_or(INVALID_RECORD)
+    }
+
+    pub(crate) fn totals(&self) -> Totals {
+        self.totals
+    }
+
+    fn read_trailer(&mut self) -> Result<(), ReadError> {
+        let keys = u64::from_le_bytes(self.read()?);
+        let totals = self.totals.with_checksum();
+        if (keys, u32::from_le_bytes(self.read()?)) != (totals.keys, totals.checksum) {
+            return Err(ReadError::Damaged("its checksum does not match"));
+        }
+        self.totals = totals;
+        match self.input.by_ref().bytes().next().transpose()? {
+            Some(_) => Err(ReadError::Damaged("other data follows its end")),
+            None => Ok(()),
+        }
+    }
+
+    fn read_record(&mut self) -> Result<Vec<u8>, ReadError> {
+        let length = u32::from_le_bytes(self.read()?);
+        if u64::from(length) > MAX_RECORD_BYTES {
+            return Err(INVALID_RECORD);
+        }
+        let mut record = vec![0; length as usize];
+        self.input.read_exact(&mut record)?;
+        self.totals.add(&record);
+        Ok(record)
+    }
+
+    fn read<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        self.input.read_exact(&mut bytes)?;
+        self.totals.add(&bytes);
+        Ok(bytes)
+    }
+}

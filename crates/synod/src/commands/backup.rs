@@ -1,0 +1,141 @@
+//! `synod backup`: writes the whole store, as it is at one moment, to a file or a pipe.
+
+mod rescue;
+
+use std::{
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use bytes::Bytes;
+use bytesize::ByteSize;
+use clap::{Args, builder::FalseyValueParser};
+use kvpaxos::{BackupSummary, Entry};
+use protocol::ClusterId;
+use serde_json::json;
+
+use crate::{
+    backup_file::{Header, Totals, Writer},
+    error::CliError,
+    flags::{ClientFlags, Format},
+    output,
+    output_file::OutputFile,
+    progress::Progress,
+    signals,
+    store::{Client, Need, StoreAddr},
+};
+
+/// The default `--timeout` of a backup or restore, where one failed request costs the whole run.
+pub(crate) const DEFAULT_TIMEOUT: &str = "30s";
+
+/// The flags of `synod backup`.
+#[derive(Args, Clone, Debug)]
+#[command(mut_arg("timeout", |flag| flag.default_value(DEFAULT_TIMEOUT)))]
+pub(crate) struct BackupFlags {
+    /// Write the backup to this file or pipe; `-` is standard output.
+    file: PathBuf,
+    /// Replace the file if it exists.
+    #[arg(long, env = "SYNOD_FORCE", value_parser = FalseyValueParser::new())]
+    force: bool,
+    /// Read the directory of this stopped node of `synod serve kvpaxos` instead. The last
+    /// acknowledged writes may be missing.
+    #[arg(long, env = "SYNOD_FROM", value_name = "DIR")]
+    from: Option<PathBuf>,
+    #[command(flatten)]
+    client: ClientFlags,
+}
+
+pub(crate) async fn run(flags: &BackupFlags, format: Format) -> Result<(), CliError> {
+    let file = OutputFile::open(&flags.file, flags.force)?;
+    if file.is_terminal() {
+        return Err(CliError::usage("a backup is binary: redirect the output, or name a file"));
+    }
+    let (header, totals) = tokio::select! {
+        written = take(flags, &file) => written?,
+        // Dropping the other branch deletes the temporary file.
+        exit = signals::interruption()? => {
+            return Err(CliError::new(exit, "interrupted: no backup was taken"));
+        }
+    };
+    if file.is_stdout() {
+        eprintln!("{}", describe(&header, totals));
+        return Ok(());
+    }
+    print_summary("saved", &flags.file, &header, totals, format)
+}
+
+async fn take(flags: &BackupFlags, file: &OutputFile) -> Result<(Header, Totals), CliError> {
+    if let Some(dir) = &flags.from {
+        let (cluster, table) = rescue::read_directory(dir)?;
+        let summary = BackupSummary { keys: table.len() as u64, clock: table.clock() };
+        let mut entries = table.iter_from(&[]).map(|(key, entry)| (key.clone(), entry.clone()));
+        let next_page = async || Ok(entries.next().map(|entry| vec![entry]));
+        return write(file, cluster, summary, next_page).await;
+    }
+    let seed = std::process::id().into();
+    let connections = StoreAddr::find(&flags.client, Need::Keys).await?.connect(seed)?;
+    let mut client = Client::new(&connections, seed, flags.client.timeout);
+    let mut backup = client.backup().await?;
+    write(file, connections.cluster(), backup.summary(), async || backup.next_page().await).await
+}
+
+async fn write(
+    file: &OutputFile,
+    cluster: ClusterId,
+    summary: BackupSummary,
+    mut next_page: impl AsyncFnMut() -> Result<Option<Vec<(Bytes, Entry)>>, CliError>,
+) -> Result<(Header, Totals), CliError> {
+    let header = Header { cluster, time: SystemTime::now().into(), summary };
+    let failed = |error| file.error(&error);
+    let mut draft = file.begin()?;
+    let mut writer = Writer::new(&mut draft, header).map_err(failed)?;
+    let mut progress = Progress::new("saving", summary.keys);
+    while let Some(page) = next_page().await? {
+        for (key, entry) in page {
+            writer.add(&(key, entry.value, entry.deadline)).map_err(failed)?;
+        }
+        progress.update(writer.totals());
+    }
+    let totals = writer.finish().map_err(failed)?;
+    draft.finish()?;
+    Ok((header, totals))
+}
+
+fn describe(header: &Header, Totals { keys, bytes, checksum }: Totals) -> String {
+    let (size, cluster) = (ByteSize(bytes), header.cluster);
+    let time = humantime::format_rfc3339_seconds(output::printable_time(header.time));
+    format!("{keys} keys ({size}) of cluster {cluster} at {time}, checksum {checksum:08x}")
+}
+
+/// Prints what the backup at `path` holds, after the word `outcome`.
+pub(crate) fn print_summary(
+    outcome: &str,
+    path: &Path,
+    header: &Header,
+    totals: Totals,
+    format: Format,
+) -> Result<(), CliError> {
+    let object = json!({
+        "path": path.display().to_string(),
+        "cluster": header.cluster.to_string(),
+        "time": output::format_time(header.time),
+        "version": header.summary.clock.0.to_string(),
+        "keys": totals.keys,
+        "bytes": totals.bytes,
+        "checksum": format!("{:08x}", totals.checksum),
+    });
+    let line = format!("{outcome}: {}", describe(header, totals));
+    output::print_result(format, &object, &line, &line)
+}
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod backup monday.backup
+  synod backup - | gzip > monday.backup.gz
+  synod backup rescued.backup --from data/1
+
+The backup has the keys, values and deadlines of one moment: every write that was acknowledged
+before the command, and each transaction wholly or not at all. Locks are not included. A sharded
+store delays writes briefly to find that moment. Run one backup at a time: a new one ends the other.
+
+Verify the file with synod check backup, and read it back with synod restore.";

@@ -1,0 +1,172 @@
+//! `synod restore` and `synod check backup`: verify a backup, and write it into a running store.
+//!
+//! A restore reads its input twice, so that it writes nothing of a file whose end is damaged.
+
+use std::{
+    fs::File,
+    io::{self, IsTerminal, Seek},
+    os::fd::AsFd,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use clap::Args;
+use kvpaxos::{KeyRange, Timestamp, Version};
+
+use crate::{
+    backup_file::{Header, ReadError, Reader, Totals, Writer},
+    commands::{
+        backup::{DEFAULT_TIMEOUT, print_summary},
+        load::{self, Batches, WriterFlags},
+    },
+    error::{CliError, Exit},
+    flags::Format,
+    progress::Progress,
+    store::{Need, StoreAddr, unsupported_by_pb},
+};
+
+/// The number of versions that a restored store skips: four months of 100,000 writes a second.
+pub(crate) const SKIPPED_VERSIONS: u64 = 1_000_000_000_000;
+
+/// The flags of `synod restore`.
+#[derive(Args, Clone, Debug)]
+#[command(mut_arg("timeout", |flag| flag.default_value(DEFAULT_TIMEOUT)))]
+pub(crate) struct RestoreFlags {
+    /// Read this file or pipe, as written by `synod backup`; `-` is standard input.
+    file: PathBuf,
+    /// Write even if the store has keys. Those that the backup lacks are kept.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    writers: WriterFlags,
+}
+
+pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliError> {
+    let path = flags.file.clone();
+    let (file, header, totals) = open_verified(&path)?;
+    let store_addr = StoreAddr::find(&flags.writers.client, Need::Keys).await?;
+    if let StoreAddr::Pb { .. } = store_addr {
+        return Err(unsupported_by_pb("restore"));
+    }
+    let mut client = store_addr.client(flags.writers.client.timeout)?;
+    if !flags.force && client.first_entry(KeyRange::default()).await?.is_some() {
+        let hint = "restore into a new store, or use --force to write over its keys";
+        return Err(CliError::new(
+            Exit::Refused,
+            format!("not applied: the store has keys: {hint}"),
+        ));
+    }
+    // The old store may have issued versions after the backup, which clients may still compare.
+    // So may an earlier restore of the same file, which the time in microseconds has outrun.
+    let skipped = header.summary.clock.0.saturating_add(SKIPPED_VERSIONS);
+    client.skip_versions(Version(skipped.max(Timestamp::from(SystemTime::now()).0))).await?;
+    let read = move |batches: &mut Batches| {
+        let failed = |error| read_error(&path, error);
+        let (mut reader, _) = Reader::open(file).map_err(failed)?;
+        let mut progress = Progress::new("restoring", totals.keys);
+        while let Some(put) = reader.next().map_err(failed)? {
+            batches.push(put)?;
+            progress.update(reader.totals());
+        }
+        Ok(())
+    };
+    let written = load::write_all(&store_addr, &flags.writers, read).await;
+    written.and_then(|written| written.input).map_err(|error| {
+        let message = format!("the restore is incomplete ({error}): repeat it with --force");
+        CliError::new(Exit::Unknown, message)
+    })?;
+    print_summary("restored", &flags.file, &header, totals, format)
+}
+
+/// Runs `synod check backup`.
+pub(crate) fn check(path: &Path, format: Format) -> Result<(), CliError> {
+    let (header, totals) = verify(path, &open(path)?, None).map_err(|error| match error.exit {
+        Exit::Storage => CliError::new(Exit::CheckFailed, error),
+        _ => error,
+    })?;
+    print_summary("intact", path, &header, totals, format)
+}
+
+fn open(path: &Path) -> Result<File, CliError> {
+    let file = match path == Path::new("-") {
+        true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
+        false => File::open(path),
+    };
+    let file = file.map_err(|error| read_error(path, error.into()))?;
+    if file.is_terminal() {
+        return Err(CliError::usage("a backup is binary: redirect the input, or name a file"));
+    }
+    Ok(file)
+}
+
+/// Verifies the input, and returns a file from which to read it again. A pipe is copied.
+fn open_verified(path: &Path) -> Result<(File, Header, Totals), CliError> {
+    let input = open(path)?;
+    let can_reread = input.metadata()?.is_file() && (&input).stream_position()? == 0;
+    let copy = (!can_reread).then(tempfile::tempfile).transpose().map_err(copy_error)?;
+    let (header, totals) = verify(path, &input, copy.as_ref())?;
+    let mut file = copy.unwrap_or(input);
+    file.rewind()?;
+    Ok((file, header, totals))
+}
+
+/// Reads all of `input`, and writes it to `copy` if that is given.
+fn verify(path: &Path, input: &File, copy: Option<&File>) -> Result<(Header, Totals), CliError> {
+    let failed = |error| read_error(path, error);
+    let (mut reader, header) = Reader::open(input).map_err(failed)?;
+    let mut copy = copy.map(|file| Writer::new(file, header)).transpose().map_err(copy_error)?;
+    let mut progress = Progress::new("verifying", header.summary.keys);
+    while let Some(put) = reader.next().map_err(failed)? {
+        copy.as_mut().map(|copy| copy.add(&put)).transpose().map_err(copy_error)?;
+        progress.update(reader.totals());
+    }
+    copy.map(Writer::finish).transpose().map_err(copy_error)?;
+    Ok((header, reader.totals()))
+}
+
+fn copy_error(error: io::Error) -> CliError {
+    let dir = std::env::temp_dir();
+    let hint = "name a regular file, or set TMPDIR";
+    let message = format!("cannot copy the input to {} ({error}): {hint}", dir.display());
+    CliError::new(Exit::Environment, message)
+}
+
+fn read_error(path: &Path, error: ReadError) -> CliError {
+    let (exit, problem) = match error {
+        ReadError::Io(error) => (Exit::Environment, format!("cannot be read: {error}")),
+        ReadError::Foreign => (
+            Exit::Environment,
+            "is not a backup: give a file of `synod backup`, without compression".to_owned(),
+        ),
+        ReadError::OtherVersion(version) => (
+            Exit::Environment,
+            format!("has the unknown format {version}: use the version of synod that wrote it"),
+        ),
+        ReadError::Incomplete => {
+            (Exit::Storage, "is incomplete (its end is missing): use another copy".to_owned())
+        }
+        ReadError::Damaged(reason) => {
+            (Exit::Storage, format!("is damaged ({reason}): use another copy"))
+        }
+    };
+    let name = if path == Path::new("-") { Path::new("standard input") } else { path };
+    CliError::new(exit, format!("{} {problem}", name.display()))
+}
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod restore monday.backup
+  zcat monday.backup.gz | synod restore -
+
+Start a new store first; it may have any number of nodes. The whole backup is verified before
+anything is written, so a pipe is first copied to a temporary file.
+
+A restore is not atomic: admit clients afterwards, and repeat it with --force after a failure. Keys
+keep their deadlines, and get versions above those of the old store.";
+
+pub(crate) const CHECK_HELP: &str = "\
+Examples:
+  synod check backup monday.backup
+  zcat monday.backup.gz | synod check backup -
+
+Exits with 1 if the backup is incomplete or damaged, and with 6 if the file is not a backup.";

@@ -1,0 +1,152 @@
+//! `synod backup`, `synod restore` and `synod check backup`.
+
+use std::{fs, process::Stdio};
+
+use kvpaxos::{MAX_KEY, MAX_VALUE};
+use serde_json::Value;
+use testbed::Topology;
+
+use crate::{
+    harness::{
+        EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, NODES,
+        TestCluster, assert_fails, assert_ok, exit_code, json_lines, wait_until,
+    },
+    snapshots::take_snapshot,
+};
+
+/// Returns the keys, values and deadlines of a store, and apart from them the versions.
+fn contents(store: &TestCluster) -> (Vec<Value>, Vec<u64>) {
+    let mut entries = json_lines(&store.run_ok("scan -o json"));
+    let version = |entry: &mut Value| entry["version"].take().as_str().unwrap().parse().unwrap();
+    let versions = entries.iter_mut().map(version).collect();
+    (entries, versions)
+}
+
+/// Writes keys that reach the limits of a restore's requests, and returns their number.
+fn fill(store: &TestCluster) -> usize {
+    let line = |key: String, value: &str, expires: bool| {
+        let deadline = if expires { r#""2999-01-01T00:00:00.123456Z""# } else { "null" };
+        format!(r#"{{"key": "{key}", "value": "{value}", "expires_at": {deadline}}}"#)
+    };
+    let mut lines = vec![line("k".repeat(MAX_KEY), &"v".repeat(MAX_VALUE), true)];
+    lines.push(line(String::new(), "", false));
+    lines.extend((0..1000).map(|n| line(format!("spread/{n}"), "\\u0000\\n", n % 2 == 0)));
+    lines.extend((0..600).map(|n| line(format!("{{one shard}}{n:01000}"), "v", true)));
+    assert_ok(&store.run_with_stdin("load - --format json", lines.join("\n")));
+    lines.len()
+}
+
+#[test]
+fn backup_is_restored_into_stores_of_other_kinds_and_sizes() {
+    let mut old = TestCluster::kv();
+    let count = fill(&old);
+    let (expected, _) = contents(&old);
+    for topology in [Topology::Start(3), Topology::Start(1), Topology::Kv] {
+        assert_eq!(old.run_json("backup saved")["keys"], count);
+        let lost_version: u64 = old.run_ok("put later 1").parse().unwrap();
+        let new = TestCluster::launch(topology);
+        let restore = format!("restore {:?} --clients 1", old.dir.path().join("saved"));
+        assert_eq!(new.run_json(&restore)["keys"], count);
+        let (entries, versions) = contents(&new);
+        assert!(entries == expected, "{} of {count} keys, or other ones", entries.len());
+        assert!(versions.iter().all(|version| *version > lost_version));
+        old = new;
+    }
+}
+
+#[test]
+fn existing_file_or_keys_need_force() {
+    let store = TestCluster::launch(Topology::Start(3));
+    store.run_ok("put k old");
+    let saved = store.run_json("backup saved");
+    assert_eq!(store.run_json("check backup saved"), saved);
+    assert_eq!(saved["bytes"], fs::metadata(store.dir.path().join("saved")).unwrap().len());
+    store.run_ok("mset k new other kept");
+    assert_fails(&store.run("backup saved"), EXIT_REFUSED, "--force");
+    assert_fails(&store.run("restore saved"), EXIT_REFUSED, "--force");
+    assert_eq!(store.run_ok("get k"), "new");
+    store.run_ok("restore saved --force");
+    assert_eq!(store.run_ok("scan"), "k\told\nother\tkept");
+    assert_eq!(store.run_json("backup saved --force")["keys"], 2);
+}
+
+#[test]
+fn backup_is_piped_into_restore() {
+    let (old, new) = (TestCluster::launch(Topology::Start(3)), TestCluster::kv());
+    fill(&old);
+    let mut backup = old.command("backup -").stdout(Stdio::piped()).spawn().unwrap();
+    assert_ok(&new.command("restore -").stdin(backup.stdout.take().unwrap()).output().unwrap());
+    assert!(backup.wait().unwrap().success());
+    assert!(contents(&new).0 == contents(&old).0);
+}
+
+#[test]
+fn key_that_expires_after_the_backup_is_not_restored() {
+    for topology in [Topology::Kv, Topology::Start(3)] {
+        let store = TestCluster::launch(topology);
+        wait_until("a backup has the key", || {
+            store.run_ok("put brief v --ttl 1s");
+            store.run_json("backup saved --force")["keys"] == 1
+        });
+        wait_until("the key expires", || exit_code(&store.run("get brief")) == EXIT_NOT_FOUND);
+        store.run_ok("restore saved");
+        assert_eq!(store.run_ok("scan"), "");
+    }
+}
+
+#[test]
+fn cut_damaged_or_foreign_file_is_refused_before_anything_is_written() {
+    let store = TestCluster::kv();
+    fill(&store);
+    let intact = store.run("backup -").stdout;
+    let end = intact.len();
+    let flipped = |offset: usize| {
+        let mut bytes = intact.clone();
+        bytes[offset] ^= 4;
+        bytes
+    };
+    // The trailer has 16 bytes, and the version is at byte 8.
+    let cut = [0, 5, 10, 20, end / 2, end - 16, end - 12, end - 1]
+        .map(|length| (intact[..length].to_vec(), EXIT_STORAGE, "its end is missing"));
+    let damaged = [20, end / 2, end - 12, end - 1]
+        .map(|offset| (flipped(offset), EXIT_STORAGE, "is damaged"));
+    let others = [
+        (flipped(15), EXIT_STORAGE, "a record is invalid"),
+        ([&intact[..], b"\n"].concat(), EXIT_STORAGE, "other data follows"),
+        (flipped(8), EXIT_ENVIRONMENT, "unknown format 5"),
+        (flipped(0), EXIT_ENVIRONMENT, "is not a backup"),
+        (b"k\tv\n".to_vec(), EXIT_ENVIRONMENT, "is not a backup"),
+    ];
+    let new = TestCluster::kv();
+    let version: u64 = new.run_ok("put k v").parse().unwrap();
+    for (bytes, exit, message) in cut.into_iter().chain(damaged).chain(others) {
+        fs::write(new.dir.path().join("bad"), &bytes).unwrap();
+        assert_fails(&new.run("restore bad --force"), exit, message);
+        let exit = if exit == EXIT_STORAGE { EXIT_CHECK_FAILED } else { exit };
+        assert_fails(&new.run_with_stdin("check backup -", bytes), exit, message);
+    }
+    assert_eq!(new.run_ok("put k v"), (version + 1).to_string());
+}
+
+#[test]
+fn stopped_node_is_rescued_from_its_snapshot_and_log() {
+    let mut old = TestCluster::kv();
+    old.run_ok("put k v --ttl 1h");
+    take_snapshot(&old, NODES[0]);
+    wait_until("--from replays the log after the snapshot", || {
+        old.run_ok("put later 1");
+        old.run_json("backup saved --force --from node-1")["keys"] == 2
+    });
+    let new = TestCluster::kv();
+    new.run_ok(&format!("restore {:?}", old.dir.path().join("saved")));
+    assert_eq!(contents(&new).0, contents(&old).0);
+
+    // The snapshot is saved even if the log is unreadable.
+    old.kill(NODES[0]).unwrap();
+    for file in fs::read_dir(old.data_dir(NODES[0])).unwrap().flatten() {
+        if file.file_name().to_string_lossy().starts_with("wal-") {
+            fs::write(file.path(), "").unwrap();
+        }
+    }
+    assert_eq!(old.run_json("backup rescued --from node-1")["keys"], 1);
+}
