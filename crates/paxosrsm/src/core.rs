@@ -35,6 +35,7 @@ use reads::ReadQueue;
 use snapshots::SnapshotState;
 
 pub(crate) use application::{Application, TypedApplication};
+pub use clock::GroupClock;
 
 /// The maximum number of forwarded requests that wait for the leader's reply.
 const MAX_FORWARDED: usize = 4096;
@@ -91,7 +92,7 @@ pub struct ReplicaCore<C, S: ?Sized> {
     forwarded_bytes: usize,
     read_queue: ReadQueue,
     space: space::SpaceState,
-    clock: clock::GroupClock,
+    clock: GroupClock,
     is_disk_stalled: bool,
     /// Whether this replica was the leader at the end of the last step.
     was_leader: bool,
@@ -295,7 +296,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             forwarded_bytes: 0,
             read_queue: ReadQueue::default(),
             space: space::SpaceState::default(),
-            clock: clock::GroupClock::default(),
+            clock: GroupClock::default(),
             is_disk_stalled: false,
             was_leader: false,
             scheduled_due: None,
@@ -421,11 +422,12 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
             }
             Request::WallClock(unix) => {
-                self.on_wall_clock(now, unix, fx);
+                self.on_clock(now, (self.config.me, unix), fx);
                 fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
             }
             Request::PeerClock(reading) => {
-                self.on_peer_clock(now, &responder, reading.0);
+                // A client cannot report one.
+                responder.peer().into_iter().for_each(|it| self.on_clock(now, (it, reading.0), fx));
                 fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
             }
             Request::Client(request) => self.on_client_request(now, responder, request, fx),

@@ -87,7 +87,7 @@ pub mod state_machine;
 pub use clerk::Clerk;
 pub use client::{Connections, RetryingClient, ServiceReply, ServiceRequest};
 pub use consensus::{Consensus, RequestError, Slot};
-pub use core::{Config, Replica, ReplicaCore};
+pub use core::{Config, GroupClock, Replica, ReplicaCore};
 pub use members::Members;
 pub use message::ClientRequest;
 pub use paxos::{self, GroupIdentity};

@@ -16,7 +16,7 @@ use protocol::{ClusterId, codec};
 
 use crate::store::Put;
 
-const MAGIC: &[u8; 8] = b"SYNODBAK";
+pub(crate) const MAGIC: &[u8; 8] = b"SYNODBAK";
 const FORMAT_VERSION: u32 = 1;
 /// Enough for the largest key and value, their lengths and a deadline.
 const MAX_RECORD_BYTES: u64 = (MAX_KEY + MAX_VALUE + 64) as u64;

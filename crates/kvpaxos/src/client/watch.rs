@@ -31,7 +31,7 @@ impl Client {
         let clock = self.write(Command::StartWatch).await.map_err(Error::widen)?;
         let own = self.inner.connections();
         let cluster = own.cluster().unwrap_or_default();
-        let current = Position { cluster, first_shard: 0, versions: vec![clock] };
+        let current = Position::new(cluster, &range, 0, vec![clock]);
         let progress = WatchProgress::new(range, current, saved)?;
         let connections = self.watch_connections.get(WATCHES_PER_CONNECTION, || own.reopen());
         let client = Mutex::new(RetryingClient::new((*connections).clone(), clock.0));

@@ -11,6 +11,7 @@ use std::{
 };
 
 use itertools::Itertools;
+use paxosrsm::state_machine::{encode, fingerprint};
 use protocol::ClusterId;
 
 use super::{Changes, ChangesQuery, MAX_WATCHED_SHARDS};
@@ -21,6 +22,8 @@ use crate::{Change, KeyRange, Version};
 pub struct Position {
     /// The store that has issued the versions.
     pub cluster: ClusterId,
+    /// A hash of the watched range. The watcher of another range has not seen these changes.
+    pub range_hash: u64,
     /// The lowest of the watched shards, which are consecutive.
     pub first_shard: u16,
     /// The last version seen in each shard.
@@ -36,7 +39,7 @@ pub enum WatchEnded {
          then list the keys"
     )]
     Compacted,
-    /// The position is of another store, or of a range in other shards.
+    /// The position is of another store, or of another range.
     #[error("the position is of another store or prefix: start a new watch, then list the keys")]
     ForeignPosition,
 }
@@ -63,13 +66,13 @@ impl WatchProgress {
     ///
     /// # Errors
     ///
-    /// If `saved` does not belong to the same store and shards.
+    /// If `saved` does not belong to the same store and range.
     pub fn new(
         range: KeyRange,
         current: Position,
         saved: Option<Position>,
     ) -> Result<Self, WatchEnded> {
-        let scope = |position: &Position| (position.cluster, position.shards());
+        let scope = |it: &Position| (it.cluster, it.range_hash, it.shards());
         if saved.as_ref().is_some_and(|saved| scope(saved) != scope(&current)) {
             return Err(WatchEnded::ForeignPosition);
         }
@@ -143,6 +146,19 @@ impl WatchProgress {
 }
 
 impl Position {
+    /// Creates the position of a watch of `range` that has seen `versions`, from `first_shard` on.
+    #[must_use]
+    pub fn new(
+        cluster: ClusterId,
+        range: &KeyRange,
+        first_shard: u16,
+        versions: Vec<Version>,
+    ) -> Self {
+        let mut encoded = Vec::new();
+        encode(range, &mut encoded);
+        Self { cluster, range_hash: fingerprint(0, &encoded), first_shard, versions }
+    }
+
     fn shards(&self) -> Range<u16> {
         let count = u16::try_from(self.versions.len()).unwrap_or(u16::MAX);
         self.first_shard..self.first_shard.saturating_add(count)
@@ -154,11 +170,11 @@ impl Position {
     }
 }
 
-/// Writes `CLUSTER:SHARD:VERSION,VERSION,...` with a final period, which shows that nothing is cut off.
+/// Writes `CLUSTER:RANGE:SHARD:VERSION,...` with a final period, which shows that nothing is cut off.
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let versions = self.versions.iter().map(|version| version.0).format(",");
-        write!(f, "{}:{}:{versions}.", self.cluster, self.first_shard)
+        write!(f, "{}:{:x}:{}:{versions}.", self.cluster, self.range_hash, self.first_shard)
     }
 }
 
@@ -167,10 +183,12 @@ impl FromStr for Position {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = || {
-            let (cluster, first, versions) = text.strip_suffix('.')?.split(':').collect_tuple()?;
+            let (cluster, range, first, versions) =
+                text.strip_suffix('.')?.split(':').collect_tuple()?;
             let versions = versions.splitn(MAX_WATCHED_SHARDS, ',');
             Some(Self {
                 cluster: ClusterId(u64::from_str_radix(cluster, 16).ok()?),
+                range_hash: u64::from_str_radix(range, 16).ok()?,
                 first_shard: first.parse().ok()?,
                 versions: versions.map(|it| it.parse().map(Version)).try_collect().ok()?,
             })

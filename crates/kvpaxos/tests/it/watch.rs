@@ -30,7 +30,7 @@ fn query(prefix: &str, after: u64) -> ChangesQuery {
 }
 
 fn origin(shards: usize) -> Position {
-    Position { cluster: ClusterId(7), first_shard: 0, versions: vec![Version(0); shards] }
+    Position::new(ClusterId(7), &KeyRange::default(), 0, vec![Version(0); shards])
 }
 
 #[test]
@@ -108,7 +108,8 @@ fn position_is_refused_if_it_is_cut_or_foreign() {
     let text = saved.to_string();
     assert_eq!(text.parse(), Ok(saved.clone()));
     assert!((0..text.len()).all(|length| text[..length].parse::<Position>().is_err()));
-    for current in [origin(1), Position { cluster: ClusterId(8), ..origin(2) }] {
+    let other_range = Position::new(ClusterId(7), &KeyRange::prefix("a"), 0, origin(2).versions);
+    for current in [origin(1), other_range, Position { cluster: ClusterId(8), ..origin(2) }] {
         let resumed = WatchProgress::new(KeyRange::default(), current, Some(saved.clone()));
         assert_eq!(resumed.err(), Some(WatchEnded::ForeignPosition));
     }

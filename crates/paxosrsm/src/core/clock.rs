@@ -6,62 +6,74 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::{Effects, NodeId, Responder, Time};
+use protocol::{Effects, NodeId, Time};
 
 use super::{Application, ReplicaCore};
 use crate::{consensus::Consensus, message::PeerClock};
 
 /// A reading that was delayed looks like a slow clock. The time is therefore set back only by more
-/// than this, and only after [`SLOW_READINGS`].
+/// than this, and only after [`SET_BACK_AFTER`].
 const MAX_READING_DELAY: Duration = Duration::from_millis(100);
-/// The number of consecutive readings that must agree before the time is set back.
-const SLOW_READINGS: u8 = 8;
+/// The time for which the readings must agree before the time is set back.
+const SET_BACK_AFTER: Duration = Duration::from_secs(2);
 
-/// Each clock is kept as its *epoch*: the Unix time that it showed at [`Time::ZERO`].
+/// The readings of a group's clocks. Each is kept as the Unix time that it implies for
+/// [`Time::ZERO`], so it does not age, and that of a voter which is down still counts.
 #[derive(Debug, Default)]
-pub(super) struct GroupClock {
+pub struct GroupClock {
     readings: BTreeMap<NodeId, Duration>,
-    /// `None` until a majority has reported.
+    /// The group's Unix time at [`Time::ZERO`], or `None` until a majority has reported.
     epoch: Option<Duration>,
-    slow_readings: u8,
+    /// Since when the median has been too far below `epoch`.
+    slow_since: Option<Time>,
+}
+
+impl GroupClock {
+    /// Notes that the clock of `node` shows `unix`. Returns the group's Unix time at [`Time::ZERO`],
+    /// once a majority of `voters` has reported.
+    pub fn on_reading(
+        &mut self,
+        now: Time,
+        (node, unix): (NodeId, Duration),
+        voters: &[NodeId],
+    ) -> Option<Duration> {
+        let old = self.readings.insert(node, unix.saturating_sub(now.since(Time::ZERO)));
+        self.readings.retain(|node, _| voters.contains(node));
+        if self.readings.len() <= voters.len() / 2 {
+            return self.epoch;
+        }
+        let mut ascending = Vec::from_iter(self.readings.values().copied());
+        ascending.sort_unstable();
+        let median = ascending[(ascending.len() - 1) / 2];
+        let is_slow = self.epoch.is_some_and(|it| it.saturating_sub(median) > MAX_READING_DELAY);
+        self.slow_since = is_slow.then(|| self.slow_since.unwrap_or(now));
+        // A group that grows from one voter must not keep the time of that one.
+        let is_new_voter = old.is_none() && voters.contains(&node);
+        let is_confirmed = |since| is_new_voter || now.since(since) >= SET_BACK_AFTER;
+        if self.epoch < Some(median) || self.slow_since.is_some_and(is_confirmed) {
+            (self.epoch, self.slow_since) = (Some(median), None);
+        }
+        self.epoch
+    }
 }
 
 impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
-    /// Handles a reading of this node's clock, and passes it on to the other voters.
-    pub(super) fn on_wall_clock(&mut self, now: Time, unix: Duration, fx: &mut Effects<Self>) {
+    /// Handles a reading of the clock of `node`. Passes this node's own on to the other voters.
+    pub(super) fn on_clock(
+        &mut self,
+        now: Time,
+        (node, unix): (NodeId, Duration),
+        fx: &mut Effects<Self>,
+    ) {
         let Some(membership) = self.consensus.membership() else { return };
-        for peer in membership.voters.keys().filter(|node| **node != self.config.me) {
-            fx.send_immediately(*peer, PeerClock(unix));
+        let voters = Vec::from_iter(membership.voters.keys().copied());
+        if node == self.config.me {
+            for peer in voters.iter().filter(|peer| **peer != node) {
+                fx.send_immediately(*peer, PeerClock(unix));
+            }
         }
-        self.clock.readings.insert(self.config.me, unix.saturating_sub(now.since(Time::ZERO)));
-        self.update_clock();
-    }
-
-    /// Notes a reading of a peer's clock. A client cannot report one.
-    pub(super) fn on_peer_clock(&mut self, now: Time, sender: &Responder, unix: Duration) {
-        let epoch = unix.saturating_sub(now.since(Time::ZERO));
-        self.clock.readings.extend(sender.peer().map(|peer| (peer, epoch)));
-        if self.clock.epoch.is_none() {
-            self.update_clock();
-        }
-    }
-
-    fn update_clock(&mut self) {
-        let Some(membership) = self.consensus.membership() else { return };
-        let GroupClock { readings, epoch, slow_readings } = &mut self.clock;
-        // The last reading of a voter that is down still counts: an epoch does not age.
-        readings.retain(|node, _| membership.voters.contains_key(node));
-        if readings.len() <= membership.voters.len() / 2 {
-            return;
-        }
-        let mut ascending = Vec::from_iter(readings.values().copied());
-        ascending.sort_unstable();
-        let median = ascending[(ascending.len() - 1) / 2];
-        let is_slow = epoch.is_some_and(|it| it.saturating_sub(median) > MAX_READING_DELAY);
-        *slow_readings = if is_slow { *slow_readings + 1 } else { 0 };
-        if *epoch < Some(median) || *slow_readings == SLOW_READINGS {
-            (*epoch, *slow_readings) = (Some(median), 0);
-            self.application.set_clock(median);
+        if let Some(epoch) = self.clock.on_reading(now, (node, unix), &voters) {
+            self.application.set_clock(epoch);
         }
     }
 }

@@ -57,7 +57,7 @@ pub trait Scheduler<M: StateMachine>: fmt::Debug + Default + Send + 'static {
     }
 
     /// Tells the Unix time at [`Time::ZERO`], by the clocks of a majority. Called on every replica,
-    /// once that time is known and whenever it is corrected, if the servers
+    /// several times a second once that time is known, if the servers
     /// [run the clock](crate::server::run_clock).
     fn set_clock(&mut self, epoch: Duration) {
         let _ = epoch;

@@ -2,6 +2,7 @@
 
 // Sessions, the clerk and the map
 mod clerk;
+mod clock;
 mod sessions;
 
 // One replica

@@ -38,8 +38,8 @@ impl Client {
         let versions = clocks.map_err(Error::widen)?.into_values().collect();
         let own = &self.shared.connections;
         let cluster = own.master.cluster().unwrap_or_default();
-        let progress =
-            WatchProgress::new(range, Position { cluster, first_shard, versions }, saved)?;
+        let current = Position::new(cluster, &range, first_shard, versions);
+        let progress = WatchProgress::new(range, current, saved)?;
         let shared = self.shared.watch_client.get(WATCHES_PER_CONNECTION, || {
             let connections = Connections::for_node(own.groups.reopen(), own.master.clone());
             let client = Self::new(connections, net::random_nonce());

@@ -41,6 +41,7 @@ pub(crate) struct ExpireFlags {
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, &'static str> {
     match parse_duration(text)? {
         Duration::ZERO => Err("a time to live of 0 would delete the key: give a longer one"),
+        _ if text.contains('M') => Err("M would be months: write m for minutes, or months"),
         ttl => Ok(ttl),
     }
 }

@@ -197,6 +197,9 @@ fn read_lines(
     loop {
         line_number += 1;
         let mut line = read_line(&mut input)?;
+        if line_number == 1 && line.starts_with(crate::backup_file::MAGIC) {
+            return Err(CliError::usage("this is a backup: use `synod restore`"));
+        }
         if line_number == 1 && line.starts_with(BYTE_ORDER_MARK) {
             eprintln!("removing the byte order mark at the start of the input");
             line.drain(..BYTE_ORDER_MARK.len());

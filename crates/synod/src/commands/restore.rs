@@ -64,9 +64,15 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
         let failed = |error| read_error(&path, error);
         let (mut reader, _) = Reader::open(file).map_err(failed)?;
         let mut progress = Progress::new("restoring", totals.keys);
-        while let Some(put) = reader.next().map_err(failed)? {
+        let (now, mut expired) = (Timestamp::from(SystemTime::now()), 0_u64);
+        while let Some(put @ (.., deadline)) = reader.next().map_err(failed)? {
+            expired += u64::from(deadline.is_some_and(|deadline| deadline <= now));
             batches.push(put)?;
             progress.update(reader.totals());
+        }
+        drop(progress);
+        if expired > 0 {
+            eprintln!("keys that have expired since the backup, and are left out: {expired}");
         }
         Ok(())
     };

@@ -150,3 +150,10 @@ fn stopped_node_is_rescued_from_its_snapshot_and_log() {
     }
     assert_eq!(old.run_json("backup rescued --from node-1")["keys"], 1);
 }
+
+#[test]
+fn load_refuses_a_backup() {
+    let store = TestCluster::kv();
+    store.run_ok("backup saved");
+    assert_fails(&store.run("load saved"), crate::harness::EXIT_USAGE, "synod restore");
+}

@@ -72,11 +72,12 @@ fn cluster_sets_renews_and_removes_deadlines() {
 }
 
 #[test]
-fn zero_missing_or_contradictory_time_to_live_is_a_usage_error() {
+fn zero_missing_ambiguous_or_contradictory_time_to_live_is_a_usage_error() {
     for (line, message) in [
         ("put k v --ttl 0s", "would delete the key"),
         ("cas k v --if-absent --ttl 0", "would delete the key"),
         ("expire k 0s", "would delete the key"),
+        ("expire k 30M", "m for minutes"),
         ("expire k", "<DURATION>"),
         ("expire k 1s --never", "cannot be used with"),
         ("append k v --ttl 1s", "synod expire"),

@@ -135,6 +135,7 @@ fn foreign_invalid_or_discarded_position_is_refused_and_kept() {
     store.run_ok("watch --position saved --count 0");
     let saved = fs::read(&path).unwrap();
     assert_fails(&other.run(&format!("watch --position {path:?}")), EXIT_REFUSED, "another store");
+    assert_fails(&store.run("watch other/ --position saved"), EXIT_REFUSED, "or prefix");
 
     // A restore skips versions, which discards the history.
     store.run_ok("backup empty");

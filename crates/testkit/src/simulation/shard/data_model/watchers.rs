@@ -38,7 +38,7 @@ impl ShardedStore {
                 other => panic!("the start of a watch is answered with {other:?}"),
             }));
             let versions = clocks.into_values().collect();
-            let start = Position { cluster: ClusterId(1), first_shard: 0, versions };
+            let start = Position::new(ClusterId(1), &range, 0, versions);
             let progress = WatchProgress::new(range.clone(), start.clone(), None).expect("a start");
             let scan = Scan::new(range.clone());
             let on_listed: Callback<Entries> = Box::new(move |store, io, mirror| {
