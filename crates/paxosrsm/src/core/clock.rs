@@ -14,6 +14,8 @@ use crate::{consensus::Consensus, message::PeerClock};
 /// A reading that was delayed looks like a slow clock. The time is therefore set back only by more
 /// than this, and only after [`SET_BACK_AFTER`].
 const MAX_READING_DELAY: Duration = Duration::from_millis(100);
+/// How far the two middle ones of an even number of readings may differ.
+const MAX_DISAGREEMENT: Duration = Duration::from_secs(5);
 /// The time for which the readings must agree before the time is set back.
 const SET_BACK_AFTER: Duration = Duration::from_secs(2);
 
@@ -30,7 +32,7 @@ pub struct GroupClock {
 
 impl GroupClock {
     /// Notes that the clock of `node` shows `unix`. Returns the group's Unix time at [`Time::ZERO`],
-    /// once a majority of `voters` has reported.
+    /// once a majority of `voters` has reported and the readings have a median.
     pub fn on_reading(
         &mut self,
         now: Time,
@@ -45,6 +47,10 @@ impl GroupClock {
         let mut ascending = Vec::from_iter(self.readings.values().copied());
         ascending.sort_unstable();
         let median = ascending[(ascending.len() - 1) / 2];
+        if ascending[ascending.len() / 2] - median > MAX_DISAGREEMENT {
+            // Half of the clocks are wrong, and nothing says which half.
+            return self.epoch;
+        }
         let is_slow = self.epoch.is_some_and(|it| it.saturating_sub(median) > MAX_READING_DELAY);
         self.slow_since = is_slow.then(|| self.slow_since.unwrap_or(now));
         // A group that grows from one voter must not keep the time of that one.

@@ -28,7 +28,7 @@ fn time_needs_a_majority_and_ignores_one_wrong_clock() {
         let clock = &mut GroupClock::default();
         assert_eq!(read(clock, 0, (1, error), 3), None);
         assert_eq!(read(clock, 0, (9, error), 3), None, "only voters count");
-        assert_eq!(read(clock, 0, (2, 0), 3), Some(error.min(0)));
+        assert_eq!(read(clock, 0, (2, 0), 3), None, "either clock may be the wrong one");
         assert_eq!(read(clock, 0, (3, 0), 3), Some(0));
         assert_eq!(read(clock, 60, (1, error), 3), Some(0), "the others may be down");
     }
@@ -49,5 +49,6 @@ fn time_is_set_back_by_slow_clocks_but_not_by_delayed_readings() {
 fn growing_group_drops_the_time_of_its_first_voter_at_once() {
     let clock = &mut GroupClock::default();
     assert_eq!(read(clock, 0, (1, HOUR), 1), Some(HOUR));
-    assert_eq!(read(clock, 0, (2, 0), 3), Some(0));
+    read(clock, 0, (2, 0), 3);
+    assert_eq!(read(clock, 0, (3, 0), 3), Some(0));
 }

@@ -25,9 +25,6 @@ use crate::{
     store::{Need, StoreAddr, unsupported_by_pb},
 };
 
-/// The number of versions that a restored store skips: four months of 100,000 writes a second.
-pub(crate) const SKIPPED_VERSIONS: u64 = 1_000_000_000_000;
-
 /// The flags of `synod restore`.
 #[derive(Args, Clone, Debug)]
 #[command(mut_arg("timeout", |flag| flag.default_value(DEFAULT_TIMEOUT)))]
@@ -58,8 +55,8 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
     }
     // The old store may have issued versions after the backup, which clients may still compare.
     // So may an earlier restore of the same file, which the time in microseconds has outrun.
-    let skipped = header.summary.clock.0.saturating_add(SKIPPED_VERSIONS);
-    client.skip_versions(Version(skipped.max(Timestamp::from(SystemTime::now()).0))).await?;
+    let skipped = Timestamp::from(SystemTime::now()).0;
+    client.skip_versions(Version(header.summary.clock.0.saturating_add(skipped))).await?;
     let read = move |batches: &mut Batches| {
         let failed = |error| read_error(&path, error);
         let (mut reader, _) = Reader::open(file).map_err(failed)?;

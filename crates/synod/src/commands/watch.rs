@@ -1,7 +1,8 @@
 //! `synod watch`: prints each change of the keys with a prefix.
 //!
 //! A position is saved only after the changes before it are printed. A watch that is killed may
-//! therefore repeat changes when it resumes, but never skips one.
+//! therefore repeat changes when it resumes, but never skips one. With `--initial` there is no
+//! position until the watch has passed its listing.
 
 use std::{
     collections::BTreeMap,

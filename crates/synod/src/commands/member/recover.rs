@@ -35,7 +35,7 @@ use shardmaster::ShardMaster;
 use wal::{NodeStorage, OpenError, SnapshotId, StreamId};
 
 use crate::{
-    commands::{restore::SKIPPED_VERSIONS, status::PROBE_TIMEOUT},
+    commands::status::PROBE_TIMEOUT,
     data_dir::{self, DataDir},
     endpoints::Endpoints,
     error::{CliError, Exit},
@@ -43,6 +43,8 @@ use crate::{
     output, settings,
 };
 
+/// The number of versions that a recovered store skips: four months of 100,000 writes a second.
+const SKIPPED_VERSIONS: u64 = 1_000_000_000_000;
 /// The number of fencing tokens that a recovered lock service skips.
 const SKIPPED_TOKENS: u64 = 1_000_000_000_000;
 
