@@ -1,0 +1,108 @@
+//! Decides whether a request is admitted, and which keys it may touch.
+//!
+//! A browser sends requests for any page that it shows, also to loopback and with a saved password.
+//! It names that page in `Origin`. With DNS rebinding the page has the server's own origin, and
+//! only `Host` shows the attacker's domain.
+
+use std::{net::IpAddr, sync::Arc};
+
+use axum::http::{HeaderMap, StatusCode, header, uri::Authority};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use kvpaxos::MAX_KEY;
+
+use super::error::Error;
+use crate::{
+    shared::{Endpoints, Shared},
+    users::{Login, Permissions, Role},
+};
+
+/// The sender of an admitted request, and its way to the store.
+#[derive(Clone)]
+pub(super) struct Caller {
+    pub(super) shared: Arc<Shared>,
+    login: Option<Login>,
+}
+
+impl Caller {
+    /// Admits a request, unless it comes from a foreign web page or lacks a needed login.
+    pub(super) fn admit(
+        shared: &Arc<Shared>,
+        headers: &HeaderMap,
+        endpoints: Endpoints,
+    ) -> Result<Self, Error> {
+        let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+        let (host, origin) = (text("host"), text("origin"));
+        let is_own = |origin: &str| {
+            let pair = origin.split_once("://").zip(host);
+            pair.is_some_and(|((_, authority), host)| authority.eq_ignore_ascii_case(host))
+        };
+        // A request for an image or a script has no `Origin`. Following a link is harmless.
+        let is_embedded = matches!(text("sec-fetch-site"), Some("cross-site" | "same-site"))
+            && text("sec-fetch-dest") != Some("document");
+        if is_embedded || !origin.is_none_or(is_own) {
+            return Err(forbidden("the request comes from another site: send it from a program"));
+        }
+        // The names of a public address are unknown. There, only what a browser writes is checked.
+        let is_loopback = endpoints.local.ip().to_canonical().is_loopback();
+        let must_be_fixed = shared.users.is_open() && (is_loopback || origin.is_some());
+        if must_be_fixed && !host.is_none_or(is_fixed_host) {
+            return Err(forbidden(
+                "this host name could be a web page's: use localhost or an IP address, or give \
+                 the server --users",
+            ));
+        }
+        let caller = Self { shared: Arc::clone(shared), login: login(headers) };
+        caller.permissions()?;
+        Ok(caller)
+    }
+
+    fn permissions(&self) -> Result<Arc<Permissions>, Error> {
+        let message = match self.login {
+            Some(_) => "there is no user with this name and password: see the server's --users",
+            None => "a login is needed, as in curl -u NAME:PASSWORD; see `synod user add`",
+        };
+        let permissions = self.shared.users.permissions(self.login.as_ref());
+        permissions.ok_or_else(|| Error::new(StatusCode::UNAUTHORIZED, message))
+    }
+
+    /// Checks that `key` is valid, and that the user now has `role` for all keys with that prefix.
+    pub(super) fn check(&self, role: Role, key: &[u8]) -> Result<(), Error> {
+        let permissions = self.permissions()?;
+        if permissions.role < role {
+            return Err(forbidden("this user may only read: log in as one with the role write"));
+        }
+        if !permissions.covers(key) {
+            let prefixes = permissions.prefixes.join("` or `");
+            return Err(forbidden(&format!("this user may only use keys under `{prefixes}`")));
+        }
+        if key.len() > MAX_KEY {
+            return Err(Error::bad_request(format!("a key may have at most {MAX_KEY} bytes")));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn client(&self) -> Result<&cluster::Client, Error> {
+        let store = self.shared.store.as_ref().expect("the routes of keys exist only with a store");
+        store.client().await.map_err(Error::unavailable)
+    }
+}
+
+fn forbidden(message: &str) -> Error {
+    Error::new(StatusCode::FORBIDDEN, message)
+}
+
+/// Returns whether no DNS server decides which address `host` stands for.
+fn is_fixed_host(host: &str) -> bool {
+    let Ok(authority) = host.parse::<Authority>() else { return false };
+    let name = authority.host().trim_matches(['[', ']']).to_ascii_lowercase();
+    name == "localhost" || name.ends_with(".localhost") || name.parse::<IpAddr>().is_ok()
+}
+
+/// Decodes basic authentication (RFC 7617).
+fn login(headers: &HeaderMap) -> Option<Login> {
+    let (scheme, encoded) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    let decoded = STANDARD.decode(encoded.trim()).ok()?;
+    let colon = decoded.iter().position(|byte| *byte == b':')?;
+    let login = Login::new(&decoded[..colon], &decoded[colon + 1..]);
+    scheme.eq_ignore_ascii_case("basic").then_some(login)
+}

@@ -1,0 +1,123 @@
+//! One HTTP/1 connection, with its limits of size and time.
+//!
+//! hyper serves one request at a time, and begins the next only when the reply is sent. A client
+//! that reads nothing therefore costs one reply, until [`IDLE_TIMEOUT`].
+
+use std::{convert::Infallible, pin::pin, sync::Mutex, time::Duration};
+
+use axum::{body::Body, extract::Request, response::Response};
+use futures_util::FutureExt;
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use net::Connection;
+use tokio::{
+    io,
+    time::{Instant, sleep_until, timeout},
+};
+use tokio_util::{
+    io::{InspectReader, InspectWriter},
+    sync::CancellationToken,
+};
+
+use crate::shared::lock;
+
+/// The maximum size of a request's first line and headers.
+const MAX_HEADER_BYTES: usize = 16 << 10;
+/// The size of hyper's read buffer, and the unsent bytes at which a watch waits.
+const MAX_BUFFER_BYTES: usize = 64 << 10;
+/// The time from a request's first byte, or from connecting, to the end of the headers.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a client may neither send a request nor read. It exceeds the 60 s for which load
+/// balancers keep a connection, so that they do not send into one that is being closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// How long input is discarded after the last reply.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Answers each request on `stream` with `respond`. After `shutdown`, finishes the running one.
+pub(super) async fn serve<F: Future<Output = Response>>(
+    mut stream: Connection,
+    shutdown: &CancellationToken,
+    respond: impl Fn(Request) -> F,
+) {
+    let timer = &Timer::new();
+    let service = service_fn(|request: Request<Incoming>| {
+        timer.restart(Phase::Responding);
+        respond(request.map(Body::new)).map(|response| {
+            timer.restart(Phase::Idle);
+            Ok::<_, Infallible>(response)
+        })
+    });
+    {
+        let timed = InspectReader::new(&mut stream, |_: &[u8]| timer.on_read());
+        let timed = InspectWriter::new(timed, |_: &[u8]| timer.on_write());
+        let connection = http1::Builder::new()
+            .max_header_size(MAX_HEADER_BYTES)
+            .max_buf_size(MAX_BUFFER_BYTES)
+            // Otherwise a reply may be copied into a buffer that never shrinks.
+            .writev(true)
+            .serve_connection(TokioIo::new(timed), service);
+        let mut connection = pin!(connection);
+        tokio::select! {
+            _ = &mut connection => {}
+            () = timer.expired() => return,
+            () = shutdown.cancelled() => {
+                connection.as_mut().graceful_shutdown();
+                let _ = connection.await;
+            }
+        }
+    }
+    // Closing with unread input resets the connection. A client that is still sending an oversized
+    // request would then not see the error.
+    let discard = async { io::copy(&mut stream, &mut io::sink()).await };
+    shutdown.run_until_cancelled(timeout(LINGER_TIMEOUT, discard)).await;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The headers of a request are arriving.
+    Headers,
+    /// A route reads the body and runs the request, within deadlines of its own.
+    Responding,
+    /// The reply is being sent, or has been.
+    Idle,
+}
+
+/// A connection's phase, and the time of its latest progress. hyper's own timer has one duration
+/// for headers and idleness, and none for a client that does not read.
+struct Timer(Mutex<(Phase, Instant)>);
+
+impl Timer {
+    fn new() -> Self {
+        Self(Mutex::new((Phase::Headers, Instant::now())))
+    }
+
+    fn restart(&self, phase: Phase) {
+        *lock(&self.0) = (phase, Instant::now());
+    }
+
+    fn on_read(&self) {
+        let (phase, _) = *lock(&self.0);
+        if phase == Phase::Idle {
+            self.restart(Phase::Headers);
+        }
+    }
+
+    fn on_write(&self) {
+        let (phase, _) = *lock(&self.0);
+        if phase != Phase::Responding {
+            self.restart(Phase::Idle);
+        }
+    }
+
+    async fn expired(&self) {
+        loop {
+            let ((phase, since), now) = (*lock(&self.0), Instant::now());
+            let limit = if phase == Phase::Headers { HEADER_TIMEOUT } else { IDLE_TIMEOUT };
+            if since + limit <= now {
+                return;
+            }
+            // No deadline that is set meanwhile can be earlier than this.
+            sleep_until((since + limit).min(now + HEADER_TIMEOUT)).await;
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Error replies. Only after 504 may a request have been applied.
+
+use axum::{
+    Json,
+    http::StatusCode,
+    response::{IntoResponse, Response},
+};
+use kvpaxos::watch::WatchError;
+use serde_json::{Value, json};
+use shardkv::AbortReason;
+use txn2pc::TxnHandle;
+
+use super::json::Data;
+
+/// A status with a JSON object, whose field `error` is one sentence.
+pub(super) struct Error {
+    status: StatusCode,
+    pub(super) body: Value,
+}
+
+impl Error {
+    pub(super) fn new(status: StatusCode, message: impl ToString) -> Self {
+        Self { status, body: json!({"error": message.to_string()}) }
+    }
+
+    pub(super) fn bad_request(message: impl ToString) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    /// Says that the request was not applied, and may succeed later.
+    pub(super) fn unavailable(message: impl ToString) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    /// Says that the outcome of a transaction is unknown, and where to ask for it.
+    pub(super) fn unknown(handle: &TxnHandle) -> Self {
+        let path = format!("/v1/txn/{handle}");
+        let message = format!("outcome unknown: a group did not answer in time; ask at {path}");
+        let mut error = Self::new(StatusCode::GATEWAY_TIMEOUT, message);
+        error.body["outcome"] = path.into();
+        error
+    }
+
+    /// Says why a transaction was aborted. `status` is for a cause in the value of a key.
+    pub(super) fn aborted(status: StatusCode, reason: AbortReason) -> Self {
+        use AbortReason::{CompareFailed, NotANumber, OutOfBounds, StaleToken};
+        let mut error = Self::unavailable(format!("not applied: {reason}"));
+        match reason {
+            CompareFailed(key, _) | NotANumber(key) | OutOfBounds(key) | StaleToken(key) => {
+                (error.status, error.body["key"]) = (status, json!(Data(key)));
+            }
+            AbortReason::TooLarge => error.status = StatusCode::PAYLOAD_TOO_LARGE,
+            AbortReason::Conflict(_) | AbortReason::Preempted | AbortReason::NoSpace(_) => {}
+        }
+        error
+    }
+}
+
+impl From<shardkv::Error> for Error {
+    fn from(error: shardkv::Error) -> Self {
+        use net::ClientError::{OutcomeUnknown, ReplyTooLarge, TooLarge};
+        match error {
+            OutcomeUnknown => {
+                Self::new(StatusCode::GATEWAY_TIMEOUT, format!("{error}; read the key to check"))
+            }
+            TooLarge | ReplyTooLarge => Self::new(StatusCode::PAYLOAD_TOO_LARGE, error),
+            _ => Self::unavailable(error),
+        }
+    }
+}
+
+impl From<txn2pc::Error> for Error {
+    fn from(error: txn2pc::Error) -> Self {
+        use txn2pc::Error::{
+            Aborted, Contended, Forgotten, OutcomeUnknown, StatusUnavailable, Store, TooLarge,
+        };
+        match error {
+            OutcomeUnknown(handle) | StatusUnavailable(handle, _) => Self::unknown(&handle),
+            Forgotten(_) => Self::new(StatusCode::GATEWAY_TIMEOUT, error),
+            Aborted(reason) => Self::aborted(StatusCode::CONFLICT, reason),
+            Contended => Self::unavailable(error),
+            TooLarge => Self::new(StatusCode::PAYLOAD_TOO_LARGE, error),
+            Store(error) => error.into(),
+        }
+    }
+}
+
+impl From<WatchError> for Error {
+    fn from(error: WatchError) -> Self {
+        match error {
+            WatchError::Refused(ended) => Self::new(StatusCode::GONE, ended),
+            WatchError::OutcomeUnknown => Self::unavailable("a group did not answer: try again"),
+            _ => Self::unavailable(error),
+        }
+    }
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        (self.status, Json(self.body)).into_response()
+    }
+}

@@ -1,0 +1,99 @@
+//! Reads the parts of a request. axum's extractors would demand UTF-8, and have no deadline.
+
+use std::time::Duration;
+
+use axum::{
+    body::{Body, HttpBody},
+    http::{StatusCode, Uri},
+};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use kvpaxos::{Expiry, Version};
+use percent_encoding::percent_decode_str;
+use tokio::time::timeout;
+
+use super::error::Error;
+
+/// The time within which a body must arrive.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The units of a time to live, in milliseconds.
+const TTL_UNITS: [(&str, u64); 5] =
+    [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
+
+/// Reads a body of at most `max_bytes`.
+pub(super) async fn body(body: Body, max_bytes: usize) -> Result<Bytes, Error> {
+    let too_large = || {
+        let message = format!("not applied: the body may have at most {max_bytes} bytes");
+        Error::new(StatusCode::PAYLOAD_TOO_LARGE, message)
+    };
+    if body.size_hint().lower() > max_bytes as u64 {
+        return Err(too_large());
+    }
+    let read = async {
+        // Each chunk is copied: a list of tiny chunks would be much larger than their content.
+        let capacity = body.size_hint().exact().map_or(max_bytes, |bytes| bytes as usize);
+        let (mut chunks, mut all) = (body.into_data_stream(), Vec::with_capacity(capacity));
+        while let Some(chunk) = chunks.next().await {
+            let chunk =
+                chunk.map_err(|_| Error::bad_request("the body is cut off or malformed"))?;
+            if all.len() + chunk.len() > max_bytes {
+                return Err(too_large());
+            }
+            all.extend_from_slice(&chunk);
+        }
+        Ok(all.into())
+    };
+    timeout(BODY_TIMEOUT, read).await.unwrap_or_else(|_| {
+        let message = format!("not applied: the body did not arrive within {BODY_TIMEOUT:?}");
+        Err(Error::new(StatusCode::REQUEST_TIMEOUT, message))
+    })
+}
+
+/// Returns the decoded rest of the path after `/v1/ROUTE/`.
+pub(super) fn path_argument(uri: &Uri) -> Bytes {
+    percent_decode_str(uri.path().splitn(4, '/').nth(3).unwrap_or_default()).collect()
+}
+
+/// Returns the query parameters with these `names`. Any other is an error: a misspelled `ttl` would
+/// keep a key forever.
+pub(super) fn query<const N: usize>(
+    uri: &Uri,
+    names: [&str; N],
+) -> Result<[Option<Bytes>; N], Error> {
+    let mut values = [const { None }; N];
+    for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        let Some(index) = names.iter().position(|known| *known == name) else {
+            let known = if N == 0 { "none".into() } else { names.join(", ") };
+            return Err(Error::bad_request(format!("`{name}` is no parameter here; use {known}")));
+        };
+        let value = percent_decode_str(&value.replace('+', " ")).collect();
+        if values[index].replace(value).is_some() {
+            return Err(Error::bad_request(format!("give the parameter `{name}` only once")));
+        }
+    }
+    Ok(values)
+}
+
+/// Parses a number that consists only of digits.
+pub(super) fn number(text: &[u8]) -> Option<u64> {
+    str::from_utf8(text).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
+}
+
+pub(super) fn version(text: &[u8]) -> Result<Version, Error> {
+    let message = "a version is a number in quotes, such as \"7\": take it from an earlier reply";
+    number(text).map(Version).ok_or_else(|| Error::bad_request(message))
+}
+
+/// Parses a time to live, such as `60s` or `never`.
+pub(super) fn ttl(text: &[u8]) -> Result<Expiry, Error> {
+    if text == b"never" {
+        return Ok(Expiry::Never);
+    }
+    let millis = TTL_UNITS.iter().find_map(|(unit, millis)| {
+        number(text.strip_suffix(unit.as_bytes())?)?.checked_mul(*millis).filter(|it| *it > 0)
+    });
+    let message = "a ttl is a number above 0 with the unit ms, s, m, h or d, such as 60s";
+    let millis = millis.ok_or_else(|| Error::bad_request(message))?;
+    Ok(Expiry::In(Duration::from_millis(millis)))
+}

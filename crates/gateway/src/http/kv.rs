@@ -1,0 +1,177 @@
+//! `/v1/kv`: reads, writes and lists keys. A key's version is its entity tag (RFC 9110, 13.1).
+
+use std::time::Duration;
+
+use axum::{
+    Extension, Json,
+    body::Body,
+    http::{HeaderMap, HeaderValue, StatusCode, Uri, header},
+    response::{AppendHeaders, IntoResponse, Response},
+};
+use bytes::Bytes;
+use kvpaxos::{
+    Entry, Expiry, KeyRange, MAX_KEY, MAX_PAGE_BYTES, MAX_VALUE, Page, Projection, Scan, Version,
+};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use serde_json::{Value, json};
+use shardkv::{AbortReason, Compare, MiniTransaction, Op, OpResult, ReadResult};
+use tokio::time::timeout;
+
+use super::{access::Caller, error::Error, input, json};
+use crate::users::Role;
+
+/// The default and maximum number of keys in a page.
+const MAX_LIMIT: u64 = 1000;
+/// How long a listing may look for its first key.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) async fn get(
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Error> {
+    let (key, []) = (input::path_argument(&uri), input::query(&uri, [])?);
+    caller.check(Role::Read, &key)?;
+    let read = caller.client().await?.transactions().get_many(vec![key.clone()]).await?.pop();
+    let Some(ReadResult { value: Some(value), version, deadline }) = read else {
+        return Err(Error::new(StatusCode::NOT_FOUND, "the key does not exist"));
+    };
+    let matches = |tags: &HeaderValue| {
+        let mut tags = tags.as_bytes().split(|byte| *byte == b',').map(unquote);
+        tags.any(|tag| tag == b"*" || input::number(tag) == Some(version.0))
+    };
+    if !headers.get(header::IF_MATCH).is_none_or(matches) {
+        return Err(precondition_failed(AbortReason::CompareFailed(key, Some(version))));
+    }
+    let expiry = AppendHeaders(deadline.map(|deadline| ("synod-expires-at", json::time(deadline))));
+    Ok(match headers.get(header::IF_NONE_MATCH).is_some_and(matches) {
+        true => (StatusCode::NOT_MODIFIED, etag(version), expiry, ()).into_response(),
+        false => (etag(version), expiry, value).into_response(),
+    })
+}
+
+pub(super) async fn put(
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Error> {
+    let (key, [ttl]) = (input::path_argument(&uri), input::query(&uri, ["ttl"])?);
+    caller.check(Role::Write, &key)?;
+    let expiry = ttl.map_or(Ok(Expiry::Never), |ttl| input::ttl(&ttl))?;
+    let mut ops = vec![Op::Put(input::body(body, MAX_VALUE).await?)];
+    ops.extend((expiry != Expiry::Never).then_some(Op::Expire(expiry)));
+    let [OpResult::Written(version), ..] = write(&caller, &key, &headers, ops).await?[..] else {
+        return Err(shardkv::Error::OutcomeUnknown.into());
+    };
+    Ok((etag(version), Json(json::entry(key, None, Some(version), None))).into_response())
+}
+
+pub(super) async fn delete(
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Json<Value>, Error> {
+    let (key, []) = (input::path_argument(&uri), input::query(&uri, [])?);
+    caller.check(Role::Write, &key)?;
+    let results = write(&caller, &key, &headers, vec![Op::Delete]).await?;
+    Ok(Json(json!({"key": json::Data(key), "deleted": results == [OpResult::Deleted(true)]})))
+}
+
+/// Applies `ops` to `key` if the conditions in `headers` hold.
+async fn write(
+    caller: &Caller,
+    key: &Bytes,
+    headers: &HeaderMap,
+    ops: Vec<Op>,
+) -> Result<Vec<OpResult>, Error> {
+    let mut compares = Vec::new();
+    for tag in headers.get_all(header::IF_MATCH) {
+        compares.push(Compare::Exists);
+        if tag != "*" {
+            compares.push(Compare::Version(input::version(unquote(tag.as_bytes()))?));
+        }
+    }
+    for tag in headers.get_all(header::IF_NONE_MATCH) {
+        if tag != "*" {
+            return Err(Error::bad_request("a write takes only `If-None-Match: *`, or If-Match"));
+        }
+        compares.push(Compare::Absent);
+    }
+    let body = MiniTransaction {
+        compares: compares.into_iter().map(|compare| (key.clone(), compare)).collect(),
+        ops: ops.into_iter().map(|op| (key.clone(), op)).collect(),
+    };
+    caller.client().await?.store().exec(body).await?.map_err(precondition_failed)
+}
+
+fn precondition_failed(reason: AbortReason) -> Error {
+    Error::aborted(StatusCode::PRECONDITION_FAILED, reason)
+}
+
+fn etag(version: Version) -> [(header::HeaderName, String); 1] {
+    [(header::ETAG, format!("\"{}\"", version.0))]
+}
+
+/// Removes the quotes of an entity tag. They are optional, because a shell often removes them.
+fn unquote(tag: &[u8]) -> &[u8] {
+    match tag.trim_ascii() {
+        [b'"', inner @ .., b'"'] => inner,
+        bare => bare,
+    }
+}
+
+pub(super) async fn list(
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Response, Error> {
+    let [prefix, after, limit, keys_only] =
+        input::query(&uri, ["prefix", "after", "limit", "keys_only"])?;
+    let prefix = prefix.unwrap_or_default();
+    caller.check(Role::Read, &prefix)?;
+    let limit = limit.map_or(Some(MAX_LIMIT), |limit| input::number(&limit));
+    let Some(limit @ 1..=MAX_LIMIT) = limit else {
+        return Err(Error::bad_request(format!("limit is a number from 1 to {MAX_LIMIT}")));
+    };
+    let (is_keys_only, projection) = match keys_only.as_deref() {
+        None | Some(b"false") => (false, Projection::Values),
+        Some(b"true") => (true, Projection::Keys),
+        Some(_) => return Err(Error::bad_request("keys_only is true or false")),
+    };
+    let mut range = KeyRange::prefix(prefix.clone());
+    if let Some(mut after) = after {
+        // No key lies between a longer bound and this part of it.
+        after.truncate(MAX_KEY);
+        range.start = range.start.max(KeyRange::single(after).end.unwrap_or_default());
+    }
+    let scan = Scan { range, limit: limit as usize, projection };
+    let page = timeout(LIST_TIMEOUT, read_page(caller.client().await?, scan)).await;
+    let page = page.map_err(|_| Error::unavailable("the keys stay locked: try again"))??;
+    let next = page.next.and(page.entries.last()).map(|(last, _)| {
+        let [prefix, after] = [&prefix, last].map(|key| percent_encode(key, NON_ALPHANUMERIC));
+        format!("/v1/kv/?prefix={prefix}&after={after}&limit={limit}&keys_only={is_keys_only}")
+    });
+    let entries = page.entries.into_iter().map(|(key, Entry { value, version, deadline })| {
+        json::entry(key, (!is_keys_only).then_some(value), Some(version), deadline)
+    });
+    Ok(json::reply(&json!({"entries": Value::from_iter(entries), "next": next})))
+}
+
+/// Reads a page that is empty only at the end of the range, so that its last key can be the cursor.
+/// It has one entry, or at most [`MAX_PAGE_BYTES`].
+async fn read_page(client: &cluster::Client, mut scan: Scan) -> Result<Page, Error> {
+    let mut page = client.store().scan(scan.clone()).await?;
+    while let (None, Some(next)) = (page.entries.first(), &page.next) {
+        scan.range.start = next.clone();
+        page = client.store().scan(scan.clone()).await?;
+    }
+    let mut bytes = 0;
+    let fitting = page.entries.iter().take_while(|(key, entry)| {
+        bytes += key.len() + entry.value.len();
+        bytes <= MAX_PAGE_BYTES
+    });
+    let count = fitting.count().max(1);
+    page.next = page.entries.get(count).map(|(key, _)| key.clone()).or(page.next);
+    page.entries.truncate(count);
+    Ok(page)
+}

@@ -1,0 +1,119 @@
+//! `/v1/watch`: the changes of a prefix as server-sent events.
+//!
+//! Each event's id is the position after it, so `Last-Event-ID` neither repeats nor skips a change.
+//! The next change is fetched only when the client has room for it, so nothing queues up here.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use axum::{
+    Extension,
+    body::Body,
+    extract::State,
+    http::{HeaderMap, Uri, header},
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use kvpaxos::{
+    Change, KeyRange, Write,
+    watch::{Watch, WatchError},
+};
+use serde_json::{Value, json};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{sleep, timeout},
+};
+
+use super::{access::Caller, error::Error, input, json};
+use crate::users::Role;
+
+/// The maximum number of watches of one gateway. Each asks every group twice a second.
+pub(super) const MAX_WATCHES: usize = 256;
+/// The silence after which the position is sent. That keeps it within the history of a busy store,
+/// and keeps proxies from closing the connection.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause after a group has not answered.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+pub(super) async fn start(
+    State(slots): State<Arc<Semaphore>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Error> {
+    let [prefix] = input::query(&uri, ["prefix"])?;
+    let prefix = prefix.unwrap_or_default();
+    caller.check(Role::Read, &prefix)?;
+    let saved = headers.get("last-event-id").filter(|id| !id.is_empty());
+    let saved = saved.map(|id| id.to_str().unwrap_or_default().parse()).transpose();
+    let saved = saved.map_err(|_| Error::bad_request("Last-Event-ID is not the id of an event"))?;
+    let slot = slots.try_acquire_owned().map_err(|_| {
+        Error::unavailable(format!("this server has {MAX_WATCHES} watches already: use another"))
+    })?;
+    let range = KeyRange::prefix(prefix.clone());
+    let watch = caller.client().await?.store().watch(range, saved).await?;
+    let shutdown = caller.shared.shutdown.clone().cancelled_owned();
+    let watcher = Watcher { caller, prefix, watch, _slot: slot };
+    let first = watcher.event("progress", &json!({}));
+    let rest = stream::unfold(Some(watcher), |watcher| async {
+        let mut watcher = watcher?;
+        Some(match watcher.next_event().await {
+            Ok(event) => (event, Some(watcher)),
+            Err(error) => (format!("event: end\ndata: {}\n\n", error.body), None),
+        })
+    });
+    let events = stream::iter([first]).chain(rest).take_until(shutdown);
+    let body = Body::from_stream(events.map(Ok::<_, Infallible>));
+    Ok(([(header::CONTENT_TYPE, "text/event-stream")], body).into_response())
+}
+
+struct Watcher {
+    caller: Caller,
+    prefix: Bytes,
+    watch: Watch,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Watcher {
+    /// Waits for the next event. An error ends the watch.
+    async fn next_event(&mut self) -> Result<String, Error> {
+        let change = timeout(PROGRESS_INTERVAL, self.next_change()).await;
+        // The user may have been removed or restricted since the last event.
+        self.caller.check(Role::Read, &self.prefix)?;
+        Ok(match change {
+            Ok(change) => self.event("message", &describe(change?)),
+            Err(_) => self.event("progress", &json!({})),
+        })
+    }
+
+    /// Waits for the next change, through any outage. Dropping the future loses none.
+    async fn next_change(&mut self) -> Result<Change, WatchError> {
+        loop {
+            match self.watch.next().await {
+                result @ (Ok(_) | Err(WatchError::Refused(_))) => return result,
+                Err(_) => sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+
+    fn event(&self, name: &str, data: &Value) -> String {
+        // Unlike `format!`, this allocates no more than it needs.
+        let head = format!("event: {name}\nid: {}\ndata: ", self.watch.position());
+        [&head, &data.to_string(), "\n\n"].concat()
+    }
+}
+
+fn describe(Change { key, version, write }: Change) -> Value {
+    let (kind, value, deadline) = match write {
+        Write::Set(value, deadline) => ("put", Some(value), deadline),
+        Write::Append(tail) => ("append", Some(tail), None),
+        Write::Deadline(deadline) => ("expire", None, deadline),
+        Write::Delete => ("delete", None, None),
+    };
+    let mut object = json::entry(key, value, Some(version), deadline);
+    object["change"] = kind.into();
+    if kind == "expire" && deadline.is_none() {
+        object["expires_at"] = Value::Null;
+    }
+    object
+}
