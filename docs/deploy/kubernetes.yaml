@@ -1,4 +1,5 @@
-# Three nodes on three machines. Clients in the cluster use --addr synod.NAMESPACE.svc:7001.
+# Three nodes on three machines. Clients in the cluster use --addr synod.NAMESPACE.svc:7001,
+# or Redis and HTTP at synod-gateway.NAMESPACE.svc.
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,6 +13,20 @@ spec:
   ports:
     - name: synod
       port: 7001
+---
+# Leads only to nodes that are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: synod-gateway
+spec:
+  selector:
+    app: synod
+  ports:
+    - name: redis
+      port: 6379
+    - name: https
+      port: 8080
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -65,6 +80,8 @@ spec:
             - --advertise=$(POD).synod.$(NAMESPACE).svc:7001
             - --join=synod-0.synod:7001,synod-1.synod:7001,synod-2.synod:7001
             - --data=/var/lib/synod
+            - --certs=/etc/synod
+            - --users=/etc/synod/users.toml
           env:
             - name: POD
               valueFrom:
@@ -77,12 +94,23 @@ spec:
           ports:
             - name: synod
               containerPort: 7001
-          # Ready means that the store survives a failure, so updates and evictions wait for that.
-          # There is no liveness probe: a restart does not help a node that waits for the others.
+            - name: redis
+              containerPort: 6379
+            - name: https
+              containerPort: 8080
+          # Ready means that the node's replicas have caught up, so updates and evictions wait for that.
           readinessProbe:
-            exec:
-              command: [sh, -c, "synod status | grep -q ^healthy"]
-            timeoutSeconds: 10
+            httpGet: { scheme: HTTPS, port: https, path: /ready }
+            timeoutSeconds: 5
+          # Reading a large snapshot takes long, and a restart would only begin it again.
+          startupProbe:
+            httpGet: { scheme: HTTPS, port: https, path: /health }
+            timeoutSeconds: 5
+            failureThreshold: 360
+          livenessProbe:
+            httpGet: { scheme: HTTPS, port: https, path: /health }
+            timeoutSeconds: 5
+            failureThreshold: 12
           resources:
             # All data must fit in memory.
             requests:
@@ -96,6 +124,14 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/synod
+            - name: certs
+              mountPath: /etc/synod
+              readOnly: true
+      volumes:
+        - name: certs
+          secret:
+            secretName: synod
+            defaultMode: 0440
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use net::{Addr, Identity, Network, deadline_after};
+use net::{Addr, CallError, Identity, Network, deadline_after};
 use protocol::NodeId;
 use tokio::time::{Instant, sleep};
 
@@ -11,7 +11,7 @@ use crate::{
     AdminError,
     connections::{Connections, addrs_of},
     founding::Description,
-    message::{Reply, Request, SLOW_CONNECT_TIMEOUT, describe, describe_all},
+    message::{Failure, Reply, Request, SLOW_CONNECT_TIMEOUT, describe, describe_all},
     overview::{Contacts, Overview},
     registry::{FIRST_SET, Registry},
 };
@@ -98,7 +98,8 @@ async fn ask_until(
                     Vec::from_iter(join).join(",")
                 )
             }
-            Err(cause) => cause,
+            Err(Failure::Denied(cause)) => return Err(format!("{addr} ({cause})")),
+            Err(Failure::Other(cause)) => cause,
         };
         if Instant::now() + RETRY_INTERVAL >= deadline {
             return Err(format!("{addr} ({cause})"));
@@ -131,6 +132,12 @@ impl Admin {
         Ok(Self { connections: Connections::new(network, &identity), registry, timeout })
     }
 
+    /// Returns the newest registry that this client has seen.
+    #[must_use]
+    pub fn registry(&self) -> &Registry {
+        &self.registry
+    }
+
     /// Returns the nodes of the first set, as far as this client knows.
     #[must_use]
     pub fn first_set(&self) -> BTreeMap<NodeId, Addr> {
@@ -141,7 +148,7 @@ impl Admin {
     /// explains it. Without a leader, this client asks all nodes itself, and all times are zero.
     pub async fn overview(&mut self) -> Overview {
         match self.ask_leader(|| Request::Overview, self.timeout.min(LEADER_TIMEOUT)).await {
-            Some(Reply::Overview(overview)) => {
+            Ok(Reply::Overview(overview)) => {
                 self.registry.clone_from(&overview.registry);
                 *overview
             }
@@ -158,10 +165,10 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// If the removal could not finish, or the registry has no leader.
+    /// If the removal could not finish, the registry has no leader, or the caller is no admin.
     pub async fn remove(&mut self, node: NodeId) -> Result<(), AdminError> {
-        match self.ask_leader(|| Request::Remove(node), self.timeout).await {
-            Some(Reply::Removal(result)) => Ok(result?),
+        match self.ask_leader(|| Request::Remove(node), self.timeout).await? {
+            Reply::Removal(result) => Ok(result?),
             _ => Err(AdminError::NoLeader),
         }
     }
@@ -171,25 +178,26 @@ impl Admin {
         &mut self,
         request: impl Fn() -> Request,
         timeout: Duration,
-    ) -> Option<Reply> {
+    ) -> Result<Reply, AdminError> {
         let deadline = deadline_after(timeout);
         loop {
             let known = self.registry.clone();
             let call = |node| self.connections.call(&known, node, request());
             let mut replies = FuturesUnordered::from_iter(known.nodes_of(FIRST_SET).map(call));
             while let Some(reply) = replies.next().await {
-                if !matches!(reply, None | Some(Reply::Unavailable(_))) {
-                    return reply;
+                match reply {
+                    Err(CallError::Denied(denied)) => return Err(AdminError::Denied(denied)),
+                    Err(_) | Ok(Reply::Unavailable(_)) => {}
+                    Ok(reply) => return Ok(reply),
                 }
             }
             if Instant::now() >= deadline {
-                return None;
+                return Err(AdminError::NoLeader);
             }
             // The leader may be a node that has entered the first set since.
             let call = |node| self.connections.call(&known, node, Request::Describe(None));
             for reply in futures_util::future::join_all(known.nodes_of(FIRST_SET).map(call)).await {
-                if let Some(Reply::Description(Description { member: Some((_, newer)), .. })) =
-                    reply
+                if let Ok(Reply::Description(Description { member: Some((_, newer)), .. })) = reply
                     && newer.version > self.registry.version
                 {
                     self.registry = newer;

@@ -189,6 +189,13 @@ impl Client {
         &self.store
     }
 
+    /// Returns the client for transactions, which also has minitransactions, and resolves an unknown
+    /// outcome.
+    #[must_use]
+    pub fn transactions(&self) -> &txn2pc::Client {
+        &self.transactions
+    }
+
     /// Runs `body` in a strictly serializable transaction and commits it. After a conflict, `body`
     /// runs again; see [`txn2pc::Client::run`].
     pub async fn transaction<T, F>(&self, body: impl FnMut(Txn) -> F) -> Result<T, Error>

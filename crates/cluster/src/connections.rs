@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
-use net::{Addr, Identity, Network, PeerTransport, Peers};
+use net::{Addr, CallError, Identity, Network, PeerTransport, Peers};
 use paxosrsm::{Codec, RetryingClient, consensus::Role, message::ReplicaStatus};
 use protocol::{Gid, NodeId, Time};
 use shardmaster::{Query, QueryResult};
@@ -75,9 +75,10 @@ impl Connections {
         registry: &Registry,
         node: NodeId,
         request: Request,
-    ) -> Option<Reply> {
-        self.nodes.set_addr(node, registry.nodes.get(&node)?.address.as_str().into());
-        self.nodes.call(node, request).await.ok()
+    ) -> Result<Reply, CallError> {
+        let entry = registry.nodes.get(&node).ok_or(CallError::NotConnected(None))?;
+        self.nodes.set_addr(node, entry.address.as_str().into());
+        self.nodes.call(node, request).await
     }
 
     /// Returns the status of one replica, if it answers.
@@ -141,7 +142,7 @@ impl Connections {
         let versions = || self.versions.lock().unwrap_or_else(PoisonError::into_inner);
         let is_behind = versions().get(&node).is_none_or(|version| *version < registry.version);
         let news = (is_behind && self.nodes.identity().node().is_some()).then(|| registry.clone());
-        let Some(Reply::Version(version)) = self.call(book, node, Request::Poll(news)).await else {
+        let Ok(Reply::Version(version)) = self.call(book, node, Request::Poll(news)).await else {
             return (node, false);
         };
         versions().insert(node, version);

@@ -62,6 +62,9 @@ pub enum AdminError {
         "the registry has no leader: start the nodes that `synod node list` names, and repeat the command"
     )]
     NoLeader,
+    /// The role of the client's certificate does not allow the request.
+    #[error("not applied: {0}")]
+    Denied(net::Denied),
     /// The node cannot be removed now.
     #[error("not applied: {0}")]
     Refused(#[from] RemovalRefusal),

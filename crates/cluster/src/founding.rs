@@ -31,7 +31,7 @@ pub struct Description {
 }
 
 /// The answer from each address of `--join`, or the reason why there was none.
-pub type Answers = BTreeMap<String, Result<Description, String>>;
+pub type Answers<E = String> = BTreeMap<String, Result<Description, E>>;
 
 /// What an empty node does next.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -37,7 +37,8 @@
 //!
 //! # Assumptions
 //!
-//! Every node and client can reach every node at its advertised address, and the network is trusted.
+//! Every node and client can reach every node at its advertised address. The network is trusted, unless
+//! [`Config::network`] is a `net::Tls`.
 //!
 //! # Limits
 //!

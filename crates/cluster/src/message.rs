@@ -8,7 +8,7 @@ use std::{
 
 use futures_util::future::join_all;
 use net::{
-    Addr, CallError, ConnectionLimits, Identity, Network, PeerTransport, Peers, PeersConfig,
+    Addr, CallError, ConnectionLimits, Identity, Network, PeerTransport, Peers, PeersConfig, Role,
     handshake::{INFO_SERVICE, fetch_info},
     limits::CONNECT_TIMEOUT,
 };
@@ -48,6 +48,17 @@ pub(crate) enum Request {
     Remove(NodeId),
 }
 
+impl Request {
+    /// Returns the role that the sender needs.
+    pub(crate) fn role(&self) -> Role {
+        match self {
+            Self::Describe(None) | Self::Poll(None) | Self::Overview => Role::Client,
+            Self::Remove(_) => Role::Admin,
+            Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) => Role::Node,
+        }
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
     Description(Description),
@@ -81,24 +92,42 @@ pub(crate) fn connect(
     )
 }
 
-/// Sends one request to whichever node is at `addr`. An error is the cause, as a phrase.
+/// The cause of a failed request, as a phrase.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    /// The certificates do not allow the request, so a retry cannot help.
+    #[error("{0}")]
+    Denied(String),
+    #[error("{0}")]
+    Other(String),
+}
+
+/// Sends one request to whichever node is at `addr`.
 pub(crate) async fn ask(
     network: &Arc<dyn Network>,
     addr: &str,
     request: Request,
     connect_timeout: Duration,
-) -> Result<Reply, String> {
+) -> Result<Reply, Failure> {
     let (addr, hello) = (Addr::from(addr), Identity::client().hello(INFO_SERVICE));
     let info = fetch_info(&**network, &addr, &hello, connect_timeout).await;
-    let info = info.map_err(|error| error.to_string())?;
+    let info = info.map_err(|error| match error.is_denied() {
+        true => Failure::Denied(error.to_string()),
+        false => Failure::Other(error.to_string()),
+    })?;
     if !info.services.iter().any(|name| name == SERVICE) {
-        return Err("it runs `synod serve`, not `synod start`".to_owned());
+        return Err(Failure::Other("it runs `synod serve`, not `synod start`".to_owned()));
     }
     // A server without a cluster id admits only callers that name a node.
     let identity = Identity::caller(info.cluster.is_none().then_some(NO_ID));
     match connect(network, identity, [(info.node, addr)].into()).call(info.node, request).await {
-        Ok(Reply::Unavailable(reason)) => Err(reason),
-        result => result.map_err(|error| error.to_string()),
+        Ok(Reply::Unavailable(reason)) => Err(Failure::Other(reason)),
+        Err(CallError::Denied(denied)) => Err(Failure::Denied(denied.to_string())),
+        // A client may not name a node, and so has to wait.
+        Err(CallError::NotConnected(Some(error))) if error.cause.is_denied() => {
+            Err(Failure::Other("it is new, and waits for the nodes of its --join".to_owned()))
+        }
+        result => result.map_err(|error| Failure::Other(error.to_string())),
     }
 }
 
@@ -108,10 +137,10 @@ pub(crate) async fn describe(
     addr: &str,
     from: Option<&str>,
     connect_timeout: Duration,
-) -> Result<Description, String> {
+) -> Result<Description, Failure> {
     match ask(network, addr, Request::Describe(from.map(str::to_owned)), connect_timeout).await? {
         Reply::Description(description) => Ok(description),
-        _ => Err(CallError::UnexpectedReply.to_string()),
+        _ => Err(Failure::Other(CallError::UnexpectedReply.to_string())),
     }
 }
 
@@ -120,7 +149,7 @@ pub(crate) async fn describe_all(
     network: &Arc<dyn Network>,
     addrs: &BTreeSet<String>,
     from: Option<&str>,
-) -> Answers {
+) -> Answers<Failure> {
     let calls = addrs.iter().map(|addr| describe(network, addr, from, CONNECT_TIMEOUT));
     addrs.iter().cloned().zip(join_all(calls).await).collect()
 }

@@ -19,7 +19,6 @@ use net::{
 };
 use paxosrsm::client_service::RequestValidator;
 use tokio::{
-    io::AsyncReadExt,
     sync::mpsc,
     time::{sleep, timeout},
 };
@@ -76,14 +75,13 @@ impl Router {
 
     /// Closes the connection if its server does not run. A refusal would tell the caller that waiting
     /// cannot help, while the replica may be about to start.
-    async fn route(self: Arc<Self>, stream: Connection) -> Option<()> {
-        let ((mut reader, writer), mut head) = (tokio::io::split(stream), Vec::new());
-        let mut recorder = InspectReader::new(&mut reader, |bytes| head.extend_from_slice(bytes));
+    async fn route(self: Arc<Self>, mut stream: Connection) -> Option<()> {
+        let mut head = Vec::new();
+        let mut recorder = InspectReader::new(&mut stream, |bytes| head.extend_from_slice(bytes));
         let hello = read_hello(&mut recorder).await;
         let name = hello.map_or(crate::SERVICE, |hello| server_of(&hello.service));
         let server = self.servers().get(name)?.clone();
-        let stream = tokio::io::join(io::Cursor::new(head).chain(reader), writer);
-        server.send(Box::new(stream)).await.ok()
+        server.send(net::unread(head, stream)).await.ok()
     }
 
     /// Returns the connections for the server `name`, in place of any earlier listener.

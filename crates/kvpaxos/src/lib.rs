@@ -35,7 +35,7 @@
 //! # Assumptions
 //!
 //! - `paxosrsm` applies the same commands in the same order on all replicas.
-//! - Clients are trusted: there is no authentication or encryption.
+//! - A client that the network admits may use every key.
 //!
 //! # Limits
 //!

@@ -1,6 +1,7 @@
 //! Starts a replica of the store and validates the requests of its clients.
 
 use bytes::Bytes;
+use net::Role;
 use paxosrsm::{
     Codec, Config, ConsensusEngine, NetworkConfig, RequestError, Sessions,
     client_service::{self, RequestValidator},
@@ -50,6 +51,22 @@ impl RequestValidator for Store {
             }
             Some(sessions::Command::Execute { .. }) => Err(RequestError::TooLarge),
             Some(sessions::Command::Idempotent(_)) | None => Err(RequestError::Malformed),
+        }
+    }
+
+    fn role_for_command(bytes: &Bytes) -> Role {
+        match sessions::Command::<Command>::decode(bytes) {
+            Some(sessions::Command::Execute { command: Command::SkipVersions(_), .. }) => {
+                Role::Admin
+            }
+            _ => Role::Client,
+        }
+    }
+
+    fn role_for_query(bytes: &Bytes) -> Role {
+        match Query::decode(bytes) {
+            Some(Query::BeginBackup | Query::BackupPage(..) | Query::EndBackup(_)) => Role::Admin,
+            _ => Role::Client,
         }
     }
 

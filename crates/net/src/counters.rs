@@ -47,6 +47,8 @@ counters! {
     refused_service,
     /// Refused: not a member.
     refused_member,
+    /// Refused: a certificate was missing or invalid, or lacked the role.
+    refused_certificate,
     /// Closed: the stream did not start with the magic bytes.
     bad_magic,
     /// Closed: the handshake was malformed or truncated.
@@ -82,6 +84,7 @@ impl Counters {
             ConnectionRefusal::WrongVersion { .. } => &self.refused_version,
             ConnectionRefusal::UnknownService => &self.refused_service,
             ConnectionRefusal::NotAMember => &self.refused_member,
+            ConnectionRefusal::Denied(_) => &self.refused_certificate,
         });
     }
 
@@ -93,7 +96,10 @@ impl Counters {
             HandshakeError::Io(_)
             | HandshakeError::Malformed
             | HandshakeError::WrongNode { .. } => Self::increment(&self.bad_hello),
-            HandshakeError::BadMagic => Self::increment(&self.bad_magic),
+            HandshakeError::BadMagic | HandshakeError::UnexpectedTls => {
+                Self::increment(&self.bad_magic)
+            }
+            HandshakeError::Tls(_) => Self::increment(&self.refused_certificate),
             HandshakeError::VersionMismatch { version } => {
                 self.record_refusal(&ConnectionRefusal::WrongVersion { expected: *version });
             }

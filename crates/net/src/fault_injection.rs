@@ -23,7 +23,7 @@ use tokio::{
     time::{Instant, Sleep},
 };
 
-use crate::{Addr, Connection, Listener, Network, mutex::lock};
+use crate::{Addr, ByteStream, Connection, Listener, Network, Role, mutex::lock};
 
 /// The maximum number of connections that wait for a partition to heal before they close. Further
 /// ones close immediately.
@@ -415,6 +415,12 @@ impl FaultyStream {
             }
         }
         Ok(())
+    }
+}
+
+impl ByteStream for FaultyStream {
+    fn role(&self) -> Role {
+        self.inner.as_ref().map_or(Role::Client, |inner| inner.role())
     }
 }
 

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The header is the same in all versions, so incompatible versions can report the mismatch. A
-//! connection that does not start with the magic bytes is closed without a reply.
+//! connection that does not start with the magic bytes is closed without a reply, unless it starts
+//! like TLS: a reply then shows the caller that this side does not use it.
 
 use std::{collections::BTreeMap, io, time::Duration};
 
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
-    Addr, Network,
+    Addr, Denied, Network,
     limits::{MAX_HELLO_FRAME, MAX_SERVICE_NAME},
 };
 
@@ -22,7 +23,7 @@ use crate::{
 pub const MAGIC: [u8; 8] = *b"SYNODnet";
 
 /// The version of the wire protocol.
-pub const VERSION: u16 = 10;
+pub const VERSION: u16 = 11;
 
 /// The service name with which a caller asks only for a node's [`NodeInfo`]. The node replies to
 /// any caller, even one from another cluster, and then closes the connection.
@@ -30,6 +31,9 @@ pub const INFO_SERVICE: &str = "info";
 
 /// The size of magic, version and length in bytes.
 const HEADER_LEN: usize = 12;
+
+/// The first bytes of a TLS alert and of a TLS handshake.
+const TLS_RECORDS: [[u8; 2]; 2] = [[21, 3], [22, 3]];
 
 /// The first message from the connecting side.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +86,9 @@ pub enum ConnectionRefusal {
         /// A node that the server waits for, and why.
         missing: String,
     },
+    /// The caller names a node id, and lacks the role of a node.
+    #[error(transparent)]
+    Denied(Denied),
 }
 
 /// An error from the handshake.
@@ -89,7 +96,13 @@ pub enum ConnectionRefusal {
 pub enum HandshakeError {
     /// The stream failed or ended.
     #[error("{0}")]
-    Io(#[from] io::Error),
+    Io(#[source] io::Error),
+    /// TLS has refused a certificate, or the other side does not use it. The text has the next step.
+    #[error("{0}")]
+    Tls(String),
+    /// The other side uses TLS, and this side does not.
+    #[error("the other side uses TLS: pass --certs on both sides")]
+    UnexpectedTls,
     /// The other side does not use this protocol.
     #[error("the other side is not a Synod node or client")]
     BadMagic,
@@ -113,6 +126,27 @@ pub enum HandshakeError {
     /// The server refused the connection.
     #[error("refused: {0}")]
     Refused(ConnectionRefusal),
+}
+
+impl HandshakeError {
+    /// Returns whether the certificates of the two sides do not fit, or only one side has any.
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        matches!(
+            self,
+            Self::Tls(_) | Self::UnexpectedTls | Self::Refused(ConnectionRefusal::Denied(_))
+        )
+    }
+}
+
+impl From<io::Error> for HandshakeError {
+    fn from(error: io::Error) -> Self {
+        // A firewall's refusal has the same kind, but comes with an error number.
+        match (error.kind(), error.raw_os_error()) {
+            (io::ErrorKind::PermissionDenied, None) => Self::Tls(error.to_string()),
+            _ => Self::Io(error),
+        }
+    }
 }
 
 /// The server's reply to a [`Hello`].
@@ -214,7 +248,13 @@ where
     T: DeserializeOwned,
 {
     let mut magic = [0; MAGIC.len()];
-    stream.read_exact(&mut magic).await?;
+    // A TLS alert is shorter than the magic bytes.
+    let (start, rest) = magic.split_at_mut(TLS_RECORDS[0].len());
+    stream.read_exact(start).await?;
+    if TLS_RECORDS.iter().any(|record| record == start) {
+        return Err(HandshakeError::UnexpectedTls);
+    }
+    stream.read_exact(rest).await?;
     if magic != MAGIC {
         return Err(HandshakeError::BadMagic);
     }

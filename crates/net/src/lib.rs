@@ -48,8 +48,8 @@
 //!
 //! - The network may break connections and delay bytes indefinitely, but does not corrupt or
 //!   reorder the bytes of a connection.
-//! - The network is trusted. There is no encryption, and the node id in a [`Hello`](handshake::Hello) is not
-//!   authenticated.
+//! - The network is trusted, unless `Tls` (feature `tls`) wraps it. Then each caller has the [`Role`]
+//!   of its certificate. One with the role of a node may name any node id.
 //!
 //! # Limits
 //!
@@ -83,9 +83,12 @@ pub mod limits;
 mod mutex;
 mod network;
 mod peers;
+mod role;
 mod rpc;
 mod server;
 mod shutdown;
+#[cfg(feature = "tls")]
+pub mod tls;
 
 pub use admission::set_open_file_limit;
 pub use cluster::{IdentityError, Parent, check_addresses, learn_cluster};
@@ -97,13 +100,18 @@ pub use driver::{
 pub use fault_injection::{FaultInjector, FaultyNetwork};
 pub use identity::Identity;
 pub use limits::ConnectionLimits;
-pub use network::{Addr, ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork};
+pub use network::{
+    Addr, ByteStream, Connection, Listener, MemoryNetwork, Network, TcpNetwork, unread,
+};
 pub use peers::{
     ConnectionClass, ConnectionPool, PeerStatus, Peers, PeersConfig, PerClassTransport,
 };
+pub use role::{Denied, Role};
 pub use rpc::{
     CallError, ClientError, ConnectError, Retries, attempt_timeout, context_until, deadline_after,
     no_such_group, random_nonce,
 };
 pub use server::{RpcService, Server};
 pub use shutdown::{RunningNode, Tasks};
+#[cfg(feature = "tls")]
+pub use tls::Tls;

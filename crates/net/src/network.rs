@@ -3,17 +3,22 @@
 use std::{
     collections::BTreeMap,
     fmt, io,
+    pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll},
     time::Duration,
 };
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
-    io::{AsyncRead, AsyncWrite, DuplexStream},
+    io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf},
     net::{TcpListener, TcpStream},
     sync::mpsc,
 };
+
+use crate::Role;
 
 /// A listening address, such as `host:port`. Each [`Network`] defines its own syntax.
 ///
@@ -56,13 +61,78 @@ impl fmt::Display for Addr {
 }
 
 /// An ordered, bidirectional byte stream.
-pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
+pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
+    /// Returns the role of the other side, which is known once a byte has been read.
+    ///
+    /// A stream that wraps another must pass its role on. There is no default, so none can forget to.
+    fn role(&self) -> Role;
+}
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for T {}
+impl ByteStream for TcpStream {
+    fn role(&self) -> Role {
+        Role::Node
+    }
+}
+
+impl ByteStream for DuplexStream {
+    fn role(&self) -> Role {
+        Role::Node
+    }
+}
 
 /// A byte stream of any network. Dynamic dispatch is negligible next to the underlying system call
 /// or copy.
 pub type Connection = Box<dyn ByteStream>;
+
+/// Returns `stream` as it was before `head` was read from it.
+#[must_use]
+pub fn unread(head: Vec<u8>, stream: Connection) -> Connection {
+    Box::new(Replay { head: head.into(), stream })
+}
+
+struct Replay {
+    head: Bytes,
+    stream: Connection,
+}
+
+impl ByteStream for Replay {
+    fn role(&self) -> Role {
+        self.stream.role()
+    }
+}
+
+impl AsyncRead for Replay {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.head.is_empty() {
+            return Pin::new(&mut self.stream).poll_read(cx, buf);
+        }
+        let length = self.head.len().min(buf.remaining());
+        buf.put_slice(&self.head.split_to(length));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Replay {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
 
 /// A source of incoming connections. Once it is dropped, connection attempts are refused.
 pub trait Listener: Send {

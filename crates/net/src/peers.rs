@@ -40,8 +40,8 @@ use tokio::{
 use tokio_util::{codec::Framed, task::AbortOnDropHandle};
 
 use crate::{
-    Addr, CallError, ConnectError, Connection, ConnectionLimits, Identity, Network, PeerTransport,
-    Retries, RpcService, Server,
+    Addr, CallError, ConnectError, Connection, ConnectionLimits, Denied, Identity, Network,
+    PeerTransport, Retries, RpcService, Server,
     codec::{ClientCodec, Decode, Incoming, Outgoing},
     context_until,
     handshake::HandshakeError,
@@ -200,6 +200,9 @@ impl ConnectionPool {
     fn record_attempt(&self, to: NodeId, error: Option<&CallError>, retries: &mut Retries) {
         let Some(error) = error else { return drop(retries.causes.remove(&to)) };
         retries.timeouts += u32::from(matches!(error, CallError::TimedOut));
+        if let CallError::Denied(denied) = error {
+            retries.denied = Some(*denied);
+        }
         let cause = match (error, lock(&self.shared.table).peers.get(&to)) {
             (CallError::NotConnected(Some(error)), _) => error.to_string(),
             (_, Some(peer)) => format!("{}: {error}", peer.addr),
@@ -343,7 +346,8 @@ impl Shared {
                 return Ok(reply);
             }
             Err(RpcError::Send(_)) => CallError::TooLarge,
-            Err(RpcError::Server(error)) => CallError::Remote(error.detail),
+            Err(RpcError::Server(error)) => Denied::from_message(&error.detail)
+                .map_or(CallError::Remote(error.detail), CallError::Denied),
             Err(RpcError::Shutdown | RpcError::Channel(_)) => CallError::ConnectionLost,
             Err(RpcError::DeadlineExceeded) => CallError::TimedOut,
         };

@@ -12,7 +12,7 @@ use protocol::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Addr,
+    Addr, Denied,
     handshake::{ConnectionRefusal, HandshakeError},
     limits::{LARGE_FRAME, MAX_ATTEMPT_TIMEOUT, MAX_OPERATION_TIMEOUT, TIME_PER_LARGE_FRAME},
 };
@@ -72,6 +72,7 @@ impl ConnectError {
         use ConnectionRefusal::{NotAMember, UnknownService, WrongCluster, WrongVersion};
         match &self.cause {
             HandshakeError::Io(error) => error.kind() == io::ErrorKind::NotFound,
+            cause if cause.is_denied() => true,
             cause => matches!(
                 cause,
                 HandshakeError::BadMagic
@@ -86,8 +87,8 @@ impl ConnectError {
 
 /// The error of a single call.
 ///
-/// The peer may have executed the request, except after [`NotConnected`](Self::NotConnected) and
-/// [`TooLarge`](Self::TooLarge).
+/// The peer may have executed the request, except after [`NotConnected`](Self::NotConnected),
+/// [`TooLarge`](Self::TooLarge) and [`Denied`](Self::Denied).
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// There is no connection, so nothing was sent. Contains the error of the last attempt to
@@ -97,6 +98,9 @@ pub enum CallError {
     /// The request does not fit a frame. Nothing was sent.
     #[error("the request does not fit a frame")]
     TooLarge,
+    /// The caller's role does not allow the request. It was not executed.
+    #[error(transparent)]
+    Denied(Denied),
     /// The connection ended before the reply arrived.
     #[error("the connection was lost")]
     ConnectionLost,
@@ -150,6 +154,9 @@ pub enum ClientError<R = Infallible> {
     /// Not applied: the client and the servers cannot decode each other's messages.
     #[error("not applied: malformed message; check that client and servers run the same version")]
     Malformed,
+    /// Not applied: the role of the client's certificate does not allow the request.
+    #[error("not applied: {0}")]
+    Denied(Denied),
     /// Not applied, for a reason that is specific to the service.
     #[error(transparent)]
     Refused(#[from] R),
@@ -166,6 +173,7 @@ impl<R> ClientError<R> {
             Self::TooLarge => ClientError::TooLarge,
             Self::NoSpace(node) => ClientError::NoSpace(node),
             Self::ReplyTooLarge => ClientError::ReplyTooLarge,
+            Self::Denied(denied) => ClientError::Denied(denied),
             Self::Malformed | Self::Refused(_) => ClientError::Malformed,
         }
     }
@@ -179,6 +187,8 @@ pub struct Retries {
     pub(crate) timeouts: u32,
     /// The cause of the latest failure at each server.
     pub(crate) causes: BTreeMap<NodeId, String>,
+    /// Set once a server has refused an attempt for the caller's role.
+    pub(crate) denied: Option<Denied>,
 }
 
 impl Retries {
@@ -191,7 +201,7 @@ impl Retries {
     /// Starts an operation that ends at `deadline`.
     #[must_use]
     pub fn until(deadline: Instant) -> Self {
-        Self { deadline, timeouts: 0, causes: BTreeMap::new() }
+        Self { deadline, timeouts: 0, causes: BTreeMap::new(), denied: None }
     }
 
     /// Returns the end of the operation.
@@ -217,6 +227,12 @@ impl Retries {
     #[must_use]
     pub fn causes(&self) -> String {
         Vec::from_iter(self.causes.values().cloned()).join("; ")
+    }
+
+    /// Returns the error for an operation that a server has refused as not allowed or not valid.
+    #[must_use]
+    pub fn refusal<R>(&self) -> ClientError<R> {
+        self.denied.map_or(ClientError::Malformed, ClientError::Denied)
     }
 
     /// Returns the error for an operation that makes no further attempt.

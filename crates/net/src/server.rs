@@ -23,6 +23,7 @@ use tarpc::{
     server::{BaseChannel, Channel, TrackedRequest},
 };
 use tokio::{
+    io::AsyncWriteExt,
     sync::Semaphore,
     task::JoinSet,
     time::{interval, sleep, timeout},
@@ -31,7 +32,7 @@ use tracing::field::display;
 
 use self::transport::ServerTransport;
 use crate::{
-    Connection, ConnectionLimits, Counters, Identity, Inbox, Listener, RunningNode,
+    Connection, ConnectionLimits, Counters, Denied, Identity, Inbox, Listener, Role, RunningNode,
     admission::{Admission, Permit, Pool, WarningLimiter},
     codec::{Decode, FrameError, Handler, Incoming, ServerCodec},
     handshake::{self, ConnectionRefusal, HandshakeError, Hello, NodeInfo},
@@ -177,9 +178,10 @@ async fn serve_connection(server: Arc<Server>, mut stream: Connection, mut permi
         (Pool::Clients, &server.client_frame_budget)
     };
     permit.move_to(pool);
+    let caller = Caller { node: hello.node, role: stream.role() };
     let codec = ServerCodec::new(service.limits.max_frame, service.decode);
     let transport = ServerTransport::new(stream, codec, Arc::clone(budget));
-    let outcome = serve_requests(service, hello.node, transport, &permit).await;
+    let outcome = serve_requests(service, caller, transport, &permit).await;
     if let Err(error) = &outcome {
         tracing::debug!(node = ?hello.node, service = hello.service, %error, "connection closed");
     }
@@ -192,16 +194,27 @@ async fn server_handshake(
     stream: &mut Connection,
 ) -> Result<Option<(Hello, RpcService)>, HandshakeError> {
     let result = match handshake::read_hello(stream).await {
+        // Services rely on the node id. This comes first, because even a refused node has effects.
+        Ok(hello) if hello.node.is_some() && stream.role() < Role::Node => {
+            let refusal = ConnectionRefusal::Denied(Denied(Role::Node));
+            server.log_refusal(Some(&hello), &refusal);
+            Err(refusal)
+        }
         Ok(hello) if hello.service == handshake::INFO_SERVICE => Ok(None),
         Ok(hello) => server
             .find_service(&hello)
             .await
             .inspect_err(|refusal| server.log_refusal(Some(&hello), refusal))
             .map(|service| Some((hello, service))),
-        // Health checks connect and close without a handshake, which deserves no warning.
-        Err(error @ HandshakeError::Io(_)) => return Err(error),
+        // Health checks connect and close without a handshake, which deserves no warning. TLS logs
+        // its own refusals.
+        Err(error @ (HandshakeError::Io(_) | HandshakeError::Tls(_))) => return Err(error),
         Err(error) => {
             server.log_refusal(None, &error);
+            if let HandshakeError::UnexpectedTls = error {
+                stream.write_all(&handshake::MAGIC).await?;
+                stream.flush().await?;
+            }
             let HandshakeError::VersionMismatch { .. } = error else { return Err(error) };
             Err(ConnectionRefusal::WrongVersion { expected: handshake::VERSION })
         }
@@ -239,7 +252,14 @@ impl Server {
     }
 }
 
-type HandlerFn = dyn Fn(Option<NodeId>, Incoming) -> Handler + Send + Sync;
+/// The other side of a connection.
+#[derive(Clone, Copy)]
+struct Caller {
+    node: Option<NodeId>,
+    role: Role,
+}
+
+type HandlerFn = dyn Fn(Caller, Incoming) -> Handler + Send + Sync;
 type AdmitFn = dyn Fn(&Hello) -> Result<(), ConnectionRefusal> + Send + Sync;
 
 /// A service of a [`Server`]: a request handler, connection limits and an admission check.
@@ -254,7 +274,7 @@ pub struct RpcService {
 
 impl RpcService {
     /// Creates a service from a handler, which receives the caller's node id (`None` for a client)
-    /// and the request.
+    /// and the request. Callers of every role may send every request.
     pub fn from_fn<Q, R, F, H>(limits: ConnectionLimits, handle: H) -> Self
     where
         Q: DeserializeOwned + Send + 'static,
@@ -262,8 +282,30 @@ impl RpcService {
         F: Future<Output = Result<R, ServerError>> + Send + 'static,
         H: Fn(Option<NodeId>, Q) -> F + Send + Sync + 'static,
     {
-        let handler =
-            Arc::new(move |peer, request: Incoming| Handler::new(handle(peer, request.downcast())));
+        Self::with_roles(limits, |_| Role::Client, handle)
+    }
+
+    /// Like [`from_fn`](Self::from_fn), but a request needs the role that `role_for` returns. Other
+    /// callers get [`CallError::Denied`](crate::CallError::Denied).
+    pub fn with_roles<Q, R, F, H>(
+        limits: ConnectionLimits,
+        role_for: fn(&Q) -> Role,
+        handle: H,
+    ) -> Self
+    where
+        Q: DeserializeOwned + Send + 'static,
+        R: Serialize + Send + 'static,
+        F: Future<Output = Result<R, ServerError>> + Send + 'static,
+        H: Fn(Option<NodeId>, Q) -> F + Send + Sync + 'static,
+    {
+        let handler = Arc::new(move |Caller { node, role }, request: Incoming| {
+            let request = request.downcast();
+            // `role_for` may have to decode a command, which a trusted network should not pay for.
+            match (role < Role::Node).then(|| role_for(&request)) {
+                Some(needed) if role < needed => deny(needed),
+                _ => Handler::new(handle(node, request)),
+            }
+        });
         let decode = Incoming::decode::<Q>;
         Self { limits, decode, handler, admit: Arc::new(|_| Ok(())), is_for_peers: false }
     }
@@ -303,13 +345,18 @@ impl RpcService {
     }
 }
 
+fn deny(needed: Role) -> Handler {
+    let error = ServerError::new(io::ErrorKind::PermissionDenied, Denied(needed).to_string());
+    Handler::new(std::future::ready(Err::<(), _>(error)))
+}
+
 /// Serves the requests of one connection until it ends.
 ///
 /// Handlers run inside this future rather than in separate tasks, so dropping it cancels them. A
 /// panicking handler closes the connection, and its caller fails immediately instead of timing out.
 async fn serve_requests(
     service: RpcService,
-    peer: Option<NodeId>,
+    caller: Caller,
     transport: ServerTransport,
     permit: &Permit,
 ) -> Result<(), FrameError> {
@@ -338,7 +385,7 @@ async fn serve_requests(
                 let Some(TrackedRequest { request, abort_registration, .. }) = next else {
                     return channel.as_mut().poll_flush(cx);
                 };
-                let reply = handler(peer, request.message).reply(request.id);
+                let reply = handler(caller, request.message).reply(request.id);
                 handlers.push(Abortable::new(reply, abort_registration));
             }
             if handlers.len() == running {

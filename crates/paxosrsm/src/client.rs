@@ -112,7 +112,7 @@ impl RetryingClient {
                 NextStep::Error(RequestError::NoSpace(node)) => {
                     return Err(ClientError::NoSpace(node));
                 }
-                NextStep::Error(_) => return Err(ClientError::Malformed),
+                NextStep::Error(_) => return Err(retries.refusal()),
             }
         }
         let error = retries.give_up(self.clerk.may_have_applied());
@@ -314,6 +314,8 @@ impl<V> Connections<V> {
             Ok(reply) => reply.into(),
             Err(CallError::NotConnected(_)) => AttemptResult::Unreachable,
             Err(CallError::TooLarge) => AttemptResult::Error(RequestError::TooLarge),
+            // The clerk gives up, and `retries` has the reason.
+            Err(CallError::Denied(_)) => AttemptResult::Error(RequestError::Malformed),
             Err(_) => AttemptResult::NoReply,
         }
     }

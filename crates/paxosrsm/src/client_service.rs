@@ -2,13 +2,18 @@
 //!
 //! A state machine supplies a [`RequestValidator`], so that invalid requests never reach the log.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
+mod meter;
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
 use bytes::Bytes;
-use net::{ConnectionLimits, Counters, RpcService, Server};
+use net::{ConnectionLimits, Counters, Role, RpcService, Server};
 use protocol::NodeId;
 
 use crate::{
@@ -18,6 +23,7 @@ use crate::{
     server::{ConsensusReply, ConsensusRequest, GroupRequest, ReplicaHandle, ReplicaHandles},
     wal::Wal,
 };
+use meter::Meter;
 
 /// The service name, connection limits and request validation of a state machine.
 pub trait RequestValidator: 'static {
@@ -34,6 +40,27 @@ pub trait RequestValidator: 'static {
 
     /// Checks that an encoded query is well-formed and within its limits.
     fn validate_query(node: Option<NodeId>, query: &Bytes) -> Result<(), RequestError>;
+
+    /// Returns the role that the sender of an encoded command needs.
+    fn role_for_command(_command: &Bytes) -> Role {
+        Role::Client
+    }
+
+    /// Returns the role that the sender of an encoded query needs.
+    fn role_for_query(_query: &Bytes) -> Role {
+        Role::Client
+    }
+}
+
+fn role_for<E: ConsensusEngine, V: RequestValidator>((_, request): &GroupRequest<E>) -> Role {
+    match request {
+        Request::Client(command) if command.is_command => V::role_for_command(&command.bytes),
+        Request::Client(query) => V::role_for_query(&query.bytes),
+        Request::Status | Request::Members => Role::Client,
+        Request::ChangeMembership { .. } => Role::Admin,
+        Request::Snapshot { .. } | Request::Chunk(_) | Request::Digest => Role::Admin,
+        _ => Role::Node,
+    }
 }
 
 /// Adds the client service for the replicas in `handles` to `server`. `log` is used for statistics.
@@ -44,8 +71,9 @@ pub fn mount<E: ConsensusEngine, V: RequestValidator>(
 ) -> Server {
     let counters = server.counters();
     let service = ClientService { log, counters, invalid_requests: AtomicU64::new(0) };
-    let shared = Arc::new((handles.clone(), service));
-    let rpc = RpcService::from_fn(V::LIMITS, move |node, (group, request): GroupRequest<E>| {
+    let replicas = handles.iter().map(|(group, it)| (*group, (it.clone(), Meter::new())));
+    let shared = Arc::new((BTreeMap::from_iter(replicas), service));
+    let rpc = RpcService::with_roles(V::LIMITS, role_for::<E, V>, move |node, (group, request)| {
         let shared = Arc::clone(&shared);
         async move {
             let (handles, service) = &*shared;
@@ -70,7 +98,7 @@ impl ClientService {
     async fn on_request<E: ConsensusEngine, V: RequestValidator>(
         &self,
         node: Option<NodeId>,
-        handle: Option<&ReplicaHandle<E>>,
+        replica: Option<&(ReplicaHandle<E>, Meter)>,
         request: Request<ConsensusRequest<E>>,
     ) -> Reply<ConsensusReply<E>> {
         let is_command = matches!(&request, Request::Client(request) if request.is_command);
@@ -85,10 +113,17 @@ impl ClientService {
             return Reply::Error(error);
         }
         // `NotLeader(None)` makes the client try another server.
-        let Some(handle) = handle else { return Reply::Error(RequestError::NotLeader(None)) };
+        let Some((handle, meter)) = replica else {
+            return Reply::Error(RequestError::NotLeader(None));
+        };
         let has_effect = is_command || matches!(request, Request::ChangeMembership { .. });
+        let measurement = node.is_none().then(|| meter.begin(is_command));
         match handle.request(None, request).await {
-            Ok(Reply::Status(status)) => Reply::Status(Box::new(self.status(status.replica))),
+            Ok(Reply::Status(it)) => Reply::Status(Box::new(self.status(it.replica, meter))),
+            Ok(reply @ Reply::Done(_)) => {
+                measurement.into_iter().for_each(meter::Measurement::succeed);
+                reply
+            }
             Ok(reply) => reply,
             // The replica has stopped, possibly after proposing the command.
             Err(_) if has_effect => Reply::Error(RequestError::OutcomeUnknown),
@@ -96,10 +131,11 @@ impl ClientService {
         }
     }
 
-    fn status(&self, replica: ReplicaStatus) -> NodeStatus {
+    fn status(&self, replica: ReplicaStatus, meter: &Meter) -> NodeStatus {
         let log = self.log.as_deref().map(Wal::stats);
         let accepted = self.counters.accepted.load(Relaxed);
         let invalid_requests = self.invalid_requests.load(Relaxed);
-        NodeStatus { replica, log, connections: (accepted, invalid_requests) }
+        let requests = meter.read();
+        NodeStatus { replica, log, connections: (accepted, invalid_requests), requests }
     }
 }

@@ -96,6 +96,8 @@ pub struct ReplicaCore<C, S: ?Sized> {
     is_disk_stalled: bool,
     /// Whether this replica was the leader at the end of the last step.
     was_leader: bool,
+    /// The latest leader, and how many there have been. Only the status uses them.
+    leaders_seen: (Option<NodeId>, u64),
     /// The time at which to run the requests that `defer_scheduled` has postponed.
     scheduled_due: Option<Time>,
 }
@@ -299,6 +301,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             clock: GroupClock::default(),
             is_disk_stalled: false,
             was_leader: false,
+            leaders_seen: (None, 0),
             scheduled_due: None,
         }
     }
@@ -334,6 +337,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             state_bytes: self.state_bytes(),
             is_disk_stalled: self.is_disk_stalled,
             is_full: self.space.is_full(),
+            leader_changes: self.leaders_seen.1,
         }
     }
 

@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use protocol::{Immediate, NodeId};
+use protocol::{Histogram, Immediate, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -193,6 +193,8 @@ pub struct ReplicaStatus {
     pub is_disk_stalled: bool,
     /// Whether this replica has reached its disk reserve or its quota.
     pub is_full: bool,
+    /// The number of times since the process started that this replica took up another leader.
+    pub leader_changes: u64,
 }
 
 impl ReplicaStatus {
@@ -207,6 +209,22 @@ impl ReplicaStatus {
     }
 }
 
+/// The requests that clients have sent to one replica since the process started. A request that it
+/// has forwarded does not count again at the leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestStats {
+    /// The time since counting began, from which a reader computes rates.
+    pub period: Duration,
+    /// The number of queries that were answered with a result.
+    pub queries: u64,
+    /// The times from arrival to reply of the commands that were answered with a result.
+    pub command_times: Histogram,
+    /// The number of commands that were answered with an error, or whose client stopped waiting.
+    pub failed_commands: u64,
+    /// The number of commands that wait for their reply.
+    pub pending_commands: u64,
+}
+
 /// The status of a node. The replica fills in `replica`, and the client service adds the rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
@@ -216,6 +234,8 @@ pub struct NodeStatus {
     pub log: Option<wal::Stats>,
     /// The number of accepted connections, and the number of requests that failed validation.
     pub connections: (u64, u64),
+    /// The requests of clients to the addressed replica.
+    pub requests: RequestStats,
 }
 impl Immediate for Box<NodeStatus> {
     const SAFE_BECAUSE: &'static str = "it is diagnostic and promises nothing";

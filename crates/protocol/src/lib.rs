@@ -65,6 +65,7 @@
 pub mod codec;
 mod core;
 mod durable_core;
+mod histogram;
 mod ids;
 mod log;
 pub mod record;
@@ -73,6 +74,7 @@ mod suspend;
 
 pub use core::{Action, Core, Effects, Immediate, Input, MessageMap, PeerReply, Responder};
 pub use durable_core::{DurableCore, Fork, ForkToken};
+pub use histogram::Histogram;
 pub use ids::{CallId, ClusterId, DiskId, Gid, Lsn, NodeId, SeqNum, Time};
 pub use log::{DISK_STALL_TIMEOUT, Log, SyncMonitor};
 pub use rng::Rng;

@@ -517,7 +517,7 @@ impl Client {
                 }
                 Step::Refused(RefusalReason::TooLarge) => return Err(Error::TooLarge),
                 Step::Refused(RefusalReason::NoSpace(node)) => return Err(Error::NoSpace(node)),
-                Step::Refused(RefusalReason::Malformed) => return Err(Error::Malformed),
+                Step::Refused(RefusalReason::Malformed) => return Err(retries.refusal()),
                 // Checked after the final steps, so that a late reply is still returned.
                 _ if Instant::now() >= deadline => {
                     let mut clerk = self.shared.clerk();

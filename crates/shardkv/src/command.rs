@@ -348,6 +348,8 @@ pub enum Query {
     Changes(ChangesQuery),
     /// A read for a backup.
     Backup(BackupQuery),
+    /// Returns figures of the replica that is asked, which needs no leader.
+    LocalStats,
 }
 
 /// The result of a [`Query`].
@@ -396,6 +398,27 @@ pub enum QueryResult {
     Changes(Changes),
     /// The result of a read for a backup.
     Backup(BackupReply),
+    /// The replica's figures.
+    Stats(GroupStats),
+}
+
+/// The figures of one replica, for monitoring.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupStats {
+    /// The number of keys in the served shards.
+    pub keys: u64,
+    /// The number of shards that are served and not migrating.
+    pub serving: u64,
+    /// The number of shards that are served while their new owners copy them.
+    pub outgoing: u64,
+    /// The number of shards that are being copied from their old owners.
+    pub incoming: u64,
+    /// The number of shards that are kept until their new owners have installed them.
+    pub frozen: u64,
+    /// The number of shards received since the replica last started from a snapshot.
+    pub received: u64,
+    /// The start of the oldest prepared transaction, by its client's clock.
+    pub oldest_prepared: Option<StartTimestamp>,
 }
 
 /// A summary of a prepared transaction, for operators. The key and waiter lists may be truncated.

@@ -24,7 +24,7 @@ use shardmaster::{ConfigNum, ExpiredClients, Gid, Scheme, ShardId, ShardMap};
 use crate::{
     Map,
     command::{Response, WrongGroup},
-    shard::Shard,
+    shard::{OpCounter, Shard},
     transfer::TransferCursor,
 };
 pub use backup::{
@@ -108,6 +108,8 @@ pub struct Group {
     /// Bytes freed by deletes and from dropped shards since the last call of `take_freed_bytes`.
     #[serde(skip)]
     pub(crate) freed_bytes: u64,
+    #[serde(skip)]
+    received_shards: OpCounter,
 }
 
 impl Group {
@@ -125,6 +127,7 @@ impl Group {
             history_budget: None,
             backup: backup::BackupState::default(),
             freed_bytes: 0,
+            received_shards: OpCounter::default(),
         }
     }
 

@@ -69,7 +69,7 @@ pub use clerk::{
 };
 pub use client::{Backup, Client, Connections, Error, MAX_WAITING_CALLS, MultipleGroups};
 pub use command::{
-    Command, Decision, GroupOverview, IncomingShard, MAX_DECISIONS, MigratorCommand,
+    Command, Decision, GroupOverview, GroupStats, IncomingShard, MAX_DECISIONS, MigratorCommand,
     ParticipantCommand, PendingMigrations, PreparedTxn, Query, QueryResult, Response, WrongGroup,
 };
 pub use group::{

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use net::{Addr, RunningNode};
+use net::{Addr, Role, RunningNode};
 use paxosrsm::{
     Codec, Config, ConsensusEngine, Members, NetworkConfig, RequestError, RetryingClient,
     client_service::{self, RequestValidator},
@@ -32,7 +32,7 @@ use tokio::{
 use crate::{
     Command, Connections, Group, MigratorCommand, Query,
     client::addrs,
-    command::is_shard_list,
+    command::{CommandKind, QueryKind, is_shard_list},
     migrator::{Migrator, MigratorReply, MigratorRequest, MigratorRequestId},
     participant::StuckTxn,
     txn::MAX_OPERATIONS,
@@ -140,6 +140,19 @@ impl RequestValidator for Group {
         }
     }
 
+    fn role_for_command(bytes: &Bytes) -> Role {
+        use CommandKind as Kind;
+        match Command::peek(bytes) {
+            None | Some(Kind::Exec | Kind::Participant | Kind::StartWatch) => Role::Client,
+            Some(Kind::SkipVersions | Kind::Backup) => Role::Admin,
+            Some(Kind::Forget | Kind::Migrator | Kind::Tick) => Role::Node,
+        }
+    }
+
+    fn role_for_query(query: &Bytes) -> Role {
+        if Query::peek(query) == Some(QueryKind::Backup) { Role::Admin } else { Role::Client }
+    }
+
     fn validate_query(node: Option<NodeId>, query: &Bytes) -> Result<(), RequestError> {
         match Query::decode(query).ok_or(RequestError::Malformed)? {
             Query::Read(keys) if keys.len() > MAX_OPERATIONS => Err(RequestError::TooLarge),
@@ -169,6 +182,7 @@ impl RequestValidator for Group {
             | Query::Chunk { .. }
             | Query::Overview
             | Query::LocalMap
+            | Query::LocalStats
             | Query::ReadForUpdate(..)
             | Query::Validate(_)
             | Query::Participants(_)

@@ -55,7 +55,7 @@ impl ChangeTracker {
     }
 }
 
-/// Counts a shard's operations since the replica started. It is not replicated state, so all
+/// Counts operations since the replica started. It is not replicated state, so all
 /// counters compare equal.
 #[derive(Debug, Default)]
 pub(crate) struct OpCounter(AtomicU64);

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The format version, stored in the first byte of a snapshot.
-const SNAPSHOT_VERSION: u8 = 5;
+const SNAPSHOT_VERSION: u8 = 6;
 
 impl StateMachine for Group {
     type Command = Command;
@@ -112,11 +112,12 @@ impl StateMachine for Group {
             }
             Query::Overview => QueryResult::Overview(self.overview()),
             Query::LocalMap => QueryResult::Map(Box::new(self.map.clone())),
+            Query::LocalStats => QueryResult::Stats(self.stats()),
         }
     }
 
     fn allows_stale_read(query: &Bytes) -> bool {
-        Query::peek(query) == Some(QueryKind::LocalMap)
+        matches!(Query::peek(query), Some(QueryKind::LocalMap | QueryKind::LocalStats))
     }
 
     fn take_freed_bytes(&mut self) -> u64 {

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// The maximum number of compares and operations in one transaction.
 pub const MAX_OPERATIONS: usize = 1024;
 /// The maximum number of shards in one transaction.
-pub const MAX_PARTICIPANTS: usize = 64;
+pub const MAX_PARTICIPANTS: usize = 256;
 /// The maximum size of one group's part of a transaction.
 pub const MAX_BYTES_PER_GROUP: usize = MAX_COMMAND;
 /// The maximum bytes that a transaction reads in one group. The results are stored in the client's
@@ -169,14 +169,16 @@ impl MiniTransaction {
     }
 }
 
-/// A key's value and version.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A key's value, version and deadline.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadResult {
     /// The value, or `None` if the key does not exist.
     pub value: Option<Bytes>,
     /// The version of the key's last write, or of the shard's last deletion if the key is missing.
     /// A write that is not applied yet has version 0.
     pub version: Version,
+    /// The time at which the key expires.
+    pub deadline: Option<Timestamp>,
 }
 
 impl ReadResult {
@@ -341,14 +343,18 @@ impl PlanBuilder {
         }
     }
 
-    /// Sets the key's value, and keeps its deadline.
-    fn replace_value(&mut self, key: &Bytes, value: String, stored: StoredValue<'_>) {
-        let deadline = match self.pending_write(key) {
+    /// Returns the key's deadline including this transaction's earlier writes.
+    fn deadline(&self, key: &Bytes, stored: StoredValue<'_>) -> Option<Timestamp> {
+        match self.pending_write(key) {
             None | Some(Write::Append(_)) => stored.deadline,
             Some(Write::Set(_, deadline) | Write::Deadline(deadline)) => *deadline,
             Some(Write::Delete) => None,
-        };
-        self.write(key, Write::Set(value.into(), deadline));
+        }
+    }
+
+    /// Sets the key's value, and keeps its deadline.
+    fn replace_value(&mut self, key: &Bytes, value: String, stored: StoredValue<'_>) {
+        self.write(key, Write::Set(value.into(), self.deadline(key, stored)));
     }
 
     /// Counts a stored value that the plan will hold, and fails if there are too many.
@@ -369,7 +375,7 @@ impl PlanBuilder {
                 self.count_read(value.as_ref())?;
                 let is_own_write = self.pending_write(key).is_some();
                 let version = if is_own_write { Version(0) } else { stored.version };
-                OpResult::Read(ReadResult { value, version })
+                OpResult::Read(ReadResult { value, version, deadline: self.deadline(key, stored) })
             }
             Op::Put(value) => {
                 self.write(key, Write::Set(value.clone(), None));
@@ -455,7 +461,10 @@ impl PlanBuilder {
     }
 }
 
-/// Parses a signed decimal integer. A missing value counts as 0.
+/// Parses a signed decimal integer. A missing value counts as 0. `007` and `+7` are text: a sum
+/// would not keep their form.
 fn parse_number(value: Option<&Bytes>) -> Option<i64> {
-    value.map_or(Some(0), |value| std::str::from_utf8(value).ok()?.parse().ok())
+    let Some(value) = value else { return Some(0) };
+    let number: i64 = std::str::from_utf8(value).ok()?.parse().ok()?;
+    (number.to_string() == *value).then_some(number)
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use net::RunningNode;
+use net::{Role, RunningNode};
 use paxosrsm::{
     Codec, Config, ConsensusEngine, NetworkConfig, RequestError, Sessions,
     client_service::{self, RequestValidator},
@@ -86,6 +86,16 @@ impl RequestValidator for ShardMaster {
             // A false report could make an old owner delete the only copy of a shard.
             Command::Report(_) if node.is_none() => Err(RequestError::Malformed),
             _ => Ok(()),
+        }
+    }
+
+    /// A client may only get an id.
+    fn role_for_command(bytes: &Bytes) -> Role {
+        use sessions::Command::{Execute, Idempotent, Register};
+        match sessions::Command::<Command>::decode(bytes) {
+            Some(Register { .. } | Idempotent(Command::Register { .. })) => Role::Client,
+            Some(Execute { command: Command::Register { .. }, .. }) => Role::Client,
+            _ => Role::Admin,
         }
     }
 

@@ -10,6 +10,7 @@ use crate::{
     commands::{
         backup::{self, BackupFlags},
         bench::{self, BenchFlags},
+        cert::{self, CertCommand},
         chaos::{self, ChaosFlags},
         check::{self, CheckFlags},
         cluster::ClusterFlags,
@@ -25,12 +26,13 @@ use crate::{
         start::{self, StartFlags},
         status::{self, StatusFlags},
         txn::TxnFlags,
+        user::UserCommand,
         wal::WalFlags,
         watch::{self, WatchFlags},
     },
     error::CliError,
     flags::{ClientFlags, Format},
-    help, output,
+    help, output, security,
 };
 
 /// Builds the definition of the whole command line.
@@ -43,6 +45,9 @@ pub fn command() -> Command {
     help::lay_out(Cli::command().mut_subcommands(|command| {
         match KvCommand::has_subcommand(command.get_name()) {
             true => command.args(client_flags.get_arguments()),
+            false if matches!(command.get_name(), "start" | "serve") => {
+                command.arg(security::insecure_flag())
+            }
             false => command,
         }
     }))
@@ -61,6 +66,10 @@ pub(crate) struct Cli {
     #[arg(long, global = true, env = "SYNOD_CONFIG", value_name = "FILE")]
     #[arg(help_heading = "General")]
     pub(crate) config: Option<std::path::PathBuf>,
+    /// Use TLS, with the certificates in this directory; see `synod cert`.
+    #[arg(long, global = true, env = "SYNOD_CERTS", value_name = "DIR")]
+    #[arg(help_heading = "General")]
+    pub(crate) certs: Option<std::path::PathBuf>,
     #[command(subcommand)]
     pub(crate) command: CliCommand,
 }
@@ -114,6 +123,12 @@ pub(crate) enum CliCommand {
     /// Write a backup into a new store.
     #[command(after_help = restore::HELP)]
     Restore(RestoreFlags),
+    /// Create the certificates for TLS.
+    #[command(subcommand, after_help = cert::HELP)]
+    Cert(CertCommand),
+    /// Create the users of Redis and HTTP.
+    #[command(subcommand)]
+    User(UserCommand),
     /// Check a recorded history or a backup.
     #[command(after_help = check::HELP)]
     Check(CheckFlags),

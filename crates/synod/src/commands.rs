@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod bench;
+pub(crate) mod cert;
 pub(crate) mod chaos;
 pub(crate) mod check;
 pub(crate) mod cluster;
@@ -19,5 +20,6 @@ pub(crate) mod shell;
 pub(crate) mod start;
 pub(crate) mod status;
 pub(crate) mod txn;
+pub(crate) mod user;
 pub(crate) mod wal;
 pub(crate) mod watch;

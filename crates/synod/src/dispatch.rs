@@ -12,15 +12,15 @@ use tokio::runtime::{Builder, Runtime};
 use crate::{
     cli::{self, Cli, CliCommand},
     commands::{
-        backup, bench, chaos,
+        backup, bench, cert, chaos,
         check::{self, CheckCommand},
         cluster, demo, kv, load, lock, member, node, restore, serve, shell, start, status, txn,
-        wal, watch,
+        user, wal, watch,
     },
     config,
     error::{CliError, Exit},
     flags::ClientFlags,
-    logging, output, supervisor,
+    logging, output, security, supervisor,
 };
 
 /// The soft limit of open files is raised to this number, if the hard limit allows it.
@@ -53,6 +53,7 @@ fn run() -> Result<(), CliError> {
     if let Some("start" | "serve" | "lock") = matches.subcommand_name() {
         logging::write_in_background()?;
     }
+    security::init(&matches)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let result = dispatch(&matches, &runtime);
     // A thread may still be blocked on standard input.
@@ -85,6 +86,8 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
         CliCommand::Wal(flags) => wal::run(&flags, format),
         CliCommand::Backup(flags) => block_on(pin!(backup::run(&flags, format))),
         CliCommand::Restore(flags) => block_on(pin!(restore::run(&flags, format))),
+        CliCommand::Cert(command) => cert::run(&command, cli.certs.as_deref(), format),
+        CliCommand::User(command) => user::run(command, format),
         CliCommand::Check(flags) => match flags.command {
             CheckCommand::History { file, html } => check::check_history(&file, &html, format),
             CheckCommand::Backup { file } => restore::check(&file, format),

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, io, str::FromStr, time::Duration};
 use cluster::DEFAULT_ADDR;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use net::{
-    Addr, Identity, TcpNetwork,
+    Addr, Identity,
     handshake::{HandshakeError, INFO_SERVICE, NodeInfo, fetch_info},
 };
 use paxosrsm::client_service::RequestValidator;
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     addresses::{Addresses, HostPort},
     error::{CliError, Exit},
+    security,
 };
 
 /// The time limit for a node to report its cluster id. A hung node delays each command this long.
@@ -74,7 +75,7 @@ impl NodeKind {
         (Self::PbServer, pbservice::server::SERVICE, "a pb server"),
     ];
 
-    fn of(info: &NodeInfo) -> Option<Self> {
+    pub(crate) fn of(info: &NodeInfo) -> Option<Self> {
         let is_mounted = |service| info.services.iter().any(|mounted| mounted == service);
         Self::ALL.iter().find(|(_, service, _)| is_mounted(service)).map(|(kind, ..)| *kind)
     }
@@ -134,7 +135,8 @@ impl Endpoints {
 type Reply<'a> = (&'a Addr, Result<NodeInfo, HandshakeError>);
 
 async fn ask(addr: &Addr, time_limit: Duration) -> Reply<'_> {
-    (addr, fetch_info(&TcpNetwork, addr, &Identity::client().hello(INFO_SERVICE), time_limit).await)
+    let hello = Identity::client().hello(INFO_SERVICE);
+    (addr, fetch_info(&*security::network(), addr, &hello, time_limit).await)
 }
 
 /// Asks `addr` until it replies, turns out to be wrong, or `deadline` has passed.
@@ -167,9 +169,14 @@ async fn first_reply(
     while let Some((addr, reply)) = replies.next().await {
         match reply {
             Ok(info) => return Ok((addr.clone(), info)),
-            Err(error) => causes.push(format!("{addr} ({error})")),
+            Err(error) => causes.push((addr, error)),
         }
     }
+    // With the right certificates, that node would have answered.
+    if let Some((addr, error)) = causes.iter().find(|(_, error)| error.is_denied()) {
+        return Err(CliError::new(Exit::Environment, format!("not applied: {addr}: {error}")));
+    }
+    let causes = Vec::from_iter(causes.iter().map(|(addr, error)| format!("{addr} ({error})")));
     let hint = match addrs {
         [addr] if addr.as_str() == DEFAULT_ADDR => "run `synod start`, or pass --addr",
         _ => "is the address right, and is it running?",

@@ -230,7 +230,7 @@ impl From<cluster::AdminError> for CliError {
             E::Unreachable(_) => Exit::Environment,
             E::NoLeader => Exit::Unknown,
             E::Refused(RemovalRefusal::NoSuchNode(_)) => Exit::NotFound,
-            E::Refused(_) => Exit::Refused,
+            E::Refused(_) | E::Denied(_) => Exit::Refused,
         };
         Self::new(exit, error)
     }

@@ -12,7 +12,7 @@ const MAX_WIDTH: usize = 100;
 const GROUPS: [(&str, &str); 6] = [
     ("Run", "start serve"),
     ("Keys", "put get delete append cas mget mset scan expire ttl watch txn load lock shell"),
-    ("Operate", "node member cluster backup restore"),
+    ("Operate", "node member cluster backup restore cert user"),
     ("Inspect", "status wal"),
     ("Test", "demo chaos bench check"),
     ("Other", "completions version"),

@@ -19,7 +19,8 @@ const DEFAULT_FILTER: &str = "info,tarpc=off";
 /// The default for all other commands. The replicas of `synod start` would each report a lost
 /// connection, and ask for a `synod member add` that the cluster does by itself. A client would report
 /// its connections to nodes that have no id yet.
-const BRIEF_FILTER: &str = "warn,cluster=info,tarpc=off,net::peers=error,net::identity=error";
+const BRIEF_FILTER: &str =
+    "warn,cluster=info,net::tls=info,tarpc=off,net::peers=error,net::identity=error";
 /// The size of the queue at which further lines are dropped, in bytes.
 const MAX_QUEUED_BYTES: usize = 256 << 10;
 /// The longest time that an exiting process waits for its last lines to be read.

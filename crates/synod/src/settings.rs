@@ -53,6 +53,11 @@ pub(crate) fn read(dir: &Path) -> Result<Table, CliError> {
     })
 }
 
+/// Returns the noted value of a flag, if there is one.
+pub(crate) fn read_flag(dir: &Path, flag: &str) -> Option<String> {
+    Some(read(dir).ok()?.get(flag)?.as_str()?.to_owned())
+}
+
 /// Returns the service that has claimed the directory, or an empty string if none has.
 pub(crate) fn read_service(dir: &Path) -> String {
     let noted = read(dir).unwrap_or_default();

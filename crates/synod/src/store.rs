@@ -1,6 +1,6 @@
 //! One client interface for all three kinds of store: single-group, primary/backup and sharded.
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -8,7 +8,7 @@ use kvpaxos::{
     BackupSummary, Entry, Expect, Expiry, KeyRange, Projection, Scan, Timestamp, Version,
     watch::{Position, Watch},
 };
-use net::{Addr, Network, TcpNetwork};
+use net::Addr;
 use paxosrsm::Codec;
 use protocol::{ClusterId, NodeId};
 use txn2pc::{MiniTransaction, Op, OpResult};
@@ -18,6 +18,7 @@ use crate::{
     endpoints::{Contact, NodeKind},
     error::{CliError, Exit},
     flags::ClientFlags,
+    security,
 };
 
 const HAS_NO_KEYS: &str = "use `synod lock`, or give the address of a store";
@@ -96,7 +97,7 @@ impl StoreAddr {
         let Contact { addr, node, kind, nodes, given } = contact;
         let hint = match (kind, need) {
             (NodeKind::Node, _) => {
-                let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+                let network = security::network();
                 let first_set = Addresses(cluster::discover(&network, &given, timeout).await?);
                 return Ok(match need {
                     Need::Locks => Self::Locks { peers: first_set },
@@ -126,7 +127,7 @@ impl StoreAddr {
     /// Creates connections to the store. `seed` should be different for each client. Fails for a
     /// lock service.
     pub(crate) fn connect(&self, seed: u64) -> Result<Connections, CliError> {
-        let tcp = Arc::new(TcpNetwork);
+        let tcp = security::network();
         Ok(match self.clone() {
             Self::Kv { peers } => Connections::Kv(kvpaxos::Connections::new(tcp, peers.0, seed)),
             Self::Pb { view } => Connections::Pb(pbservice::Connections::new(tcp, view, seed)),
@@ -167,7 +168,7 @@ async fn check_has_group(
     timeout: Duration,
 ) -> Result<(), CliError> {
     let seed = std::process::id().into();
-    let master = shardmaster::Connections::new(Arc::new(TcpNetwork), master.0.clone(), seed);
+    let master = shardmaster::Connections::new(security::network(), master.0.clone(), seed);
     let local = master.query_once(node, shardmaster::Query::LocalMap.to_bytes()).await;
     let local = local.ok().as_ref().and_then(Codec::decode);
     if !matches!(local, Some(shardmaster::QueryResult::Map(map)) if map.groups.is_empty()) {

@@ -30,7 +30,6 @@ const INITIAL_BALANCE: i64 = 100;
 const MAX_TRANSFER_AMOUNT: u64 = 20;
 const ACCOUNTS_PER_SETUP_TXN: usize = 200;
 /// The number of hash tags that the accounts use. A tag, the `{...}` in a key, selects its shard.
-/// An audit reads all accounts in one transaction, which can span at most 64 shards.
 const HASH_TAGS: u64 = 30;
 /// The share of transfers that are interactive transactions.
 const INTERACTIVE_PER_MILLE: u64 = 250;

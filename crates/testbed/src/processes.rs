@@ -241,6 +241,8 @@ impl Processes {
             Topology::Start(_) => {
                 let founders = self.first_addrs(REPLICAS.into());
                 let mut line = format!("start --join {}", self.join.get_or_insert(founders));
+                // The default ports follow --listen, and could be those of another node.
+                line += " --redis 127.0.0.1:0 --http 127.0.0.1:0";
                 if let Some(proxy) = &self.proxy {
                     line += &format!(" --advertise {}", proxy.addresses.0[&node]);
                 }

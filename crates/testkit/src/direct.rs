@@ -48,11 +48,15 @@ pub fn joining(gids: &[u32]) -> Change {
 impl Harness {
     /// Creates a store whose shards are assigned to `gids` round-robin.
     pub fn new(shards: u16, gids: &[u32]) -> Self {
-        let master = ShardMaster::new(Scheme::FirstByte, shards);
+        Self::with_scheme(Scheme::FirstByte, shards, gids)
+    }
+
+    pub fn with_scheme(scheme: Scheme, shards: u16, gids: &[u32]) -> Self {
+        let master = ShardMaster::new(scheme, shards);
         let mut harness = Self { master, groups: BTreeMap::new(), members: BTreeMap::new() };
         if !gids.is_empty() {
             let owners = Vec::from_iter(gids.iter().copied().map(Gid).cycle().take(shards.into()));
-            let master = ShardMaster::with_owners(Scheme::FirstByte, joining_groups(gids), &owners);
+            let master = ShardMaster::with_owners(scheme, joining_groups(gids), &owners);
             harness.master = master.expect("valid groups");
             for gid in gids {
                 harness.group(*gid);

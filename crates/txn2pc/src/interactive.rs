@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use shardkv::{
     AbortReason, Compare, Expiry, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, Query,
     QueryResult, ReadResult, ShardId, ShardReply, ShardRequest, StoredValue, Token, TxnId,
-    TxnStart, Version, deadline_after, plan,
+    TxnStart, deadline_after, plan,
 };
 use tokio::time::Instant;
 
@@ -249,7 +249,7 @@ impl Txn {
             self.state().ops.iter().filter(|(written, _)| *written == key).cloned().collect();
         let is_overwritten = matches!(own_ops.first(), Some((_, Op::Put(_) | Op::Delete)));
         let read = match is_overwritten {
-            true => ReadResult { value: None, version: Version::default() },
+            true => ReadResult::default(),
             false => self.read_cached(&key, for_update).await?,
         };
         if own_ops.is_empty() {

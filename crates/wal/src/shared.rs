@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
+use protocol::Histogram;
 use serde::{Deserialize, Serialize};
 
 use crate::format::MAX_STREAMS;
@@ -133,6 +134,8 @@ pub struct Stats {
     pub last_sync_us: u64,
     /// Time to write and sync the slowest batch, in microseconds.
     pub max_sync_us: u64,
+    /// Times to write and sync all batches.
+    pub sync_times: Histogram,
 }
 
 /// The counters behind [`Stats`]. Only the writer updates them, so relaxed ordering suffices.
@@ -143,6 +146,7 @@ pub(crate) struct Counters {
     pub(crate) segments: AtomicU64,
     last_sync_us: AtomicU64,
     max_sync_us: AtomicU64,
+    sync_times: Mutex<Histogram>,
 }
 
 impl Counters {
@@ -151,6 +155,7 @@ impl Counters {
         self.syncs.fetch_add(1, Ordering::Relaxed);
         self.last_sync_us.store(micros, Ordering::Relaxed);
         self.max_sync_us.fetch_max(micros, Ordering::Relaxed);
+        lock(&self.sync_times).record(elapsed);
     }
 
     pub(crate) fn read(&self, live_bytes: u64) -> Stats {
@@ -160,6 +165,7 @@ impl Counters {
             segments: self.segments.load(Ordering::Relaxed),
             last_sync_us: self.last_sync_us.load(Ordering::Relaxed),
             max_sync_us: self.max_sync_us.load(Ordering::Relaxed),
+            sync_times: *lock(&self.sync_times),
             live_bytes,
         }
     }

@@ -80,6 +80,12 @@ impl TracedStream {
     }
 }
 
+impl net::ByteStream for TracedStream {
+    fn role(&self) -> net::Role {
+        net::Role::Node
+    }
+}
+
 impl AsyncRead for TracedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,

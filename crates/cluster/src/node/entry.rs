@@ -10,7 +10,7 @@ use crate::{
     Config, NodeError, SERVICE,
     config::{DEFAULT_REPLICAS, is_loopback, is_wildcard},
     founding::{Answers, Decision, Description, decide},
-    message::{NO_ID, Reply, Request, SLOW_CONNECT_TIMEOUT, ask, describe, describe_all},
+    message::{Failure, NO_ID, Reply, Request, SLOW_CONNECT_TIMEOUT, ask, describe, describe_all},
     registry::{NodeEntry, Registry},
     router::Router,
     storage::NodeFile,
@@ -55,7 +55,7 @@ fn own_address(config: &Config, bound: &Addr) -> Option<String> {
 }
 
 /// Returns the address at which the node `me` has found itself.
-fn listed_address(me: &Description, answers: &Answers) -> Option<String> {
+fn listed_address(me: &Description, answers: &Answers<Failure>) -> Option<String> {
     let is_me = |node: &Description| node.instance == me.instance;
     answers
         .iter()
@@ -146,6 +146,22 @@ fn check_settings(config: &Config, registry: &Registry) -> Result<(), NodeError>
     Err(NodeError::Config(problem))
 }
 
+/// Fails if all other nodes refuse this one's certificate, or it theirs. If only some do, they may be
+/// the ones at fault.
+fn check_not_denied(me: &Description, answers: &Answers<Failure>) -> Result<(), NodeError> {
+    let mut error = None;
+    for (addr, answer) in answers {
+        match answer {
+            Ok(node) if node.instance == me.instance => {}
+            Err(Failure::Denied(cause)) => {
+                error = Some(NodeError::NotAdmitted(addr.clone(), cause.clone()));
+            }
+            _ => return Ok(()),
+        }
+    }
+    error.map_or(Ok(()), Err)
+}
+
 /// Founds or joins a cluster.
 async fn get_id(config: &Config, bound: &Addr, me: &Description) -> Result<NodeFile, NodeError> {
     let started = Instant::now();
@@ -156,6 +172,9 @@ async fn get_id(config: &Config, bound: &Addr, me: &Description) -> Result<NodeF
         if address.is_none() && answers.values().all(Result::is_ok) {
             return Err(no_address_error(bound));
         }
+        check_not_denied(me, &answers)?;
+        let as_text = |answer: Result<_, Failure>| answer.map_err(|cause| cause.to_string());
+        let answers = answers.into_iter().map(|(addr, it)| (addr, as_text(it))).collect();
         let zone = config.zone.clone();
         let entry =
             address.map(|address| NodeEntry { disk: me.disk, address, zone, is_leaving: false });
@@ -210,7 +229,7 @@ async fn register(
                     return Ok(Ok(new_file(id, entry, registry)));
                 }
             }
-            Ok(Reply::NotAdmitted(reason)) => {
+            Ok(Reply::NotAdmitted(reason)) | Err(Failure::Denied(reason)) => {
                 return Err(NodeError::NotAdmitted(addr.clone(), reason));
             }
             Ok(_) => {}

@@ -20,7 +20,7 @@ use crate::{
     Config, NodeError,
     connections::Connections,
     founding::{Answers, Description},
-    message::describe_all,
+    message::{Failure, describe_all},
     overview::Overview,
     registry::{Change, Command, FIRST_SET, MAX_NAME_BYTES, MAX_NODES, Registry},
     router::Router,
@@ -148,7 +148,7 @@ impl Host {
         candidates.extend(addrs.take(MAX_NODES - candidates.len()));
     }
 
-    fn learn(&self, answers: &Answers) -> Result<(), NodeError> {
+    fn learn(&self, answers: &Answers<Failure>) -> Result<(), NodeError> {
         let cluster = self.registry.borrow().cluster;
         let (mut has_found_own, mut foreign) = (false, None);
         for (addr, answer) in answers {

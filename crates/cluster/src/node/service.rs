@@ -15,10 +15,14 @@ use crate::{
 
 pub(super) fn start(host: &Arc<Host>) -> RunningNode {
     let shared = Arc::clone(host);
-    let service = RpcService::from_fn(ConnectionLimits::CLIENT, move |caller, request| {
-        let host = Arc::clone(&shared);
-        async move { Ok(serve(&host, caller, request).await.unwrap_or_else(Reply::Unavailable)) }
-    });
+    let service = RpcService::with_roles(
+        ConnectionLimits::CLIENT,
+        Request::role,
+        move |caller, request| {
+            let host = Arc::clone(&shared);
+            async move { Ok(serve(&host, caller, request).await.unwrap_or_else(Reply::Unavailable)) }
+        },
+    );
     Server::new(host.identity.clone()).mount(SERVICE, service).start(host.router.listener(SERVICE))
 }
 
@@ -66,8 +70,10 @@ async fn register(host: &Host, entry: NodeEntry) -> Result<Reply, String> {
     let book = host.address_book();
     let version = host.connections.read(&book, None).await.ok_or(NO_MAJORITY)?.version;
     let found = describe(&host.config.network, &entry.address, None, CONNECT_TIMEOUT).await;
-    let cause = found
-        .map_or_else(Some, |it| (it.disk != entry.disk).then(|| "another node is there".into()));
+    let cause = found.map_or_else(
+        |cause| Some(cause.to_string()),
+        |it| (it.disk != entry.disk).then(|| "another node is there".into()),
+    );
     if let Some(cause) = cause {
         return Err(format!(
             "it cannot reach this node at {} ({cause}): check --listen and --advertise",

@@ -115,6 +115,12 @@ struct BrokenStream {
     unflushed: Vec<u8>,
 }
 
+impl net::ByteStream for BrokenStream {
+    fn role(&self) -> net::Role {
+        self.stream.role()
+    }
+}
+
 impl AsyncRead for BrokenStream {
     fn poll_read(
         mut self: Pin<&mut Self>,

@@ -40,6 +40,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
         "unknown service" => ConnectionRefusal::UnknownService,
         "not a member" => ConnectionRefusal::NotAMember,
         "not founded" => ConnectionRefusal::NotFounded { .. },
+        "denied" => ConnectionRefusal::Denied(_),
     );
     let refusals = [
         ConnectionRefusal::WrongCluster { expected: ClusterId(300) },
@@ -47,6 +48,7 @@ async fn handshakes_and_frames_match_golden_bytes() {
         ConnectionRefusal::UnknownService,
         ConnectionRefusal::NotAMember,
         ConnectionRefusal::NotFounded { missing: "h:3".to_owned() },
+        ConnectionRefusal::Denied(net::Denied(net::Role::Node)),
     ];
     assert_eq!(refusals.iter().map(name_of).collect::<Vec<_>>(), all_names);
     for refusal in refusals {

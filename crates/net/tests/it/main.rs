@@ -17,6 +17,7 @@ mod quickstart;
 mod reconnect;
 mod shutdown;
 mod test_node;
+mod tls;
 
 #[test]
 fn quickstart_runs() {

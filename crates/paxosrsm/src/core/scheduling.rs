@@ -22,6 +22,11 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
 
     /// Notifies the scheduler of a change of leadership, and redirects queued clients on step-down.
     pub(super) fn check_leadership(&mut self, fx: &mut Effects<Self>) {
+        if let Some(leader) = self.consensus.leader()
+            && self.leaders_seen.0.replace(leader) != Some(leader)
+        {
+            self.leaders_seen.1 += 1;
+        }
         if self.is_leader() == self.was_leader {
             return;
         }

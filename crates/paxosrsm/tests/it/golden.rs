@@ -117,7 +117,10 @@ fn status() -> NodeStatus {
         state_bytes: 900,
         is_disk_stalled: false,
         is_full: true,
+        leader_changes: 2,
     };
+    let mut times = protocol::Histogram::default();
+    times.record(Duration::from_micros(300));
     let log = wal::Stats {
         syncs: 1,
         records: 2,
@@ -125,8 +128,16 @@ fn status() -> NodeStatus {
         live_bytes: 4,
         last_sync_us: 5,
         max_sync_us: 6,
+        sync_times: times,
     };
-    NodeStatus { replica, log: Some(log), connections: (7, 8) }
+    let requests = paxosrsm::message::RequestStats {
+        period: Duration::from_secs(9),
+        queries: 1,
+        command_times: times,
+        failed_commands: 2,
+        pending_commands: 3,
+    };
+    NodeStatus { replica, log: Some(log), connections: (7, 8), requests }
 }
 
 #[test]

@@ -130,6 +130,7 @@ fn status() -> NodeStatus {
         live_bytes: 4,
         last_sync_us: 5,
         max_sync_us: 6,
+        sync_times: protocol::Histogram::default(),
     };
     NodeStatus { server, log: Some(log), connections: 7 }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvpaxos::{BackupError, BackupFailed, BackupSummary, Entry, KeyRange, Version};
-use net::{deadline_after, random_nonce};
+use net::{ClientError, Denied, deadline_after, random_nonce};
 use paxosrsm::{Codec, RetryingClient};
 use shardmaster::Gid;
 use tokio::time::Instant;
@@ -25,6 +25,8 @@ pub struct Backup {
     driver: BackupDriver,
     groups: BTreeMap<Gid, RetryingClient>,
     timeout: Duration,
+    /// Set once a group has refused a request for this client's role.
+    denied: Option<Denied>,
 }
 
 impl Client {
@@ -44,6 +46,9 @@ impl Client {
             let mut backup = self.new_backup(limit).await.map_err(Error::widen)?;
             let Err(failure) = backup.take_images().await else { return Ok(backup) };
             backup.end().await;
+            if let Some(denied) = backup.denied {
+                return Err(BackupError::Denied(denied));
+            }
             if attempts == MAX_ATTEMPTS || Instant::now() >= deadline {
                 return Err(failure.into());
             }
@@ -72,7 +77,7 @@ impl Client {
         };
         let groups = gids.iter().map(connect).collect();
         let driver = BackupDriver::new(gids, shards, pause_limit, random_nonce());
-        Ok(Backup { driver, groups, timeout: self.timeout })
+        Ok(Backup { driver, groups, timeout: self.timeout, denied: None })
     }
 }
 
@@ -116,9 +121,17 @@ impl Backup {
         let (mut requests, timeout) = (BTreeMap::from_iter(requests), self.timeout);
         let calls = self.groups.iter_mut().filter_map(|(gid, group)| {
             let request = requests.remove(gid)?;
-            Some(async move { Some((*gid, call(group, request, timeout).await?)) })
+            Some(async move { (*gid, call(group, request, timeout).await) })
         });
-        join_all(Vec::from_iter(calls)).await.into_iter().flatten().collect()
+        let mut replies = BTreeMap::new();
+        for (gid, result) in join_all(Vec::from_iter(calls)).await {
+            match result {
+                Ok(reply) => drop(replies.insert(gid, reply)),
+                Err(ClientError::Denied(denied)) => self.denied = Some(denied),
+                Err(_) => {}
+            }
+        }
+        replies
     }
 }
 
@@ -126,7 +139,7 @@ async fn call(
     group: &mut RetryingClient,
     request: BackupRequest,
     timeout: Duration,
-) -> Option<BackupReply> {
+) -> Result<BackupReply, ClientError> {
     match request {
         BackupRequest::Command(command) => {
             let timeout = match command {
@@ -135,14 +148,17 @@ async fn call(
                 Command::Backup(BackupCommand::End(_)) => FIRST_PAUSE_LIMIT,
                 _ => timeout,
             };
-            let response = group.submit_without_session(command.to_bytes(), timeout).await.ok()?;
-            let Response::Backup(reply) = Response::decode(&response)? else { return None };
-            Some(reply)
+            let response = group.submit_without_session(command.to_bytes(), timeout).await?;
+            match Response::decode(&response) {
+                Some(Response::Backup(reply)) => Ok(reply),
+                _ => Err(ClientError::Malformed),
+            }
         }
         BackupRequest::Query(query) => {
-            let result = group.query(query.to_bytes(), timeout).await.ok()?;
-            let QueryResult::Backup(reply) = QueryResult::decode(&result)? else { return None };
-            Some(reply)
+            match QueryResult::decode(&group.query(query.to_bytes(), timeout).await?) {
+                Some(QueryResult::Backup(reply)) => Ok(reply),
+                _ => Err(ClientError::Malformed),
+            }
         }
     }
 }

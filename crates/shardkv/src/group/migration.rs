@@ -157,6 +157,7 @@ impl Group {
         if chunk.next == TransferCursor::End
             && let Some(owned) = self.owned.get_mut(&shard)
         {
+            self.received_shards.increment();
             owned.phase = Phase::Serving;
             if owned.shard.has_deadlines() {
                 self.now.get_or_insert_default();

@@ -7,7 +7,7 @@ use shardmaster::{ConfigNum, Gid, ShardId};
 use super::{Group, MAX_LISTED, OwnedShard, Phase};
 use crate::{
     Map, ReadResult, StoredValue, TxnId,
-    command::{GroupOverview, IncomingShard, PendingMigrations, QueryResult},
+    command::{GroupOverview, GroupStats, IncomingShard, PendingMigrations, QueryResult},
     transfer::TransferCursor,
     txn::MAX_OPERATIONS,
 };
@@ -33,13 +33,13 @@ impl Group {
             if let Some(blocker) = shard.locks.conflicting_txn(key, false, id) {
                 return QueryResult::Blocked(blocker);
             }
-            let StoredValue { value, version, .. } = shard.get(key);
+            let StoredValue { value, version, deadline } = shard.get(key);
             let size = value.map_or(0, Bytes::len);
             let Some(remaining) = bytes_left.checked_sub(size) else {
                 return QueryResult::TooLarge;
             };
             bytes_left = remaining;
-            found.push(ReadResult { value: value.cloned(), version });
+            found.push(ReadResult { value: value.cloned(), version, deadline });
         }
         QueryResult::Read(found)
     }
@@ -127,6 +127,22 @@ impl Group {
                 .served_shards()
                 .map(|(shard_id, shard)| (shard_id, shard.op_count.total()))
                 .collect(),
+        }
+    }
+
+    pub(crate) fn stats(&self) -> GroupStats {
+        let count = |is_in: fn(&Phase) -> bool| {
+            self.owned.values().filter(|owned| is_in(&owned.phase)).count() as u64
+        };
+        let intents = self.served_shards().flat_map(|(_, shard)| shard.intents.values());
+        GroupStats {
+            keys: self.served_shards().map(|(_, shard)| shard.len() as u64).sum(),
+            serving: count(|phase| matches!(phase, Phase::Serving)),
+            outgoing: count(|phase| matches!(phase, Phase::Outgoing { .. })),
+            incoming: count(|phase| matches!(phase, Phase::Incoming { .. })),
+            frozen: self.retired.values().filter(|copy| !copy.is_dropped).count() as u64,
+            received: self.received_shards.total(),
+            oldest_prepared: intents.map(|intent| intent.start_ts).min(),
         }
     }
 

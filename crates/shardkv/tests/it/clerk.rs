@@ -101,7 +101,7 @@ fn read_needs_no_client_id() {
         attempt.bytes
     );
     assert!(!pending.may_have_applied());
-    let read = vec![ReadResult { value: None, version: Version(0) }; 2];
+    let read = vec![ReadResult { value: None, version: Version(0), deadline: None }; 2];
     let result = AttemptResult::Done(QueryResult::Read(read.clone()).to_bytes(), None);
     assert_eq!(
         clerk.on_result(&mut pending, result),
@@ -227,11 +227,11 @@ fn request_split_by_migration_is_not_reported_as_not_applied() {
     assert_eq!(clerk.on_result(&mut pending, wrong_group(2, 0)), Step::Done(ShardReply::Split));
 }
 
-/// A request may touch at most 64 shards.
+/// A request may touch at most 256 shards.
 #[test]
 fn request_over_too_many_shards_is_too_large() {
     let mut clerk = clerk(ShardMap::initial(Scheme::HashTag, 1000));
-    let keys: Vec<String> = (0..200).map(|number| format!("key/{number}")).collect();
+    let keys: Vec<String> = (0..800).map(|number| format!("key/{number}")).collect();
     let ops: Vec<(&str, Op)> = keys.iter().map(|key| (&key[..], Op::Get)).collect();
     assert_eq!(clerk.exec(body(&ops), StartTimestamp(1)).1, Step::Refused(RefusalReason::TooLarge));
 }

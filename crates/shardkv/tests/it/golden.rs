@@ -44,8 +44,8 @@ fn ops() -> Vec<Op> {
 }
 
 fn read_results() -> Vec<ReadResult> {
-    let present = ReadResult { value: Some(b("v")), version: Version(300) };
-    vec![present, ReadResult { value: None, version: Version(3) }]
+    let present = ReadResult { value: Some(b("v")), version: Version(300), deadline: None };
+    vec![present, ReadResult { value: None, version: Version(3), deadline: None }]
 }
 
 fn op_results() -> Vec<OpResult> {
@@ -272,6 +272,7 @@ fn all_queries() -> Vec<Query> {
         Query::OrphanedTxns(Some((shard, id(300, 5)))),
         Query::PreparedTxns,
         Query::LocalMap,
+        Query::LocalStats,
         Query::Changes(ChangesQuery { range, after, can_wait: true }),
         Query::Backup(BackupQuery::Inventory),
         image(ImageQuery::Prepared(id(300, 5))),
@@ -331,6 +332,15 @@ fn query_results() -> Vec<QueryResult> {
         QueryResult::ClockBehind(start_ts),
         QueryResult::PreparedTxns(vec![pending]),
         QueryResult::Map(Box::default()),
+        QueryResult::Stats(shardkv::GroupStats {
+            keys: 300,
+            serving: 1,
+            outgoing: 2,
+            incoming: 3,
+            frozen: 4,
+            received: 5,
+            oldest_prepared: Some(start_ts),
+        }),
         QueryResult::Changes(changes),
     ];
     results.extend(backup_replies().into_iter().map(QueryResult::Backup));
@@ -398,6 +408,7 @@ fn check_queries(golden: &mut Golden) {
         "query participants" => Query::Participants(_),
         "query orphaned txns" => Query::OrphanedTxns(_),
         "query local map" => Query::LocalMap,
+        "query local stats" => Query::LocalStats,
         "query prepared txns" => Query::PreparedTxns,
         "query changes" => Query::Changes(_),
         "query inventory" => Query::Backup(BackupQuery::Inventory),
@@ -425,6 +436,7 @@ fn check_queries(golden: &mut Golden) {
         "result orphaned txns" => QueryResult::OrphanedTxns(_),
         "result clock behind" => QueryResult::ClockBehind(_),
         "result map" => QueryResult::Map(_),
+        "result stats" => QueryResult::Stats(_),
         "result prepared txns" => QueryResult::PreparedTxns(_),
         "result changes" => QueryResult::Changes(_),
         "result backup inventory" => QueryResult::Backup(BackupReply::Inventory(_)),
@@ -497,8 +509,8 @@ fn group_passes_state_machine_conformance_suite() {
         Command::Migrator(MigratorCommand::FreeDropped { shard, config }),
     ]);
     let mut queries = all_queries();
-    // This query's operation counts are not replicated.
-    queries.retain(|query| *query != Query::PendingMigrations);
+    // The counters in these results are not replicated.
+    queries.retain(|query| !matches!(query, Query::PendingMigrations | Query::LocalStats));
     // The image of a backup is not in snapshots.
     queries.retain(|query| !matches!(query, Query::Backup(BackupQuery::Image(..))));
     queries.extend([

@@ -2,6 +2,8 @@
 //!
 //! A key's first digit is its shard, and `id(1, 2)` is request 2 of client 1.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use kvpaxos::{MAX_KEY, MAX_VALUE};
 use paxosrsm::{ClientId, StateMachine};
@@ -12,6 +14,7 @@ use shardkv::{
     ParticipantCommand, Query, QueryResult, ReadResult, RequestOutcome, Response, Scan, ShardId,
     TxnId, TxnStatus, Version, Vote, WrongGroup,
 };
+use shardmaster::Scheme;
 use testkit::direct::Harness;
 
 use crate::fixture::{
@@ -187,7 +190,7 @@ fn multi_shard_request_is_atomic_and_deduplicated() {
     let response = committed(&[
         OpResult::Written(Version(1)),
         OpResult::Sum(5),
-        OpResult::Read(ReadResult { value: Some(b("x")), version: Version(0) }),
+        OpResult::Read(ReadResult { value: Some(b("x")), version: Version(0), deadline: None }),
         OpResult::Deleted(false),
         OpResult::Sum(7),
         OpResult::Written(Version(1)),
@@ -251,9 +254,12 @@ fn invalid_command_is_refused_and_changes_nothing() {
         assert_eq!(group, before, "case {index}");
     }
     assert!(matches!(group.apply(prepare_with(&[0, 1])), Response::Votes(_)));
-    let mut group = group_with_all_shards(128);
+    let mut harness = Harness::with_scheme(Scheme::HashTag, 512, &[1]);
+    let mut group = harness.groups.remove(&Gid(1)).expect("group 1");
+    let keys = (0..1000).map(|number| b(&number.to_string()));
+    let by_shard = BTreeMap::from_iter(keys.map(|key| (group.map().shard_of(&key), key)));
     let wide = |shards: usize| {
-        let keys = (0..=u8::MAX).take(shards).map(|first| Bytes::from(vec![first]));
+        let keys = by_shard.values().take(shards).cloned();
         MiniTransaction { compares: Vec::new(), ops: keys.map(|key| (key, Op::Delete)).collect() }
     };
     assert_eq!(exec(&mut group, id(1, 1), wide(MAX_PARTICIPANTS + 1)), Response::Refused);
@@ -265,7 +271,7 @@ fn invalid_command_is_refused_and_changes_nothing() {
 fn each_served_shard_votes_once() {
     let mut group = group_with_even_shards();
     let ops = [("0a", Op::Put(b("x"))), ("1a", Op::Put(b("y"))), ("2a", Op::Get)];
-    let absent = ReadResult { value: None, version: Version(0) };
+    let absent = ReadResult { value: None, version: Version(0), deadline: None };
     let expected = votes(&[
         (0, Vote::Yes(vec![OpResult::Written(Version(0))])),
         (1, Vote::WrongGroup),
@@ -309,7 +315,7 @@ fn prepared_transaction_holds_locks_until_decided() {
     }
     // A read lock blocks only writes.
     assert_eq!(value(&group, "0r"), Some(b("r")));
-    let found = ReadResult { value: Some(b("r")), version: Version(1) };
+    let found = ReadResult { value: Some(b("r")), version: Version(1), deadline: None };
     let get = exec(&mut group, id(2, 3), MiniTransaction::single(b("0r"), Op::Get));
     assert_eq!(get, committed(&[OpResult::Read(found)]));
     assert_eq!(exec(&mut group, id(2, 4), append("0r", "!")), Response::Blocked(holder));

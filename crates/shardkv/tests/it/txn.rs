@@ -28,7 +28,7 @@ fn planned(
 }
 
 fn read(value: Option<&'static str>, version: u64) -> OpResult {
-    OpResult::Read(ReadResult { value: value.map(b), version: Version(version) })
+    OpResult::Read(ReadResult { value: value.map(b), version: Version(version), deadline: None })
 }
 
 #[test]

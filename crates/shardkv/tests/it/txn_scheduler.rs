@@ -92,7 +92,7 @@ fn blocked_reads_run_between_decision_and_next_prepare() {
     let reads = [(); 50].map(|()| leader.read(&["0a"]));
     leader.commit(1);
     assert_eq!(leader.0.core().machine().unwrap().prepared(), [id(1, 2)].into());
-    let found = ReadResult { value: Some(b("x")), version: Version(1) };
+    let found = ReadResult { value: Some(b("x")), version: Version(1), deadline: None };
     for read in reads {
         assert_eq!(leader.take_result(read), Some(QueryResult::Read(vec![found.clone()])));
     }
@@ -252,7 +252,11 @@ fn prepared_transaction_gets_its_locks_at_next_sweep_or_conflict() {
 }
 
 fn found(value: &str, version: u64) -> Option<QueryResult> {
-    Some(QueryResult::Read(vec![ReadResult { value: Some(b(value)), version: Version(version) }]))
+    Some(QueryResult::Read(vec![ReadResult {
+        value: Some(b(value)),
+        version: Version(version),
+        deadline: None,
+    }]))
 }
 
 /// A read that overtook the write would return an outdated value, and its commit would fail.

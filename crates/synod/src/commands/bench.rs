@@ -2,11 +2,10 @@
 
 mod workload;
 
-use std::{num::NonZeroU64, path::Path, rc::Rc, sync::Arc, time::Duration};
+use std::{num::NonZeroU64, path::Path, rc::Rc, time::Duration};
 
 use clap::{Args, ValueEnum, builder::FalseyValueParser, value_parser};
 use lockmgr::{LockMode, LockSpec, Name, OwnerOptions, Session};
-use net::TcpNetwork;
 use protocol::Rng;
 use serde_json::{Value, json};
 use testbed::{NodeAddrs, Processes, REPLICAS, Topology, TxnMix, check_failed, cluster, measure};
@@ -17,7 +16,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{ClientFlags, Format, StoreKind, parse_duration, parse_size, value_name},
     local_cluster::{pass_or_fail, supervise},
-    output,
+    output, security,
     store::{Client, Connections, Need, StoreAddr, unsupported_by_pb},
 };
 use workload::{Workload, key, prefix};
@@ -329,7 +328,8 @@ async fn run_workload(
     if flags.addr.is_none() {
         cluster::start(&mut nodes, flags.groups.unwrap_or(DEFAULT_GROUPS), flags.shards).await?;
     }
-    let endpoints = running.map_or_else(|| nodes.endpoints(), |store| NodeAddrs(store.nodes().0));
+    let endpoints =
+        running.clone().map_or_else(|| nodes.endpoints(), |store| NodeAddrs(store.nodes().0));
     let connection_count =
         flags.connections.map_or(flags.clients().div_ceil(CLIENTS_PER_CONNECTION), u32::from);
     let seeds = (0..connection_count.max(1)).map(|number| flags.seed ^ u64::from(number));
@@ -337,7 +337,7 @@ async fn run_workload(
     if flags.workload == WorkloadKind::Lock {
         let mut clients = Vec::new();
         let connect =
-            |seed| lockmgr::Connections::new(Arc::new(TcpNetwork), endpoints.0.clone(), seed);
+            |seed| lockmgr::Connections::new(security::network(), endpoints.0.clone(), seed);
         let connections: Vec<_> = seeds.map(connect).collect();
         for (number, connections) in client_numbers.zip(connections.into_iter().cycle()) {
             let mut rng = Rng::new(flags.seed).fork(number);
@@ -356,8 +356,11 @@ async fn run_workload(
         }
         return measure_with_load(clients, flags, &nodes).await;
     }
-    let connect = |seed| testbed::Connections::new(&nodes.topology, endpoints.clone(), seed);
-    let connections: Vec<_> = seeds.map(connect).map(Connections::from).collect();
+    let connect = |seed| match &running {
+        Some(store) => store.connect(seed),
+        None => Ok(testbed::Connections::new(&nodes.topology, endpoints.clone(), seed).into()),
+    };
+    let connections = seeds.map(connect).collect::<Result<Vec<_>, _>>()?;
     let map = match &connections[0] {
         Connections::Shard(store) => Some(cluster::shard_map(store).await?),
         _ => None,

@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
@@ -29,6 +28,7 @@ use crate::{
     error::{CliError, Exit, placed_by_cluster},
     flags::{ClientFlags, Format},
     output::{self, row},
+    security,
     store::{Need, StoreAddr},
 };
 
@@ -174,7 +174,7 @@ pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliEr
         flags.command.check_under_start()?;
     }
     let master = store_addr.nodes();
-    let store = shardkv::Connections::new(Arc::new(net::TcpNetwork), master.0, seed);
+    let store = shardkv::Connections::new(security::network(), master.0, seed);
     let mut master = Client::new(store.master().clone(), seed);
     master.timeout = flags.client.timeout;
     let mut admin = Admin { store, master, format };

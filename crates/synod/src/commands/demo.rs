@@ -2,11 +2,13 @@
 
 use std::{
     io::IsTerminal,
+    net::{Ipv4Addr, TcpListener},
     time::{Duration, Instant},
 };
 
 use ::cluster::registry::{FIRST_SET, GroupId};
 use clap::{Args, Parser, builder::FalseyValueParser};
+use gateway::{Gateway, users::Users};
 use histcheck::MarkKind;
 use protocol::Gid;
 use shardmaster::Change;
@@ -18,9 +20,11 @@ use viewservice::SERVICE_NODE;
 
 use crate::{
     commands::shell::{self, ShellFlags},
+    endpoints::Endpoints,
     error::CliError,
     flags::{Format, StoreKind, TestbedFlags, parse_duration, value_name},
     local_cluster::{Reporter, new_testbed, supervise},
+    monitor,
 };
 
 /// The number of accounts in the bank workload.
@@ -54,6 +58,7 @@ pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliErro
         let reporter = Reporter::new(&flags.testbed, format)?;
         let mut testbed = new_testbed(flags.store, NODES, &flags.testbed, dir, can_partition)?;
         testbed.nodes.down_after = Some(DOWN_AFTER);
+        let _console = start_console(&testbed)?;
         let workload = testbed.start(ACCOUNTS).await?;
         let connections = testbed.connections.clone();
         let mut demo = Demo { testbed: &mut testbed, pause: flags.pause };
@@ -74,6 +79,23 @@ pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliErro
         Ok(())
     })
     .await
+}
+
+/// Serves a console from this process, which no fault of the demo reaches, and prints its address.
+fn start_console(testbed: &Testbed) -> Result<Gateway, CliError> {
+    let endpoints: Endpoints = testbed.nodes.client_addr().parse().map_err(check_failed)?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let addr = listener.local_addr()?;
+    let gateway = Gateway::start(gateway::Config {
+        redis: None,
+        http: Some(listener),
+        store: None,
+        certificates: None,
+        users: Users::everybody(),
+        monitor: monitor::of_gateway(endpoints.addrs()),
+    })?;
+    testbed.recorder.log(&format!("watch it in a browser: http://{addr}/"));
+    Ok(gateway)
 }
 
 /// Opens `synod shell` on the demo's cluster.

@@ -1,6 +1,6 @@
 //! `synod lock`: holds a lock, or lists the locks.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
@@ -8,7 +8,6 @@ use futures_util::FutureExt;
 use lockmgr::{
     Connections, Error, LockMode, LockSpec, LockView, OwnerOptions, Session, TableView, Token,
 };
-use net::TcpNetwork;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
@@ -17,6 +16,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
     output::{self, row},
+    security,
     store::{Need, StoreAddr},
     supervisor::{Signals, SupervisedCommand, exit_code_for},
 };
@@ -90,7 +90,7 @@ pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliErro
 
 async fn connect(flags: &ClientFlags) -> Result<Connections, CliError> {
     let nodes = StoreAddr::find(flags, Need::Locks).await?.nodes();
-    Ok(Connections::new(Arc::new(TcpNetwork), nodes.0, std::process::id().into()))
+    Ok(Connections::new(security::network(), nodes.0, std::process::id().into()))
 }
 
 fn print_locks(

@@ -5,10 +5,10 @@
 mod changes;
 mod recover;
 
-use std::{str::FromStr, sync::Arc, time::Duration};
+use std::{str::FromStr, time::Duration};
 
 use clap::{Args, Subcommand};
-use net::{Addr, TcpNetwork};
+use net::Addr;
 use paxos::Membership;
 use protocol::{Gid, NodeId};
 use serde_json::json;
@@ -25,7 +25,7 @@ use crate::{
     error::{CliError, Exit, placed_by_cluster},
     flags::{ClientFlags, Format, parse_duration},
     output::{self, row},
-    settings,
+    security, settings,
     store::{self, Connections, Need, StoreAddr},
 };
 
@@ -164,7 +164,7 @@ impl MemberArgs {
         match (contact.kind, self.group) {
             (NodeKind::ShardNode, Some(gid)) => {
                 let seed = std::process::id().into();
-                let store = shardkv::Connections::new(Arc::new(TcpNetwork), [].into(), seed);
+                let store = shardkv::Connections::new(security::network(), [].into(), seed);
                 let group = store.group_at(Gid(gid), contact.nodes.0);
                 cluster::check_group_id(&group).await?;
                 let command = format!("{} --groups {gid} --master ...", settings::SHARD_SERVICE);
@@ -191,7 +191,7 @@ pub(crate) async fn connect(
 ) -> Result<Group, CliError> {
     let seed = std::process::id().into();
     if let StoreAddr::Locks { peers } = store_addr {
-        let (network, nodes) = (Arc::new(TcpNetwork), peers.0.clone());
+        let (network, nodes) = (security::network(), peers.0.clone());
         let locks = paxosrsm::Connections::<lockmgr::LockStateMachine>::new(network, nodes, seed);
         return Ok(Group::new(locks, settings::LOCKS_SERVICE.to_owned(), timeout));
     }

@@ -1,6 +1,6 @@
 //! `synod node`: lists and removes the nodes of a cluster of `synod start`.
 
-use std::{collections::BTreeMap, str::FromStr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, str::FromStr, time::Duration};
 
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
@@ -11,7 +11,7 @@ use cluster::{
     registry::{FIRST_SET, GroupId, Phase},
 };
 use futures_util::future::join_all;
-use net::{Addr, Network, TcpNetwork};
+use net::Addr;
 use protocol::{Gid, NodeId};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -23,6 +23,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
     output::{self, row},
+    security,
 };
 
 const COLUMNS: [&str; 7] = ["NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "KEYS", "BYTES"];
@@ -90,7 +91,7 @@ pub(crate) async fn run(flags: &NodeArgs, format: Format) -> Result<(), CliError
         let hint = "use `synod member`; `synod node` is for a cluster of `synod start`";
         return Err(CliError::usage(format!("{addr}: this is {kind} of `synod serve`: {hint}")));
     }
-    let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+    let network = security::network();
     let mut admin = Admin::connect(&network, &contact.given, timeout).await?;
     match &flags.command {
         NodeCommand::List => list(&admin.overview().await, format).await,
@@ -168,7 +169,7 @@ fn state(view: &Overview, node: NodeId) -> &'static str {
 /// Returns the number of keys of each group that answers.
 async fn count_keys(view: &Overview) -> BTreeMap<Gid, u64> {
     let store =
-        shardkv::Connections::new(Arc::new(TcpNetwork), [].into(), std::process::id().into());
+        shardkv::Connections::new(security::network(), [].into(), std::process::id().into());
     let count = async |&gid: &Gid| {
         let leader = view.leader(GroupId::Shards(gid))?.node;
         let addr = Addr::from(view.registry.nodes.get(&leader)?.address.as_str());

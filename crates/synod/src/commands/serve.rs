@@ -17,7 +17,7 @@ use clap::{
     Args, Subcommand,
     builder::{BoolishValueParser, FalseyValueParser},
 };
-use net::{Addr, IdentityError, Network, RunningNode, TcpNetwork};
+use net::{Addr, IdentityError, RunningNode};
 use paxosrsm::{Config, NetworkConfig, storage::NodeStorage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
 use protocol::{Gid, NodeId};
@@ -29,6 +29,8 @@ use crate::{
     data_dir::DataDir,
     error::{CliError, Exit},
     flags::{Format, format_size, parse_size},
+    gateway::{self, MonitorFlags},
+    monitor, security,
     settings::{self, Settings},
     signals::Signals,
 };
@@ -62,10 +64,13 @@ pub(crate) enum Layer {
     /// Run a replica of a lock service.
     #[command(after_help = LOCKS_HELP)]
     Lockmgr(LocksFlags),
+    /// Serve the keys of a cluster over Redis and HTTP, without being one of its nodes.
+    #[command(after_help = gateway::HELP)]
+    Gateway(gateway::ServeFlags),
 }
 
 /// The flags that all node roles share.
-#[derive(Args)]
+#[derive(Args, Default)]
 pub struct NodeFlags {
     /// Use this data directory, created by --bootstrap. After the first start,
     /// the directory supplies the id, the addresses and the size limits.
@@ -74,6 +79,9 @@ pub struct NodeFlags {
     /// Create the data directory first. Fails if it already holds a node.
     #[arg(long, env = "SYNOD_BOOTSTRAP", value_parser = FalseyValueParser::new())]
     pub bootstrap: bool,
+    /// The HTTP port.
+    #[command(flatten)]
+    pub monitor: MonitorFlags,
 }
 
 /// The flags of a role that is replicated by one Paxos group.
@@ -186,6 +194,7 @@ pub(crate) async fn run(layer: &Layer, format: Format) -> Result<(), CliError> {
         Layer::Viewservice(flags) => run_view(flags, format).await,
         Layer::Pbservice(flags) => run_pb(flags, format).await,
         Layer::Lockmgr(flags) => run_locks(flags, format).await,
+        Layer::Gateway(flags) => gateway::serve(flags, format).await,
     }
 }
 
@@ -270,6 +279,7 @@ impl NodeFlags {
         let Role { id, service, listen, groups, settings } = role;
         let missing = || CliError::usage("--data is missing: pass the node's data directory");
         let data = self.data.as_deref().ok_or_else(missing)?;
+        security::check_listen(listen)?;
         let mut dir = if self.bootstrap { DataDir::create(data) } else { DataDir::open(data) }?;
         settings::noted_flags(data, service)?;
         // A wrong directory is reported below, in preference to a busy port.
@@ -279,7 +289,8 @@ impl NodeFlags {
         };
         if is_right_dir {
             // The port is closed again: during a long recovery, clients should try another node.
-            drop(TcpNetwork.listen(listen).await.map_err(wal::OpenError::listen(listen))?);
+            drop(security::network().listen(listen).await.map_err(wal::OpenError::listen(listen))?);
+            drop(self.monitor.bind()?);
         }
         if self.bootstrap {
             dir.init(id)?;
@@ -309,6 +320,9 @@ impl NodeFlags {
         format: Format,
     ) -> Result<io::Result<()>, CliError> {
         let signals = Signals::install(Some(id))?;
+        let (addr, data) = (gateway::local_addr(server.addr.as_str()), self.data.clone());
+        let monitor = monitor::of_node(addr, &data.unwrap_or_default());
+        let _gateway = self.monitor.bind()?.start(None, monitor)?;
         signals.announce(server.addr.as_str(), format)?;
         Ok(tokio::select! {
             result = server.wait() => result.inspect(|()| eprintln!("{}", wal::OpenError::Removed)),
@@ -364,11 +378,7 @@ impl MemberFlags {
     fn network_config(&self, seed: u64) -> NetworkConfig {
         let (me, addrs) = (NodeId(self.id), self.peers.0.clone());
         let listen = self.listen.clone().map(|listen| listen.0);
-        NetworkConfig {
-            listen,
-            seed,
-            ..NetworkConfig::new(&(Arc::new(TcpNetwork) as _), me, addrs)
-        }
+        NetworkConfig { listen, seed, ..NetworkConfig::new(&security::network(), me, addrs) }
     }
 
     /// Returns the role of a replica with one log stream. `settings` are the service's own flags.
@@ -493,7 +503,7 @@ async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {
     let role = Role::single(me, settings::VIEW_SERVICE, &addr, settings);
     let (node, mut storages) = flags.node.open(role).await?;
     let storage = storages.remove(0);
-    let options = viewservice::NodeOptions { network: Arc::new(TcpNetwork), me, addr, storage };
+    let options = viewservice::NodeOptions { network: security::network(), me, addr, storage };
     let server = viewservice::server::open(options).await?;
     node.run(server.with_handle(()), format).await
 }
@@ -522,6 +532,7 @@ async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
     } else if node.data.is_some() || node.bootstrap {
         return Err(CliError::usage("--data and --bootstrap need --durable"));
     } else {
+        security::check_listen(&flags.listen.0)?;
         eprintln!("server {} keeps its data in memory only", id.0);
         let seed = u64::from(std::process::id()) << 16 | u64::from(id.0);
         (None, NodeStorage::in_memory(seed))
@@ -529,8 +540,7 @@ async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
     let advertise = flags.advertise.as_ref().map_or(String::new(), |addr| addr.0.to_string());
     let addr = flags.listen.0.clone();
     let view_addr = flags.view.0.clone();
-    let options =
-        pbservice::NodeOptions { network: Arc::new(TcpNetwork), addr, view_addr, storage };
+    let options = pbservice::NodeOptions { network: security::network(), addr, view_addr, storage };
     let server = pbservice::server::open(pbservice::Config::new(id, advertise), options).await?;
     let report = report_role_changes(flags, server.handle.clone());
     let run = async {
@@ -548,7 +558,7 @@ async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
 /// Prints a line whenever a primary/backup server changes its role or view.
 async fn report_role_changes(flags: &PbFlags, handle: ReplicaHandle) -> Infallible {
     let seed = 1;
-    let connections = Connections::new(Arc::new(TcpNetwork), flags.view.0.clone(), seed);
+    let connections = Connections::new(security::network(), flags.view.0.clone(), seed);
     let start = Instant::now();
     let mut last_text = String::new();
     loop {
@@ -599,6 +609,8 @@ Examples:
   synod serve kvpaxos --config node-1.toml
   synod serve kvpaxos --id 4 --data data/4 --bootstrap --join \\
       --peers 4=127.0.0.1:7004,1=127.0.0.1:7001
+
+A node that other machines can reach needs --certs (see `synod cert`), or --insecure.
 
 A new group serves once all its nodes have been up together. From then on a majority is enough.
 A node that joins waits for `synod member add` or `replace`. A removed node exits with 0.

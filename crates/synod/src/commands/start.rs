@@ -2,7 +2,6 @@
 
 use std::{
     convert::Infallible,
-    net::SocketAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -17,6 +16,8 @@ use crate::{
     data_dir,
     error::{CliError, Exit},
     flags::{Format, parse_duration, parse_size},
+    gateway::{self, GatewayFlags, local_addr},
+    monitor, security,
     signals::Signals,
 };
 
@@ -64,6 +65,8 @@ pub(crate) struct StartFlags {
     #[arg(long, env = "SYNOD_SNAPSHOT_SIZE", default_value = "64MiB")]
     #[arg(value_name = "SIZE", value_parser = parse_size)]
     snapshot_size: u64,
+    #[command(flatten)]
+    gateway: GatewayFlags,
 }
 
 /// Runs a node until it fails, is removed, or receives a signal.
@@ -79,40 +82,43 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
         leader_lease: flags.leader_lease,
         quota_bytes: flags.quota,
         snapshot_bytes: flags.snapshot_size,
+        network: security::network(),
         ..Config::new(&flags.data)
     };
     let others = Vec::from_iter(config.join.iter().chain(&config.advertise));
     check_reachable(&config.listen, &others, "use --listen 0.0.0.0:PORT")?;
+    security::check_listen(&config.listen)?;
     data_dir::check_creatable(&flags.data)?;
+    let ports = flags.gateway.bind(&config.listen)?;
     let signals = Signals::install(None)?;
     let explain = |error| node_error(error, &flags.data);
     let mut node = Node::start(config).await.map_err(explain)?;
+    let addr = local_addr(node.addr());
+    let monitor = monitor::of_node_with_quota(addr.clone(), &flags.data, Some(flags.quota));
+    let gateway = ports.start(Some(addr.as_str()), monitor)?;
     signals.announce(node.addr(), format)?;
-    let ready = report_ready(local_addr(node.addr()));
+    let ready = report_ready(addr);
     tokio::select! {
         result = node.wait() => result.map_err(explain).and(Err(removed(&flags.data))),
-        () = signals.wait() => node.shutdown().await.map_err(explain),
+        () = signals.wait() => {
+            gateway::stop(gateway).await;
+            node.shutdown().await.map_err(explain)
+        }
         never = ready => match never {},
-    }
-}
-
-/// Returns the address at which a client on this machine reaches a node that is bound to `bound`.
-fn local_addr(bound: &str) -> Addr {
-    match bound.parse::<SocketAddr>() {
-        Ok(addr) if addr.ip().is_unspecified() => format!("127.0.0.1:{}", addr.port()).into(),
-        _ => bound.into(),
     }
 }
 
 /// Says what to try next, once a read through `addr` has succeeded.
 async fn report_ready(addr: Addr) -> Infallible {
-    let read = async || Client::connect(addr.as_str()).await?.get("").await;
+    let read =
+        async || Client::connect_over(security::network(), addr.as_str()).await?.get("").await;
     while read().await.is_err() {
         tokio::time::sleep(READY_INTERVAL).await;
     }
     let flag =
         if addr.as_str() == DEFAULT_ADDR { String::new() } else { format!(" --addr {addr}") };
-    eprintln!("the store is ready: try `synod put greeting hello{flag}`");
+    let certs = security::certificates().map_or("", |_| " --certs DIR");
+    eprintln!("the store is ready: try `synod put greeting hello{flag}{certs}`");
     std::future::pending().await
 }
 
@@ -147,14 +153,19 @@ pub(crate) fn node_error(error: NodeError, data: &Path) -> CliError {
 pub(crate) const HELP: &str = "\
 Examples:
   synod start                  one node on this machine
-  synod start --listen db1:7001 --join db1:7001,db2:7001,db3:7001
+  synod start --listen db1:7001 --join db1:7001,db2:7001,db3:7001 --certs certs
                                on each of three machines, in any order
-  synod start --listen db4:7001 --join db1:7001
+  synod start --listen db4:7001 --join db1:7001 --certs certs
                                a fourth, at any later time
   synod start --listen 127.0.0.1:7002 --data data-2 --join 127.0.0.1:7001
                                a second node on this machine
 
+A node that other machines can reach needs --certs (see `synod cert`), or --insecure.
+
 The same line is right for the first start, for every restart, and after the loss of the disk.
+
+Each node also serves Redis on port 6379 and HTTP on port 8080 of the host in --listen. Both move with
+its port: a node on 7002 has 6380 and 8081.
 
 Every three nodes hold one group of shards. The others are spares, which replace a node that stays
 down. `synod node list` shows them.

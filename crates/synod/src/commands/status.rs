@@ -7,7 +7,6 @@ mod whole_store;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
-    sync::Arc,
     time::Duration,
 };
 
@@ -18,8 +17,8 @@ use health::{GroupStatus, Health, HealthLevel, ShardCounts};
 use net::CallError;
 use paxosrsm::{Codec, RetryingClient, consensus::Role, message::NodeStatus};
 use protocol::{Gid, NodeId};
-use report::Report;
-pub(crate) use report::add_health;
+use report::ShardView;
+pub(crate) use report::{Report, add_health};
 use shardkv::ShardId;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -27,6 +26,7 @@ use crate::{
     endpoints::NodeKind,
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
+    security,
     store::{Connections, Need, StoreAddr},
 };
 
@@ -68,19 +68,23 @@ pub(crate) struct StatusFlags {
 pub(crate) async fn run(flags: &StatusFlags, format: Format) -> Result<(), CliError> {
     let start = Instant::now();
     loop {
-        let report = match inspect(&flags.client).await {
-            Ok(report) => report,
-            Err(error) if error.exit == Exit::Usage => return Err(error),
-            Err(error) => {
-                let reason = error.message.trim_start_matches("not applied: ").to_owned();
-                Report::new(Health(HealthLevel::NotServing, reason))
-            }
-        };
+        let report = report(&flags.client).await?;
         if (report.health.is_serving() && !report.is_changing) || start.elapsed() >= flags.wait {
             return report.print(format, flags.verbose);
         }
         sleep(WAIT_INTERVAL).await;
     }
+}
+
+/// Inspects the service once. Fails only if the address cannot lead to a verdict.
+pub(crate) async fn report(flags: &ClientFlags) -> Result<Report, CliError> {
+    inspect(flags).await.or_else(|error| match error.exit {
+        Exit::Usage => Err(error),
+        _ => {
+            let reason = error.message.trim_start_matches("not applied: ").to_owned();
+            Ok(Report::new(Health(HealthLevel::NotServing, reason)))
+        }
+    })
 }
 
 /// Asks all nodes of the service at `--addr` for their status.
@@ -93,7 +97,7 @@ async fn inspect(flags: &ClientFlags) -> Result<Report, CliError> {
     }
     let store_addr = &StoreAddr::resolve(contact, Need::Any, time_limit).await?;
     if let StoreAddr::Locks { peers } = store_addr {
-        let (network, nodes) = (Arc::new(net::TcpNetwork), peers.0.clone());
+        let (network, nodes) = (security::network(), peers.0.clone());
         let group = paxosrsm::Connections::<lockmgr::LockStateMachine>::new(network, nodes, SEED);
         return Ok(inspect_single_group(store_addr, group, lock_query(), time_limit).await);
     }
@@ -103,8 +107,9 @@ async fn inspect(flags: &ClientFlags) -> Result<Report, CliError> {
             inspect_single_group(store_addr, store, query, time_limit).await
         }
         Connections::Shard(store) => {
-            let (groups, counts) = inspect_sharded(&store, time_limit).await;
+            let (groups, counts, shards) = inspect_sharded(&store, time_limit).await;
             let mut report = Report::new(health::of_sharded(&groups, counts));
+            report.add_shards(&shards);
             groups.iter().for_each(|group| report.add_group(Some(&label(group.gid)), group));
             report
         }
@@ -120,13 +125,13 @@ fn lock_query() -> Bytes {
 }
 
 /// Returns the cell GROUP for a group of a sharded store.
-fn label(gid: Gid) -> String {
+pub(crate) fn label(gid: Gid) -> String {
     if gid.is_some() { gid.0.to_string() } else { "shardmaster".to_owned() }
 }
 
 /// Inspects a service that consists of one group at `addrs`. `query` is the read that tests it.
 async fn inspect_single_group<M>(
-    addrs: &dyn Display,
+    addrs: &StoreAddr,
     connections: paxosrsm::Connections<M>,
     query: Bytes,
     time_limit: Duration,
@@ -221,9 +226,9 @@ pub(crate) async fn survey(
 async fn inspect_sharded(
     store: &shardkv::Connections,
     time_limit: Duration,
-) -> (Vec<GroupStatus>, ShardCounts) {
+) -> (Vec<GroupStatus>, ShardCounts, ShardView) {
     let mut served = BTreeSet::new();
-    let (mut groups, mut counts) = inspect_groups(store, &mut served, time_limit).await;
+    let (mut groups, mut counts, mut shards) = inspect_groups(store, &mut served, time_limit).await;
     let deadline = Instant::now() + time_limit.min(HANDOVER_TIMEOUT);
     while counts.unserved > 0 && health::of_sharded(&groups, counts).is_serving() {
         if Instant::now() >= deadline {
@@ -231,9 +236,9 @@ async fn inspect_sharded(
             break;
         }
         sleep(WAIT_INTERVAL).await;
-        (groups, counts) = inspect_groups(store, &mut served, time_limit).await;
+        (groups, counts, shards) = inspect_groups(store, &mut served, time_limit).await;
     }
-    (groups, counts)
+    (groups, counts, shards)
 }
 
 /// Inspects the shardmaster and each group once, and adds the shards that they serve to `served`.
@@ -241,7 +246,7 @@ async fn inspect_groups(
     store: &shardkv::Connections,
     served: &mut BTreeSet<ShardId>,
     time_limit: Duration,
-) -> (Vec<GroupStatus>, ShardCounts) {
+) -> (Vec<GroupStatus>, ShardCounts, ShardView) {
     let query = shardmaster::Query::Overview.to_bytes();
     let (master, result) =
         inspect_group(Gid::NONE, store.master().clone(), query, time_limit).await;
@@ -254,8 +259,11 @@ async fn inspect_groups(
         None => shardmaster::Client::new(store.master().clone(), SEED).newest_known_map().await,
     };
     let mut groups = vec![master];
-    let mut counts = ShardCounts::default();
+    let (mut counts, mut shards) = (ShardCounts::default(), ShardView::default());
     if let Some(map) = &map {
+        shards.owners = map.assignments.iter().map(|assignment| assignment.gid).collect();
+        shards.moving = overview.iter().flat_map(moving_shards).collect();
+        counts.moving = overview.is_some().then_some(shards.moving.len());
         let draining = overview.iter().flat_map(|overview| overview.draining_groups());
         let query = shardkv::Query::Overview.to_bytes();
         let inspect = |gid| inspect_group(gid, store.group(gid, map), query.clone(), time_limit);
@@ -272,6 +280,10 @@ async fn inspect_groups(
                     counts.without_space +=
                         map.shards_of(gid).filter(|shard| !serving.contains(shard)).count();
                 }
+                shards.keys.insert(gid, own.serving.iter().map(|(_, keys)| keys).sum());
+                shards
+                    .moving
+                    .retain(|shard, _| map.owner(*shard) != gid || !serving.contains(shard));
                 served.extend(serving);
                 // The group once reported its join as installed, but no longer knows of the join.
                 if let (Some(overview), Some(info)) = (&overview, map.groups.get(&gid))
@@ -284,15 +296,16 @@ async fn inspect_groups(
         }
         counts.unassigned = map.shards_of(Gid::NONE).count();
         counts.unserved = map.shards().filter(|(shard, _)| !served.contains(shard)).count();
-        counts.moving = overview.map(|overview| count_moving(&overview));
     }
-    (groups, counts)
+    (groups, counts, shards)
 }
 
-/// Counts the shards whose new owner has not installed the configuration that assigned them.
-fn count_moving(shardmaster::Overview { map, installed, .. }: &shardmaster::Overview) -> usize {
-    let moved = map.assignments.iter().filter(|assignment| assignment.previous_owner.is_some());
-    moved.filter(|assignment| installed.get(&assignment.gid) < Some(&assignment.since)).count()
+/// Returns the shards whose new owner has not installed the configuration that assigned them, each
+/// with its previous owner.
+fn moving_shards(overview: &shardmaster::Overview) -> Vec<(ShardId, Gid)> {
+    let moved = overview.map.shards().filter(|(_, it)| it.previous_owner.is_some());
+    let moving = moved.filter(|(_, it)| overview.installed.get(&it.gid) < Some(&it.since));
+    moving.map(|(shard, it)| (shard, it.previous_owner)).collect()
 }
 
 /// Inspects a primary/backup store. Fails if its view service does not reply.

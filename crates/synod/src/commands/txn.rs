@@ -141,7 +141,7 @@ async fn run_if_else(
             Op::Token(token) => txn.put_fencing_token(key.clone(), *token),
             Op::Get => {
                 let value = txn.get(key.clone()).await?;
-                result = OpResult::Read(ReadResult { value, version: kvpaxos::Version(0) });
+                result = OpResult::Read(ReadResult { value, ..ReadResult::default() });
             }
             Op::Delete => {
                 result = OpResult::Deleted(txn.get(key.clone()).await?.is_some());

@@ -14,9 +14,12 @@ use serde_json::Value;
 use synod::Client;
 use testbed::{Partition, Processes, REPLICAS, Recorder, Workload, cluster};
 
-use crate::harness::{
-    BackgroundProcess, EXIT_ENVIRONMENT, SYNOD, assert_fails, assert_ok, exit_code, stderr, stdout,
-    tempdir, wait_until,
+use crate::{
+    harness::{
+        BackgroundProcess, EXIT_ENVIRONMENT, SYNOD, assert_fails, assert_ok, exit_code, stderr,
+        stdout, tempdir, wait_until,
+    },
+    monitoring::get,
 };
 
 #[path = "../../examples/quickstart.rs"]
@@ -153,6 +156,11 @@ fn timing_shard_moves_and_node_leaves_at_prompt_of_sharded_demo() {
     for text in steps.into_iter().chain(["took over", "synod> "]) {
         demo.wait_for_output(text);
     }
+    let output = demo.output();
+    let console = output.split_once("http://").and_then(|(_, rest)| rest.split_once('/'));
+    wait_until("the console has outlasted the faults", || {
+        get(console.expect("an address").0, "/v1/status").1.contains("healthy: 6 of 6")
+    });
     let moves = [2, 1].map(|gid| format!("cluster move --shard 0 --group {gid} --wait"));
     for line in moves.iter().map(String::as_str).chain(["node remove 5", "node list"]) {
         demo.send_input(&format!("{line}\r"));

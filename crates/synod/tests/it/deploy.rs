@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::harness::{BackgroundProcess, command, signal, tempdir};
+use crate::harness::{BackgroundProcess, assert_ok, command, signal, tempdir};
 
 const FILES: [&str; 4] = [
     include_str!("../../../../docs/deploy/synod.service"),
@@ -12,11 +12,12 @@ const FILES: [&str; 4] = [
 ];
 
 /// What the files name, and what the test uses instead: a free port, and hosts that do not exist.
-const REPLACEMENTS: [(&str, &str); 6] = [
+const REPLACEMENTS: [(&str, &str); 7] = [
     ("0.0.0.0:7001", "0.0.0.0:0"),
     ("127.0.0.1:7001", "127.0.0.1:1"),
     (":7001", ".invalid:1"),
     ("/var/lib/synod", "data"),
+    ("/etc/synod", "certs"),
     ("$(POD)", "synod-0"),
     ("$(NAMESPACE)", "default"),
 ];
@@ -36,7 +37,12 @@ fn each_command_line_starts_a_node_that_stops_on_sigterm() {
         let flags = start_flags(file);
         assert!(flags.contains("--listen=0.0.0.0:7001") && flags.contains("--data="), "{file}");
         let flags = REPLACEMENTS.iter().fold(flags, |flags, (from, to)| flags.replace(from, to));
+        assert!(flags.contains("--certs=certs") && flags.contains("--users=certs/"), "{file}");
         let dir = tempdir();
+        for line in ["cert create-ca", "cert create-node db1", "user add a --role read"] {
+            let variables = [("SYNOD_CERTS", "certs"), ("SYNOD_USERS", "certs/users.toml")];
+            assert_ok(&command(line).envs(variables).current_dir(&dir).output().unwrap());
+        }
         let mut node =
             BackgroundProcess::start(command(&format!("start {flags}")).current_dir(&dir));
         node.wait_for_output("is listening on");

@@ -50,8 +50,9 @@ fn every_flag_has_matching_environment_variable() {
             let is_command_line_only = match long {
                 "help" | "version" | "base64" | "to" | "yes" | "lost" => true,
                 "ttl" | "never" => true,
+                "admin" | "role" | "scripts" => true,
                 "force" => path.ends_with("restore"),
-                "prefix" => path.ends_with("delete"),
+                "prefix" => path.ends_with("delete") || path.ends_with("user add"),
                 "wait" => !path.ends_with("lock with"),
                 _ => false,
             };

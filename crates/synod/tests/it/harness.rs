@@ -59,6 +59,8 @@ pub(crate) fn program(name: &str) -> Command {
         // Other tests can keep a node from running for seconds.
         command.env("SYNOD_MAX_OUTAGE", "20s");
     }
+    // The default ports follow --listen, and could be those that another test has reserved.
+    command.env("SYNOD_REDIS", "off").env("SYNOD_HTTP", "off");
     command.env("SYNOD_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
     command.env("TMPDIR", scratch_dir()).env("SYNOD_HISTORY_FILE", "/dev/null");
     command

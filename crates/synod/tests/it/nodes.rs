@@ -213,7 +213,7 @@ async fn run_node_with_faulty_shutdown(hangs: bool) {
     }));
     let server =
         net::RunningNode { handle: (), addr: net::Addr::any(), counters: Arc::default(), tasks };
-    let node = NodeFlags { data: Some("data/1".into()), bootstrap: false };
+    let node = NodeFlags { data: Some("data/1".into()), ..NodeFlags::default() };
     let error = node.run_until_signal(1, server, Format::Plain).await.unwrap_err();
     error.report();
     std::process::exit(error.exit as i32);

@@ -265,8 +265,8 @@ fn wrong_flags_name_the_fix_and_leave_no_directory() {
     let (own, taken) = (host.addr(1), TcpListener::bind("127.0.0.1:0").unwrap());
     fs::write(host.path("file"), "").unwrap();
     for (flags, exit, pointer) in [
-        ("0.0.0.0:0".to_owned(), EXIT_USAGE, "--single-node"),
-        ("0.0.0.0:0 --single-node".to_owned(), EXIT_USAGE, "add --advertise"),
+        ("0.0.0.0:0 --insecure".to_owned(), EXIT_USAGE, "--single-node"),
+        ("0.0.0.0:0 --insecure --single-node".to_owned(), EXIT_USAGE, "add --advertise"),
         ("localhost:0 --join 192.0.2.1:7001".to_owned(), EXIT_USAGE, "--listen 0.0.0.0"),
         (format!("{own} --advertise 192.0.2.1:7001"), EXIT_USAGE, "--listen 0.0.0.0"),
         (format!("{own} --single-node --join {own}"), EXIT_USAGE, "omit it or --join"),

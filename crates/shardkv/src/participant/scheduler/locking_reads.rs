@@ -102,9 +102,9 @@ impl TxnScheduler {
         let [key] = &keys[..] else { return None };
         let intent = group.shard_for_key(key)?.intents.get(&blocker)?;
         match intent.writes.iter().find(|(written, _)| written == key)? {
-            (_, Write::Set(value, _)) if value.len() <= MAX_PASSED_VALUE_BYTES => {
-                let read = ReadResult { value: Some(value.clone()), version: Version(0) };
-                Some(QueryResult::Read(vec![read]))
+            (_, Write::Set(value, deadline)) if value.len() <= MAX_PASSED_VALUE_BYTES => {
+                let (value, deadline) = (Some(value.clone()), *deadline);
+                Some(QueryResult::Read(vec![ReadResult { value, version: Version(0), deadline }]))
             }
             _ => None,
         }

@@ -50,6 +50,8 @@ struct LeaderView {
 enum Obstacle {
     /// The leader has refused it.
     Refused(ChangeError),
+    /// The operator's certificate does not allow it.
+    Denied(net::Denied),
     /// The request has not reached a leader.
     NoLeader,
     /// The request may have been applied.
@@ -357,6 +359,7 @@ impl Group {
             Ok(Err(RequestError::Refused(error))) => Err(Obstacle::Refused(error)),
             Ok(Err(RequestError::OutcomeUnknown)) => Err(Obstacle::NoReply),
             Ok(Err(_)) | Err(CallError::NotConnected(_)) => Err(Obstacle::NoLeader),
+            Err(CallError::Denied(denied)) => Err(Obstacle::Denied(denied)),
             Err(_) => Err(Obstacle::NoReply),
         }
     }
@@ -370,13 +373,14 @@ impl Obstacle {
     /// Returns whether a retry can succeed. A new leader has not heard from all its voters yet.
     fn can_pass(&self) -> bool {
         use ChangeError::{Lagging, NoMajority, Outdated, Pending};
-        let Self::Refused(error) = self else { return true };
+        let Self::Refused(error) = self else { return !matches!(self, Self::Denied(_)) };
         matches!(error, Lagging { .. } | NoMajority { .. } | Outdated { .. } | Pending)
     }
 
     fn into_error(self) -> CliError {
         match self {
             Self::Refused(error) => refusal(error),
+            Self::Denied(_) => CliError::new(Exit::Refused, format!("not applied: {self}")),
             Self::CatchingUp(_) => {
                 let hint = "see `synod member list` and its log, or allow a longer --wait";
                 CliError::new(Exit::Unknown, format!("{self}: {hint}"))
@@ -392,6 +396,7 @@ impl std::fmt::Display for Obstacle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Refused(error) => error.fmt(f),
+            Self::Denied(denied) => denied.fmt(f),
             Self::NoLeader => f.write_str("the leader does not take the change"),
             Self::NoReply => f.write_str("the leader has not confirmed the change"),
             Self::CatchingUp(Some(slots)) => write!(f, "the new node is {slots} slots behind"),

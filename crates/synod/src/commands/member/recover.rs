@@ -20,7 +20,7 @@ use cluster::registry::GroupId;
 use futures_util::future::join_all;
 use lockmgr::LockStateMachine;
 use net::{
-    Addr, Identity, TcpNetwork,
+    Addr, Identity,
     handshake::{INFO_SERVICE, fetch_info},
 };
 use paxos::{
@@ -40,7 +40,7 @@ use crate::{
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::Format,
-    output, settings,
+    output, security, settings,
 };
 
 /// The number of versions that a recovered store skips: four months of 100,000 writes a second.
@@ -293,16 +293,21 @@ impl<M: StateMachine> Survivor<M> {
         let members = self.membership.members().map(|(node, member)| (node, &member.address));
         let noted = self.addresses.iter().map(|(node, (address, _))| (*node, address));
         let others = members.chain(noted).filter(|(node, _)| *node != self.node);
-        let is_up = async |(node, address): (NodeId, &String)| {
+        let check_is_down = async |(node, address): (NodeId, &String)| {
             let addr = Addr::from(address.as_str());
             let hello = Identity::client().hello(INFO_SERVICE);
-            let info = fetch_info(&TcpNetwork, &addr, &hello, PROBE_TIMEOUT).await.ok()?;
-            (info.node == node && info.cluster == self.storage.cluster.id()).then_some(node)
+            match fetch_info(&*security::network(), &addr, &hello, PROBE_TIMEOUT).await {
+                Ok(info) if info.node == node && info.cluster == self.storage.cluster.id() => {
+                    Err(node_is_up(node))
+                }
+                Err(error) if error.is_denied() => {
+                    let message = format!("not applied: a member may be up at {addr}: {error}");
+                    Err(CliError::new(Exit::Environment, message))
+                }
+                _ => Ok(()),
+            }
         };
-        match join_all(others.map(is_up)).await.into_iter().flatten().next() {
-            Some(node) => Err(node_is_up(node)),
-            None => Ok(()),
-        }
+        join_all(others.map(check_is_down)).await.into_iter().collect()
     }
 
     /// Saves the state in place of the whole log. The membership goes first, so that the old group

@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, io};
 
 use paxosrsm::{consensus::Status, message::NodeStatus};
-use protocol::NodeId;
+use protocol::{Gid, NodeId};
 use serde_json::{Value, json};
+use shardkv::ShardId;
 
 use super::{
     Replies,
@@ -32,8 +33,19 @@ const GROUP_COLUMNS: Columns = ["GROUP NODE ROLE STATE BEHIND CONTACT ADDRESS", 
 const PB_COLUMNS: Columns =
     ["NODE ROLE VIEW KEYS BYTES LAST-PING ADDRESS", "INCARNATION SESSIONS LAST ACKED SYNCS"];
 
+/// Where the shards of a store are.
+#[derive(Default)]
+pub(super) struct ShardView {
+    /// The owner of each shard in the latest configuration.
+    pub(super) owners: Vec<Gid>,
+    /// The previous owner of each shard that its new owner does not serve yet.
+    pub(super) moving: BTreeMap<ShardId, Gid>,
+    /// The number of keys in each group that has answered.
+    pub(super) keys: BTreeMap<Gid, u64>,
+}
+
 /// The result of inspecting a store once.
-pub(super) struct Report {
+pub(crate) struct Report {
     pub(super) health: Health,
     /// Sentences that explain the verdict, each for a line of its own.
     pub(super) findings: Vec<String>,
@@ -87,6 +99,16 @@ impl Report {
             cells.extend(reply.iter().flat_map(verbose_cells));
             self.rows.push((object, cells));
         }
+    }
+
+    /// Adds the places of the shards, which only JSON shows.
+    pub(super) fn add_shards(&mut self, ShardView { owners, moving, keys }: &ShardView) {
+        self.details["shards"] = json!({"owners": owners, "moving_from": moving, "keys": keys});
+    }
+
+    /// Adds the nodes of `synod start` that the verdict counts as down, which only JSON lists.
+    pub(super) fn add_down(&mut self, nodes: Vec<&NodeId>) {
+        self.details["down"] = json!(nodes);
     }
 
     /// Adds a row for a node of `synod start` that runs no replica.
@@ -147,7 +169,7 @@ impl Report {
     /// that could not be printed.
     pub(super) fn print(&self, format: Format, is_verbose: bool) -> Result<(), CliError> {
         let printed = match format {
-            Format::Json => self.print_json(),
+            Format::Json => self.to_json().iter().try_for_each(output::print_json),
             _ => self.print_text(format, is_verbose),
         };
         match printed {
@@ -161,13 +183,13 @@ impl Report {
         [&[self.health.to_string()], &self.findings[..]].concat().join("; ")
     }
 
-    fn print_json(&self) -> Result<(), CliError> {
+    /// Returns an object for each row, and then one for the verdict.
+    pub(crate) fn to_json(&self) -> Vec<Value> {
         let mut details = self.details.clone();
         details["healthy"] = json!(self.health.0 == HealthLevel::Healthy);
         details["state"] = json!(self.health.0.name());
         details["summary"] = json!(self.summary());
-        let objects = self.rows.iter().map(|(object, _)| object);
-        objects.chain([&details]).try_for_each(output::print_json)
+        self.rows.iter().map(|(object, _)| object.clone()).chain([details]).collect()
     }
 
     fn print_text(&self, format: Format, is_verbose: bool) -> Result<(), CliError> {

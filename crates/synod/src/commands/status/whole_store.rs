@@ -2,17 +2,17 @@
 //!
 //! The advice differs from that for a single layer, because such a cluster repairs itself.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use cluster::{
     Admin,
     overview::{Contact, MAX_SILENCE, Overview},
     planner::{self, Severity},
-    registry::{FIRST_SET, GroupId, Registry},
+    registry::{FIRST_SET, GroupId, Phase, Registry},
 };
 use futures_util::future::join_all;
-use net::{Addr, Network, TcpNetwork};
+use net::Addr;
 use paxosrsm::{Codec, client_service::RequestValidator};
 use protocol::{Gid, NodeId};
 
@@ -22,17 +22,17 @@ use super::{
     inspect_group, inspect_sharded, label, lock_query,
     report::Report,
 };
-use crate::error::CliError;
+use crate::{error::CliError, security};
 
 type Groups = BTreeMap<GroupId, GroupStatus>;
 
 /// Inspects each group of the cluster, and judges them together with the planner's findings.
 pub(super) async fn inspect(addrs: &[Addr], time_limit: Duration) -> Result<Report, CliError> {
-    let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+    let network = security::network();
     let mut view = Admin::connect(&network, addrs, time_limit).await?.overview().await;
     let registry = &view.registry;
     let store = shardkv::Connections::new(network, addrs_of(registry, FIRST_SET), SEED);
-    let ((sharded, counts), registry_group, locks) = tokio::join!(
+    let ((sharded, counts, shards), registry_group, locks) = tokio::join!(
         inspect_sharded(&store, time_limit),
         inspect_service::<Registry>(registry, Bytes::new(), time_limit),
         inspect_service::<lockmgr::LockStateMachine>(registry, lock_query(), time_limit),
@@ -56,6 +56,8 @@ pub(super) async fn inspect(addrs: &[Addr], time_limit: Duration) -> Result<Repo
     add_recent_failures(&mut view, &groups);
     let mut report = judge(&view, &groups, counts, store_level);
     report.is_changing |= has_new_node;
+    report.add_shards(&shards);
+    report.add_down(view.registry.nodes.keys().filter(|node| !view.is_up(**node)).collect());
     for (id, group) in &groups {
         let name = if let GroupId::Shards(gid) = id { label(*gid) } else { id.to_string() };
         report.add_group(Some(&name), group);
@@ -85,7 +87,7 @@ async fn inspect_service<V: RequestValidator>(
     time_limit: Duration,
 ) -> GroupStatus {
     let addrs = addrs_of(registry, FIRST_SET);
-    let group = paxosrsm::Connections::<V>::new(Arc::new(TcpNetwork), addrs, SEED);
+    let group = paxosrsm::Connections::<V>::new(security::network(), addrs, SEED);
     inspect_group(Gid::NONE, group, query, time_limit).await.0
 }
 
@@ -99,7 +101,11 @@ fn replies_of(groups: &Groups, node: NodeId) -> impl Iterator<Item = bool> {
 /// for that, in which a script that waits for *healthy* would stop the next node.
 fn add_recent_failures(view: &mut Overview, groups: &Groups) {
     for (node, contact) in &mut view.contacts {
-        if matches!(contact, Contact::Up(_)) && replies_of(groups, *node).max() == Some(false) {
+        // The nodes of a new set answer before their replicas do.
+        let set = view.registry.set_of(*node).and_then(|gid| view.registry.sets.get(&gid));
+        let has_failed = replies_of(groups, *node).max() == Some(false)
+            && set.is_none_or(|set| set.phase != Phase::Founding);
+        if matches!(contact, Contact::Up(_)) && has_failed {
             *contact = Contact::Silent(Duration::ZERO);
         }
     }

@@ -2,12 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
 use futures_util::future::join_all;
-use net::{Addr, Identity, TcpNetwork};
+use net::{Addr, Identity};
 use paxosrsm::{Codec, RetryingClient, StateMachine};
 use protocol::NodeId;
 use shardkv::{
@@ -22,7 +21,7 @@ use crate::{
     endpoints::Endpoints,
     error::CliError,
     flags::ClientFlags,
-    output,
+    output, security,
     store::{Need, StoreAddr},
 };
 
@@ -36,7 +35,7 @@ pub(super) async fn prepare_master(
     master: &mut ShardMaster,
     stopped: Gid,
 ) -> Result<String, CliError> {
-    let store = Connections::new(Arc::new(TcpNetwork), [].into(), std::process::id().into());
+    let store = Connections::new(security::network(), [].into(), std::process::id().into());
     loop {
         let latest = master.latest().clone();
         let gids = latest.groups.keys().chain(latest.removed.keys());
@@ -127,7 +126,7 @@ pub(super) async fn prepare_group(
     let (flags, seed) =
         (ClientFlags { addr: Some(master.clone()), timeout }, std::process::id().into());
     let master = StoreAddr::find(&flags, Need::Shardmaster).await.map_err(no_master)?.nodes();
-    let store = Connections::new(Arc::new(TcpNetwork), master.0, seed);
+    let store = Connections::new(security::network(), master.0, seed);
     let mut master = shardmaster::Client::new(store.master().clone(), seed);
     master.timeout = timeout;
     catch_up(group, identity, Master::Running(&mut master), &store, timeout).await
@@ -296,7 +295,7 @@ async fn empty_dropped_shards(
     node: &Identity,
     timeout: Duration,
 ) -> BTreeSet<ShardId> {
-    let (network, seed) = (Arc::new(TcpNetwork), std::process::id().into());
+    let (network, seed) = (security::network(), std::process::id().into());
     let groups =
         paxosrsm::Connections::<Group>::with_identity(network, node.clone(), [].into(), seed);
     let mut emptied = BTreeSet::new();

@@ -12,7 +12,7 @@ use cluster::{
     storage::{DataDir, Directory, NodeFile},
 };
 use lockmgr::LockStateMachine;
-use net::{Addr, Identity, Network, TcpNetwork};
+use net::{Addr, Identity};
 use paxosrsm::StateMachine;
 use protocol::{Gid, NodeId};
 use shardkv::{Connections, Group};
@@ -23,7 +23,7 @@ use crate::{
     commands::start::node_error,
     endpoints::Endpoints,
     error::{CliError, Exit},
-    output,
+    output, security,
 };
 
 /// A stopped node, whose directory is locked.
@@ -96,7 +96,7 @@ impl StoppedNode<'_> {
         );
 
         // The shardmaster may not know yet of every group that the registry lists.
-        let store = Connections::new(Arc::new(TcpNetwork), [].into(), std::process::id().into());
+        let store = Connections::new(security::network(), [].into(), std::process::id().into());
         let mut maps = vec![group.state.machine.map().clone()];
         for &gid in newest.sets.keys().filter(|gid| **gid != FIRST_SET) {
             maps.extend(
@@ -151,7 +151,7 @@ impl StoppedNode<'_> {
     /// Asks all nodes for a newer registry than `known`. Fails if the set has gone on without this
     /// node, or with members of which its replicas have never heard.
     async fn survey(&self, gid: Gid, known: Registry) -> Result<Overview, CliError> {
-        let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+        let network = security::network();
         let others = self.recovery.options.master.map(Endpoints::addrs).unwrap_or_default();
         let view = cluster::survey(&network, known, &others).await;
         if view.registry.set_of(self.file.id) != Some(gid) {

@@ -1,0 +1,41 @@
+//! The Redis and HTTP servers of a node, with its metrics and its console.
+//!
+//! A [`Gateway`] is an ordinary client of a cluster: it holds no data, and the layers below know
+//! nothing of it. It runs on a thread of its own, so its clients cannot delay consensus.
+//!
+//! # Guarantees
+//!
+//! - **Strictly serializable.** Each command, `MULTI` block, script and HTTP transaction takes effect
+//!   at one moment, across shards. Listing and flushing do not, even in a script.
+//! - **In order.** The commands of a Redis connection take effect in the order sent, also after a
+//!   timeout.
+//! - **Explicit outcomes.** An error says whether the request may have been applied.
+//! - **Bounded.** Connections, requests, unsent replies and scripts have limits.
+//!
+//! # Assumptions
+//!
+//! The clocks of the gateway and the nodes roughly agree. Otherwise `TTL` is off by the difference.
+//!
+//! # Limits
+//!
+//! Redis values are strings: there are no hashes, lists, sets or publish/subscribe. If a gateway is
+//! killed, a client library may send a command again, and so apply it twice.
+//!
+//! # Where to start reading
+//!
+//! `server.rs` accepts connections. For Redis, `redis/command.rs` parses a command, `redis/keyspace.rs`
+//! gives it its meaning, and `redis/executor.rs` runs it in a transaction. `http.rs` has the routes
+//! of the HTTP API, and `monitor.rs` those for operators. The manuals are `docs/redis.md`,
+//! `docs/http.md` and `docs/monitoring.md`.
+
+mod http;
+mod metrics;
+pub mod monitor;
+mod redis;
+mod server;
+mod shared;
+pub mod users;
+
+pub use monitor::Monitor;
+pub use server::{Config, Gateway};
+pub use shared::Store;

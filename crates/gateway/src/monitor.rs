@@ -1,0 +1,119 @@
+//! The routes for operators: probes, metrics, status and the console.
+//!
+//! Their facts come from a [`Monitor`]. Each kind is cached briefly, so that no number of callers
+//! can load the nodes.
+
+mod cache;
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    Json, Router,
+    extract::State,
+    http::{StatusCode, header},
+    response::{Html, IntoResponse, Response},
+    routing::get,
+};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
+use serde_json::json;
+
+pub use crate::metrics::{Labels, Samples};
+use crate::shared::Shared;
+use cache::Cache;
+
+/// How long the answer of a probe, and a node's metrics, are reused.
+const LOCAL_MAX_AGE: Duration = Duration::from_millis(250);
+/// How long a survey of the cluster is reused.
+const STATUS_MAX_AGE: Duration = Duration::from_secs(1);
+
+const CONSOLE: &str = concat!(
+    include_str!("monitor/console.html"),
+    "<style>\n",
+    include_str!("../../histcheck/src/timeline/theme.css"),
+    include_str!("monitor/console.css"),
+    "</style>\n<script>\n",
+    include_str!("monitor/console.js"),
+    "</script>\n",
+);
+/// The console may load nothing but answers of its own server, and no other page may frame it.
+const CONSOLE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; \
+    script-src 'unsafe-inline'; connect-src 'self'; img-src data:; frame-ancestors 'none'";
+
+/// The source of the facts about a node and its cluster.
+///
+/// The futures run on the gateway's thread, and each must end by itself within a few seconds.
+pub trait Monitor: Send + Sync + 'static {
+    /// Returns the faults that call for a restart of this process. Those of other nodes do not.
+    fn health(&self) -> BoxFuture<'_, Vec<String>>;
+
+    /// Returns the reasons why clients should use another node for now.
+    fn readiness(&self) -> BoxFuture<'_, Vec<String>>;
+
+    /// Returns the metrics of this process, except those of the gateway itself.
+    fn metrics(&self) -> BoxFuture<'_, Samples>;
+
+    /// Returns the lines of `synod status -o json`, or why this node cannot survey its cluster.
+    fn status(&self) -> BoxFuture<'_, Result<String, String>>;
+}
+
+struct Routes {
+    shared: Arc<Shared>,
+    monitor: Arc<dyn Monitor>,
+    health: Cache<Vec<String>>,
+    readiness: Cache<Vec<String>>,
+    metrics: Cache<Samples>,
+    status: Cache<Result<Bytes, String>>,
+}
+
+pub(crate) fn router(shared: Arc<Shared>, monitor: Arc<dyn Monitor>) -> Router {
+    let routes = Routes {
+        shared,
+        monitor,
+        health: Cache::new(LOCAL_MAX_AGE),
+        readiness: Cache::new(LOCAL_MAX_AGE),
+        metrics: Cache::new(LOCAL_MAX_AGE),
+        status: Cache::new(STATUS_MAX_AGE),
+    };
+    let console = async || ([(header::CONTENT_SECURITY_POLICY, CONSOLE_POLICY)], Html(CONSOLE));
+    Router::new()
+        .route("/", get(console))
+        .route("/health", get(health))
+        .route("/ready", get(ready))
+        .route("/metrics", get(metrics))
+        .route("/v1/status", get(status))
+        .with_state(Arc::new(routes))
+}
+
+async fn health(State(routes): State<Arc<Routes>>) -> Response {
+    let monitor = Arc::clone(&routes.monitor);
+    verdict(&routes.health.get(async move { monitor.health().await }).await)
+}
+
+async fn ready(State(routes): State<Arc<Routes>>) -> Response {
+    let monitor = Arc::clone(&routes.monitor);
+    verdict(&routes.readiness.get(async move { monitor.readiness().await }).await)
+}
+
+fn verdict(reasons: &[String]) -> Response {
+    match reasons {
+        [] => "ok\n".into_response(),
+        _ => (StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n") + "\n").into_response(),
+    }
+}
+
+async fn metrics(State(routes): State<Arc<Routes>>) -> Response {
+    let monitor = Arc::clone(&routes.monitor);
+    let mut samples = routes.metrics.get(async move { monitor.metrics().await }).await;
+    routes.shared.metrics.add_to(&mut samples);
+    ([(header::CONTENT_TYPE, CONTENT_TYPE)], samples.into_text()).into_response()
+}
+
+async fn status(State(routes): State<Arc<Routes>>) -> Response {
+    let monitor = Arc::clone(&routes.monitor);
+    match routes.status.get(async move { monitor.status().await.map(Bytes::from) }).await {
+        Ok(lines) => ([(header::CONTENT_TYPE, "application/x-ndjson")], lines).into_response(),
+        Err(reason) => (StatusCode::NOT_FOUND, Json(json!({ "error": reason }))).into_response(),
+    }
+}

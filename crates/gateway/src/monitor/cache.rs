@@ -1,0 +1,45 @@
+//! A result that many callers share, so that they cause one computation.
+
+use std::{sync::Mutex, time::Duration};
+
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, Shared},
+};
+use tokio::time::Instant;
+
+use crate::shared::lock;
+
+/// The latest result of a computation, of which at most one runs at a time.
+pub(super) struct Cache<T> {
+    /// How long a result is reused, counted from the start of its computation.
+    max_age: Duration,
+    latest: Mutex<Option<Computation<T>>>,
+}
+
+struct Computation<T> {
+    started_at: Instant,
+    result: Shared<BoxFuture<'static, T>>,
+}
+
+impl<T: Clone + Send + Sync + 'static> Cache<T> {
+    pub(super) fn new(max_age: Duration) -> Self {
+        Self { max_age, latest: Mutex::new(None) }
+    }
+
+    /// Returns the result of a running or recent computation. If there is none, runs `compute`.
+    pub(super) fn get<F: Future<Output = T> + Send + 'static>(
+        &self,
+        compute: F,
+    ) -> Shared<BoxFuture<'static, T>> {
+        let mut latest = lock(&self.latest);
+        latest.take_if(|it| it.result.peek().is_some() && it.started_at.elapsed() >= self.max_age);
+        let start = || {
+            let result = compute.boxed().shared();
+            // It must finish without its callers, or a later one would resume it and get old facts.
+            tokio::spawn(result.clone());
+            Computation { started_at: Instant::now(), result }
+        };
+        latest.get_or_insert_with(start).result.clone()
+    }
+}

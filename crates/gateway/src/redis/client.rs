@@ -1,0 +1,230 @@
+//! The settings of a connection, and the commands that need no store: `HELLO`, `AUTH`, `CLIENT`, ...
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+    time::Instant,
+};
+
+use bytes::Bytes;
+
+use super::{
+    database::Database,
+    introspection::{self, REDIS_VERSION},
+    listing::Cursors,
+    reply::{Reply, Resp, err, syntax_error},
+    request::{integer, integer_arg, option, text},
+    script::Scripts,
+};
+use crate::{
+    shared::{Endpoints, Shared, lock},
+    users::Login,
+};
+
+/// The user of `AUTH` without a name.
+const DEFAULT_USER: &[u8] = b"default";
+
+/// What the Redis connections of a gateway have in common.
+pub(super) struct Context {
+    pub(super) shared: Arc<Shared>,
+    /// The connections by their ids, each as of its latest command.
+    pub(super) clients: Mutex<BTreeMap<u64, Client>>,
+    pub(super) scripts: Arc<Scripts>,
+    pub(super) cursors: Arc<Cursors>,
+    pub(super) started_at: Instant,
+}
+
+/// The settings of a connection.
+#[derive(Clone)]
+pub(super) struct Client {
+    pub(super) id: u64,
+    pub(super) endpoints: Endpoints,
+    pub(super) connected_at: Instant,
+    pub(super) login: Option<Arc<Login>>,
+    pub(super) failed_logins: u32,
+    pub(super) db: Database,
+    pub(super) resp: Resp,
+    /// The number of replies to withhold, for `CLIENT REPLY`.
+    pub(super) muted_replies: u64,
+    name: Option<Bytes>,
+    /// The name, the size in bytes and the time of the latest command.
+    pub(super) latest: (&'static str, usize, Instant),
+}
+
+impl Client {
+    pub(super) fn new(id: u64, endpoints: Endpoints) -> Self {
+        let now = Instant::now();
+        Self {
+            id,
+            endpoints,
+            connected_at: now,
+            login: None,
+            failed_logins: 0,
+            db: Database(0),
+            resp: Resp::V2,
+            muted_replies: 0,
+            name: None,
+            latest: ("NULL", 0, now),
+        }
+    }
+
+    /// Executes a command of the kind `Connection`. `args` includes its name.
+    pub(super) fn execute(
+        &mut self,
+        name: &str,
+        args: &[Bytes],
+        context: &Context,
+    ) -> Result<Reply, Reply> {
+        let rest = &args[1 + usize::from(name.contains('|'))..];
+        match (name, rest) {
+            ("select", [db]) => self.db = Database::parse(db)?,
+            ("hello", _) => return self.hello(rest, context),
+            ("auth", [_]) if context.shared.users.is_open() => {
+                return Err(err(
+                    "AUTH <password> called without any password configured for the default user. \
+                     Are you sure your configuration is correct?",
+                ));
+            }
+            ("auth", [password]) => self.log_in(DEFAULT_USER, password, context)?,
+            ("auth", [user, password]) => self.log_in(user, password, context)?,
+            ("wait", [replicas, timeout]) => return wait(replicas, timeout),
+            ("client|id", _) => return Ok(Reply::Integer(self.id as i64)),
+            ("client|getname", _) => return Ok(self.name.clone().into()),
+            ("client|setname", [name]) => self.name = parse_name(name)?,
+            ("client|info", _) => return Ok(Reply::Text(self.describe())),
+            ("client|list", _) => return list(rest, context),
+            ("client|reply", [mode]) => match option(mode).as_str() {
+                "on" => self.muted_replies = 0,
+                "off" => self.muted_replies = u64::MAX,
+                "skip" => self.muted_replies = self.muted_replies.max(2),
+                _ => return Err(syntax_error()),
+            },
+            // Synod evicts no keys and no clients.
+            ("client|no-evict" | "client|no-touch", [it])
+                if matches!(&*option(it), "on" | "off") => {}
+            // `EXEC` has ended the watch. Libraries say their names, and Synod has no functions.
+            ("unwatch" | "client|setinfo" | "function|flush", _) => {}
+            ("script|exists", digests) => {
+                let exists = |digest: &Bytes| Reply::flag(context.scripts.get(digest).is_some());
+                return Ok(Reply::Array(digests.iter().map(exists).collect()));
+            }
+            ("script|flush", _) => context.scripts.clear(),
+            ("info", sections) => {
+                let (clients, uptime) =
+                    (lock(&context.clients).len(), context.started_at.elapsed());
+                return Ok(introspection::info(
+                    sections,
+                    self.endpoints.local.port(),
+                    clients,
+                    uptime,
+                ));
+            }
+            _ => return introspection::execute(name, rest),
+        }
+        Ok(Reply::OK)
+    }
+
+    fn hello(&mut self, args: &[Bytes], context: &Context) -> Result<Reply, Reply> {
+        let resp = match args.first().map(|version| integer(version)) {
+            None => self.resp,
+            Some(Some(2)) => Resp::V2,
+            Some(Some(3)) => Resp::V3,
+            Some(Some(_)) => {
+                return Err(Reply::Error("NOPROTO unsupported protocol version".into()));
+            }
+            Some(None) => return Err(err("Protocol version is not an integer or out of range")),
+        };
+        let (mut options, mut name) = (args.get(1..).unwrap_or_default(), self.name.clone());
+        while let [first, rest @ ..] = options {
+            options = match (option(first).as_str(), rest) {
+                ("auth", [user, password, rest @ ..]) => {
+                    self.log_in(user, password, context).map(|()| rest)?
+                }
+                ("setname", [new_name, rest @ ..]) => {
+                    name = parse_name(new_name)?;
+                    rest
+                }
+                _ => {
+                    return Err(err(format_args!(
+                        "Syntax error in HELLO option '{}'",
+                        text(first)
+                    )));
+                }
+            };
+        }
+        context.shared.users.permissions(self.login.as_deref()).ok_or_else(no_login)?;
+        (self.resp, self.name) = (resp, name);
+        Ok(Reply::Map(vec![
+            ("server", Reply::bulk("redis")),
+            ("version", Reply::bulk(REDIS_VERSION)),
+            ("proto", Reply::Integer(resp as i64)),
+            ("id", Reply::Integer(self.id as i64)),
+            ("mode", Reply::bulk("standalone")),
+            ("role", Reply::bulk("master")),
+            ("modules", Reply::Array(Vec::new())),
+        ]))
+    }
+
+    fn log_in(&mut self, user: &[u8], password: &[u8], context: &Context) -> Result<(), Reply> {
+        let (users, login) = (&context.shared.users, Login::new(user, password));
+        if users.permissions(Some(&login)).is_none() || (users.is_open() && user != DEFAULT_USER) {
+            self.failed_logins += 1;
+            let error = "WRONGPASS invalid username-password pair or user is disabled.";
+            return Err(Reply::Error(error.into()));
+        }
+        self.login = Some(Arc::new(login));
+        Ok(())
+    }
+
+    /// Returns the line of `CLIENT LIST`. Libraries expect all fields, so those about the internals of
+    /// Redis are constant.
+    fn describe(&self) -> String {
+        let Self { id, db: Database(db), latest: (command, bytes, sent_at), .. } = self;
+        let Endpoints { peer, local } = self.endpoints;
+        let (age, idle) = (self.connected_at.elapsed().as_secs(), sent_at.elapsed().as_secs());
+        let name = text(self.name.as_deref().unwrap_or_default());
+        let (user, resp) = (self.login.as_ref().map_or("default", |it| &it.name), self.resp as u8);
+        format!(
+            "id={id} addr={peer} laddr={local} fd=-1 name={name} age={age} idle={idle} flags=N \
+             db={db} sub=0 psub=0 ssub=0 multi=-1 qbuf={bytes} qbuf-free=0 argv-mem=0 multi-mem=0 \
+             rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem=0 events=r cmd={command} user={user} redir=-1 \
+             resp={resp}\n"
+        )
+    }
+}
+
+pub(super) fn no_login() -> Reply {
+    Reply::Error("NOAUTH Authentication required.".into())
+}
+
+fn parse_name(name: &Bytes) -> Result<Option<Bytes>, Reply> {
+    /// The maximum length of a connection's name, in bytes.
+    const MAX_BYTES: usize = 1024;
+    match name.len() <= MAX_BYTES && name.iter().all(u8::is_ascii_graphic) {
+        true => Ok(Some(name.clone()).filter(|name| !name.is_empty())),
+        false => Err(err("Client names cannot contain spaces, newlines or special characters.")),
+    }
+}
+
+fn list(args: &[Bytes], context: &Context) -> Result<Reply, Reply> {
+    let clients = lock(&context.clients);
+    let mut listed = Vec::from_iter(clients.values());
+    match args {
+        [] => {}
+        [filter, ids @ ..] if option(filter) == "id" => {
+            let ids = BTreeSet::from_iter(ids.iter().filter_map(|id| integer(id)));
+            listed.retain(|client| ids.contains(&(client.id as i64)));
+        }
+        [filter, kind] if option(filter) == "type" => listed.retain(|_| option(kind) == "normal"),
+        _ => return Err(syntax_error()),
+    }
+    Ok(Reply::Text(listed.into_iter().map(Client::describe).collect()))
+}
+
+/// Reports that no Redis replica follows. An acknowledged write is on a majority of disks already.
+fn wait(replicas: &[u8], timeout: &[u8]) -> Result<Reply, Reply> {
+    match integer_arg(replicas).and(integer_arg(timeout))? {
+        0.. => Ok(Reply::Integer(0)),
+        _ => Err(err("timeout is negative")),
+    }
+}

@@ -1,0 +1,53 @@
+//! The 16 databases, as ranges of the store's keys.
+
+use bytes::Bytes;
+use kvpaxos::MAX_KEY;
+
+use super::{
+    reply::{Reply, err},
+    request::integer_arg,
+};
+
+/// The number of databases.
+const COUNT: u8 = 16;
+/// The start of the keys of databases 1 to 15. It is not valid UTF-8, so no text begins with it.
+const MARK: [u8; 2] = [0xFF, b'd'];
+
+/// A database. Number 0 is the store's own key space, and number n has the prefix `FF 64 n`.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Database(pub(super) u8);
+
+impl Database {
+    pub(super) fn parse(arg: &[u8]) -> Result<Self, Reply> {
+        let number = u8::try_from(integer_arg(arg)?).ok().filter(|number| *number < COUNT);
+        number.map(Self).ok_or_else(|| err("DB index is out of range"))
+    }
+
+    /// Returns the key under which the store keeps `key` of this database.
+    pub(super) fn stored_key(self, key: &Bytes) -> Result<Bytes, Reply> {
+        let stored = match self.0 {
+            0 => key.clone(),
+            number => [&MARK[..], &[number], key].concat().into(),
+        };
+        match stored.len() <= MAX_KEY {
+            true => Ok(stored),
+            false => Err(err(format_args!("a key may have at most {MAX_KEY} bytes"))),
+        }
+    }
+
+    /// Returns the database of a key of the store, and the key that its clients see.
+    pub(super) fn of(stored: &Bytes) -> (Self, Bytes) {
+        match stored.strip_prefix(&MARK) {
+            Some([number @ 1..COUNT, key @ ..]) => (Self(*number), stored.slice_ref(key)),
+            _ => (Self(0), stored.clone()),
+        }
+    }
+
+    /// Returns the first key of this database from `stored` on. Only database 0 has a gap.
+    pub(super) fn skip_others(self, stored: Bytes) -> Bytes {
+        match Self::of(&stored).0 == self {
+            true => stored,
+            false => [&MARK[..], &[COUNT]].concat().into(),
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The direct form of the frequent commands: a minitransaction that needs no read before it.
+//!
+//! It takes one round of consensus, and never runs again because of a hot key. It covers only the
+//! case that the command succeeds. After an abort, the general form finds the reply.
+
+use bytes::Bytes;
+use kvpaxos::{Expiry, Timestamp};
+use shardkv::{Compare, MiniTransaction, Op, OpResult};
+
+use super::{
+    command::{Command, ExpireIf, Set, SetReply},
+    keyspace::Keyspace,
+    reply::Reply,
+};
+
+/// Commands that run as one minitransaction.
+#[derive(Default)]
+pub(super) struct Batch {
+    pub(super) body: MiniTransaction,
+    /// The number of operations of each command.
+    op_counts: Vec<usize>,
+}
+
+impl Batch {
+    /// Appends `command`, and returns whether it did.
+    pub(super) fn add(&mut self, command: &Command) -> bool {
+        let Some(MiniTransaction { compares, ops }) = direct_form(command) else { return false };
+        // All conditions are checked first, so they would miss the writes of earlier commands.
+        let is_written = |key| self.body.ops.iter().any(|(it, op)| it == key && !op.is_read_only());
+        let count = self.body.keys().count() + compares.len() + ops.len();
+        if count > shardkv::MAX_OPERATIONS || compares.iter().any(|(key, _)| is_written(key)) {
+            return false;
+        }
+        self.op_counts.push(ops.len());
+        self.body.compares.extend(compares);
+        self.body.ops.extend(ops);
+        true
+    }
+
+    /// Returns the replies of the added `commands`, given the results of the committed body.
+    pub(super) fn replies<'a>(
+        &self,
+        commands: impl Iterator<Item = &'a Command>,
+        results: Vec<OpResult>,
+        now: Timestamp,
+    ) -> Vec<Reply> {
+        let mut results = self.body.ops.iter().map(|(key, _)| key.clone()).zip(results);
+        let reply = |(command, count): (_, &usize)| {
+            reply(command, results.by_ref().take(*count).collect(), now)
+        };
+        commands.zip(&self.op_counts).map(reply).collect()
+    }
+}
+
+fn direct_form(command: &Command) -> Option<MiniTransaction> {
+    let each = |keys: Vec<Bytes>, op: Op| keys.into_iter().map(|key| (key, op.clone())).collect();
+    let on = |key: &Bytes, ops: Vec<Op>| ops.into_iter().map(|op| (key.clone(), op)).collect();
+    let mut compares = Vec::new();
+    let ops = match command {
+        Command::Constant(_) | Command::Read(..) | Command::MGet(_) | Command::Exists(_) => {
+            each(command.reads(), Op::Get)
+        }
+        Command::Set(key, value, Set { must_exist, expiry: Some(expiry), reply }) => {
+            let compare = must_exist.map(|it| if it { Compare::Exists } else { Compare::Absent });
+            compares.extend(compare.map(|compare| (key.clone(), compare)));
+            let get = (*reply == SetReply::OldValue).then_some(Op::Get);
+            let expire = (*expiry != Expiry::Never).then_some(Op::Expire(*expiry));
+            on(key, [get, Some(Op::Put(value.clone())), expire].into_iter().flatten().collect())
+        }
+        Command::MSet { pairs, .. } => {
+            compares.extend(command.reads().into_iter().map(|key| (key, Compare::Absent)));
+            pairs.iter().map(|(key, value)| (key.clone(), Op::Put(value.clone()))).collect()
+        }
+        Command::GetDel(key) => on(key, vec![Op::Get, Op::Delete]),
+        Command::Append(key, tail) => on(key, vec![Op::Get, Op::Append(tail.clone())]),
+        Command::IncrBy(key, delta) => {
+            on(key, vec![Op::Add { delta: *delta, min: i64::MIN, max: i64::MAX }])
+        }
+        Command::Del(keys) => each(keys.clone(), Op::Delete),
+        Command::Expire(key, expiry, condition) if *condition == ExpireIf::default() => {
+            on(key, vec![Op::Expire(*expiry)])
+        }
+        _ => return None,
+    };
+    Some(MiniTransaction { compares, ops })
+}
+
+fn reply(command: &Command, results: Vec<(Bytes, OpResult)>, now: Timestamp) -> Reply {
+    let count = |result| Reply::count(results.iter().filter(|(_, it)| *it == result).count());
+    match (command, &results[..]) {
+        (Command::Set(_, _, Set { reply: SetReply::OkOrNil, .. }), _) => Reply::OK,
+        (Command::Set(_, _, Set { reply: SetReply::OneOrZero, .. }), _) => Reply::flag(true),
+        (Command::MSet { if_absent, .. }, _) => {
+            if *if_absent {
+                Reply::flag(true)
+            } else {
+                Reply::OK
+            }
+        }
+        (Command::IncrBy(..), [(_, OpResult::Sum(sum))]) => Reply::Integer(*sum),
+        (Command::Del(_), _) => count(OpResult::Deleted(true)),
+        (Command::Expire(..), _) => count(OpResult::DeadlineSet(true)),
+        // The others read their keys first, and the reply follows from that.
+        _ => {
+            let mut keyspace = Keyspace::new(now);
+            for (key, result) in results {
+                if let OpResult::Read(read) = result {
+                    keyspace.load(key, read);
+                }
+            }
+            match command.reads().iter().all(|key| keyspace.knows(key)) {
+                true => keyspace.apply(command),
+                false => Reply::Error("UNKNOWN applied, but a failover has lost the reply".into()),
+            }
+        }
+    }
+}

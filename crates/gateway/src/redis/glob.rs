@@ -1,0 +1,73 @@
+//! The patterns of `KEYS` and `SCAN`: `*`, `?`, `[a-z]`, `[^a]` and `\x`, over any bytes.
+
+use bytes::Bytes;
+
+use super::reply::{Reply, err};
+
+/// The maximum length of a pattern, in bytes. A match takes up to this many steps per byte of a key.
+const MAX_PATTERN_BYTES: usize = 256;
+
+/// A pattern. The default matches everything.
+#[derive(Clone)]
+pub(super) struct Glob(Bytes);
+
+impl Default for Glob {
+    fn default() -> Self {
+        Self(Bytes::from_static(b"*"))
+    }
+}
+
+impl Glob {
+    pub(super) fn new(pattern: &Bytes) -> Result<Self, Reply> {
+        match pattern.len() <= MAX_PATTERN_BYTES {
+            true => Ok(Self(pattern.clone())),
+            false => Err(err(format_args!("a pattern may have at most {MAX_PATTERN_BYTES} bytes"))),
+        }
+    }
+
+    /// Returns a prefix that all matches have.
+    pub(super) fn prefix(&self) -> Bytes {
+        self.0.slice(..self.0.iter().take_while(|byte| !b"*?[\\".contains(byte)).count())
+    }
+
+    pub(super) fn matches(&self, mut text: &[u8]) -> bool {
+        // After a mismatch only the last star takes one more byte, which keeps the time quadratic.
+        let (mut pattern, mut last_star) = (&self.0[..], None);
+        while let [byte, rest @ ..] = text {
+            if let [b'*', after_star @ ..] = pattern {
+                (pattern, last_star) = (after_star, Some((after_star, text)));
+            } else if let Some(after_byte) = match_byte(pattern, *byte) {
+                (pattern, text) = (after_byte, rest);
+            } else if let Some((after_star, [_, retry @ ..])) = last_star {
+                (pattern, text, last_star) = (after_star, retry, Some((after_star, retry)));
+            } else {
+                return false;
+            }
+        }
+        pattern.iter().all(|byte| *byte == b'*')
+    }
+}
+
+/// Returns the rest of `pattern` if its first element matches `byte`.
+fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+    let (is_negated, mut class) = match pattern {
+        [] => return None,
+        [b'?', rest @ ..] => return Some(rest),
+        [b'[', b'^', class @ ..] => (true, class),
+        [b'[', class @ ..] => (false, class),
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => {
+            return (*literal == byte).then_some(rest);
+        }
+    };
+    let mut is_member = false;
+    loop {
+        let (a, b, rest) = match class {
+            [b']', rest @ ..] | rest @ [] => return (is_member != is_negated).then_some(rest),
+            [b'\\', literal, rest @ ..] => (literal, literal, rest),
+            [from, b'-', to, rest @ ..] => (from, to, rest),
+            [literal, rest @ ..] => (literal, literal, rest),
+        };
+        is_member |= (a.min(b)..=a.max(b)).contains(&&byte);
+        class = rest;
+    }
+}

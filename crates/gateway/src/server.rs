@@ -1,0 +1,173 @@
+//! The gateway's thread: accepts connections, and ends them in order.
+
+use std::{io, net::TcpListener, sync::Arc, thread, time::Duration};
+
+use net::{
+    Connection,
+    limits::{HANDSHAKE_TIMEOUT, MIN_ACCEPT_BACKOFF},
+    tls::Certificates,
+};
+use rustix::process::{Resource, getrlimit};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::{
+    net::TcpStream,
+    runtime::Builder,
+    sync::{Semaphore, oneshot},
+    time::{sleep, timeout},
+};
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::TaskTracker,
+};
+
+use crate::{
+    Monitor, Store, http,
+    metrics::{Metrics, Protocol},
+    redis,
+    shared::{Endpoints, Shared},
+    users::Users,
+};
+
+/// The maximum number of Redis connections, and also of HTTP connections.
+const MAX_CONNECTIONS: u64 = 4096;
+/// The idle time before TCP probes whether a client still exists.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+/// The stack of a thread for scripts, in bytes. Lua nests up to 200 calls of 9 KiB each.
+const SCRIPT_STACK_BYTES: usize = 8 << 20;
+/// How long running requests may take after the shutdown has begun.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
+
+/// The options of a [`Gateway`].
+pub struct Config {
+    /// The socket of the Redis server, if there is one. It needs a `store`.
+    pub redis: Option<TcpListener>,
+    /// The socket of the HTTP server, if there is one.
+    pub http: Option<TcpListener>,
+    /// The cluster to serve. Without one, the HTTP server only monitors.
+    pub store: Option<Store>,
+    /// The certificate with which both servers speak TLS.
+    pub certificates: Option<Arc<Certificates>>,
+    /// The clients that are admitted.
+    pub users: Users,
+    /// The source of the probes, the metrics and the console.
+    pub monitor: Arc<dyn Monitor>,
+}
+
+/// A running gateway. Dropping it begins the shutdown.
+pub struct Gateway {
+    shutdown: DropGuard,
+    /// Closed once the thread has ended its connections.
+    stopped: oneshot::Receiver<()>,
+}
+
+impl Gateway {
+    /// Starts a gateway on a new thread.
+    ///
+    /// # Errors
+    ///
+    /// If the system has no thread or file descriptor left.
+    pub fn start(config: Config) -> io::Result<Self> {
+        let Config { redis, http, store, certificates, users, monitor } = config;
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .thread_stack_size(SCRIPT_STACK_BYTES)
+            .build()?;
+        let handle = runtime.handle().clone();
+        let _context = handle.enter();
+        let register = |listener: TcpListener| {
+            listener.set_nonblocking(true)?;
+            tokio::net::TcpListener::from_std(listener)
+        };
+        let (redis, http) = (redis.map(register).transpose()?, http.map(register).transpose()?);
+        let shutdown = CancellationToken::new();
+        let shared = Shared { store, users, metrics: Metrics::new(), shutdown: shutdown.clone() };
+        let acceptor = Acceptor { shared: Arc::new(shared), certificates, tasks: <_>::default() };
+        let (sender, stopped) = oneshot::channel();
+        thread::Builder::new().name("gateway".into()).spawn(move || {
+            runtime.block_on(acceptor.run(redis, http, monitor));
+            // A script may still be running.
+            runtime.shutdown_background();
+            drop(sender);
+        })?;
+        Ok(Self { shutdown: shutdown.drop_guard(), stopped })
+    }
+
+    /// Stops accepting, answers the running requests for up to 5 s, and closes all connections.
+    pub async fn shutdown(self) {
+        drop(self.shutdown);
+        let _ = self.stopped.await;
+    }
+}
+
+struct Acceptor {
+    shared: Arc<Shared>,
+    certificates: Option<Arc<Certificates>>,
+    tasks: TaskTracker,
+}
+
+impl Acceptor {
+    async fn run(
+        self,
+        redis: Option<tokio::net::TcpListener>,
+        http: Option<tokio::net::TcpListener>,
+        monitor: Arc<dyn Monitor>,
+    ) {
+        let shared = &self.shared;
+        let redis_server = Arc::new(redis::Server::new(Arc::clone(shared)));
+        let http_server = Arc::new(http::Server::new(Arc::clone(shared), monitor));
+        let serve_redis = move |stream, ends| Arc::clone(&redis_server).serve(stream, ends);
+        let serve_http = move |stream, ends| Arc::clone(&http_server).serve(stream, ends);
+        let serve = async {
+            tokio::join!(
+                self.accept(redis, Protocol::Redis, serve_redis),
+                self.accept(http, Protocol::Http, serve_http),
+                shared.users.follow_file(),
+            )
+        };
+        shared.shutdown.run_until_cancelled(serve).await;
+        self.tasks.close();
+        let _ = timeout(SHUTDOWN_GRACE, self.tasks.wait()).await;
+    }
+
+    /// Runs `serve` in a task for each connection of `listener`.
+    async fn accept<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        listener: Option<tokio::net::TcpListener>,
+        protocol: Protocol,
+        serve: impl Fn(Connection, Endpoints) -> F + Clone + Send + 'static,
+    ) {
+        let Some(listener) = listener else { return };
+        // The node's own connections may take 3/4 of the open files, and its logs need some.
+        let share = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 10;
+        let slots = Arc::new(Semaphore::new(share.min(MAX_CONNECTIONS) as usize));
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                sleep(MIN_ACCEPT_BACKOFF).await;
+                continue;
+            };
+            let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else { continue };
+            let open = open(stream, self.certificates.clone());
+            let (counted, serve) = (self.shared.metrics.connection(protocol), serve.clone());
+            self.tasks.spawn(async move {
+                if let Ok(Ok((stream, endpoints))) = timeout(HANDSHAKE_TIMEOUT, open).await {
+                    serve(stream, endpoints).await;
+                }
+                drop((slot, counted));
+            });
+        }
+    }
+}
+
+async fn open(
+    stream: TcpStream,
+    certificates: Option<Arc<Certificates>>,
+) -> io::Result<(Connection, Endpoints)> {
+    let endpoints = Endpoints { peer: stream.peer_addr()?, local: stream.local_addr()? };
+    stream.set_nodelay(true)?;
+    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE))?;
+    let stream: Connection = Box::new(stream);
+    match certificates {
+        Some(certificates) => Ok((certificates.accept_anonymous(stream).await?, endpoints)),
+        None => Ok((stream, endpoints)),
+    }
+}

@@ -1,0 +1,229 @@
+//! The users of Redis and HTTP, and what each may do.
+//!
+//! They are listed in a TOML file, which a gateway reads again when it has changed:
+//!
+//! ```toml
+//! [users.app]
+//! password_sha256 = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
+//! role = "write"
+//! prefixes = ["session:"]
+//! scripts = true
+//! ```
+//!
+//! A fast digest is enough because [`add`] generates the passwords, with 128 random bits.
+
+use std::{
+    collections::BTreeMap,
+    fmt, fs,
+    io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    sync::{Arc, PoisonError, RwLock},
+    time::Duration,
+};
+
+use ring::{
+    digest::{SHA256, digest},
+    rand::SystemRandom,
+};
+use serde::{Deserialize, Serialize};
+use subtle::ConstantTimeEq;
+
+/// The number of wrong passwords after which a connection is closed.
+pub(crate) const MAX_FAILED_LOGINS: u32 = 5;
+/// How often the file is read.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// The random bytes in a password.
+const PASSWORD_BYTES: usize = 16;
+
+/// What a user may do with keys. Each role includes the ones before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Reads, lists and watches keys, and sees the metrics and the console.
+    Read,
+    /// Also writes keys.
+    Write,
+    /// Also flushes databases and scripts, and lists connections.
+    Admin,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// The permissions of a user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Permissions {
+    /// What the user may do with keys.
+    pub role: Role,
+    /// The prefixes of the keys that the user may touch. If there are none, it may touch all.
+    pub prefixes: Vec<String>,
+    /// Whether the user may run Lua scripts.
+    pub scripts: bool,
+}
+
+impl Permissions {
+    /// Returns whether the user may touch `key`, and so every key that begins with it.
+    pub(crate) fn covers(&self, key: &[u8]) -> bool {
+        self.prefixes.is_empty() || self.prefixes.iter().any(|it| key.starts_with(it.as_bytes()))
+    }
+}
+
+/// The reason why a file of users cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The file cannot be read or written.
+    #[error("cannot use the users file {}: {}", .0.display(), .1)]
+    Io(PathBuf, #[source] io::Error),
+    /// The file is not a list of users.
+    #[error("{} is not a users file: {}; `synod user add` writes one", .0.display(), .1)]
+    Malformed(PathBuf, String),
+    /// The file has a user of this name already.
+    #[error("the user {0} exists: remove it from the file first, or take another name")]
+    Exists(String),
+    /// HTTP's basic authentication could not carry the name.
+    #[error("a user's name may have only letters, digits, `.`, `_` and `-`")]
+    BadName,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct File {
+    #[serde(default)]
+    users: BTreeMap<String, Entry>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    #[serde(with = "hex")]
+    password_sha256: [u8; 32],
+    role: Role,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    prefixes: Vec<String>,
+    #[serde(default)]
+    scripts: bool,
+}
+
+fn read(path: &Path) -> Result<File, Error> {
+    let text = fs::read_to_string(path).map_err(|error| Error::Io(path.into(), error))?;
+    toml::from_str(&text).map_err(|error| Error::Malformed(path.into(), error.message().into()))
+}
+
+fn sha256(password: &[u8]) -> [u8; 32] {
+    digest(&SHA256, password).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+/// Appends a user to the file at `path`, which is created with mode 0600 if it is missing. Returns
+/// the generated password, which is not stored.
+///
+/// # Errors
+///
+/// If the name is taken or invalid, or the file cannot be used.
+pub fn add(path: &Path, name: &str, permissions: Permissions) -> Result<String, Error> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if name.is_empty() || !name.bytes().all(is_allowed) {
+        return Err(Error::BadName);
+    }
+    let io_error = |error| Error::Io(path.into(), error);
+    let file = fs::OpenOptions::new().create(true).append(true).mode(0o600).open(path);
+    let mut file = file.map_err(io_error)?;
+    if read(path)?.users.contains_key(name) {
+        return Err(Error::Exists(name.into()));
+    }
+    let random = ring::rand::generate::<[u8; PASSWORD_BYTES]>(&SystemRandom::new());
+    let random = random.map_err(|_| io_error(io::Error::other("the system has no randomness")))?;
+    let password = hex::encode(random.expose());
+    let Permissions { role, prefixes, scripts } = permissions;
+    let entry = Entry { password_sha256: sha256(password.as_bytes()), role, prefixes, scripts };
+    let text = toml::to_string(&File { users: [(name.into(), entry)].into() });
+    write!(file, "\n{}", text.expect("a user is valid TOML")).map_err(io_error)?;
+    Ok(password)
+}
+
+/// A name and the digest of a password, as a client gave them.
+#[derive(Clone)]
+pub(crate) struct Login {
+    pub(crate) name: String,
+    password_sha256: [u8; 32],
+}
+
+impl Login {
+    pub(crate) fn new(name: &[u8], password: &[u8]) -> Self {
+        Self { name: String::from_utf8_lossy(name).into(), password_sha256: sha256(password) }
+    }
+}
+
+/// The clients that a gateway admits.
+pub struct Users {
+    /// The permissions of a client that has not logged in.
+    anonymous: Option<Arc<Permissions>>,
+    path: Option<PathBuf>,
+    file: RwLock<File>,
+}
+
+impl Users {
+    /// Admits everybody to everything.
+    #[must_use]
+    pub fn everybody() -> Self {
+        let all = Permissions { role: Role::Admin, prefixes: Vec::new(), scripts: true };
+        Self { anonymous: Some(Arc::new(all)), ..Self::nobody() }
+    }
+
+    /// Admits nobody. Only `/health` and `/ready` answer.
+    #[must_use]
+    pub fn nobody() -> Self {
+        Self { anonymous: None, path: None, file: RwLock::default() }
+    }
+
+    /// Admits the users in the file at `path`.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read, or is malformed.
+    pub fn load(path: &Path) -> Result<Self, Error> {
+        Ok(Self { anonymous: None, path: Some(path.into()), file: RwLock::new(read(path)?) })
+    }
+
+    /// Returns whether no client can ever be admitted.
+    #[must_use]
+    pub fn admits_nobody(&self) -> bool {
+        !self.is_open() && self.path.is_none()
+    }
+
+    /// Returns whether no login is needed.
+    pub(crate) fn is_open(&self) -> bool {
+        self.anonymous.is_some()
+    }
+
+    /// Returns what a client may do, or `None` if it is not admitted. Call it for each request, so
+    /// that a user who is removed from the file loses its open connections too.
+    pub(crate) fn permissions(&self, login: Option<&Login>) -> Option<Arc<Permissions>> {
+        if self.is_open() {
+            return self.anonymous.clone();
+        }
+        let (login, file) = (login?, self.file.read().unwrap_or_else(PoisonError::into_inner));
+        let Entry { password_sha256, role, prefixes, scripts } = file.users.get(&login.name)?;
+        bool::from(password_sha256.ct_eq(&login.password_sha256)).then(|| {
+            Arc::new(Permissions { role: *role, prefixes: prefixes.clone(), scripts: *scripts })
+        })
+    }
+
+    /// Keeps the users equal to the file. Returns at once if there is none.
+    pub(crate) async fn follow_file(&self) {
+        let Some(path) = &self.path else { return };
+        let mut last_problem = None;
+        loop {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            let replace = |file| *self.file.write().unwrap_or_else(PoisonError::into_inner) = file;
+            let problem = read(path).map(replace).err().map(|error| error.to_string());
+            if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
+                tracing::warn!("{problem}; the earlier users stay in effect");
+            }
+            last_problem = problem;
+        }
+    }
+}

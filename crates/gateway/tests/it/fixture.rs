@@ -1,0 +1,106 @@
+//! A cluster of three nodes in the test's process, and gateways in front of it.
+
+use std::{
+    net::{SocketAddr, TcpListener},
+    sync::Arc,
+    time::Duration,
+};
+
+use cluster::{Admin, Client, Config, Node, registry::FIRST_SET};
+use futures_util::future::BoxFuture;
+use gateway::{Gateway, Monitor, Store, monitor::Samples, users::Users};
+use net::{Network, TcpNetwork};
+use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
+
+/// The time limit for any expected event.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+pub struct Cluster {
+    pub nodes: Vec<Node>,
+    pub client: Client,
+    pub dir: TempDir,
+}
+
+/// A gateway and its addresses.
+pub struct Served {
+    pub redis: SocketAddr,
+    pub http: SocketAddr,
+    pub gateway: Gateway,
+}
+
+impl Cluster {
+    /// Starts three nodes, and waits until each holds a replica of every group.
+    pub async fn start() -> Self {
+        // Each node preallocates and syncs its logs, which on a disk stalls the other tests.
+        let dir = TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap();
+        let mut nodes: Vec<Node> = Vec::new();
+        for name in ["1", "2", "3"] {
+            let join = nodes.first().map(|first| first.addr().into()).into_iter().collect();
+            let config =
+                Config { listen: "127.0.0.1:0".into(), join, ..Config::new(dir.path().join(name)) };
+            nodes.push(Node::start(config).await.unwrap());
+        }
+        let addr = nodes[0].addr();
+        let settle = async {
+            while !is_complete(addr).await {
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        timeout(TIMEOUT, settle).await.expect("the nodes form a replica set");
+        let client = Client::connect(addr).await.unwrap().with_timeout(TIMEOUT);
+        client.get("").await.unwrap();
+        Self { nodes, client, dir }
+    }
+
+    pub fn gateway(&self, users: Users) -> Served {
+        self.gateway_over(Arc::new(TcpNetwork), users)
+    }
+
+    /// Starts a gateway that reaches the nodes over `network`.
+    pub fn gateway_over(&self, network: Arc<dyn Network>, users: Users) -> Served {
+        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let [redis, http] = listeners.each_ref().map(|it| it.local_addr().unwrap());
+        let [redis_listener, http_listener] = listeners.map(Some);
+        let config = gateway::Config {
+            redis: redis_listener,
+            http: http_listener,
+            store: Some(Store::new(network, self.nodes[0].addr())),
+            certificates: None,
+            users,
+            monitor: Arc::new(Healthy),
+        };
+        Served { redis, http, gateway: Gateway::start(config).unwrap() }
+    }
+}
+
+async fn is_complete(addr: &str) -> bool {
+    let network: Arc<dyn Network> = Arc::new(TcpNetwork);
+    let Ok(mut admin) = Admin::connect(&network, &[addr.into()], TIMEOUT).await else {
+        return false;
+    };
+    let overview = admin.overview().await;
+    let memberships = overview.memberships(FIRST_SET);
+    memberships.is_some_and(|all| all.iter().all(|membership| membership.voters.len() == 3))
+}
+
+/// The monitor of a node without faults. The real ones are tested with the binary.
+pub struct Healthy;
+
+impl Monitor for Healthy {
+    fn health(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async { Vec::new() })
+    }
+
+    fn readiness(&self) -> BoxFuture<'_, Vec<String>> {
+        self.health()
+    }
+
+    fn metrics(&self) -> BoxFuture<'_, Samples> {
+        Box::pin(async { Samples::default() })
+    }
+
+    fn status(&self) -> BoxFuture<'_, Result<String, String>> {
+        Box::pin(async { Ok("{}\n".into()) })
+    }
+}

@@ -1,0 +1,9 @@
+//! Tests of the gateway, in front of three nodes on real ports.
+#![allow(unreachable_pub, reason = "a test program exports nothing")]
+
+// Helpers, without tests
+mod fixture;
+mod redis_client;
+
+mod http;
+mod redis;

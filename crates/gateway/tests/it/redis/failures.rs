@@ -1,0 +1,63 @@
+//! What a client is told when the store does not answer, and when the gateway stops.
+
+use std::{sync::Arc, time::Duration};
+
+use gateway::users::Users;
+use net::{FaultInjector, TcpNetwork};
+use tokio::time::sleep;
+
+use super::check;
+use crate::{
+    fixture::{Cluster, Served},
+    redis_client::Redis,
+};
+
+/// Starts a gateway whose links to the nodes have the label `gateway`.
+async fn start() -> (Cluster, Served, FaultInjector, Redis) {
+    let (cluster, faults) = (Cluster::start().await, FaultInjector::new());
+    let network = Arc::new(faults.wrap(Arc::new(TcpNetwork), "gateway"));
+    let served = cluster.gateway_over(network, Users::everybody());
+    let mut redis = Redis::connect(served.redis).await;
+    check(&mut redis, "set a first => +OK").await;
+    (cluster, served, faults, redis)
+}
+
+#[tokio::test]
+async fn write_without_an_answer_is_unknown_and_cannot_overtake_a_later_one() {
+    let (cluster, _served, faults, mut redis) = start().await;
+    faults.isolate("gateway");
+    check(
+        &mut redis,
+        "
+        set a old => -UNKNOWN may have been applied: ...
+        ping => +PONG
+        set a never => -TRYAGAIN not applied: the outcome of the earlier transaction ...",
+    )
+    .await;
+    faults.rejoin("gateway");
+    while redis.call("set a new").await != "+OK" {}
+    assert_eq!(cluster.client.get("a").await.unwrap().unwrap(), "new");
+}
+
+#[tokio::test]
+async fn read_without_an_answer_is_not_unknown() {
+    let (_cluster, _served, faults, mut redis) = start().await;
+    faults.isolate("gateway");
+    for reply in redis.pipeline(&["get a", "exists a"]).await {
+        assert!(reply.starts_with("-TRYAGAIN not applied"), "{reply}");
+    }
+}
+
+#[tokio::test]
+async fn shutdown_answers_the_running_command() {
+    let (cluster, served, faults, mut redis) = start().await;
+    for node in &cluster.nodes {
+        faults.cut(node.addr(), "gateway");
+    }
+    redis.send(b"set a second\r\n").await;
+    while cluster.client.get("a").await.unwrap().unwrap() != "second" {
+        sleep(Duration::from_millis(5)).await;
+    }
+    tokio::join!(biased; served.gateway.shutdown(), async { faults.clear() });
+    assert_eq!((redis.reply().await.unwrap(), redis.reply().await), ("+OK".into(), None));
+}

@@ -1,0 +1,103 @@
+//! Logins and permissions.
+
+use std::{fs, time::Duration};
+
+use gateway::users::{self, Permissions, Role, Users};
+use tokio::time::{sleep, timeout};
+
+use super::check;
+use crate::{
+    fixture::{Cluster, Served, TIMEOUT},
+    redis_client::Redis,
+};
+
+/// Starts a gateway with one user, `app`, and returns its password.
+async fn start(role: Role, prefixes: &[&str], scripts: bool) -> (Cluster, Served, String) {
+    let cluster = Cluster::start().await;
+    let (path, prefixes) =
+        (cluster.dir.path().join("users"), prefixes.iter().map(|it| it.to_string()));
+    let permissions = Permissions { role, prefixes: prefixes.collect(), scripts };
+    let password = users::add(&path, "app", permissions).unwrap();
+    let served = cluster.gateway(Users::load(&path).unwrap());
+    (cluster, served, password)
+}
+
+#[tokio::test]
+async fn client_must_log_in_and_has_five_attempts() {
+    let (_cluster, served, password) = start(Role::Read, &[], false).await;
+    let mut redis = Redis::connect(served.redis).await;
+    check(
+        &mut redis,
+        &format!(
+            "
+        get a => -NOAUTH ...
+        hello 3 => -NOAUTH ...
+        auth {password} => -WRONGPASS ...
+        hello 3 auth app {password} => %7 ...
+        get a => _
+        set a 1 => -NOPERM this user has no permissions to run 'set', which needs the role write
+        eval 'return 1' 0 => -NOPERM this user has no permissions to run scripts, ...
+        reset => +RESET
+        get a => -NOAUTH ..."
+        ),
+    )
+    .await;
+    redis.send("auth app wrong\r\n".repeat(5).as_bytes()).await;
+    for _ in 1..5 {
+        assert!(redis.reply().await.unwrap().starts_with("-WRONGPASS"));
+    }
+    assert_eq!(redis.reply().await, None);
+
+    let mut redis = Redis::connect(served.redis).await;
+    redis.send(b"*2\r\n$4\r\necho\r\n$20000\r\n").await;
+    assert_eq!(redis.reply().await.unwrap(), "-ERR Protocol error: invalid bulk length");
+    // The limit ends with the login, also within one pipeline.
+    let lines = [format!("auth app {password}"), format!("echo {}", "x".repeat(20_000))];
+    assert_eq!(Redis::connect(served.redis).await.pipeline(&lines).await[1].len(), 20_001);
+}
+
+#[tokio::test]
+async fn user_stays_within_its_prefixes() {
+    let (cluster, served, password) = start(Role::Admin, &["app:1", "zone:", "app:"], true).await;
+    for key in ["secret", "secret2"] {
+        cluster.client.put(key, "1").await.unwrap();
+    }
+    let mut redis = Redis::connect(served.redis).await;
+    check(&mut redis, &format!("auth app {password} => +OK\n set app:1 1 => +OK")).await;
+    let mut lines =
+        vec!["get secret", "mget app:1 secret", "mset app:1 1 secret 2", "watch secret"];
+    lines.extend(["rename app:1 secret", "copy secret app:2", "del app:1 secret"]);
+    lines.extend(
+        cfg!(feature = "scripts").then_some("eval \"return redis.call('get', 'secret')\" 0"),
+    );
+    for (line, reply) in lines.iter().zip(redis.pipeline(&lines).await) {
+        let cause = "-NOPERM this user has no permissions to access 'secret', which is outside";
+        assert!(reply.starts_with(cause), "{line}: {reply}");
+    }
+    check(
+        &mut redis,
+        "
+        set zone:1 1 => +OK
+        keys * => *2 $app:1 $zone:1
+        scan 0 match s* count 1 => *2 $0 *0
+        flushall => +OK
+        randomkey => $-1",
+    )
+    .await;
+    assert_eq!(cluster.client.get("secret").await.unwrap().unwrap(), "1");
+}
+
+#[tokio::test]
+async fn removed_user_loses_its_open_connection() {
+    let (cluster, served, password) = start(Role::Write, &[], false).await;
+    let mut redis = Redis::connect(served.redis).await;
+    check(&mut redis, &format!("auth app {password} => +OK\n flushall => -NOPERM ...")).await;
+    fs::write(cluster.dir.path().join("users"), "").unwrap();
+    let refusal = async {
+        while redis.call("get a").await == "$-1" {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(TIMEOUT, refusal).await.unwrap();
+    check(&mut redis, "get a => -NOAUTH ...").await;
+}

@@ -1,0 +1,64 @@
+//! The roles of callers, which decide what a server does for them.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// What a caller may do. Each role includes the earlier ones.
+///
+/// Over TLS it comes from the caller's certificate. Any other network is trusted, and gives every
+/// caller [`Node`](Self::Node).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Role {
+    /// May use keys, transactions and locks, and read the status.
+    Client,
+    /// May also change nodes, members and shards, and take and restore backups.
+    Admin,
+    /// May also serve, and name a node id in the handshake.
+    Node,
+}
+
+impl Role {
+    /// All roles, in ascending order.
+    pub const ALL: [Self; 3] = [Self::Client, Self::Admin, Self::Node];
+
+    /// Returns the DNS name by which a certificate has this role.
+    #[must_use]
+    pub fn dns_name(self) -> String {
+        format!("{self}.synod.internal")
+    }
+
+    /// Returns the command that creates a certificate with this role.
+    #[must_use]
+    pub fn create_command(self) -> &'static str {
+        match self {
+            Self::Client => "synod cert create-client",
+            Self::Admin => "synod cert create-client --admin",
+            Self::Node => "synod cert create-node",
+        }
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Client => "client",
+            Self::Admin => "admin",
+            Self::Node => "node",
+        })
+    }
+}
+
+/// The refusal of a connection or request, because the caller lacks this role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error(
+    "this needs a certificate with the role `{}`: use one from `{}`", .0, .0.create_command()
+)]
+pub struct Denied(pub Role);
+
+impl Denied {
+    /// Recognizes the message of a denial, which is all that an RPC error keeps.
+    pub(crate) fn from_message(message: &str) -> Option<Self> {
+        Role::ALL.map(Self).into_iter().find(|denied| denied.to_string() == message)
+    }
+}

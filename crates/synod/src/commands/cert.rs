@@ -1,0 +1,245 @@
+//! `synod cert`: creates a certificate authority, and the certificates of nodes and clients.
+
+use std::{
+    fs::{self, DirBuilder, Permissions},
+    io::{self, Write},
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use anyhow::Context;
+use clap::{Args, Subcommand};
+use net::{
+    Role,
+    tls::{CA_FILE, file_names},
+};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
+};
+use serde_json::json;
+
+use crate::{
+    error::{CliError, Exit},
+    flags::{Format, parse_duration},
+    output,
+};
+
+/// The name of the file with the authority's key.
+const CA_KEY_FILE: &str = "ca.key";
+/// The lifetime of an authority: ten years.
+const CA_LIFETIME: Duration = Duration::from_secs(3650 * 86_400);
+/// How long before its creation a certificate is valid, for machines whose clocks are behind.
+const BACKDATING: Duration = Duration::from_secs(3600);
+/// The names by which a node is reached from its own machine.
+const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const KEY_MODE: u32 = 0o600;
+const CERTIFICATE_MODE: u32 = 0o644;
+
+/// The subcommands of `synod cert`.
+#[derive(Subcommand)]
+#[expect(clippy::enum_variant_names, reason = "they are the names of the commands")]
+pub(crate) enum CertCommand {
+    /// Create the authority that signs all other certificates.
+    #[command(after_help = CA_HELP)]
+    CreateCa,
+    /// Create or renew the certificate of a node.
+    #[command(after_help = NODE_HELP)]
+    CreateNode {
+        /// Include these names and IP addresses, at which Redis and HTTP clients reach the node.
+        #[arg(value_name = "HOST", required = true, value_parser = parse_host)]
+        hosts: Vec<String>,
+        #[command(flatten)]
+        flags: IssueFlags,
+    },
+    /// Create or renew the certificate of a client.
+    #[command(after_help = CLIENT_HELP)]
+    CreateClient {
+        /// Allow backups, and changes of nodes, members and shards.
+        #[arg(long)]
+        admin: bool,
+        #[command(flatten)]
+        flags: IssueFlags,
+    },
+}
+
+/// The flags of the commands that sign a certificate.
+#[derive(Args)]
+pub(crate) struct IssueFlags {
+    /// Write to this directory, with a copy of ca.crt but not of ca.key [default: --certs].
+    #[arg(long, value_name = "DIR")]
+    to: Option<PathBuf>,
+    /// Set the time after which the certificate expires.
+    #[arg(long, env = "SYNOD_VALID_FOR", default_value = "365d")]
+    #[arg(value_name = "DURATION", value_parser = parse_duration)]
+    valid_for: Duration,
+}
+
+fn parse_host(text: &str) -> Result<String, &'static str> {
+    let is_label = |label: &str| {
+        !label.is_empty()
+            && label.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
+    };
+    let is_name = text.strip_prefix("*.").unwrap_or(text).split('.').all(is_label);
+    let is_host = is_name || text.parse::<std::net::IpAddr>().is_ok();
+    is_host.then(|| text.to_owned()).ok_or("expected a host name or an IP address, without a port")
+}
+
+/// Runs a subcommand of `synod cert`. `dir` is `--certs`.
+pub(crate) fn run(
+    command: &CertCommand,
+    dir: Option<&Path>,
+    format: Format,
+) -> Result<(), CliError> {
+    let missing = || CliError::usage("--certs is missing: pass the directory of the authority");
+    let dir = dir.ok_or_else(missing)?;
+    let (path, lifetime) = match command {
+        CertCommand::CreateCa => (create_ca(dir)?, CA_LIFETIME),
+        CertCommand::CreateNode { hosts, flags } => {
+            let hosts = hosts.iter().cloned().chain(LOOPBACK_HOSTS.map(str::to_owned));
+            (issue(dir, Role::Node, hosts.collect(), flags)?, flags.valid_for)
+        }
+        CertCommand::CreateClient { admin, flags } => {
+            let role = if *admin { Role::Admin } else { Role::Client };
+            (issue(dir, role, Vec::new(), flags)?, flags.valid_for)
+        }
+    };
+    let expires = humantime::format_rfc3339_seconds(SystemTime::now() + lifetime).to_string();
+    let path = path.display().to_string();
+    let table = format!("wrote {path}, which expires at {expires}");
+    output::print_result(format, &json!({ "certificate": path, "expires": expires }), &path, &table)
+}
+
+fn create_ca(dir: &Path) -> anyhow::Result<PathBuf> {
+    let [path, key_path] = [CA_FILE, CA_KEY_FILE].map(|name| dir.join(name));
+    if let Some(found) = [&path, &key_path].into_iter().find(|it| it.symlink_metadata().is_ok()) {
+        let hint = "for another authority, use another directory";
+        let message = format!("not applied: {} exists: {hint}", found.display());
+        return Err(CliError::new(Exit::Refused, message).into());
+    }
+    // Authorities with the same name could not be told apart.
+    let name = format!("Synod CA {:016x}", net::random_nonce());
+    let mut params = params(&name, Vec::new(), CA_LIFETIME)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    let key = KeyPair::generate()?;
+    write(&key_path, &key.serialize_pem(), KEY_MODE, false)?;
+    write(&path, &params.self_signed(&key)?.pem(), CERTIFICATE_MODE, false)?;
+    Ok(path)
+}
+
+/// Signs a certificate for `role` with the authority in `dir`, and returns its path.
+fn issue(
+    dir: &Path,
+    role: Role,
+    hosts: Vec<String>,
+    flags: &IssueFlags,
+) -> anyhow::Result<PathBuf> {
+    let (authorities, issuer) = read_authority(dir)?;
+    let names = [role.dns_name()].into_iter().chain(hosts).collect();
+    let mut params = params(&role.dns_name(), names, flags.valid_for)?;
+    params.use_authority_key_identifier_extension = true;
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    params
+        .extended_key_usages
+        .extend((role == Role::Node).then_some(ExtendedKeyUsagePurpose::ServerAuth));
+
+    let target = flags.to.as_deref().unwrap_or(dir);
+    let [path, key_path] = file_names(role).map(|name| target.join(name));
+    // A renewal keeps the key. It thus replaces a single file, and no reader sees half of it.
+    if !key_path.exists() {
+        write(&key_path, &KeyPair::generate()?.serialize_pem(), KEY_MODE, false)?;
+    }
+    let hint = || format!("cannot use {}; delete it to get a new key", key_path.display());
+    let key =
+        KeyPair::from_pem(&fs::read_to_string(&key_path).with_context(hint)?).with_context(hint)?;
+    // During a change of the authority, the target trusts both.
+    let trusted = fs::read_to_string(target.join(CA_FILE)).unwrap_or_default();
+    if trusted.is_empty() {
+        write(&target.join(CA_FILE), &authorities, CERTIFICATE_MODE, true)?;
+    } else if !trusted.contains(authorities.trim()) {
+        let (theirs, ours) = (target.join(CA_FILE), dir.join(CA_FILE));
+        let (theirs, ours) = (theirs.display(), ours.display());
+        let message = format!("not applied: {theirs} lacks this authority: append {ours} to it");
+        return Err(CliError::new(Exit::Refused, message).into());
+    }
+    write(&path, &params.signed_by(&key, &issuer)?.pem(), CERTIFICATE_MODE, true)?;
+    Ok(path)
+}
+
+/// Returns the text of the authority's certificate, and its signer.
+fn read_authority(dir: &Path) -> anyhow::Result<(String, Issuer<'static, KeyPair>)> {
+    let read = || {
+        let certificate = fs::read_to_string(dir.join(CA_FILE))?;
+        let key = KeyPair::from_pem(&fs::read_to_string(dir.join(CA_KEY_FILE))?)?;
+        let issuer = Issuer::from_ca_cert_pem(&certificate, key)?;
+        anyhow::Ok((certificate, issuer))
+    };
+    read().map_err(|cause| {
+        let (dir, hint) = (dir.display(), "correct --certs, or run `synod cert create-ca`");
+        anyhow::anyhow!("cannot use {CA_FILE} and {CA_KEY_FILE} in {dir} ({cause}): {hint}")
+    })
+}
+
+fn params(
+    subject: &str,
+    names: Vec<String>,
+    lifetime: Duration,
+) -> anyhow::Result<CertificateParams> {
+    let mut params = CertificateParams::new(names)?;
+    params.distinguished_name.push(DnType::CommonName, subject);
+    let now = rcgen::date_time_ymd(1970, 1, 1) + SystemTime::UNIX_EPOCH.elapsed()?;
+    (params.not_before, params.not_after) = (now - BACKDATING, now + lifetime);
+    // The default comes from the key, and so would repeat at a renewal.
+    params.serial_number = Some(net::random_nonce().into());
+    Ok(params)
+}
+
+/// Writes a whole file under another name, and then renames it.
+fn write(path: &Path, text: &str, mode: u32, can_replace: bool) -> anyhow::Result<()> {
+    let write = || -> io::Result<()> {
+        let dir = path.parent().unwrap_or(path);
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().set_permissions(Permissions::from_mode(mode))?;
+        file.as_file().sync_all()?;
+        if can_replace { file.persist(path) } else { file.persist_noclobber(path) }?;
+        fs::File::open(dir)?.sync_all()
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
+}
+
+pub(crate) const HELP: &str = "\
+Example:
+  synod cert create-ca --certs ca
+  synod cert create-node db1 db2 db3 --certs ca --to node-certs
+  synod cert create-client --admin --certs ca --to admin-certs
+
+Copy node-certs to each machine, and start its node with --certs node-certs. Other commands take
+--certs admin-certs. Only `synod cert` needs the directory ca: keep it off the nodes.";
+
+const CA_HELP: &str = "\
+Example:
+  synod cert create-ca --certs ca
+
+This writes ca.crt and ca.key, and never replaces them. Whoever has ca.key can create certificates
+for every role.";
+
+const NODE_HELP: &str = "\
+Example:
+  synod cert create-node db1 db1.example.com 10.0.0.1 --certs ca --to node-certs
+
+This writes node.crt and node.key. Several nodes may share them. To renew the certificate, repeat
+the command: it keeps the key, and a running node uses the new file within seconds.";
+
+const CLIENT_HELP: &str = "\
+Examples:
+  synod cert create-client --certs ca --to app-certs
+  synod cert create-client --admin --certs ca --to admin-certs --valid-for 30d
+
+This writes client.crt and client.key, or admin.crt and admin.key. To renew the certificate, repeat
+the command. Redis and HTTP clients need only ca.crt, and a password from `synod user add`.";

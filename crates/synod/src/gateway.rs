@@ -1,0 +1,201 @@
+//! The Redis and HTTP ports of a process: their flags, their defaults, and `synod serve gateway`.
+
+use std::{
+    net::{SocketAddr, TcpListener},
+    path::PathBuf,
+    str::FromStr,
+    sync::Arc,
+};
+
+use clap::Args;
+use cluster::DEFAULT_ADDR;
+use gateway::{Config, Gateway, Monitor, Store, users::Users};
+use net::Addr;
+use wal::OpenError;
+
+use crate::{
+    addresses::HostPort,
+    error::{CliError, Exit},
+    flags::Format,
+    monitor, security,
+    signals::Signals,
+};
+
+/// The ports of a node, of Redis and of HTTP. The latter two move with the first.
+const DEFAULT_PORTS: (u16, u16, u16) = (7001, 6379, 8080);
+
+/// An address, or `off`.
+#[derive(Clone)]
+pub(crate) struct Port(Option<Addr>);
+
+impl FromStr for Port {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "off" => Ok(Self(None)),
+            _ => text.parse().map(|HostPort(addr)| Self(Some(addr))).map_err(|it| it + " or off"),
+        }
+    }
+}
+
+/// The flags of a process that serves keys over Redis and HTTP.
+#[derive(Args)]
+#[command(next_help_heading = "Redis and HTTP")]
+pub(crate) struct GatewayFlags {
+    /// Serve the Redis protocol on this address, or `off` [default: port 6379].
+    #[arg(long, env = "SYNOD_REDIS", value_name = "ADDR")]
+    redis: Option<Port>,
+    /// Serve the HTTP API, metrics and console on this address, or `off` [default: port 8080].
+    #[arg(long, env = "SYNOD_HTTP", value_name = "ADDR")]
+    http: Option<Port>,
+    /// Admit only the users in this file, which `synod user add` writes.
+    #[arg(long, env = "SYNOD_USERS", value_name = "FILE")]
+    users: Option<PathBuf>,
+}
+
+/// The flags of a layer that runs alone, whose HTTP port only monitors.
+#[derive(Args, Default)]
+pub struct MonitorFlags {
+    /// Serve /health, /ready and /metrics on this address [default: off].
+    #[arg(long, env = "SYNOD_HTTP", value_name = "ADDR")]
+    http: Option<Port>,
+    /// Show the metrics only to the users in this file, which `synod user add` writes.
+    #[arg(long, env = "SYNOD_USERS", value_name = "FILE")]
+    users: Option<PathBuf>,
+}
+
+/// The flags of `synod serve gateway`.
+#[derive(Args)]
+pub(crate) struct ServeFlags {
+    /// Serve the cluster of these nodes.
+    #[arg(long, env = "SYNOD_ADDR", value_name = "HOST:PORT,...", default_value = DEFAULT_ADDR)]
+    #[arg(value_delimiter = ',')]
+    addr: Vec<HostPort>,
+    #[command(flatten)]
+    gateway: GatewayFlags,
+}
+
+/// The sockets of a gateway that has not started yet.
+pub(crate) struct Ports {
+    redis: Option<TcpListener>,
+    http: Option<TcpListener>,
+    users: Users,
+    /// What to tell the operator at the start.
+    notes: Vec<String>,
+}
+
+impl GatewayFlags {
+    /// Opens the ports of a node that listens on `listen`. It does without a default one that is taken.
+    pub(crate) fn bind(&self, listen: &Addr) -> Result<Ports, CliError> {
+        let (host, port) = listen.as_str().rsplit_once(':').expect("it was parsed as HOST:PORT");
+        let mut ports = Ports::new(self.users.as_ref())?;
+        let mut bind = |flag: &Option<Port>, name: &str, default: u16| {
+            if let Some(Port(addr)) = flag {
+                return addr.as_ref().map(bind).transpose();
+            }
+            let port = match port.parse().unwrap_or(0) {
+                0 => 0,
+                port => port + i32::from(default) - i32::from(DEFAULT_PORTS.0),
+            };
+            let addr = format!("{host}:{port}");
+            let note =
+                |error| format!("running without --{name}: cannot listen on {addr} ({error})");
+            Ok(TcpListener::bind(&addr).map_err(|error| ports.notes.push(note(error))).ok())
+        };
+        let redis = bind(&self.redis, "redis", DEFAULT_PORTS.1)?;
+        let http = bind(&self.http, "http", DEFAULT_PORTS.2)?;
+        Ok(Ports { redis, http, ..ports })
+    }
+}
+
+impl MonitorFlags {
+    /// Opens the port, if one is asked for.
+    pub(crate) fn bind(&self) -> Result<Ports, CliError> {
+        let http = self.http.as_ref().and_then(|Port(addr)| addr.as_ref()).map(bind).transpose()?;
+        Ok(Ports { http, ..Ports::new(self.users.as_ref())? })
+    }
+}
+
+fn bind(addr: &Addr) -> Result<TcpListener, CliError> {
+    security::check_listen(addr)?;
+    Ok(TcpListener::bind(addr.as_str()).map_err(OpenError::listen(addr))?)
+}
+
+impl Ports {
+    fn new(users: Option<&PathBuf>) -> Result<Self, CliError> {
+        let users = match users {
+            Some(path) => Users::load(path).map_err(|it| CliError::new(Exit::Environment, it))?,
+            // An open port would be a way around the certificates.
+            None if security::certificates().is_some() => Users::nobody(),
+            None => Users::everybody(),
+        };
+        Ok(Self { redis: None, http: None, users, notes: Vec::new() })
+    }
+
+    /// Starts the gateway, if it has a port, and says where it is. It serves the keys of the cluster at
+    /// `store`, if there is one.
+    pub(crate) fn start(
+        self,
+        store: Option<&str>,
+        monitor: Arc<dyn Monitor>,
+    ) -> Result<Option<Gateway>, CliError> {
+        let (Self { redis, http, users, notes }, certificates) = (self, security::certificates());
+        notes.iter().for_each(|note| eprintln!("{note}"));
+        if redis.is_none() && http.is_none() {
+            return Ok(None);
+        }
+        let tls = if certificates.is_some() { "s" } else { "" };
+        for (listener, name, scheme) in [(&redis, "Redis", "redis"), (&http, "HTTP", "http")] {
+            if let Some(listener) = listener {
+                eprintln!("{name} is at {scheme}{tls}://{}", listener.local_addr()?);
+            }
+        }
+        if users.admits_nobody() {
+            eprintln!("without users, only /health and /ready answer: see `synod user add --help`");
+        }
+        let store = store.map(|addrs| Store::new(security::network(), addrs));
+        Ok(Some(Gateway::start(Config { redis, http, store, certificates, users, monitor })?))
+    }
+}
+
+/// Lets the gateway answer its running requests. Its node must still run meanwhile.
+pub(crate) async fn stop(gateway: Option<Gateway>) {
+    if let Some(gateway) = gateway {
+        gateway.shutdown().await;
+    }
+}
+
+/// Returns the address at which a client on this machine reaches a node that is bound to `bound`.
+pub(crate) fn local_addr(bound: &str) -> Addr {
+    match bound.parse::<SocketAddr>() {
+        Ok(addr) if addr.ip().is_unspecified() => format!("127.0.0.1:{}", addr.port()).into(),
+        _ => bound.into(),
+    }
+}
+
+/// Runs a gateway without a node, until a signal.
+pub(crate) async fn serve(flags: &ServeFlags, format: Format) -> Result<(), CliError> {
+    let ports = flags.gateway.bind(&DEFAULT_ADDR.into())?;
+    let Some(first) = ports.redis.as_ref().or(ports.http.as_ref()) else {
+        return Err(CliError::usage(
+            "the gateway has no port: give --redis or --http a free address",
+        ));
+    };
+    let (addr, signals) = (first.local_addr()?.to_string(), Signals::install(None)?);
+    let nodes = Vec::from_iter(flags.addr.iter().map(|HostPort(addr)| addr.clone()));
+    let store = Vec::from_iter(nodes.iter().map(Addr::as_str)).join(",");
+    let gateway = ports.start(Some(&store), monitor::of_gateway(nodes))?;
+    signals.announce(&addr, format)?;
+    signals.wait().await;
+    stop(gateway).await;
+    Ok(())
+}
+
+pub(crate) const HELP: &str = "\
+Examples:
+  synod serve gateway --addr db1:7001,db2:7001,db3:7001
+  redis-cli set greeting hello
+
+Every node of `synod start` has a gateway. One on the application's own machine keeps the
+application's connections open when a node fails. It holds no data, and listens on loopback by default.";

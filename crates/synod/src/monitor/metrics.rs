@@ -1,0 +1,156 @@
+//! The metrics of a node. Where etcd has the same figure, the name is etcd's.
+
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use futures_util::future::{join, join_all};
+use gateway::monitor::{Labels, Samples};
+use paxosrsm::{Codec, message::NodeStatus};
+use protocol::{Histogram, NodeId};
+use shardkv::{GroupStats, Query, QueryResult};
+use tokio::time::{Instant, timeout};
+
+use super::node::{CALL_TIMEOUT, Node, Replica};
+use crate::{commands::status::is_leader, flags::parse_size, settings};
+
+const KEYS: (&str, &str) = ("synod_keys", "Keys that the replica serves.");
+const STATE_BYTES: (&str, &str) = ("synod_state_bytes", "The size that counts toward the quota.");
+const IS_FULL: (&str, &str) = ("synod_server_is_full", "1 at the quota or the disk's reserve.");
+
+/// Adds the free space in `data`, and the quota. Without `quota`, that is the one noted in `data`.
+pub(super) fn add_space(samples: &mut Samples, data: &Path, quota: Option<u64>) {
+    if let Ok(disk) = rustix::fs::statvfs(data) {
+        let bytes = disk.f_bavail as f64 * disk.f_frsize as f64;
+        samples.gauge("synod_disk_free_bytes", "Free space of the data directory.", &[], bytes);
+    }
+    let quota = quota.or_else(|| parse_size(&settings::read_flag(data, "quota")?).ok());
+    let bytes = quota.unwrap_or(wal::space::DEFAULT_QUOTA_BYTES) as f64;
+    samples.gauge("synod_quota_bytes", "The size at which a group refuses writes.", &[], bytes);
+}
+
+/// Adds the figures of the node's replicas, and one more round trip to each of its peers.
+pub(super) async fn add_node(
+    samples: &mut Samples,
+    node: &Node,
+    round_trips: &Mutex<BTreeMap<NodeId, Histogram>>,
+) {
+    let stats = join_all(node.replicas.iter().map(|replica| shard_stats(replica, node.id)));
+    let (stats, measured) = join(stats, measure_peers(node)).await;
+    for (replica, stats) in node.replicas.iter().zip(stats) {
+        let labels = &[("group", replica.group.as_str())];
+        // A replica that does not run must raise the same alert as one without a leader.
+        let has_leader = replica.status.iter().any(|it| it.replica.consensus.leader.is_some());
+        let help = "1 if the replica is in contact with a leader.";
+        samples.gauge("synod_server_has_leader", help, labels, has_leader.into());
+        replica.status.iter().for_each(|status| add_replica(samples, labels, status));
+        stats.into_iter().for_each(|stats| add_shards(samples, &replica.group, stats));
+    }
+    if let Some(pbservice::NodeStatus { server, log, .. }) = &node.pair {
+        let labels = &[("group", "pb")];
+        samples.gauge(KEYS.0, KEYS.1, labels, server.keys as f64);
+        samples.gauge(STATE_BYTES.0, STATE_BYTES.1, labels, server.bytes as f64);
+        samples.gauge(IS_FULL.0, IS_FULL.1, labels, server.is_full.into());
+        add_log(samples, labels, log.as_ref());
+    }
+    let mut round_trips = round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+    round_trips.retain(|peer, _| measured.contains_key(peer));
+    for (peer, time) in measured {
+        let histogram = round_trips.entry(peer).or_default();
+        time.into_iter().for_each(|time| histogram.record(time));
+        let name = "synod_network_peer_round_trip_time_seconds";
+        let help = "Round trips to a peer, one for each scrape.";
+        samples.histogram(name, help, &[("peer", &peer.0.to_string())], histogram);
+    }
+}
+
+async fn shard_stats(replica: &Replica, me: NodeId) -> Option<GroupStats> {
+    replica.has_shards.then_some(())?;
+    let result = replica.connections.query_once(me, Query::LocalStats.to_bytes()).await.ok()?;
+    let QueryResult::Stats(stats) = QueryResult::decode(&result)? else { return None };
+    Some(stats)
+}
+
+/// Returns the time of a call to each peer, or `None` if it does not answer.
+async fn measure_peers(node: &Node) -> BTreeMap<NodeId, Option<Duration>> {
+    let mut peers = BTreeMap::new();
+    for replica in &node.replicas {
+        for peer in replica.status.iter().flat_map(|status| &status.replica.consensus.peers) {
+            peers.entry(peer.node).or_insert(replica);
+        }
+    }
+    let calls = Vec::from_iter(peers.into_iter().map(|(peer, replica)| measure(replica, peer)));
+    join_all(calls).await.into_iter().collect()
+}
+
+async fn measure(replica: &Replica, peer: NodeId) -> (NodeId, Option<Duration>) {
+    let calls = async {
+        // The first call also connects.
+        replica.connections.members(peer).await.ok()?;
+        let start = Instant::now();
+        replica.connections.members(peer).await.ok().map(|_| start.elapsed())
+    };
+    (peer, timeout(CALL_TIMEOUT, calls).await.ok().flatten())
+}
+
+fn add_replica(samples: &mut Samples, labels: Labels, status: &NodeStatus) {
+    let NodeStatus { replica, log, requests, .. } = status;
+    let consensus = &replica.consensus;
+    let voters = Vec::from_iter(consensus.membership.iter().flat_map(|it| it.voters.keys()));
+    for ((name, help), value) in [
+        (("synod_server_is_leader", "1 if the replica leads."), is_leader(status).into()),
+        (("synod_server_voters", "Voters of the group."), voters.len() as u64),
+        (("synod_server_proposals_pending", "Commands that wait."), requests.pending_commands),
+        (STATE_BYTES, replica.state_bytes),
+        (IS_FULL, replica.is_full.into()),
+    ] {
+        samples.gauge(name, help, labels, value as f64);
+    }
+    // Only a leader is in contact with all members.
+    if is_leader(status) {
+        let in_contact = consensus.peers.iter().filter(|peer| peer.lag.is_some());
+        let up = in_contact.map(|peer| peer.node).chain([replica.me]);
+        let up = up.filter(|node| voters.contains(&node)).count();
+        let help = "Voters that answer this leader, including itself.";
+        samples.gauge("synod_server_voters_up", help, labels, up as f64);
+    }
+    for (name, help, value) in [
+        ("synod_server_leader_changes_seen_total", "Leaders seen.", replica.leader_changes),
+        ("synod_server_proposals_committed_total", "Committed slots.", consensus.committed.0),
+        ("synod_server_proposals_applied_total", "Applied slots.", replica.applied.0),
+        ("synod_server_proposals_failed_total", "Commands that failed.", requests.failed_commands),
+        ("synod_server_reads_total", "Reads that clients sent here.", requests.queries),
+    ] {
+        samples.counter(name, help, labels, value as f64);
+    }
+    let help = "Durations of the commands that clients sent here.";
+    samples.histogram("synod_server_write_duration_seconds", help, labels, &requests.command_times);
+    add_log(samples, labels, log.as_ref());
+}
+
+fn add_log(samples: &mut Samples, labels: Labels, log: Option<&wal::Stats>) {
+    if let Some(log) = log {
+        let help = "Times to write and sync one batch of the log.";
+        samples.histogram("synod_disk_wal_fsync_duration_seconds", help, labels, &log.sync_times);
+    }
+}
+
+fn add_shards(samples: &mut Samples, group: &str, stats: GroupStats) {
+    let GroupStats { keys, serving, outgoing, incoming, frozen, received, oldest_prepared } = stats;
+    let labels = [("group", group)];
+    samples.gauge(KEYS.0, KEYS.1, &labels, keys as f64);
+    let phases =
+        [("serving", serving), ("outgoing", outgoing), ("incoming", incoming), ("frozen", frozen)];
+    for (phase, count) in phases {
+        let labels = [labels[0], ("phase", phase)];
+        samples.gauge("synod_shards", "Shards in each phase of migration.", &labels, count as f64);
+    }
+    let help = "Shards received from other groups.";
+    samples.counter("synod_shard_moves_total", help, &labels, received as f64);
+    let micros = oldest_prepared.map_or(0, |at| shardkv::wall_clock().0.saturating_sub(at.0));
+    let help = "The age of the oldest prepared transaction, or 0.";
+    samples.gauge("synod_oldest_prepared_transaction_seconds", help, &labels, micros as f64 / 1e6);
+}

@@ -1,0 +1,52 @@
+//! The metrics of the process itself, under the names that Prometheus's own libraries use.
+
+use std::{
+    fs,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use gateway::monitor::Samples;
+use rustix::process::{Resource, getrlimit};
+
+use crate::security;
+
+/// The unit of the CPU times in `/proc`, which Linux keeps fixed.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// Returns the figures that this system offers. Most need `/proc`.
+pub(super) fn samples(started_at: SystemTime) -> Samples {
+    let mut samples = Samples::default();
+    let labels = [("version", env!("CARGO_PKG_VERSION"))];
+    samples.gauge("synod_build_info", "Always 1, with the version as a label.", &labels, 1.0);
+    if let Some(seconds) = cpu_seconds() {
+        samples.counter("process_cpu_seconds_total", "User and system CPU time.", &[], seconds);
+    }
+    let unix = |time: SystemTime| time.duration_since(UNIX_EPOCH).ok().map(|it| it.as_secs_f64());
+    let (started_at, expires_at) =
+        (unix(started_at), security::certificates().and_then(|it| unix(it.expires_at())));
+    let open_files = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
+    let max_files = getrlimit(Resource::Nofile).current.map(|limit| limit as f64);
+    for (name, help, value) in [
+        ("process_start_time_seconds", "The start of the process, in Unix time.", started_at),
+        ("process_resident_memory_bytes", "Resident memory.", resident_bytes()),
+        ("process_open_fds", "Open file descriptors.", open_files),
+        ("process_max_fds", "The limit of open file descriptors.", max_files),
+        ("synod_certificate_expiry_timestamp_seconds", "When the certificate expires.", expires_at),
+    ] {
+        value.into_iter().for_each(|value| samples.gauge(name, help, &[], value));
+    }
+    samples
+}
+
+fn cpu_seconds() -> Option<f64> {
+    let stat = fs::read_to_string("/proc/self/stat").ok()?;
+    // `utime` and `stime` are the 12th and 13th field after the name, which may contain spaces.
+    let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+    Some(times.map(str::parse::<f64>).sum::<Result<f64, _>>().ok()? / TICKS_PER_SECOND)
+}
+
+fn resident_bytes() -> Option<f64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.split_once("VmRSS:")?.1.split_whitespace().next()?;
+    Some(kib.parse::<f64>().ok()? * 1024.0)
+}

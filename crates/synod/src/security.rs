@@ -1,0 +1,92 @@
+//! `--certs` and `--insecure`: the network of this process, and where it may listen.
+
+use std::{
+    net::ToSocketAddrs,
+    path::{Path, PathBuf},
+    sync::{Arc, Once, OnceLock},
+};
+
+use clap::{Arg, ArgAction, ArgMatches, builder::FalseyValueParser};
+use net::{
+    Addr, Network, Role, TcpNetwork, Tls,
+    tls::{Certificates, file_names},
+};
+
+use crate::error::{CliError, Exit};
+
+/// The id of `--insecure`.
+const INSECURE: &str = "insecure";
+
+struct Security {
+    certificates: Option<Arc<Certificates>>,
+    is_insecure: bool,
+}
+
+static SECURITY: OnceLock<Security> = OnceLock::new();
+
+/// Returns `--insecure`, for the commands that run a node.
+pub(crate) fn insecure_flag() -> Arg {
+    let flag = Arg::new(INSECURE).long(INSECURE).env("SYNOD_INSECURE").global(true);
+    let flag = flag.action(ArgAction::SetTrue).value_parser(FalseyValueParser::new());
+    flag.help_heading("General").help("Listen on a public address without --certs, open to all")
+}
+
+/// Loads the certificates that the command of `matches` needs.
+pub(crate) fn init(matches: &ArgMatches) -> Result<(), CliError> {
+    let Some((command, flags)) = matches.subcommand() else { return Ok(()) };
+    let is_node = matches!(command, "start" | "serve");
+    // These connect to nothing, or only to their own nodes on loopback.
+    let is_local = match command {
+        "cert" | "user" | "wal" | "check" | "completions" | "version" | "demo" | "chaos" => true,
+        "bench" => !flags.contains_id("addr"),
+        _ => false,
+    };
+    let load = |dir: &PathBuf| {
+        let role = if is_node { Role::Node } else { client_role(dir) };
+        Certificates::load(dir, role).map_err(|error| CliError::new(Exit::Environment, error))
+    };
+    let certificates = matches.get_one("certs").filter(|_| !is_local).map(load).transpose()?;
+    let is_insecure = is_node && flags.get_flag(INSECURE);
+    SECURITY.get_or_init(|| Security { certificates, is_insecure });
+    Ok(())
+}
+
+/// Returns the role whose files in `dir` a client uses: the one that allows the most. An admin's
+/// come before a node's, which the operator may not be able to read.
+fn client_role(dir: &Path) -> Role {
+    let has_files = |role: &Role| dir.join(&file_names(*role)[0]).exists();
+    [Role::Admin, Role::Node].into_iter().find(has_files).unwrap_or(Role::Client)
+}
+
+/// Returns the certificates of `--certs`, which follow the renewal of their files.
+pub(crate) fn certificates() -> Option<Arc<Certificates>> {
+    SECURITY.get()?.certificates.clone()
+}
+
+/// Returns TCP, with TLS if `--certs` is given.
+pub(crate) fn network() -> Arc<dyn Network> {
+    match certificates() {
+        Some(certificates) => Arc::new(Tls::new(Arc::new(TcpNetwork), certificates)),
+        None => Arc::new(TcpNetwork),
+    }
+}
+
+/// Fails if other machines could reach `addr`, unless `--certs` or `--insecure` is given. The
+/// latter causes one warning.
+pub(crate) fn check_listen(addr: &Addr) -> Result<(), CliError> {
+    static WARNING: Once = Once::new();
+    if certificates().is_some() {
+        return Ok(());
+    }
+    let mut resolved = addr.as_str().to_socket_addrs().map_err(wal::OpenError::listen(addr))?;
+    if resolved.all(|it| it.ip().to_canonical().is_loopback()) {
+        return Ok(());
+    }
+    let danger = format!("whoever reaches {addr} can read, write and reconfigure the store");
+    if !SECURITY.get().is_some_and(|security| security.is_insecure) {
+        let hint = "pass --certs (see `synod cert --help`) or, in a trusted network, --insecure";
+        return Err(CliError::usage(format!("without certificates, {danger}: {hint}")));
+    }
+    WARNING.call_once(|| eprintln!("warning: with --insecure, {danger}"));
+    Ok(())
+}

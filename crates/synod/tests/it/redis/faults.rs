@@ -1,0 +1,149 @@
+//! Counters and transactions through a separate gateway, while shards move and leaders are killed.
+
+use std::{
+    cell::{Cell, RefCell},
+    net::SocketAddr,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use futures_util::future::join_all;
+use histcheck::{
+    Invocation, Operation, ReturnValue, StepKind, TxnStep, TxnVerdict, check_serializable,
+};
+use protocol::Rng;
+use serde_json::{Value, json};
+use testbed::{Connections, RunOptions, Testbed, Topology, cluster};
+use tokio::time::interval;
+
+use super::{client::Redis, start_gateway};
+use crate::{
+    harness::{SYNOD, tempdir},
+    members_under_load::MAX_OUTAGE,
+};
+
+const KILL_INTERVAL: Duration = Duration::from_secs(2);
+/// The shards that hold the lists are those of the hash tags `{0}` to `{5}`.
+const LISTS: u64 = 6;
+/// The number of transactions after which new lists begin, so that they stay short.
+const TXNS_PER_LIST: u64 = 200;
+
+struct Run {
+    addr: SocketAddr,
+    started_at: Instant,
+    is_over: Cell<bool>,
+    history: RefCell<Vec<Operation>>,
+}
+
+impl Run {
+    /// Increments the counter, and returns how often that was acknowledged and how often unknown.
+    async fn count(&self) -> (u64, u64) {
+        let (mut redis, mut acknowledged, mut unknown) = (Redis::connect(self.addr).await, 0, 0);
+        while !self.is_over.get() {
+            match redis.call("incr {0}counter").await {
+                reply if reply.starts_with(':') => acknowledged += 1,
+                reply if reply.starts_with("-UNKNOWN") => unknown += 1,
+                reply => assert!(reply.starts_with("-TRYAGAIN"), "{reply}"),
+            }
+        }
+        (acknowledged, unknown)
+    }
+
+    /// Runs transactions that read two lists, and append to the first or to both.
+    async fn transact(&self, client: u64, seed: u64) {
+        let (mut redis, mut rng) = (Redis::connect(self.addr).await, Rng::new(seed).fork(client));
+        let now = || self.started_at.elapsed().as_nanos() as u64;
+        for id in (client << 32..).take_while(|_| !self.is_over.get()) {
+            let (first, epoch) =
+                (rng.below(LISTS), self.history.borrow().len() as u64 / TXNS_PER_LIST);
+            let keys =
+                [first, (first + rng.range(1, LISTS)) % LISTS].map(|n| format!("{{{n}}}{epoch}"));
+            let written = &keys[..rng.range(1, 3) as usize];
+            let mut lines = vec!["multi".to_owned(), format!("mget {}", keys.join(" "))];
+            lines.extend(written.iter().map(|key| format!("append {key} {id},")));
+            // `PERSIST` has no direct form, so it makes the transaction take the general one.
+            lines.extend(rng.chance(500).then(|| "persist none".into()));
+            lines.push("exec".into());
+            let called_at = now();
+            let reply = redis.pipeline(&lines).await.pop().unwrap();
+            let step = |kind, key: &String, value| TxnStep { kind, key: key.clone().into(), value };
+            let lists =
+                reply.split(' ').filter_map(|item| item.strip_prefix('$')).map(|list| match list {
+                    "-1" => Value::Null,
+                    list => list.split_terminator(',').collect(),
+                });
+            let reads = keys.iter().zip(lists).map(|(key, list)| step(StepKind::Read, key, list));
+            let appends =
+                written.iter().map(|key| step(StepKind::Append, key, json!(id.to_string())));
+            let steps = reads.chain(appends).collect();
+            let operation = Operation::invoked(id, client, called_at, Invocation::Txn { steps });
+            self.history.borrow_mut().push(match reply.split(' ').next().unwrap() {
+                "-UNKNOWN" => operation,
+                "-TRYAGAIN" => operation.failed(now()),
+                _ if reply.starts_with('*') && !reply.contains("-ERR") => {
+                    operation.completed(now(), ReturnValue::Done)
+                }
+                _ => panic!("{reply}"),
+            });
+        }
+    }
+}
+
+/// Moves a shard with lists and kills a leader, again and again.
+async fn cause_faults(testbed: &mut Testbed, rounds: u64) {
+    let Connections::Shard(store) = testbed.connections.clone() else { panic!("a sharded store") };
+    let (mut master, mut ticks) = (cluster::master_client(&store), interval(KILL_INTERVAL));
+    for round in 0..rounds {
+        ticks.tick().await;
+        let map = cluster::shard_map(&store).await.unwrap();
+        let shard = map.shard_of(format!("{{{}}}", round % LISTS).as_bytes());
+        let groups = Vec::from_iter(map.groups.keys().copied());
+        let other = groups.iter().find(|gid| **gid != map.owner(shard)).unwrap();
+        let moved = master.move_shard(shard, *other).await;
+        let killed = testbed.kill_leader(groups[round as usize % 2]).await.unwrap();
+        testbed.restart(&[killed]).await.unwrap();
+        cluster::wait_until_installed(&store, moved.unwrap()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn counter_is_exact_and_transactions_are_strictly_serializable() {
+    let dir = tempdir();
+    let options =
+        RunOptions { clients: 1, seed: None, max_outage: MAX_OUTAGE, can_partition: false };
+    let mut testbed = Testbed::new(Topology::Start(6), options, dir.path()).unwrap();
+    testbed.nodes = testbed.nodes.with_program(Path::new(SYNOD));
+    let test = async {
+        let _workload = testbed.start(LISTS).await.unwrap();
+        testbed.wait_for_groups(2).await.unwrap();
+        let ((_gateway, addr), seed) = (start_gateway(&testbed.nodes.client_addr()), testbed.seed);
+        let run = Run {
+            addr,
+            started_at: Instant::now(),
+            is_over: false.into(),
+            history: RefCell::default(),
+        };
+        let faults = async {
+            Box::pin(cause_faults(&mut testbed, if sim::is_soak() { 30 } else { 6 })).await;
+            run.is_over.set(true);
+        };
+        let counters = join_all((0..16).map(|_| run.count()));
+        let transactions = join_all((0..4).map(|client| run.transact(client, seed)));
+        let (counts, ..) = tokio::join!(counters, transactions, faults);
+
+        let (acknowledged, unknown) =
+            counts.iter().fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
+        let mut redis = Redis::connect(addr).await;
+        let read =
+            async || redis.call("get {0}counter").await.strip_prefix('$')?.parse::<u64>().ok();
+        let counter = cluster::wait_for("the counter", read).await.unwrap();
+        let verdict = check_serializable(&run.history.borrow());
+        let summary = format!(
+            "counter {counter}: {acknowledged} acknowledged, {unknown} unknown; {verdict:?}"
+        );
+        println!("{summary} in {:.0?}", run.started_at.elapsed());
+        assert!((acknowledged..=acknowledged + unknown).contains(&counter), "{summary}");
+        assert!(acknowledged > 0 && matches!(verdict, TxnVerdict::Ok(1..)), "{summary}");
+    };
+    tokio::task::LocalSet::new().run_until(test).await;
+}

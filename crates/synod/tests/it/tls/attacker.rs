@@ -1,0 +1,168 @@
+//! The requests that a program with a client's certificate can send by itself, without the binary.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use cluster::registry::{self, NodeEntry, Registry};
+use net::{
+    Addr, CallError, ConnectionLimits, Denied, Identity, Network, PeerTransport, Peers,
+    PeersConfig, Role,
+    handshake::{INFO_SERVICE, fetch_info},
+};
+use paxos::MembershipChange;
+use paxosrsm::{
+    Codec,
+    consensus::Slot,
+    message::{Never, PeerClock, PeerHeadroom, Reply, Request},
+    sessions,
+};
+use protocol::{Gid, NodeId};
+use shardkv::{BackupCommand, BackupId, BackupQuery, Command, MigratorCommand, Query};
+use shardmaster::{Change, ConfigNum, ShardId};
+
+use super::Site;
+use crate::harness::{EXIT_ENVIRONMENT, TIMEOUT};
+
+/// One node, as a caller with some certificate reaches it.
+struct Target {
+    network: Arc<dyn Network>,
+    node: NodeId,
+    addr: Addr,
+}
+
+impl Target {
+    async fn new(site: &Site, role: Role) -> Self {
+        let (network, addr) = (site.network(role), Addr::from(site.addr(1)));
+        let hello = Identity::client().hello(INFO_SERVICE);
+        let node = fetch_info(&*network, &addr, &hello, TIMEOUT).await.unwrap().node;
+        Self { network, node, addr }
+    }
+
+    fn config<Q>(&self, service: &str, as_node: Option<NodeId>) -> PeersConfig<Q> {
+        let (identity, service) = (Identity::caller(as_node), service.to_owned());
+        let addrs = BTreeMap::from([(self.node, self.addr.clone())]);
+        let limits = ConnectionLimits::CLIENT;
+        PeersConfig { identity, service, addrs, limits, call_timeout: |_| TIMEOUT, seed: 0 }
+    }
+
+    async fn call(
+        &self,
+        service: &str,
+        as_node: Option<NodeId>,
+        request: Request<Never>,
+    ) -> Result<Reply<Never>, CallError> {
+        let group = if service.starts_with("shards") { Gid(1) } else { Gid::NONE };
+        let config = self.config(service, as_node);
+        Peers::new(Arc::clone(&self.network), config).call(self.node, (group, request)).await
+    }
+}
+
+/// Returns requests with the service that takes them, and the role that they need.
+fn privileged_requests() -> Vec<(&'static str, Request<Never>, Role)> {
+    let (shard, config) = (ShardId(0), ConfigNum(1));
+    let to_group = |command: Command| Request::command(command.to_bytes());
+    let in_session = |command: shardmaster::Command| {
+        let (client, seq) = <_>::default();
+        Request::command(sessions::Command::Execute { client, seq, command }.to_bytes())
+    };
+    let change = || Change::DeclareLost(Gid(1));
+    let change_if = sessions::Command::Idempotent(shardmaster::Command::ChangeIf(config, change()));
+    let pause = BackupCommand::Pause(BackupId::default(), Duration::from_secs(1));
+    let freeze = MigratorCommand::Freeze { shard, config };
+    let mut requests = vec![
+        ("master", in_session(shardmaster::Command::Change(change())), Role::Admin),
+        ("master", in_session(shardmaster::Command::SetAutoRebalance(true)), Role::Admin),
+        ("master", Request::command(change_if.to_bytes()), Role::Admin),
+        ("shards", to_group(Command::Backup(pause)), Role::Admin),
+        ("shards", Request::query(Query::Backup(BackupQuery::Inventory).to_bytes()), Role::Admin),
+        ("shards", to_group(Command::SkipVersions(vec![shard], <_>::default())), Role::Admin),
+        ("shards", to_group(Command::Migrator(freeze)), Role::Node),
+        ("shards", to_group(Command::Tick(<_>::default())), Role::Node),
+        ("shards", to_group(Command::Forget(Vec::new())), Role::Node),
+    ];
+    for service in ["shards", "master", "registry", "lock"] {
+        let change = MembershipChange::Remove(NodeId(2));
+        requests.extend([
+            (service, Request::ChangeMembership { expected: 0, change }, Role::Admin),
+            (service, Request::Snapshot { covering: Slot(1) }, Role::Admin),
+            (service, Request::SnapshotDamaged(Slot(1)), Role::Node),
+            (service, Request::PeerHeadroom(PeerHeadroom(0)), Role::Node),
+            (service, Request::PeerClock(PeerClock(Duration::ZERO)), Role::Node),
+        ]);
+    }
+    requests
+}
+
+#[tokio::test]
+async fn replicas_deny_privileged_requests() {
+    let site = Site::with_store();
+    for role in [Role::Client, Role::Admin] {
+        let target = Target::new(&site, role).await;
+        for (service, request, needed) in privileged_requests().into_iter().filter(|it| role < it.2)
+        {
+            let result = target.call(service, None, request.clone()).await;
+            let is_denied = matches!(result, Err(CallError::Denied(it)) if it == Denied(needed));
+            assert!(is_denied, "{role} to {service}, {request:?}: {result:?}");
+        }
+        let retire =
+            registry::Command(0, registry::Change::Move(NodeId(1), "h:1".into(), "".into()));
+        let reply = target.call("registry", None, Request::command(retire.to_bytes())).await;
+        assert_eq!(reply.unwrap(), Reply::Error(paxosrsm::RequestError::Malformed));
+
+        // It can reach a peer service neither under a node's id nor without one.
+        for service in ["shards", "registry", "node", "shards-replica", "registry-replica-control"]
+        {
+            let request = || Request::query(Bytes::new());
+            let error = target.call(service, Some(NodeId(2)), request()).await.unwrap_err();
+            assert!(error.to_string().contains("the role `node`"), "{service}: {error}");
+            if service.contains("replica") {
+                let error = target.call(service, None, request()).await.unwrap_err();
+                assert!(error.to_string().contains("not a member"), "{service}: {error}");
+            }
+        }
+    }
+    site.run_ok("status --wait 1m --certs client");
+}
+
+#[tokio::test]
+async fn node_denies_joining_and_forged_registries() {
+    let site = Site::with_store();
+    let target = Target::new(&site, Role::Client).await;
+    // The requests are private to `cluster`, so they are written as the variant's number and field.
+    macro_rules! assert_needs {
+        ($role:expr, $request:expr) => {
+            let config = target.config(cluster::SERVICE, None);
+            let peers = Peers::<(u32, _), ()>::new(Arc::clone(&target.network), config);
+            let result = peers.call(target.node, $request).await;
+            assert!(matches!(result, Err(CallError::Denied(it)) if it.0 == $role), "{result:?}");
+        };
+    }
+    let (disk, address) = (wal::random_disk_id(), site.addr(4).to_owned());
+    assert_needs!(Role::Node, (0, Some(address.clone())));
+    assert_needs!(Role::Node, (1, NodeEntry { disk, address, zone: "".into(), is_leaving: false }));
+    assert_needs!(Role::Node, (2, Some(Registry::default())));
+    assert_needs!(Role::Admin, (4, NodeId(2)));
+
+    // The library does not check its own certificate before it tries to join.
+    let config = cluster::Config {
+        listen: site.addr(4).into(),
+        join: vec![target.addr.clone()],
+        network: Arc::clone(&target.network),
+        ..cluster::Config::new(site.path("data-4"))
+    };
+    let mut node = cluster::Node::start(config).await.unwrap();
+    let error = tokio::time::timeout(TIMEOUT, node.wait()).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("the role `node`"), "{error}");
+    assert_eq!(site.run_ok("node list --certs client").lines().count(), 3);
+}
+
+#[tokio::test]
+async fn client_cannot_pose_as_a_server() {
+    let site = Site::new();
+    let listener = site.network(Role::Client).listen(&site.addr(1).into()).await.unwrap();
+    let identity = Identity::fixed(protocol::ClusterId(1), NodeId(1));
+    let _server = net::Server::new(identity).start(listener);
+    let put =
+        move || site.assert_refused("put k v --certs admin", EXIT_ENVIRONMENT, "does not fit");
+    tokio::task::spawn_blocking(put).await.unwrap();
+}

@@ -1,0 +1,44 @@
+# Alert rules for Prometheus. docs/monitoring.md says what to do about each.
+groups:
+  - name: synod
+    rules:
+      - alert: SynodNoLeader
+        expr: synod_server_has_leader == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} knows no leader of group {{ $labels.group }}"
+      - alert: SynodVoterDown
+        # Only the leader reports this. Without the instance, an election does not reset the alert.
+        expr: max without (instance, pod) (synod_server_voters - synod_server_voters_up) > 0
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} voters of group {{ $labels.group }} do not answer the leader"
+      - alert: SynodSlowDisk
+        expr: >
+          histogram_quantile(0.99, rate(synod_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} needs {{ $value | humanizeDuration }} to sync its log"
+      - alert: SynodLowSpace
+        # A node needs room for three snapshots of its state.
+        expr: >
+          synod_state_bytes > ignoring (group) group_left 0.8 * synod_quota_bytes
+          or synod_state_bytes > ignoring (group) group_left synod_disk_free_bytes / 3
+          or synod_server_is_full == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "group {{ $labels.group }} on {{ $labels.instance }} is short of space"
+      - alert: SynodCertificateExpires
+        expr: synod_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }}: certificate expires in {{ $value | humanizeDuration }}"
