@@ -3,7 +3,7 @@
 mod samples;
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -12,7 +12,7 @@ use protocol::Histogram;
 pub use samples::{Labels, Samples};
 
 /// The protocol of a client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Protocol {
     Redis,
     Http,
@@ -45,7 +45,7 @@ pub(crate) struct Metrics {
     /// For each protocol, a value of which each open connection holds a clone.
     connections: [Arc<()>; PROTOCOLS.len()],
     /// Bounded, because the commands are constants of the program.
-    requests: Mutex<HashMap<(Protocol, &'static str), Requests>>,
+    requests: Mutex<BTreeMap<(Protocol, &'static str), Requests>>,
 }
 
 impl Metrics {
@@ -89,7 +89,7 @@ impl Metrics {
         }
     }
 
-    fn requests(&self) -> MutexGuard<'_, HashMap<(Protocol, &'static str), Requests>> {
+    fn requests(&self) -> MutexGuard<'_, BTreeMap<(Protocol, &'static str), Requests>> {
         self.requests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

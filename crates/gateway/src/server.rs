@@ -10,6 +10,7 @@ use net::{
 use rustix::process::{Resource, getrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
+    io::AsyncWriteExt,
     net::TcpStream,
     runtime::Builder,
     sync::{Semaphore, oneshot},
@@ -34,6 +35,10 @@ const MAX_CONNECTIONS: u64 = 4096;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// The stack of a thread for scripts, in bytes. Lua nests up to 200 calls of 9 KiB each.
 const SCRIPT_STACK_BYTES: usize = 8 << 20;
+/// The first byte of a TLS connection.
+const TLS_HANDSHAKE: u8 = 22;
+/// The bytes that are read from a client that should use TLS and does not.
+const MAX_PLAIN_BYTES: usize = 4096;
 /// How long running requests may take after the shutdown has begun.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
@@ -146,7 +151,7 @@ impl Acceptor {
                 continue;
             };
             let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else { continue };
-            let open = open(stream, self.certificates.clone());
+            let open = open(stream, protocol, self.certificates.clone());
             let (counted, serve) = (self.shared.metrics.connection(protocol), serve.clone());
             self.tasks.spawn(async move {
                 if let Ok(Ok((stream, endpoints))) = timeout(HANDSHAKE_TIMEOUT, open).await {
@@ -159,12 +164,28 @@ impl Acceptor {
 }
 
 async fn open(
-    stream: TcpStream,
+    mut stream: TcpStream,
+    protocol: Protocol,
     certificates: Option<Arc<Certificates>>,
 ) -> io::Result<(Connection, Endpoints)> {
     let endpoints = Endpoints { peer: stream.peer_addr()?, local: stream.local_addr()? };
     stream.set_nodelay(true)?;
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE))?;
+    let mut first_byte = [0];
+    if certificates.is_some()
+        && stream.peek(&mut first_byte).await? > 0
+        && first_byte != [TLS_HANDSHAKE]
+    {
+        // A TLS alert would tell this client nothing.
+        let refusal = match protocol {
+            Protocol::Redis => "-ERR this port needs TLS: use rediss://, or redis-cli --tls\r\n",
+            Protocol::Http => "HTTP/1.0 400 Bad Request\r\n\r\nthis port needs TLS: use https://\n",
+        };
+        // Closing with unread input would reset the connection.
+        let _ = stream.try_read(&mut [0; MAX_PLAIN_BYTES]);
+        stream.write_all(refusal.as_bytes()).await?;
+        return Err(io::ErrorKind::InvalidData.into());
+    }
     let stream: Connection = Box::new(stream);
     match certificates {
         Some(certificates) => Ok((certificates.accept_anonymous(stream).await?, endpoints)),

@@ -82,7 +82,7 @@ pub enum Error {
     #[error("{} is not a users file: {}; `synod user add` writes one", .0.display(), .1)]
     Malformed(PathBuf, String),
     /// The file has a user of this name already.
-    #[error("the user {0} exists: remove it from the file first, or take another name")]
+    #[error("the user {0} exists: edit or remove its section of the file, or take another name")]
     Exists(String),
     /// HTTP's basic authentication could not carry the name.
     #[error("a user's name may have only letters, digits, `.`, `_` and `-`")]

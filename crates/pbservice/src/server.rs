@@ -10,8 +10,8 @@ use std::{
 use futures_util::future::Either;
 use net::{
     Addr, CallError, ConnectionLimits, ConnectionPool, Counters, DriverConfig, Identity, Inbox,
-    Network, Parent, PeerTransport, Peers, PeersConfig, RpcService, RunningNode, drive, inbox,
-    limits,
+    Network, Parent, PeerTransport, Peers, PeersConfig, Role, RpcService, RunningNode, drive,
+    inbox, limits,
 };
 use protocol::{NodeId, record};
 use tokio::sync::mpsc;
@@ -135,7 +135,10 @@ struct StatusSources {
 
 fn client_service(handle: &ReplicaHandle, sources: StatusSources) -> RpcService {
     let shared = Arc::new((handle.clone(), sources));
-    RpcService::from_fn(ConnectionLimits::CLIENT, move |_, request| {
+    // A digest keeps the core busy for as long as it takes to hash all keys.
+    let role_for =
+        |it: &Request| if matches!(it, Request::Digest) { Role::Admin } else { Role::Client };
+    RpcService::with_roles(ConnectionLimits::CLIENT, role_for, move |_, request| {
         let shared = Arc::clone(&shared);
         async move {
             let (handle, sources) = &*shared;

@@ -15,6 +15,7 @@ use wal::OpenError;
 
 use crate::{
     addresses::HostPort,
+    endpoints::Endpoints,
     error::{CliError, Exit},
     flags::Format,
     monitor, security,
@@ -68,10 +69,9 @@ pub struct MonitorFlags {
 /// The flags of `synod serve gateway`.
 #[derive(Args)]
 pub(crate) struct ServeFlags {
-    /// Serve the cluster of these nodes.
-    #[arg(long, env = "SYNOD_ADDR", value_name = "HOST:PORT,...", default_value = DEFAULT_ADDR)]
-    #[arg(value_delimiter = ',')]
-    addr: Vec<HostPort>,
+    /// Serve the cluster of these nodes [default: 127.0.0.1:7001].
+    #[arg(long, env = "SYNOD_ADDR", value_name = "HOST:PORT,...")]
+    addr: Option<Endpoints>,
     #[command(flatten)]
     gateway: GatewayFlags,
 }
@@ -140,7 +140,8 @@ impl Ports {
         store: Option<&str>,
         monitor: Arc<dyn Monitor>,
     ) -> Result<Option<Gateway>, CliError> {
-        let (Self { redis, http, users, notes }, certificates) = (self, security::certificates());
+        let (Self { redis, http, users, notes }, certificates) =
+            (self, security::server_certificates());
         notes.iter().for_each(|note| eprintln!("{note}"));
         if redis.is_none() && http.is_none() {
             return Ok(None);
@@ -152,7 +153,8 @@ impl Ports {
             }
         }
         if users.admits_nobody() {
-            eprintln!("without users, only /health and /ready answer: see `synod user add --help`");
+            let hint = "for Redis and HTTP, run `synod user add` and start again with --users";
+            eprintln!("without users, only /health and /ready answer: {hint}");
         }
         let store = store.map(|addrs| Store::new(security::network(), addrs));
         Ok(Some(Gateway::start(Config { redis, http, store, certificates, users, monitor })?))
@@ -183,7 +185,7 @@ pub(crate) async fn serve(flags: &ServeFlags, format: Format) -> Result<(), CliE
         ));
     };
     let (addr, signals) = (first.local_addr()?.to_string(), Signals::install(None)?);
-    let nodes = Vec::from_iter(flags.addr.iter().map(|HostPort(addr)| addr.clone()));
+    let nodes = flags.addr.clone().unwrap_or_default().addrs();
     let store = Vec::from_iter(nodes.iter().map(Addr::as_str)).join(",");
     let gateway = ports.start(Some(&store), monitor::of_gateway(nodes))?;
     signals.announce(&addr, format)?;
@@ -198,4 +200,7 @@ Examples:
   redis-cli set greeting hello
 
 Every node of `synod start` has a gateway. One on the application's own machine keeps the
-application's connections open when a node fails. It holds no data, and listens on loopback by default.";
+application's connections open when a node fails. It holds no data, and listens on loopback by default.
+
+With a client's certificate in --certs, it uses TLS towards the nodes, and its own ports are plain. With
+a node's, they use TLS too. Either way they need --users.";

@@ -69,6 +69,7 @@ mod signals;
 mod store;
 mod supervisor;
 
+pub use self::gateway::MonitorFlags;
 pub use addresses::Addresses;
 pub use cli::command;
 pub use commands::{serve::NodeFlags, status::health};
@@ -76,7 +77,6 @@ pub use dispatch::main;
 pub use endpoints::Endpoints;
 pub use error::{CliError, Exit};
 pub use flags::Format;
-pub use self::gateway::MonitorFlags;
 pub use local_cluster::supervise;
 pub use output::format_ranges;
 pub use store::{Client, Connections, Put};

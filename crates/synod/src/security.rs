@@ -19,6 +19,7 @@ const INSECURE: &str = "insecure";
 
 struct Security {
     certificates: Option<Arc<Certificates>>,
+    role: Option<Role>,
     is_insecure: bool,
 }
 
@@ -34,33 +35,45 @@ pub(crate) fn insecure_flag() -> Arg {
 /// Loads the certificates that the command of `matches` needs.
 pub(crate) fn init(matches: &ArgMatches) -> Result<(), CliError> {
     let Some((command, flags)) = matches.subcommand() else { return Ok(()) };
-    let is_node = matches!(command, "start" | "serve");
     // These connect to nothing, or only to their own nodes on loopback.
     let is_local = match command {
         "cert" | "user" | "wal" | "check" | "completions" | "version" | "demo" | "chaos" => true,
         "bench" => !flags.contains_id("addr"),
         _ => false,
     };
-    let load = |dir: &PathBuf| {
-        let role = if is_node { Role::Node } else { client_role(dir) };
-        Certificates::load(dir, role).map_err(|error| CliError::new(Exit::Environment, error))
-    };
-    let certificates = matches.get_one("certs").filter(|_| !is_local).map(load).transpose()?;
-    let is_insecure = is_node && flags.get_flag(INSECURE);
-    SECURITY.get_or_init(|| Security { certificates, is_insecure });
+    let dir = matches.get_one::<PathBuf>("certs").filter(|_| !is_local);
+    let role = dir.map(|dir| match (command, flags.subcommand_name()) {
+        // An application's machine should not need a node's key.
+        ("serve", Some("gateway")) if !has_files(dir, Role::Node) => client_role(dir),
+        // A recovery asks other groups for what only a node may see.
+        ("start" | "serve", _) | ("member", Some("recover")) => Role::Node,
+        _ => client_role(dir),
+    });
+    let certificates = dir.zip(role).map(|(dir, role)| Certificates::load(dir, role)).transpose();
+    let certificates = certificates.map_err(|error| CliError::new(Exit::Environment, error))?;
+    let is_insecure = matches!(command, "start" | "serve") && flags.get_flag(INSECURE);
+    SECURITY.get_or_init(|| Security { certificates, role, is_insecure });
     Ok(())
 }
 
 /// Returns the role whose files in `dir` a client uses: the one that allows the most. An admin's
 /// come before a node's, which the operator may not be able to read.
 fn client_role(dir: &Path) -> Role {
-    let has_files = |role: &Role| dir.join(&file_names(*role)[0]).exists();
-    [Role::Admin, Role::Node].into_iter().find(has_files).unwrap_or(Role::Client)
+    [Role::Admin, Role::Node].into_iter().find(|role| has_files(dir, *role)).unwrap_or(Role::Client)
+}
+
+fn has_files(dir: &Path, role: Role) -> bool {
+    dir.join(&file_names(role)[0]).exists()
 }
 
 /// Returns the certificates of `--certs`, which follow the renewal of their files.
 pub(crate) fn certificates() -> Option<Arc<Certificates>> {
     SECURITY.get()?.certificates.clone()
+}
+
+/// Like [`certificates`], but only a node's, with which a port can be served.
+pub(crate) fn server_certificates() -> Option<Arc<Certificates>> {
+    certificates().filter(|_| SECURITY.get().is_some_and(|it| it.role == Some(Role::Node)))
 }
 
 /// Returns TCP, with TLS if `--certs` is given.
@@ -75,7 +88,7 @@ pub(crate) fn network() -> Arc<dyn Network> {
 /// latter causes one warning.
 pub(crate) fn check_listen(addr: &Addr) -> Result<(), CliError> {
     static WARNING: Once = Once::new();
-    if certificates().is_some() {
+    if server_certificates().is_some() {
         return Ok(());
     }
     let mut resolved = addr.as_str().to_socket_addrs().map_err(wal::OpenError::listen(addr))?;
@@ -85,7 +98,7 @@ pub(crate) fn check_listen(addr: &Addr) -> Result<(), CliError> {
     let danger = format!("whoever reaches {addr} can read, write and reconfigure the store");
     if !SECURITY.get().is_some_and(|security| security.is_insecure) {
         let hint = "pass --certs (see `synod cert --help`) or, in a trusted network, --insecure";
-        return Err(CliError::usage(format!("without certificates, {danger}: {hint}")));
+        return Err(CliError::usage(format!("without a node's certificate, {danger}: {hint}")));
     }
     WARNING.call_once(|| eprintln!("warning: with --insecure, {danger}"));
     Ok(())

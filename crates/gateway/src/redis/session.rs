@@ -334,7 +334,9 @@ impl Drop for Session {
 fn admit(request: &Request, user: &Permissions) -> Result<&'static Spec, Reply> {
     match request.is_too_large {
         true if request.size() > MAX_REQUEST_BYTES => Err(err(format_args!(
-            "a command may have {MAX_REQUEST_BYTES} bytes, half in one value"
+            "a command may have {} MiB, and a value {} MiB",
+            MAX_REQUEST_BYTES >> 20,
+            kvpaxos::MAX_VALUE >> 20
         ))),
         true => Err(value_too_large()),
         false => table::lookup(&request.args, user),

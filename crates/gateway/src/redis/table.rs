@@ -212,7 +212,7 @@ impl Spec {
         let lack = if user.role < self.role {
             format!("run '{}', which needs the role {}", self.name, self.role)
         } else if runs_lua && !user.scripts {
-            "run scripts, which needs `scripts = true`".into()
+            "run scripts, which needs `scripts = true` in the users file".into()
         } else if let Some(key) = self.keys_of(args).find(|key| !user.covers(key)) {
             format!("access '{}', which is outside its prefixes", text(key))
         } else {

@@ -51,8 +51,14 @@ impl Node {
     /// Asks the node at `addr`, whose directory is `data`. Fails if it does not answer at all.
     pub(super) async fn ask(addr: &Addr, data: &Path) -> Result<Self, String> {
         let hello = Identity::client().hello(INFO_SERVICE);
-        let info = fetch_info(&*network(), addr, &hello, CALL_TIMEOUT).await;
-        let info = info.map_err(|error| format!("the node does not answer: {error}"))?;
+        let info = match fetch_info(&*network(), addr, &hello, CALL_TIMEOUT).await {
+            Ok(info) => info,
+            // With an expired certificate the open connections still work. A restart would end them.
+            Err(error) if error.is_denied() => {
+                return Ok(Self { waits: vec![error.to_string()], ..Self::default() });
+            }
+            Err(error) => return Err(format!("the node does not answer: {error}")),
+        };
         let mut node = Self { id: info.node, ..Self::default() };
         match NodeKind::of(&info) {
             _ if info.cluster.is_none() => node.waits.push("it waits for its cluster".to_owned()),

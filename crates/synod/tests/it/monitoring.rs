@@ -268,7 +268,8 @@ fn node_with_certificates_is_ready_and_reports_their_expiry() {
     let _node = BackgroundProcess::start(command(&line).current_dir(&nodes.dir));
     let get = |path| {
         let mut curl = Command::new("curl");
-        curl.args(["--noproxy", "*", "--cacert", "ca/ca.crt", &format!("https://{http}{path}")]);
+        curl.args(["--noproxy", "*", "--cacert", "ca/ca.crt"]);
+        curl.args(format!("https://{http}{path}").split(' '));
         curl.args(["--user", &format!("reader:{password}")]);
         stdout(&curl.current_dir(&nodes.dir).output().unwrap())
     };
@@ -278,6 +279,11 @@ fn node_with_certificates_is_ready_and_reports_their_expiry() {
     let expiry = value_of(&text, "synod_certificate_expiry_timestamp_seconds").expect(&text);
     let days = (expiry - UNIX_EPOCH.elapsed().unwrap().as_secs_f64()) / 86_400.0;
     assert!((9.9..=10.0).contains(&days), "{days} days");
+
+    // A restart would not help, and would end the connections that still work.
+    nodes.run_ok(&format!("cert create-node {host} --certs ca --to node --valid-for 10s"));
+    wait_until("the certificate has expired", || get("/ready --insecure").contains("has expired"));
+    assert_eq!(get("/health --insecure"), "ok");
 }
 
 #[test]

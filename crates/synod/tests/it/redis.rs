@@ -1,7 +1,7 @@
 //! The Redis port of real nodes: its defaults, its memory, and its guarantees under kills.
 
 #[path = "../../../gateway/tests/it/redis_client.rs"]
-mod client;
+pub(crate) mod client;
 mod faults;
 
 use std::{
@@ -21,9 +21,9 @@ use crate::harness::{
 use client::Redis;
 
 /// Returns the address that a process has announced last for Redis.
-fn announced(log: &str) -> SocketAddr {
-    let (_, rest) = log.rsplit_once("Redis is at redis://").expect(log);
-    rest.lines().next().unwrap().parse().unwrap()
+pub(crate) fn announced(log: &str) -> SocketAddr {
+    let (_, rest) = log.rsplit_once("Redis is at ").expect(log);
+    rest.lines().next().unwrap().split_once("://").unwrap().1.parse().unwrap()
 }
 
 /// Starts `synod serve gateway` for the cluster at `addrs`.

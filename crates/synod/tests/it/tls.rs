@@ -20,6 +20,7 @@ use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, TIMEOUT, assert_fails,
     assert_ok, command, stderr, tempdir, wait_until,
 };
+use crate::redis::{announced, client::Redis};
 
 /// A directory with an authority `ca`, its certificates in `node`, `admin` and `client`, and nodes.
 struct Site {
@@ -149,6 +150,24 @@ fn client_uses_keys_and_locks_and_only_admin_operates() {
     // Nodes that refuse the command's connection must not count as down.
     drop(site.nodes.remove(2));
     site.assert_refused("member recover --data data-3 --yes", EXIT_ENVIRONMENT, "uses TLS");
+}
+
+#[tokio::test]
+async fn gateway_needs_only_the_certificate_of_a_client() {
+    let mut site = Site::with_store();
+    let password = site.run_ok("user add app --role write --users users -o plain");
+    let line = format!("serve gateway --addr {} --users users --redis", site.addr(1));
+    site.assert_refused(&format!("{line} 0.0.0.0:0 --certs client"), EXIT_USAGE, "--insecure");
+    let lines = [&*format!("auth app {password}"), "set k v"].map(str::to_owned);
+
+    site.spawn(&format!("{line} 127.0.0.1:0 --certs client"));
+    let mut redis = Redis::connect(announced(&site.nodes[3].output())).await;
+    assert_eq!(redis.pipeline(&lines).await, ["+OK", "+OK"]);
+    assert_eq!(site.run_ok("get k --certs client"), "v");
+
+    site.spawn(&format!("{line} 127.0.0.1:0 --certs node"));
+    let mut plain = Redis::connect(announced(&site.nodes[4].output())).await;
+    assert!(plain.call("ping").await.starts_with("-ERR this port needs TLS"));
 }
 
 #[test]

@@ -24,7 +24,8 @@ end
 for _, name in ipairs({ "find", "match", "gmatch", "gfind", "gsub" }) do
   local original = string[name]
   string[name] = function(text, pattern, ...)
-    host.check_match(text, pattern, name == "find" and not not (select(2, ...)))
+    local replacement = name == "gsub" and type((...)) == "string" and #(...) or 0
+    host.check_match(text, pattern, name == "find" and not not (select(2, ...)), replacement)
     return original(text, pattern, ...)
   end
 end
@@ -37,6 +38,13 @@ for _, name in ipairs({ "insert", "remove", "sort" }) do
     end
     return original(list, ...)
   end
+end
+local sort = table.sort
+table.sort = function(list, is_less)
+  return sort(list, function(a, b)
+    if is_less then return (is_less(a, b)) end
+    return a < b
+  end)
 end
 string.rep = function(text, count) return text == "" and "" or rep(text, count) end
 string.dump = nil

@@ -20,6 +20,8 @@ async fn script_calls_commands_and_libraries() {
         eval "return cjson.encode(cjson.decode(ARGV[1]))" 0 '{{"a":[1,2.5,null]}}' => ${{\"a\":[1,2.5,null]}}
         eval "return bit.tohex(bit.bor(bit.lshift(1, 31), 2, 4))" 0 => $80000006
         eval "return {{string.match('id:12:34', '(%a+):(%d+):(%d+)')}}" 0 => *3 $id $12 $34
+        eval "local t = {{2, 3}}; table.insert(t, 2, 1); table.sort(t); return t" 0 => *3 :1 :2 :3
+        eval "return {{('a.b'):gsub('%.', '-'), ('a.b'):find('.', 1, true)}}" 0 => *3 $a-b :2 :2
         eval "return redis.pcall('nosuch').err ~= nil" 0 => :1
         eval "return redis.error_reply('NO\\r\\n+OK way')" 0 => -NO  +OK way
         eval "redis.call('set', 'b', 'x'); redis.call('incr', 'b')" 0 => -ERR value is not an integer ...
@@ -62,6 +64,9 @@ async fn script_reaches_no_loader_file_or_unbounded_builtin() {
         ("return ('a'):rep(1e3):match(('.*'):rep(20) .. 'b')", "too long"),
         ("return ('a'):rep(200):find('%b[x' .. ('a*'):rep(20) .. ']')", "too long"),
         ("math.abs = function() return 0 end; return unpack({}, 0, 2147483647)", "too many"),
+        ("return ('a'):rep(1e6):gsub('', ('%0'):rep(1e6))", "too long"),
+        ("return ('a'):rep(4e4):find('[' .. ('b'):rep(500) .. 'a]*x')", "too long"),
+        ("local t = {}; for i = 1, 1e5 do t[i] = 1 end; table.sort(t)", "instructions"),
         ("table.insert({}, -2e9, 1)", "out of bounds"),
         ("local t = {}; t.t = t; return cjson.encode(t)", "too deep"),
         ("local function f() return 1 + f() end; f()", "stack overflow"),

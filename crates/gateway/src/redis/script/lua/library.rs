@@ -9,13 +9,13 @@ use super::values::Budget;
 /// The maximum length of a pattern, in bytes. Lua's matcher recurses once for each item.
 const MAX_PATTERN_BYTES: usize = 512;
 /// The most steps that a match may need in its worst case.
-const MAX_MATCH_STEPS: f64 = 1e9;
+const MAX_MATCH_STEPS: f64 = 2e9;
 
 /// Refuses a match if the ways to divide the text among the pattern's repetitions are too many. The
 /// matcher would try them all.
 pub(super) fn check_match(
     _: &Lua,
-    (text, pattern, is_plain): (LuaString, LuaString, bool),
+    (text, pattern, is_plain, replacement_bytes): (LuaString, LuaString, bool, usize),
 ) -> mlua::Result<()> {
     let (length, pattern) = (text.as_bytes().len() as f64, pattern.as_bytes());
     // The search for the start counts as the first repetition.
@@ -31,6 +31,7 @@ pub(super) fn check_match(
         }
         rest = skip_item(rest);
     }
+    let steps = steps * pattern.len() as f64 + (length + 1.0) * replacement_bytes as f64;
     match pattern.len() <= MAX_PATTERN_BYTES && steps <= MAX_MATCH_STEPS {
         true => Ok(()),
         false => Err(Error::runtime("this pattern could take too long on a text of this length")),
