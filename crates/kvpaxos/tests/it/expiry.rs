@@ -79,7 +79,7 @@ async fn key_expires_after_a_failover_and_not_early() {
         panic!("the put has no deadline")
     };
     assert_eq!(watch.next().await.expect("the expiry").write, Write::Delete);
-    assert!(SystemTime::now() >= deadline.into());
+    assert!(SystemTime::now() >= SystemTime::from(deadline));
     assert_eq!(client.get(b("leader")).await, Ok(None));
 }
 

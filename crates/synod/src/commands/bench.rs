@@ -341,15 +341,13 @@ async fn run_workload(
         let connections: Vec<_> = seeds.map(connect).collect();
         for (number, connections) in client_numbers.zip(connections.into_iter().cycle()) {
             let mut rng = Rng::new(flags.seed).fork(number);
-            let lock_count = flags.keys;
-            let options = OwnerOptions::session(REQUEST_TIMEOUT);
+            let (lock_count, options) = (flags.keys, OwnerOptions::session(REQUEST_TIMEOUT));
             let session =
                 Session::open(connections, options, REQUEST_TIMEOUT, rng.next_u64()).await?;
             clients.push(async move || {
                 let name = Name(key(WorkloadKind::Lock, rng.below(lock_count)));
-                session
-                    .acquire(vec![LockSpec::new(name.clone(), LockMode::X)], REQUEST_TIMEOUT)
-                    .await?;
+                let lock = LockSpec::new(name.clone(), LockMode::X);
+                session.acquire(vec![lock], REQUEST_TIMEOUT).await?;
                 session.release(name, None).await?;
                 Ok("lock")
             });

@@ -118,15 +118,15 @@ fn from_json(lua: &Lua, json: Json) -> mlua::Result<Value> {
 
 /// Returns the operations on 32-bit integers.
 pub(super) fn bit(lua: &Lua) -> mlua::Result<Table> {
-    type Operation = fn(i32, i32) -> i32;
+    type Unary = fn(i32) -> i32;
+    type Binary = fn(i32, i32) -> i32;
     let int = |number: f64| number.round_ties_even() as i64 as i32;
     let table = lua.create_table()?;
-    let unary: [(_, fn(i32) -> i32); 3] =
-        [("tobit", |a| a), ("bnot", |a| !a), ("bswap", i32::swap_bytes)];
+    let unary: [(_, Unary); 3] = [("tobit", |a| a), ("bnot", |a| !a), ("bswap", i32::swap_bytes)];
     for (name, operation) in unary {
         table.set(name, lua.create_function(move |_, a| Ok(operation(int(a))))?)?;
     }
-    let folding: [(_, Operation); 8] = [
+    let folding: [(_, Binary); 8] = [
         ("band", |a, b| a & b),
         ("bor", |a, b| a | b),
         ("bxor", |a, b| a ^ b),
