@@ -18,9 +18,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) fn cargo(root: &Path) -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(root);
-    // `cargo run` set these for xtask. They are wrong for a nested cargo.
-    for name in ["CARGO_MANIFEST_DIR", "CARGO_MANIFEST_PATH", "CARGO_PKG_NAME"] {
-        cargo.env_remove(name);
+    // `cargo run` set these for xtask. They are wrong for a nested cargo, which would build `ring`
+    // and everything above it again.
+    for (name, _) in std::env::vars_os() {
+        let has_prefix = |prefix: &str| name.as_encoded_bytes().starts_with(prefix.as_bytes());
+        if has_prefix("CARGO_MANIFEST_") || has_prefix("CARGO_PKG_") {
+            cargo.env_remove(name);
+        }
     }
     cargo
 }

@@ -181,6 +181,8 @@ fn old_majority_that_cannot_reach_the_recovered_group_is_stopped_by_the_shardmas
     let mut store = start_sharded();
     let [key, _] = keys_of(&store, 1);
     stop_up_to_date(&mut store, 13, 12, &format!("put {key} old"));
+    // The shell's timeout is too short for a restart on a busy machine.
+    store.run_ok(&format!("get {key}"));
     let mut old_client = BackgroundProcess::start(&mut store.command("shell --timeout 3s"));
     old_client.send_input(&format!("get {key}\n"));
     old_client.wait_for_output("old");

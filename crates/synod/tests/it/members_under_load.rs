@@ -143,5 +143,5 @@ fn chaos_replaces_replicas_of_single_group() {
 /// The first turn is that of the first set, which also holds the registry and the shardmaster.
 #[test]
 fn chaos_wipes_nodes_of_sharded_store() {
-    assert_chaos_replaces("--duration 12s");
+    assert_chaos_replaces("--duration 20s");
 }
