@@ -19,7 +19,11 @@ pub(super) struct Database(pub(super) u8);
 
 impl Database {
     pub(super) fn parse(arg: &[u8]) -> Result<Self, Reply> {
-        let number = u8::try_from(integer_arg(arg)?).ok().filter(|number| *number < COUNT);
+        let (min, max) = (i32::MIN, i32::MAX);
+        let range =
+            |_| err(format_args!("value is out of range, value must between {min} and {max}"));
+        let number = i32::try_from(integer_arg(arg)?).map_err(range)?;
+        let number = u8::try_from(number).ok().filter(|number| *number < COUNT);
         number.map(Self).ok_or_else(|| err("DB index is out of range"))
     }
 

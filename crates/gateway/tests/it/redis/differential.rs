@@ -25,7 +25,8 @@ const KEYS: usize = 12;
 const JUNK: [&str; 8] =
     ["''", "x", "-1", "0", "1.5", "007", "9223372036854775808", "-9223372036854775808"];
 
-/// The forms of the commands. A word in capitals is replaced, and `a|b|` is a choice.
+/// The forms of the commands. A word in capitals is replaced, and `a|b|` is a choice. `SET` gets no
+/// past date, because Redis would go on counting that key in `DBSIZE` for a while.
 const FORMS: &str = "\
 get KEY
 set KEY VALUE
@@ -37,22 +38,25 @@ mset|msetnx KEY VALUE KEY=VALUE|
 mget|exists|touch|del|unlink KEY KEY|FLOAT| KEY|
 getdel|strlen|type|incr|decr|persist|ttl|pttl|expiretime|pexpiretime KEY
 incrby|decrby KEY SMALL|9223372036854775807
-getex KEY ex=SECONDS|px=MILLIS|exat=DATE|pxat=DATEMS|persist|
+getex KEY ex=SECONDS|px=MILLIS|exat=DATE|exat=1|pxat=DATEMS|persist|
 getrange|substr KEY SMALL SMALL
 setrange KEY SMALL VALUE
 setbit KEY SMALL|77 0|1
 getbit KEY SMALL|77
 bitcount KEY SMALL=SMALL|SMALL=SMALL=bit|SMALL=SMALL=byte|
-expire=KEY=SECONDS|pexpire=KEY=MILLIS|expireat=KEY=DATE|pexpireat=KEY=DATEMS nx|xx|gt|lt|| gt|||||
+expire=KEY=SECONDS|pexpire=KEY=MILLIS|expireat=KEY=DATE|expireat=KEY=1|pexpireat=KEY=DATEMS nx|xx|gt|lt|| gt|||||
 rename|renamenx KEY KEY
 copy KEY KEY replace| db=0|db=1||
 incrbyfloat FLOAT 0.25|-1.5|2e2|3|inf|.5|abc
 set FLOAT 10.50|1e3|-0|abc|12
-eval 'return{redis.pcall(ARGV[1],KEYS[1]),redis.call([[get]],KEYS[1]),1.5}' 1 KEY incr|getdel|type
+eval SCRIPT 1 KEY incr|getdel|type
 ping|echo|nosuch VALUE|
 select 0|0|1
 multi|exec|exec|discard|unwatch|watch=KEY|watch=KEY=KEY
 multi|exec|watch=KEY";
+/// It does not return 2^63, which Redis turns into an integer by an undefined cast.
+const SCRIPT: &str = "'local reply = redis.pcall(ARGV[1], KEYS[1])
+    return {reply ~= 2^63 and reply, redis.call([[get]], KEYS[1]), 1.5}'";
 /// The forms that the gateway refuses in a transaction.
 const LISTINGS: &str =
     "keys PATTERN\nscan 0 count 1000 match=PATTERN|type=string|\ndbsize|dbsize|flushdb";
@@ -81,6 +85,7 @@ impl Generator {
             "multi" => self.is_in_multi = true,
             "exec" | "discard" => self.is_in_multi = false,
             "watch" | "eval" | "scan" | "incrbyfloat" => {}
+            "set" if self.keys[KEYS - 2..].contains(&words[1]) => {}
             _ if self.rng.chance(900) => {}
             _ if words.len() > 2 && self.rng.chance(600) => {
                 let at = self.rng.range(2, words.len() as u64) as usize;
@@ -106,8 +111,9 @@ impl Generator {
             }
             "SECONDS" => seconds.to_string(),
             "MILLIS" => (seconds * 1000).to_string(),
-            "DATE" => if self.rng.chance(100) { 1 } else { date }.to_string(),
+            "DATE" => date.to_string(),
             "DATEMS" => (date * 1000 + 600).to_string(),
+            "SCRIPT" => SCRIPT.into(),
             word => word.into(),
         }
     }
