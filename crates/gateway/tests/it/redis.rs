@@ -131,9 +131,7 @@ async fn exec_fails_after_any_change_of_a_watched_key() {
                 other.call("del w").await;
             }
             assert_eq!(redis.call("watch w").await, "+OK");
-            for command in change {
-                other.call(command).await;
-            }
+            other.pipeline(change).await;
             let replies =
                 redis.pipeline(&["multi", "select 1", write, "exec", "exists x", "select 0"]).await;
             assert_eq!(
