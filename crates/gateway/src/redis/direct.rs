@@ -25,10 +25,14 @@ impl Batch {
     /// Appends `command`, and returns whether it did.
     pub(super) fn add(&mut self, command: &Command) -> bool {
         let Some(MiniTransaction { compares, ops }) = direct_form(command) else { return false };
-        // All conditions are checked first, so they would miss the writes of earlier commands.
+        // Conditions are checked first, so they would miss the writes of earlier commands. And a key
+        // that is created and deleted in one transaction keeps its version, which `WATCH` would miss.
         let is_written = |key| self.body.ops.iter().any(|(it, op)| it == key && !op.is_read_only());
+        let deletes =
+            ops.iter().filter(|(_, op)| matches!(op, Op::Delete | Op::Expire(Expiry::At(_))));
+        let mut keys = compares.iter().map(|(key, _)| key).chain(deletes.map(|(key, _)| key));
         let count = self.body.keys().count() + compares.len() + ops.len();
-        if count > shardkv::MAX_OPERATIONS || compares.iter().any(|(key, _)| is_written(key)) {
+        if count > shardkv::MAX_OPERATIONS || keys.any(is_written) {
             return false;
         }
         self.op_counts.push(ops.len());

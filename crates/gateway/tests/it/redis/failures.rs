@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use gateway::users::Users;
 use net::{FaultInjector, TcpNetwork};
-use tokio::time::sleep;
+use tokio::{net::TcpStream, time::sleep};
 
 use super::check;
 use crate::{
@@ -58,6 +58,12 @@ async fn shutdown_answers_the_running_command() {
     while cluster.client.get("a").await.unwrap().unwrap() != "second" {
         sleep(Duration::from_millis(5)).await;
     }
-    tokio::join!(biased; served.gateway.shutdown(), async { faults.clear() });
+    let answer_once_the_port_is_closed = async {
+        while TcpStream::connect(served.redis).await.is_ok() {
+            sleep(Duration::from_millis(5)).await;
+        }
+        faults.clear();
+    };
+    tokio::join!(served.gateway.shutdown(), answer_once_the_port_is_closed);
     assert_eq!((redis.reply().await.unwrap(), redis.reply().await), ("+OK".into(), None));
 }
