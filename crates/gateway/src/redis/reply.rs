@@ -1,7 +1,10 @@
 //! Replies, and their encoding in RESP2 and RESP3.
+//!
+//! The crate `redis-protocol` 6.0 would append a zero byte to `:999999999999999`, and lacks `*-1`.
+
+use std::fmt::{Display, Write};
 
 use bytes::{Bytes, BytesMut};
-use redis_protocol::{resp2, resp3, resp3::types::VerbatimStringFormat};
 
 /// The maximum size of one reply, in bytes.
 pub(super) const MAX_REPLY_BYTES: usize = 8 << 20;
@@ -25,7 +28,7 @@ pub(super) enum Reply {
     Integer(i64),
     Bulk(Bytes),
     Nil,
-    /// The reply of `EXEC` if a watched key has changed. It is never part of another reply.
+    /// The reply of `EXEC` if a watched key has changed.
     NilArray,
     Array(Vec<Self>),
     /// An array in RESP2.
@@ -37,7 +40,7 @@ pub(super) enum Reply {
 }
 
 /// Returns an error with the code `ERR`.
-pub(super) fn err(message: impl std::fmt::Display) -> Reply {
+pub(super) fn err(message: impl Display) -> Reply {
     Reply::Error(format!("ERR {message}"))
 }
 
@@ -77,60 +80,45 @@ impl Reply {
     }
 
     /// Appends the reply to `output`.
-    pub(super) fn encode(self, resp: Resp, output: &mut BytesMut) {
-        let encoded = match resp {
-            // The library has only the other nil of RESP2.
-            Resp::V2 if self == Self::NilArray => return output.extend_from_slice(b"*-1\r\n"),
-            Resp::V2 => resp2::encode::extend_encode(output, &self.into_resp2(), false),
-            Resp::V3 => resp3::encode::complete::extend_encode(output, &self.into_resp3(), false),
-        };
-        encoded.expect("the buffer grows as needed");
-    }
-
-    fn into_resp2(self) -> resp2::types::BytesFrame {
-        use resp2::types::BytesFrame as Frame;
-        match self {
-            Self::Status(text) => Frame::SimpleString(text),
-            Self::Error(text) => Frame::Error(one_line(&text).into()),
-            Self::Integer(number) => Frame::Integer(number),
-            Self::Bulk(bytes) => Frame::BulkString(bytes),
-            Self::Text(text) => Frame::BulkString(text.into()),
-            Self::Nil | Self::NilArray => Frame::Null,
-            Self::Array(items) | Self::Set(items) => {
-                Frame::Array(items.into_iter().map(Self::into_resp2).collect())
+    pub(super) fn encode(&self, resp: Resp, output: &mut BytesMut) {
+        match (self, resp) {
+            (Self::Status(text), _) => line(output, '+', one_line(&String::from_utf8_lossy(text))),
+            (Self::Error(text), _) => line(output, '-', one_line(text)),
+            (Self::Integer(number), _) => line(output, ':', number),
+            (Self::Bulk(bytes), _) => string(output, '$', bytes),
+            (Self::Text(text), Resp::V2) => string(output, '$', text.as_bytes()),
+            (Self::Text(text), Resp::V3) => string(output, '=', format!("txt:{text}").as_bytes()),
+            (Self::Nil, Resp::V2) => line(output, '$', -1),
+            (Self::NilArray, Resp::V2) => line(output, '*', -1),
+            (Self::Nil | Self::NilArray, Resp::V3) => line(output, '_', ""),
+            (Self::Array(items) | Self::Set(items), _) => {
+                let is_set = matches!((self, resp), (Self::Set(_), Resp::V3));
+                line(output, if is_set { '~' } else { '*' }, items.len());
+                items.iter().for_each(|item| item.encode(resp, output));
             }
-            Self::Map(pairs) => {
-                let items = pairs.into_iter().flat_map(|(name, value)| [Self::bulk(name), value]);
-                Frame::Array(items.map(Self::into_resp2).collect())
-            }
-        }
-    }
-
-    fn into_resp3(self) -> resp3::types::BytesFrame {
-        use resp3::types::BytesFrame as Frame;
-        let attributes = None;
-        match self {
-            Self::Status(data) => Frame::SimpleString { data, attributes },
-            Self::Error(text) => Frame::SimpleError { data: one_line(&text).into(), attributes },
-            Self::Integer(data) => Frame::Number { data, attributes },
-            Self::Bulk(data) => Frame::BlobString { data, attributes },
-            Self::Text(text) => {
-                let format = VerbatimStringFormat::Text;
-                Frame::VerbatimString { data: text.into(), format, attributes }
-            }
-            Self::Nil | Self::NilArray => Frame::Null,
-            Self::Array(items) => {
-                Frame::Array { data: items.into_iter().map(Self::into_resp3).collect(), attributes }
-            }
-            Self::Set(items) => {
-                Frame::Set { data: items.into_iter().map(Self::into_resp3).collect(), attributes }
-            }
-            Self::Map(pairs) => {
-                let pair = |(name, value)| (Self::bulk(name).into_resp3(), Self::into_resp3(value));
-                Frame::Map { data: pairs.into_iter().map(pair).collect(), attributes }
+            (Self::Map(pairs), _) => {
+                match resp {
+                    Resp::V2 => line(output, '*', 2 * pairs.len()),
+                    Resp::V3 => line(output, '%', pairs.len()),
+                }
+                for (name, value) in pairs {
+                    string(output, '$', name.as_bytes());
+                    value.encode(resp, output);
+                }
             }
         }
     }
+}
+
+fn line(output: &mut BytesMut, kind: char, content: impl Display) {
+    write!(output, "{kind}{content}\r\n").expect("the buffer grows as needed");
+}
+
+fn string(output: &mut BytesMut, kind: char, bytes: &[u8]) {
+    line(output, kind, bytes.len());
+    output.reserve(bytes.len() + 2);
+    output.extend_from_slice(bytes);
+    output.extend_from_slice(b"\r\n");
 }
 
 impl From<Option<Bytes>> for Reply {
@@ -140,6 +128,6 @@ impl From<Option<Bytes>> for Reply {
 }
 
 /// Replaces line breaks, with which a client's text in a status or an error could forge a reply.
-pub(super) fn one_line(text: &str) -> String {
+fn one_line(text: &str) -> String {
     text.replace(['\r', '\n'], " ")
 }

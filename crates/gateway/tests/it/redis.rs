@@ -102,6 +102,7 @@ async fn pipeline_has_the_replies_of_its_commands_one_by_one() {
     let (_cluster, _served, mut redis) = start().await;
     for (commands, replies) in [
         ("set a 1,incr a,get a,append a x,getdel a,ping", "+OK,:2,$2,:2,$2x,+PONG"),
+        ("incrby big 999999999999999999,ping", ":999999999999999999,+PONG"),
         // The condition depends on an earlier command of the pipeline.
         ("set b 1,setnx b 2,get b", "+OK,:0,$1"),
         // One command aborts the batch.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mlua::{Lua, Value};
 
-use crate::redis::reply::{ITEM_OVERHEAD, MAX_REPLY_BYTES, Reply, one_line};
+use crate::redis::reply::{ITEM_OVERHEAD, MAX_REPLY_BYTES, Reply};
 
 /// The deepest nesting of tables that is converted.
 const MAX_DEPTH: usize = 32;
@@ -68,7 +68,7 @@ fn convert(value: &Value, depth: usize, budget: &mut Budget) -> mlua::Result<Rep
             if let Some(error) = field("err")? {
                 Reply::Error(error)
             } else if let Some(status) = field("ok")? {
-                Reply::Status(one_line(&status).into())
+                Reply::Status(status.into())
             } else {
                 let items = table.sequence_values().map(|item| convert(&item?, depth + 1, budget));
                 Reply::Array(items.collect::<mlua::Result<_>>()?)
