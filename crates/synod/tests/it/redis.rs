@@ -12,7 +12,7 @@ use std::{
 use kvpaxos::MAX_VALUE;
 use protocol::NodeId;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use testbed::Topology;
+use testbed::{Topology, free_addresses};
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok,
@@ -54,13 +54,12 @@ async fn every_node_serves_the_keys_of_the_command_line() {
 #[test]
 fn default_ports_follow_the_node_and_only_a_given_one_must_be_free() {
     let host = TestCluster::unstarted(Topology::Start(1));
-    // Finds a port for the node such that its Redis port can be taken.
-    let (listen, taken) = std::iter::repeat_with(|| TcpListener::bind("127.0.0.1:0").unwrap())
-        .map(|listener| listener.local_addr().unwrap().port())
-        .find_map(|port| Some((port, TcpListener::bind(("127.0.0.1", port - 622)).ok()?)))
-        .unwrap();
-    let (start, taken) =
-        (format!("start --listen 127.0.0.1:{listen}"), taken.local_addr().unwrap());
+    // The node has a loopback host of its own, so no other test can take its ports.
+    let listen: SocketAddr = free_addresses([1]).unwrap().0[&NodeId(1)].as_str().parse().unwrap();
+    let [taken, http] =
+        [listen.port() - 622, listen.port() + 1079].map(|port| SocketAddr::new(listen.ip(), port));
+    let (start, _listener) =
+        (format!("start --listen {listen}"), TcpListener::bind(taken).unwrap());
     assert_fails(&host.run(&format!("{start} --redis {taken}")), EXIT_ENVIRONMENT, "in use");
     assert_fails(&host.run(&format!("{start} --redis 0.0.0.0:0")), EXIT_USAGE, "--insecure");
     assert_fails(&host.run(&format!("{start} --users none")), EXIT_ENVIRONMENT, "users file");
@@ -72,7 +71,7 @@ fn default_ports_follow_the_node_and_only_a_given_one_must_be_free() {
     let mut node = BackgroundProcess::start(command);
     node.wait_for_output(&format!("running without --redis: cannot listen on {taken}"));
     node.wait_for_output("the store is ready");
-    assert!(node.output().contains(&format!("127.0.0.1:{}", listen + 1079)), "{}", node.output());
+    assert!(node.output().contains(&http.to_string()), "{}", node.output());
 }
 
 #[tokio::test]
