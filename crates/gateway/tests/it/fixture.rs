@@ -16,6 +16,11 @@ use tokio::time::{sleep, timeout};
 /// The time limit for any expected event.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Waits for `event`, and fails the test after [`TIMEOUT`].
+pub async fn within_timeout<T>(event: impl Future<Output = T>) -> T {
+    timeout(TIMEOUT, event).await.expect("the expected event happens in time")
+}
+
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub client: Client,
@@ -47,7 +52,7 @@ impl Cluster {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(TIMEOUT, settle).await.expect("the nodes form a replica set");
+        within_timeout(settle).await;
         let client = Client::connect(addr).await.unwrap().with_timeout(TIMEOUT);
         client.get("").await.unwrap();
         Self { nodes, client, dir }

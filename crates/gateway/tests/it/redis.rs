@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use gateway::users::Users;
 
 use crate::{
-    fixture::{Cluster, Served},
+    fixture::{Cluster, Served, within_timeout},
     redis_client::Redis,
 };
 
@@ -92,7 +92,7 @@ async fn deadline_follows_its_value_and_deletes_it() {
     let mut watch = cluster.client.watch(KeyRange::single("b"), None).await.unwrap();
     assert_eq!(redis.call("pexpire b 20").await, ":1");
     while cluster.client.get("b").await.unwrap().is_some() {
-        watch.next().await.unwrap();
+        within_timeout(watch.next()).await.unwrap();
     }
     assert_eq!(redis.call("ttl b").await, ":-2");
 }
@@ -178,7 +178,9 @@ async fn concurrent_commands_of_the_general_form_lose_no_update() {
         let mut redis = Redis::connect(served.redis).await;
         for _ in 0..10 {
             // On a busy machine an attempt can time out, and then says so.
-            while redis.call("incrbyfloat n 0.5").await.starts_with("-TRYAGAIN") {}
+            let add =
+                async { while redis.call("incrbyfloat n 0.5").await.starts_with("-TRYAGAIN") {} };
+            within_timeout(add).await;
         }
     }))
     .await;

@@ -8,7 +8,7 @@ use tokio::{net::TcpStream, time::sleep};
 
 use super::check;
 use crate::{
-    fixture::{Cluster, Served},
+    fixture::{Cluster, Served, within_timeout},
     redis_client::Redis,
 };
 
@@ -35,7 +35,7 @@ async fn write_without_an_answer_is_unknown_and_cannot_overtake_a_later_one() {
     )
     .await;
     faults.rejoin("gateway");
-    while redis.call("set a new").await != "+OK" {}
+    within_timeout(async { while redis.call("set a new").await != "+OK" {} }).await;
     assert_eq!(cluster.client.get("a").await.unwrap().unwrap(), "new");
 }
 
@@ -55,15 +55,18 @@ async fn shutdown_answers_the_running_command() {
         faults.cut(node.addr(), "gateway");
     }
     redis.send(b"set a second\r\n").await;
-    while cluster.client.get("a").await.unwrap().unwrap() != "second" {
-        sleep(Duration::from_millis(5)).await;
-    }
+    let applied = async {
+        while cluster.client.get("a").await.unwrap().unwrap() != "second" {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    within_timeout(applied).await;
     let answer_once_the_port_is_closed = async {
         while TcpStream::connect(served.redis).await.is_ok() {
             sleep(Duration::from_millis(5)).await;
         }
         faults.clear();
     };
-    tokio::join!(served.gateway.shutdown(), answer_once_the_port_is_closed);
+    tokio::join!(served.gateway.shutdown(), within_timeout(answer_once_the_port_is_closed));
     assert_eq!((redis.reply().await.unwrap(), redis.reply().await), ("+OK".into(), None));
 }

@@ -4,7 +4,7 @@
 use futures_util::future::join_all;
 
 use super::{check, start};
-use crate::redis_client::Redis;
+use crate::{fixture::within_timeout, redis_client::Redis};
 
 #[tokio::test]
 async fn script_calls_commands_and_libraries() {
@@ -84,14 +84,14 @@ async fn concurrent_scripts_are_atomic() {
     let transfer = "eval \"local a, b = redis.call('get', KEYS[1]), redis.call('get', 'b')
                     redis.call('mset', KEYS[1], a - 1, 'b', b + 1); return a + b\" 1 a";
     redis.call("mset a 100 b 0").await;
-    join_all((0..8).map(async |_| {
+    let clients = join_all((0..8).map(async |_| {
         let (mut redis, mut done) = (Redis::connect(served.redis).await, 0);
         while done < 10 {
             let reply = redis.call(transfer).await;
             assert!(reply == ":100" || reply.starts_with("-TRYAGAIN"), "{reply}");
             done += usize::from(reply == ":100");
         }
-    }))
-    .await;
+    }));
+    within_timeout(clients).await;
     assert_eq!(redis.call("mget a b").await, "*2 $20 $80");
 }

@@ -3,11 +3,11 @@
 use std::{fs, time::Duration};
 
 use gateway::users::{self, Permissions, Role, Users};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::check;
 use crate::{
-    fixture::{Cluster, Served, TIMEOUT},
+    fixture::{Cluster, Served, within_timeout},
     redis_client::Redis,
 };
 
@@ -98,6 +98,6 @@ async fn removed_user_loses_its_open_connection() {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    timeout(TIMEOUT, refusal).await.unwrap();
+    within_timeout(refusal).await;
     check(&mut redis, "get a => -NOAUTH ...").await;
 }
