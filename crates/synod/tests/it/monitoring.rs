@@ -8,7 +8,7 @@ mod console;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    io::{Read, Write},
+    io::{self, Write},
     net::TcpStream,
     path::{Path, PathBuf},
     process::Command,
@@ -113,13 +113,19 @@ impl Nodes {
     }
 }
 
-/// Returns the status code and the body, or 0 and nothing if nobody listens.
+/// Returns the status code and the body, or 0 and the error if the connection fails.
+///
+/// A starting node opens its port once only to see that it is free, which resets a connection.
 pub(crate) fn get(addr: &str, path: &str) -> (u16, String) {
-    let Ok(mut stream) = TcpStream::connect(addr) else { return (0, String::new()) };
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
+    let answer = TcpStream::connect(addr).and_then(|mut stream| {
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n")?;
+        io::read_to_string(stream)
+    });
+    let answer = match answer {
+        Ok(answer) => answer,
+        Err(error) => return (0, error.to_string()),
+    };
     let (head, body) = answer.split_once("\r\n\r\n").expect(&answer);
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
