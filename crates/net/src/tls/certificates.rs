@@ -10,6 +10,10 @@ use std::{
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
     client::{Resumption, WebPkiServerVerifier, danger::ServerCertVerifier, verify_server_name},
+    crypto::{
+        CryptoProvider,
+        ring::{self, kx_group},
+    },
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
     server::{
         NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerifier,
@@ -194,6 +198,14 @@ fn check(
     Ok(())
 }
 
+/// Returns ring's algorithms without the key exchange P-384, which rustls would prefer. It takes
+/// milliseconds, on the thread that also runs consensus, and any caller could ask for it.
+fn provider() -> CryptoProvider {
+    #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but is quick to build")]
+    let defaults = ring::default_provider();
+    CryptoProvider { kx_groups: vec![kx_group::X25519, kx_group::SECP256R1], ..defaults }
+}
+
 impl Configs {
     fn new(dir: &Path, role: Role, files: Files) -> Result<Self, CertificateError> {
         let [ca_path, path, key_path] = paths(dir, role);
@@ -201,8 +213,7 @@ impl Configs {
             error(path, format!("{problem}: replace it with one from `{}`", role.create_command()))
         };
         let bad_ca = || error(&ca_path, "is not a list of PEM certificates: copy it again".into());
-        #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but is quick to build")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(provider());
         let roots = parse_authorities(&files[0]).ok_or_else(bad_ca)?;
         let of_clients =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();

@@ -17,6 +17,7 @@ use protocol::ClusterId;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio_rustls::client::TlsStream;
 
 use crate::echo_service::{self, CountersExt, Reply, Request};
 
@@ -65,7 +66,7 @@ impl Authority {
     }
 
     /// Connects as a program would that trusts this authority, and has no certificate.
-    async fn connect_anonymously(&self, stream: net::Connection) -> impl AsyncReadExt + Unpin {
+    async fn connect_anonymously(&self, stream: net::Connection) -> TlsStream<net::Connection> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(self.root.der().clone()).unwrap();
         #[allow(deprecated, reason = "it takes the provider of the features")]
@@ -113,6 +114,17 @@ async fn silent_handshakes_are_bounded_and_delay_nobody() {
         let closed = tokio::time::timeout(2 * HANDSHAKE_TIMEOUT, stream.read(&mut [0])).await;
         assert_eq!(closed.unwrap().unwrap(), 0);
     }
+}
+
+#[tokio::test]
+async fn caller_cannot_choose_the_slow_key_exchange() {
+    let (memory, authority) = (MemoryNetwork::new(), Authority::new("ours"));
+    let tls = over(memory.clone(), &authority.issue(Role::Node), Role::Node);
+    let server = echo_service::serve(&*tls).await;
+    // With its defaults, rustls asks for P-384 first.
+    let stream = authority.connect_anonymously(memory.connect(&server.addr).await.unwrap()).await;
+    let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
+    assert_eq!(group.name(), rustls::NamedGroup::X25519);
 }
 
 #[tokio::test]

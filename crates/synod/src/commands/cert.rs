@@ -16,7 +16,7 @@ use net::{
 };
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SignatureAlgorithm,
 };
 use serde_json::json;
 
@@ -26,6 +26,9 @@ use crate::{
     output,
 };
 
+/// The algorithm of all keys. With rcgen's default, P-384, a handshake takes milliseconds, on the
+/// thread that also runs consensus.
+const ALGORITHM: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
 /// The name of the file with the authority's key.
 const CA_KEY_FILE: &str = "ca.key";
 /// The lifetime of an authority: ten years.
@@ -123,7 +126,7 @@ fn create_ca(dir: &Path) -> anyhow::Result<PathBuf> {
     let mut params = params(&name, Vec::new(), CA_LIFETIME)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(ALGORITHM)?;
     write(&key_path, &key.serialize_pem(), KEY_MODE, false)?;
     write(&path, &params.self_signed(&key)?.pem(), CERTIFICATE_MODE, false)?;
     Ok(path)
@@ -151,7 +154,7 @@ fn issue(
     let [path, key_path] = file_names(role).map(|name| target.join(name));
     // A renewal keeps the key. It thus replaces a single file, and no reader sees half of it.
     if !key_path.exists() {
-        write(&key_path, &KeyPair::generate()?.serialize_pem(), KEY_MODE, false)?;
+        write(&key_path, &KeyPair::generate_for(ALGORITHM)?.serialize_pem(), KEY_MODE, false)?;
     }
     let hint = || format!("cannot use {}; delete it to get a new key", key_path.display());
     let key =

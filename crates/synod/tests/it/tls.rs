@@ -13,6 +13,7 @@ use std::{
 
 use net::{Network, Role, TcpNetwork, Tls, tls::Certificates};
 use protocol::NodeId;
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use tempfile::TempDir;
 use testbed::{NodeAddrs, free_addresses};
 
@@ -303,6 +304,15 @@ fn keys_are_private_and_an_authority_is_never_replaced() {
         site.assert_refused(line, exit, message);
     }
     assert_eq!(fs::read(site.path("ca/ca.key")).unwrap(), key);
+}
+
+#[test]
+fn keys_use_the_curve_with_fast_handshakes() {
+    let site = Site::new();
+    for name in ["ca/ca.key", "node/node.key", "admin/admin.key", "client/client.key"] {
+        let key = KeyPair::from_pem(&fs::read_to_string(site.path(name)).unwrap()).unwrap();
+        assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256, "{name}");
+    }
 }
 
 #[test]
