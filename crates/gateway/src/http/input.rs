@@ -16,9 +16,6 @@ use super::error::Error;
 
 /// The time within which a body must arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The units of a time to live, in milliseconds.
-const TTL_UNITS: [(&str, u64); 5] =
-    [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
 /// Reads a body of at most `max_bytes`.
 pub(super) async fn body(body: Body, max_bytes: usize) -> Result<Bytes, Error> {
@@ -85,15 +82,12 @@ pub(super) fn version(text: &[u8]) -> Result<Version, Error> {
     number(text).map(Version).ok_or_else(|| Error::bad_request(message))
 }
 
-/// Parses a time to live, such as `60s` or `never`.
+/// Parses a time to live: `never`, or a duration as the command line takes it.
 pub(super) fn ttl(text: &[u8]) -> Result<Expiry, Error> {
     if text == b"never" {
         return Ok(Expiry::Never);
     }
-    let millis = TTL_UNITS.iter().find_map(|(unit, millis)| {
-        number(text.strip_suffix(unit.as_bytes())?)?.checked_mul(*millis).filter(|it| *it > 0)
-    });
-    let message = "a ttl is a number above 0 with the unit ms, s, m, h or d, such as 60s";
-    let millis = millis.ok_or_else(|| Error::bad_request(message))?;
-    Ok(Expiry::In(Duration::from_millis(millis)))
+    let ttl = str::from_utf8(text).ok().and_then(|text| humantime::parse_duration(text).ok());
+    let message = "a ttl is a number above 0 with a unit, such as 500ms, 60s or 1h30m";
+    ttl.filter(|ttl| !ttl.is_zero()).map(Expiry::In).ok_or_else(|| Error::bad_request(message))
 }

@@ -70,7 +70,7 @@ async fn conditional_requests_compare_the_version() {
 #[tokio::test]
 async fn key_with_a_ttl_shows_its_deadline_and_is_deleted() {
     let (_cluster, served, mut http) = start().await;
-    http.call("PUT /v1/kv/far?ttl=99999999999d", "").await.json(200);
+    http.call("PUT /v1/kv/far?ttl=18446744073709551615s", "").await.json(200);
     let read = http.call("GET /v1/kv/far", "").await;
     assert_eq!(read.header("synod-expires-at"), Some("9999-12-31T23:59:59.999999Z"));
     let mut watch = Http::connect(served.http).await;
@@ -131,7 +131,7 @@ async fn transaction_applies_all_steps_or_none() {
     ]);
     let steps = json!([
         {"get": "a"}, {"put": "b", "value": {"b64": "/w=="}}, {"append": "b", "value": "!"},
-        {"get": "b"}, {"add": "n", "by": -2}, {"expire": "n", "ttl": "1h"}, {"delete": "a"},
+        {"get": "b"}, {"add": "n", "by": -2}, {"expire": "n", "ttl": "1h30m"}, {"delete": "a"},
         {"get": "a"},
     ]);
     let results = json!([
@@ -166,7 +166,7 @@ async fn malformed_requests_are_refused_with_their_cause() {
         ("PUT /v1/kv/a?ttl=5s&ttl=6s", 400, "only once"),
         ("PUT /v1/kv/a?ttl=5", 400, "unit"),
         ("PUT /v1/kv/a?ttl=0s", 400, "above 0"),
-        ("PUT /v1/kv/a?ttl=18446744073709551615s", 400, "a ttl is"),
+        ("PUT /v1/kv/a?ttl=18446744073709551615d", 400, "a ttl is"),
         (&long_key, 400, "1024 bytes"),
         ("GET /v1/kv/?limit=0", 400, "1 to 1000"),
         ("GET /v1/kv/?keys_only=1", 400, "true or false"),
