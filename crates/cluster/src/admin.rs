@@ -38,7 +38,11 @@ pub async fn discover(
 ///
 /// This needs no leader, so it serves to recover a cluster from the copy `known` of a stopped node.
 /// `others` are the addresses of nodes that this copy may lack.
-pub async fn survey(network: &Arc<dyn Network>, mut known: Registry, others: &[Addr]) -> Overview {
+pub(crate) async fn survey(
+    network: &Arc<dyn Network>,
+    mut known: Registry,
+    others: &[Addr],
+) -> Overview {
     loop {
         let listed = known.nodes.values().map(|entry| entry.address.clone());
         let addrs = listed.chain(others.iter().map(Addr::to_string)).collect();

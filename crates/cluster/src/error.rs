@@ -2,6 +2,7 @@
 
 use std::io;
 
+use paxosrsm::SurvivorError;
 use protocol::NodeId;
 use wal::OpenError;
 
@@ -68,4 +69,52 @@ pub enum AdminError {
     /// The node cannot be removed now.
     #[error("not applied: {0}")]
     Refused(#[from] RemovalRefusal),
+}
+
+/// The reason why a [recovery](crate::recovery) has failed. Only [`Unfinished`](Self::Unfinished) has
+/// changed the node's state.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoveryError {
+    /// The directory is in use or damaged.
+    #[error(transparent)]
+    Open(#[from] NodeError),
+    /// The node has no replicas.
+    #[error("node {} is a spare: use another directory", .0.0)]
+    Spare(NodeId),
+    /// The set has gone on without the node.
+    #[error("node {} was removed: use another directory", .0.0)]
+    Removed(NodeId),
+    /// This other node of the set is running.
+    #[error(
+        "nothing was changed: node {id} is up: a group with a majority needs no recovery, only a \
+         replacement for the lost node; otherwise stop node {id} and compare the directories",
+        id = .0.0
+    )]
+    MemberIsUp(NodeId),
+    /// The shardmaster does not answer, or a node does not accept the certificate.
+    #[error("nothing was changed: {0}")]
+    Unreachable(String),
+    /// The cluster cannot go on from this node now, for this reason.
+    #[error("nothing was changed: {0}")]
+    Refused(String),
+    /// The disk has failed after some replicas may have been saved.
+    #[error(
+        "cannot write in the data directory ({0}): do not start the node until a recovery has succeeded"
+    )]
+    Unfinished(#[from] io::Error),
+}
+
+impl RecoveryError {
+    pub(crate) fn refused(reason: impl ToString) -> Self {
+        Self::Refused(reason.to_string())
+    }
+}
+
+impl From<SurvivorError> for RecoveryError {
+    fn from(error: SurvivorError) -> Self {
+        match error {
+            SurvivorError::Open(error) => Self::Open(error.into()),
+            error => Self::refused(error),
+        }
+    }
 }

@@ -57,19 +57,21 @@ mod config;
 mod connections;
 mod error;
 pub mod founding;
+pub mod inspect;
 mod message;
 mod node;
 pub mod overview;
 pub mod planner;
+pub mod recovery;
 pub mod registry;
 mod router;
 pub mod storage;
 
-pub use admin::{Admin, discover, survey};
+pub use admin::{Admin, discover};
 pub use bytes::Bytes;
 pub use client::{Client, Error};
 pub use config::{Config, DEFAULT_ADDR};
-pub use error::{AdminError, NodeError};
+pub use error::{AdminError, NodeError, RecoveryError};
 pub use kvpaxos::{
     Change, Entry, Expect, Expiry, KeyRange, Projection, Scan, Timestamp, Version, Write, watch,
 };

@@ -170,3 +170,13 @@ impl Contacts {
         round.iter().map(contact).collect()
     }
 }
+
+/// Formats ascending numbers of shards as in `0-2,5`.
+pub fn format_ranges(numbers: impl IntoIterator<Item = u16>) -> String {
+    let numbers = Vec::from_iter(numbers);
+    let ranges = numbers.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    Vec::from_iter(ranges).join(",")
+}

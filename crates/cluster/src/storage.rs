@@ -115,7 +115,7 @@ impl NodeFile {
 
 /// A data directory, locked against other processes. All its methods block.
 #[derive(Clone)]
-pub struct DataDir {
+pub(crate) struct DataDir {
     storage: Arc<dyn Storage>,
     root: Arc<dyn Disk>,
 }
@@ -126,7 +126,7 @@ impl DataDir {
     /// # Errors
     ///
     /// If the directory is in use or damaged, or belongs to a server of one layer.
-    pub fn open(storage: Arc<dyn Storage>) -> Result<(Self, Option<NodeFile>), NodeError> {
+    pub(crate) fn open(storage: Arc<dyn Storage>) -> Result<(Self, Option<NodeFile>), NodeError> {
         let dir = Self { root: storage.disk("")?, storage };
         let damaged =
             |problem: &str| NodeError::Damaged(format!("{} {problem}", dir.root.location()));
@@ -150,7 +150,7 @@ impl DataDir {
     }
 
     /// Replaces the file durably, and then deletes the subdirectories that it does not list.
-    pub fn save(&self, file: &NodeFile) -> Result<(), NodeError> {
+    pub(crate) fn save(&self, file: &NodeFile) -> Result<(), NodeError> {
         let mut body = Vec::new();
         record::encode(file, &mut body);
         let bytes = [MAGIC, &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
@@ -173,7 +173,11 @@ impl DataDir {
     }
 
     /// Opens the log and the snapshots of a replica that `file` lists.
-    pub fn open_replica(&self, file: &NodeFile, group: GroupId) -> Result<NodeStorage, NodeError> {
+    pub(crate) fn open_replica(
+        &self,
+        file: &NodeFile,
+        group: GroupId,
+    ) -> Result<NodeStorage, NodeError> {
         let (config, snapshot_executor) = self.storage.options(group);
         let disk = self.storage.disk(&directory_name(group))?;
         let storage = NodeStorage::open_on(disk, file.id, config).map_err(|error| match error {

@@ -83,6 +83,7 @@ pub mod snapshot;
 mod snapshot_worker;
 mod space_monitor;
 pub mod state_machine;
+mod survivor;
 
 pub use clerk::Clerk;
 pub use client::{Connections, RetryingClient, ServiceReply, ServiceRequest};
@@ -98,4 +99,5 @@ pub use single_node::{SingleNode, SingleNodeEngine};
 pub use snapshot::Restored;
 pub use state_machine::scheduler::{Scheduled, Scheduler};
 pub use state_machine::{Codec, LazySnapshot, SnapshotReader, StateMachine, read_serde};
+pub use survivor::{Survivor, SurvivorError};
 pub use wal::{self, storage};

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use net::ConnectionClass;
 use paxos::{
-    Ballot, ConfigError,
+    Ballot,
     core::{self, Fx, Paxos, PeerRequest, Request, RoleChangeReason},
 };
 use protocol::{NodeId, Responder, Time};
@@ -146,10 +146,7 @@ impl ConsensusEngine for paxos::Config {
         applied: Slot,
         records: RecoveredRecords<Self>,
     ) -> Result<Paxos, String> {
-        Paxos::recover(self.clone(), seed, applied, records).map_err(|error| match error {
-            ConfigError::LogLost => format!("{error} with `synod member replace`"),
-            _ => error.to_string(),
-        })
+        Paxos::recover(self.clone(), seed, applied, records).map_err(|error| error.to_string())
     }
 
     fn prepare(&mut self, addresses: BTreeMap<NodeId, String>, origin: &str) {

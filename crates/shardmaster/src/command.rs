@@ -158,7 +158,7 @@ pub enum Refusal {
     /// that number again, with other contents.
     #[error(
         "{0} has adopted {1}, which the shardmaster lacks because it runs on an old copy of its \
-         data: restart it on its current directories or, if they are lost, use `member recover`"
+         data: restart it on its current directories or, if they are lost, use `synod node recover`"
     )]
     OldCopy(Gid, ConfigNum),
     /// The group was [declared lost](Change::DeclareLost).

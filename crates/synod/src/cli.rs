@@ -18,7 +18,6 @@ use crate::{
         kv::KvCommand,
         load::{self, LoadFlags},
         lock::{self, LockFlags},
-        member::{self, MemberArgs},
         node::NodeArgs,
         restore::{self, RestoreFlags},
         serve::Layer,
@@ -88,13 +87,10 @@ pub(crate) enum CliCommand {
         #[command(subcommand)]
         layer: Layer,
     },
-    /// List the nodes of a cluster, or remove one.
+    /// List, remove or recover the nodes of a cluster.
     Node(NodeArgs),
     /// Show or change the groups and shards of a sharded store.
     Cluster(ClusterFlags),
-    /// List, replace, add or remove the replicas of a group.
-    #[command(after_help = member::HELP)]
-    Member(MemberArgs),
     /// Run a command while holding a lock, or list the locks.
     #[command(after_help = lock::HELP)]
     Lock(LockFlags),

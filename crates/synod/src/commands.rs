@@ -11,7 +11,6 @@ pub(crate) mod expiry;
 pub(crate) mod kv;
 pub(crate) mod load;
 pub(crate) mod lock;
-pub(crate) mod member;
 pub(crate) mod node;
 pub(crate) mod restore;
 pub(crate) mod scan;

@@ -123,7 +123,7 @@ pub(crate) fn check_usable(path: &Path) -> Result<(), CliError> {
         let message = format!(
             "{} holds no node, because it does not exist: correct --data, or add --bootstrap \
                  once if this is a new node; if it had data, its disk is lost and it must not \
-                 vote: see `synod member replace`",
+                 vote",
             path.display()
         );
         return Err(CliError::new(Exit::Environment, message));

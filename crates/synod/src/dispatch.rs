@@ -14,8 +14,8 @@ use crate::{
     commands::{
         backup, bench, cert, chaos,
         check::{self, CheckCommand},
-        cluster, demo, kv, load, lock, member, node, restore, serve, shell, start, status, txn,
-        user, wal, watch,
+        cluster, demo, kv, load, lock, node, restore, serve, shell, start, status, txn, user, wal,
+        watch,
     },
     config,
     error::{CliError, Exit},
@@ -71,7 +71,6 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
         CliCommand::Start(flags) => block_on(pin!(start::run(&flags, format))),
         CliCommand::Node(flags) => block_on(pin!(node::run(&flags, format))),
         CliCommand::Cluster(flags) => block_on(pin!(cluster::run(flags, format))),
-        CliCommand::Member(flags) => block_on(pin!(member::run(&flags, format))),
         CliCommand::Lock(flags) => block_on(pin!(lock::run(&flags, format))),
         CliCommand::KeyValue(command) => {
             let (_, flags) = matches.subcommand().expect("a command was parsed");

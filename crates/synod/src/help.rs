@@ -12,7 +12,7 @@ const MAX_WIDTH: usize = 100;
 const GROUPS: [(&str, &str); 6] = [
     ("Run", "start serve"),
     ("Keys", "put get delete append cas mget mset scan expire ttl watch txn load lock shell"),
-    ("Operate", "node member cluster backup restore cert user"),
+    ("Operate", "node cluster backup restore cert user"),
     ("Inspect", "status wal"),
     ("Test", "demo chaos bench check"),
     ("Other", "completions version"),
@@ -116,7 +116,8 @@ fn synonym(parent: &str, word: &str) -> Option<&'static str> {
         ("synod", "ping" | "health" | "endpoint") | ("cluster" | "node", "status") => {
             "use `synod status`"
         }
-        ("synod" | "node", "recover") => "use `synod member recover`",
+        ("synod", "recover") => "use `synod node recover`",
+        ("synod", "member" | "members") => "use `synod node`",
         ("node", "add" | "join") => "run `synod start --join ADDR` on the new machine",
         ("txn", step) if step.contains(' ') => "put `run` before the steps",
         _ => return None,
@@ -146,6 +147,7 @@ fn advise_flag(command: &Command, word: &str) -> Option<&'static str> {
         "id" | "bootstrap" | "groups" if has("single-node") => {
             Some("omit it, because the cluster gives a new node its id and its group")
         }
+        "join" if has("peers") => Some("the members are fixed; `synod start` can add nodes"),
         "store" if is_client => Some("the node at --addr tells the kind of store"),
         "json" => Some("use -o json"),
         "prefix" if command.get_name() == "get" => Some("use `synod scan --prefix`"),

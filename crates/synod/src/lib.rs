@@ -72,13 +72,13 @@ mod supervisor;
 pub use self::gateway::MonitorFlags;
 pub use addresses::Addresses;
 pub use cli::command;
+pub use cluster::overview::format_ranges;
 pub use commands::{serve::NodeFlags, status::health};
 pub use dispatch::main;
 pub use endpoints::Endpoints;
 pub use error::{CliError, Exit};
 pub use flags::Format;
 pub use local_cluster::supervise;
-pub use output::format_ranges;
 pub use store::{Client, Connections, Put};
 
 /// Compiles the README's Rust example as a doctest.

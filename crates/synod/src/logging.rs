@@ -17,7 +17,7 @@ use crate::color;
 /// The default of `SYNOD_LOG` for `synod serve`.
 const DEFAULT_FILTER: &str = "info,tarpc=off";
 /// The default for all other commands. The replicas of `synod start` would each report a lost
-/// connection, and ask for a `synod member add` that the cluster does by itself. A client would report
+/// connection, and their wait to be added, which the cluster does by itself. A client would report
 /// its connections to nodes that have no id yet.
 const BRIEF_FILTER: &str =
     "warn,cluster=info,net::tls=info,tarpc=off,net::peers=error,net::identity=error";

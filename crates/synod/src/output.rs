@@ -42,16 +42,6 @@ pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or("-".to_owned(), |value| value.to_string())
 }
 
-/// Formats ascending numbers as in `0-2,5`.
-pub fn format_ranges(numbers: impl IntoIterator<Item = u16>) -> String {
-    let numbers = Vec::from_iter(numbers);
-    let ranges = numbers.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
-        [first, .., last] => format!("{first}-{last}"),
-        _ => run[0].to_string(),
-    });
-    Vec::from_iter(ranges).join(",")
-}
-
 /// Converts a time for `humantime`, which cannot format one after [`MAX_PRINTABLE_TIME`].
 pub(crate) fn printable_time(time: Timestamp) -> SystemTime {
     time.min(MAX_PRINTABLE_TIME).into()

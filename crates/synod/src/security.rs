@@ -46,7 +46,7 @@ pub(crate) fn init(matches: &ArgMatches) -> Result<(), CliError> {
         // An application's machine should not need a node's key.
         ("serve", Some("gateway")) if !has_files(dir, Role::Node) => client_role(dir),
         // A recovery asks other groups for what only a node may see.
-        ("start" | "serve", _) | ("member", Some("recover")) => Role::Node,
+        ("start" | "serve", _) | ("node", Some("recover")) => Role::Node,
         _ => client_role(dir),
     });
     let certificates = dir.zip(role).map(|(dir, role)| Certificates::load(dir, role)).transpose();

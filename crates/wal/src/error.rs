@@ -9,7 +9,7 @@ pub enum OpenError {
     /// The directory is missing or uninitialized. Only an operator can tell a new node from one
     /// that lost its disk.
     #[error(
-        "{dir} holds no node yet: pass --bootstrap once if this is a new node; if it had data, its disk is lost and it must not vote: see `synod member replace`"
+        "{dir} holds no node yet: pass --bootstrap once if this is a new node; if it had data, its disk is lost and it must not vote"
     )]
     Empty {
         /// Data directory.
@@ -18,7 +18,7 @@ pub enum OpenError {
     /// The directory has only some of the files that `init` creates.
     #[error(
         "{dir} is partially initialized ({reason}): if this node never ran, empty the directory \
-         and pass --bootstrap; otherwise restore the missing file, or see `synod member replace`"
+         and pass --bootstrap; otherwise restore the missing file, or replace the node"
     )]
     PartiallyInitialized {
         /// Data directory.
@@ -53,7 +53,7 @@ pub enum OpenError {
     /// The identity file or the cluster file is malformed or fails its checksum.
     #[error(
         "the identity in {dir} is corrupt ({reason}): restore it from a backup, or replace \
-         the node (`synod member replace`); until then it must not vote"
+         the node; until then it must not vote"
     )]
     CorruptIdentity {
         /// Data directory.
@@ -64,7 +64,7 @@ pub enum OpenError {
     /// The log of this group is empty, but the cluster file notes that it has had records.
     #[error(
         "the log of {0} is empty but has had records, so this node must not vote: put the \
-         original log back, or treat the disk as lost and see `synod member replace`"
+         original log back, or treat the disk as lost and replace the node"
     )]
     LogLost(protocol::Gid),
     /// Another process has the directory open.
@@ -91,7 +91,7 @@ pub enum OpenError {
     },
     /// Acknowledged records are corrupt or missing. The log was not truncated.
     #[error(
-        "acknowledged data is corrupt in {dir}: {corruption}; nothing was changed: run `synod wal verify`, do not start the node from an older copy, and see `synod member replace`"
+        "acknowledged data is corrupt in {dir}: {corruption}; nothing was changed: run `synod wal verify`, and replace the node; do not start it from an older copy"
     )]
     Corrupt {
         /// Data directory.

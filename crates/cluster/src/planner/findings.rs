@@ -60,7 +60,7 @@ fn no_leader(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
     Some(if 2 * silent.clone().count() < nodes.filter(|node| !is_new(*node)).count().max(1) {
         (Severity::InProgress, format!("{gid} is electing a leader"))
     } else {
-        let hint = "or, if the disks are lost, see `synod member recover --help`";
+        let hint = "or, if the disks are lost, see `synod node recover --help`";
         (Severity::Blocked, format!("{gid} has no majority: start {} {hint}", name_nodes(silent)))
     })
 }

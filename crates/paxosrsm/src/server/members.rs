@@ -179,7 +179,7 @@ impl<Q, R> Startup<Q, R> {
                 {
                     let founders = status.replica.consensus.waiting_for;
                     missing.extend(founders.iter().map(|node| self.book.describe_founder(*node)));
-                    let other = if replica.is_joining { "`synod member add`" } else { "its disk" };
+                    let other = if replica.is_joining { "the group to add it" } else { "its disk" };
                     missing.extend(founders.is_empty().then(|| other.to_owned()));
                 }
             }

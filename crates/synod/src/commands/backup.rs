@@ -1,17 +1,12 @@
 //! `synod backup`: writes the whole store, as it is at one moment, to a file or a pipe.
 
-mod rescue;
-
 use std::{
     path::{Path, PathBuf},
     time::SystemTime,
 };
 
-use bytes::Bytes;
 use bytesize::ByteSize;
 use clap::{Args, builder::FalseyValueParser};
-use kvpaxos::{BackupSummary, Entry};
-use protocol::ClusterId;
 use serde_json::json;
 
 use crate::{
@@ -37,10 +32,6 @@ pub(crate) struct BackupFlags {
     /// Replace the file if it exists.
     #[arg(long, env = "SYNOD_FORCE", value_parser = FalseyValueParser::new())]
     force: bool,
-    /// Read the directory of this stopped node of `synod serve kvpaxos` instead. The last
-    /// acknowledged writes may be missing.
-    #[arg(long, env = "SYNOD_FROM", value_name = "DIR")]
-    from: Option<PathBuf>,
     #[command(flatten)]
     client: ClientFlags,
 }
@@ -65,32 +56,17 @@ pub(crate) async fn run(flags: &BackupFlags, format: Format) -> Result<(), CliEr
 }
 
 async fn take(flags: &BackupFlags, file: &OutputFile) -> Result<(Header, Totals), CliError> {
-    if let Some(dir) = &flags.from {
-        let (cluster, table) = rescue::read_directory(dir)?;
-        let summary = BackupSummary { keys: table.len() as u64, clock: table.clock() };
-        let mut entries = table.iter_from(&[]).map(|(key, entry)| (key.clone(), entry.clone()));
-        let next_page = async || Ok(entries.next().map(|entry| vec![entry]));
-        return write(file, cluster, summary, next_page).await;
-    }
     let seed = std::process::id().into();
     let connections = StoreAddr::find(&flags.client, Need::Keys).await?.connect(seed)?;
     let mut client = Client::new(&connections, seed, flags.client.timeout);
     let mut backup = client.backup().await?;
-    write(file, connections.cluster(), backup.summary(), async || backup.next_page().await).await
-}
-
-async fn write(
-    file: &OutputFile,
-    cluster: ClusterId,
-    summary: BackupSummary,
-    mut next_page: impl AsyncFnMut() -> Result<Option<Vec<(Bytes, Entry)>>, CliError>,
-) -> Result<(Header, Totals), CliError> {
+    let (cluster, summary) = (connections.cluster(), backup.summary());
     let header = Header { cluster, time: SystemTime::now().into(), summary };
     let failed = |error| file.error(&error);
     let mut draft = file.begin()?;
     let mut writer = Writer::new(&mut draft, header).map_err(failed)?;
     let mut progress = Progress::new("saving", summary.keys);
-    while let Some(page) = next_page().await? {
+    while let Some(page) = backup.next_page().await? {
         for (key, entry) in page {
             writer.add(&(key, entry.value, entry.deadline)).map_err(failed)?;
         }
@@ -132,7 +108,6 @@ pub(crate) const HELP: &str = "\
 Examples:
   synod backup monday.backup
   synod backup - | gzip > monday.backup.gz
-  synod backup rescued.backup --from data/1
 
 The backup has the keys, values and deadlines of one moment: every write that was acknowledged
 before the command, and each transaction wholly or not at all. Locks are not included. A sharded

@@ -5,19 +5,17 @@ use std::time::Duration;
 use ::cluster::{overview::Overview, planner::FORM_AFTER, registry::FIRST_SET};
 use clap::{Args, builder::FalseyValueParser};
 use histcheck::MarkKind;
-use protocol::{NodeId, Rng};
+use protocol::Rng;
 use shardkv::{Gid, ShardId};
 use shardmaster::Change;
 use testbed::{Connections, REPLICAS, Recorder, Testbed, cluster};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
-    addresses::Addresses,
-    commands::member,
     error::CliError,
     flags::{Format, StoreKind, TestbedFlags, parse_duration, value_name},
     local_cluster::{Reporter, new_testbed, supervise},
-    store::{self, StoreAddr},
+    store,
 };
 
 /// The number of groups of the sharded store.
@@ -66,6 +64,9 @@ pub(crate) async fn run(flags: &ChaosFlags, format: Format) -> Result<(), CliErr
     let store = flags.store;
     if store == StoreKind::Pb {
         return Err(store::unsupported_by_pb("chaos"));
+    }
+    if flags.replace && store == StoreKind::Kv {
+        return Err(CliError::usage("the members of --store kv are fixed: omit it or --replace"));
     }
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let can_partition = false;
@@ -156,11 +157,10 @@ async fn kill_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError>
     }
 }
 
-/// Destroys and replaces replicas until `end`, at least once. The groups of a sharded store
-/// take turns, and each group loses its leader one time in three.
+/// Destroys and replaces replicas until `end`, at least once. The groups take turns, and each
+/// group loses its leader one time in three.
 async fn replace_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliError> {
     let mut rng = Rng::new(testbed.seed).fork(KILL_SALT);
-    let is_sharded = matches!(testbed.connections, Connections::Shard(_));
     sleep_until(end.min(Instant::now() + FIRST_LOSS)).await;
     for gid in groups(testbed).into_iter().cycle() {
         let next_loss = Instant::now() + REPLACE_INTERVAL;
@@ -172,33 +172,12 @@ async fn replace_nodes(testbed: &mut Testbed, end: Instant) -> Result<(), CliErr
         } else {
             old = testbed.kill_leader(gid).await?;
         }
-        match is_sharded {
-            true => testbed.wipe_and_restart(old).await?,
-            false => replace_replica(testbed, old).await?,
-        }
+        testbed.wipe_and_restart(old).await?;
         sleep_until(next_loss.min(end)).await;
         if Instant::now() >= end {
             break;
         }
     }
-    Ok(())
-}
-
-/// Deletes the disk of a killed replica of a single group, and replaces it as `synod member replace` does.
-async fn replace_replica(testbed: &mut Testbed, old: NodeId) -> Result<(), CliError> {
-    let started = Instant::now();
-    testbed.nodes.destroy(old)?;
-    let store_addr = StoreAddr::Kv { peers: Addresses(testbed.nodes.endpoints().0) };
-    let new = testbed.nodes.start_joiner(old)?;
-    let mut group = member::connect(&store_addr, Gid::NONE, cluster::TIMEOUT).await?;
-    let recorder = testbed.recorder.clone();
-    group.report = Box::new(move |line| recorder.log(line));
-    group.replace(old, new, testbed.nodes.addr(new), cluster::TIMEOUT).await?;
-    testbed.reconnect();
-    let (old, new, elapsed_ms) = (old.0, new.0, started.elapsed().as_millis());
-    testbed.recorder.end_mark(&format!("killed node {old},"));
-    let text = format!("node {new} replaced node {old}, whose disk is lost, in {elapsed_ms} ms");
-    testbed.recorder.mark(MarkKind::Restart, text);
     Ok(())
 }
 

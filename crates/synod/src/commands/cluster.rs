@@ -12,13 +12,12 @@ use clap::{
     Args, Subcommand, ValueEnum,
     builder::{BoolishValueParser, FalseyValueParser},
 };
-use cluster::registry::FIRST_SET;
+use cluster::{inspect::group_overview, overview::format_ranges, registry::FIRST_SET};
 use futures_util::future::join_all;
 use net::CallError;
-use paxosrsm::{Codec, RetryingClient};
 use protocol::NodeId;
 use serde_json::json;
-use shardkv::{ConfigNum, Gid, Query, QueryResult, ShardId};
+use shardkv::{ConfigNum, Gid, ShardId};
 use shardmaster::{Change, Client, JoiningGroup, Refusal};
 use tokio::time::{Instant, sleep};
 
@@ -147,7 +146,7 @@ impl ClusterCommand {
                 return Err(placed_by_cluster("use `synod node remove` on a node of the group"));
             }
             Self::Leave { group, .. } if group.contains(&FIRST_SET.0) => {
-                "group 1 shares its nodes with the shardmaster: see `synod member recover --help`"
+                "group 1 shares its nodes with the shardmaster: see `synod node recover --help`"
             }
             Self::Init { .. } => {
                 "the shards of `synod start` are fixed: for others, use `synod serve shardmaster`"
@@ -276,7 +275,7 @@ impl Admin {
                 let nodes =
                     status::replica_statuses(&self.store.group(gid, &map), PROBE_TIMEOUT).await;
                 if let Some((node, _)) = nodes.iter().find(|(_, status)| status.is_ok()) {
-                    let hint = "keep its keys with `synod member recover`, or stop it first";
+                    let hint = "keep its keys with `synod node recover`, or stop it first";
                     let message = format!("not applied: node {} of {gid} is up: {hint}", node.0);
                     return Err(CliError::new(Exit::Refused, message));
                 }
@@ -533,9 +532,10 @@ impl Admin {
             "",
             &format!("{}, {} shards", map.num, owners.len()),
         )?;
-        let rows = map.groups.keys().map(|gid| {
-            row![gid.0, output::format_ranges(map.shards_of(*gid).map(|shard| shard.0))]
-        });
+        let rows = map
+            .groups
+            .keys()
+            .map(|gid| row![gid.0, format_ranges(map.shards_of(*gid).map(|shard| shard.0))]);
         output::print_table(self.format, &["GROUP", "SHARDS"], &Vec::from_iter(rows))
     }
 }
@@ -548,9 +548,7 @@ fn wait_failed(num: ConfigNum, reason: impl std::fmt::Display) -> CliError {
 }
 
 /// Fails if nodes of `group` answer, but none of them hosts a group with its id.
-pub(crate) async fn check_group_id(
-    group: &paxosrsm::Connections<shardkv::Group>,
-) -> Result<(), CliError> {
+async fn check_group_id(group: &paxosrsm::Connections<shardkv::Group>) -> Result<(), CliError> {
     let ask = |node: &NodeId| tokio::time::timeout(PROBE_TIMEOUT, group.status(*node));
     let replies =
         Vec::from_iter(join_all(group.servers().iter().map(ask)).await.into_iter().flatten());
@@ -560,18 +558,6 @@ pub(crate) async fn check_group_id(
         return Err(CliError::new(Exit::NotFound, message));
     }
     Ok(())
-}
-
-/// Asks a group for its configuration and the shards that it serves.
-pub(crate) async fn group_overview(
-    group: paxosrsm::Connections<shardkv::Group>,
-    timeout: Duration,
-) -> Option<shardkv::GroupOverview> {
-    let mut client = RetryingClient::new(group, u64::from(std::process::id()));
-    match QueryResult::decode(&client.query(Query::Overview.to_bytes(), timeout).await.ok()?)? {
-        QueryResult::Overview(overview) => Some(overview),
-        _ => None,
-    }
 }
 
 const MEMBERS_HELP: &str = "\
@@ -603,7 +589,7 @@ group does not exist, the nodes are no longer needed.
 
 With --lost, the group's shards start again without keys, and its id cannot be used again. A
 transaction that it took part in may stay half applied. If any directory of the group is left, use
-`synod member recover` instead.";
+`synod node recover` instead.";
 
 const MOVE_HELP: &str = "\
 Examples:

@@ -1,4 +1,6 @@
-//! `synod node`: lists and removes the nodes of a cluster of `synod start`.
+//! `synod node`: lists, removes and recovers the nodes of a cluster of `synod start`.
+
+mod recover;
 
 use std::{collections::BTreeMap, str::FromStr, time::Duration};
 
@@ -6,6 +8,7 @@ use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use cluster::{
     Admin, AdminError,
+    inspect::group_overview,
     overview::Overview,
     planner::{Finding, RemovalRefusal, Severity, findings},
     registry::{FIRST_SET, GroupId, Phase},
@@ -18,7 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     addresses::HostPort,
-    commands::{cluster::group_overview, status::PROBE_TIMEOUT},
+    commands::status::PROBE_TIMEOUT,
     endpoints::NodeKind,
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
@@ -63,6 +66,9 @@ pub(crate) enum NodeCommand {
         #[arg(value_name = "DURATION")]
         wait: Duration,
     },
+    /// Continue with one stopped node after a majority is lost for good. This can lose writes.
+    #[command(after_help = recover::HELP)]
+    Recover(recover::RecoverFlags),
 }
 
 /// A node as the operator names it.
@@ -84,19 +90,27 @@ impl FromStr for NodeName {
 
 /// Runs a subcommand of `synod node`.
 pub(crate) async fn run(flags: &NodeArgs, format: Format) -> Result<(), CliError> {
-    let (timeout, should_retry) = (flags.client.timeout, true);
-    let contact = flags.client.endpoints().contact(timeout, should_retry).await?;
+    let NodeArgs { command, client } = flags;
+    match command {
+        NodeCommand::List => list(&connect(client).await?.overview().await, format).await,
+        NodeCommand::Remove { node, wait } => {
+            remove(&mut connect(client).await?, node, *wait, format).await
+        }
+        NodeCommand::Recover(flags) => recover::run(flags, client, format).await,
+    }
+}
+
+async fn connect(flags: &ClientFlags) -> Result<Admin, CliError> {
+    let should_retry = true;
+    let contact = flags.endpoints().contact(flags.timeout, should_retry).await?;
     if contact.kind != NodeKind::Node {
         let (addr, kind) = (contact.addr, contact.kind.name());
-        let hint = "use `synod member`; `synod node` is for a cluster of `synod start`";
-        return Err(CliError::usage(format!("{addr}: this is {kind} of `synod serve`: {hint}")));
+        return Err(CliError::usage(format!(
+            "{addr}: this is {kind} of `synod serve`, whose members are fixed: `synod status` lists \
+             them; `synod node` is for a cluster of `synod start`"
+        )));
     }
-    let network = security::network();
-    let mut admin = Admin::connect(&network, &contact.given, timeout).await?;
-    match &flags.command {
-        NodeCommand::List => list(&admin.overview().await, format).await,
-        NodeCommand::Remove { node, wait } => remove(&mut admin, node, *wait, format).await,
-    }
+    Ok(Admin::connect(&security::network(), &contact.given, flags.timeout).await?)
 }
 
 async fn list(view: &Overview, format: Format) -> Result<(), CliError> {

@@ -163,7 +163,7 @@ fn export(dir: &Path) -> Result<(), CliError> {
 
 /// Converts an error from read-only access, where the usual advice to add --bootstrap would
 /// mislead.
-pub(crate) fn inspect_error(dir: &Path, error: OpenError) -> CliError {
+fn inspect_error(dir: &Path, error: OpenError) -> CliError {
     if let Err(cause) = data_dir::exists(dir) {
         return cause;
     }
@@ -197,8 +197,7 @@ fn describe_verdict(dir: &Path, report: &Inspection) -> Result<String, CliError>
              acknowledged"
         )),
         Integrity::Corrupt(corruption) => {
-            let hint = "treat its disk as lost (`synod member replace`), and do not start it from \
-                an older copy";
+            let hint = "treat its disk as lost, and do not start it from an older copy";
             let hint = repair_hint(dir, hint);
             let message = format!("the log in {} is corrupt: {corruption}; {hint}", dir.display());
             Err(CliError::new(Exit::CheckFailed, message))
@@ -234,7 +233,7 @@ fn read_cluster_file(dir: &Path, report: &Inspection) -> Result<ClusterFile, Str
         Ok(_) => "is missing",
     };
     let hint =
-        repair_hint(dir, "restore this node's file from a backup, or see `synod member replace`");
+        repair_hint(dir, "restore this node's file from a backup, or treat its disk as lost");
     Err(format!("{} {problem}: {hint}", dir.join(CLUSTER_FILE).display()))
 }
 

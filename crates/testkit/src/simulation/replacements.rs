@@ -1,7 +1,7 @@
 //! Random runs in which replicas lose their disks for good, and are replaced while the store is used.
 //!
 //! Each group has an operator, and spare nodes that wait to join. The operator takes the steps of
-//! [`paxos::replace`], as `synod member replace` does. The other faults go on meanwhile.
+//! [`paxos::replace`]. The other faults go on meanwhile.
 
 use std::time::Duration;
 

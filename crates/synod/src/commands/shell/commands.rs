@@ -55,7 +55,7 @@ impl Commands {
         let lacking = match store {
             StoreAddr::Kv { .. } => "txn cluster node lock",
             StoreAddr::Pb { .. } => {
-                "txn cluster node lock cas mget mset scan expire ttl watch member backup restore"
+                "txn cluster node lock cas mget mset scan expire ttl watch backup restore"
             }
             StoreAddr::Shard { .. } => "node lock",
             StoreAddr::Cluster { .. } => "",

@@ -198,7 +198,7 @@ impl GroupStatus {
         let id = node.0;
         Some(match self.state(node) {
             MemberState::Refused => {
-                format!("node {id} has lost its disk and needs `synod member replace`")
+                format!("node {id} has lost its disk, and cannot vote again")
             }
             MemberState::DiskHangs => format!("the disk of node {id} hangs"),
             MemberState::CutOff => format!("node {id} has no contact with the leader"),

@@ -6,46 +6,37 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use net::{Addr, Identity};
-use paxosrsm::{Codec, RetryingClient, StateMachine};
+use net::Addr;
+use paxosrsm::{Codec, RetryingClient, StateMachine, Survivor};
 use protocol::NodeId;
 use shardkv::{
     Command, ConfigNum, Connections, Gid, Group, MigratorCommand, Phase, Query, QueryResult,
     ShardId, ShardMap,
 };
-use shardmaster::{GroupIdentity, Overview, ShardMaster};
+use shardmaster::{Overview, ShardMaster};
 
-use super::{node_is_up, refusal};
-use crate::{
-    commands::cluster::group_overview,
-    endpoints::Endpoints,
-    error::CliError,
-    flags::ClientFlags,
-    output, security,
-    store::{Need, StoreAddr},
-};
+use crate::{RecoveryError, inspect::group_overview, overview::format_ranges, registry::FIRST_SET};
 
 /// The time for which the other groups must serve the same shards. A shard that moves between two of
 /// them is served by neither for a moment.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Takes back the configurations that the groups have adopted and the shardmaster lacks. It would
-/// otherwise issue their numbers again, with other contents. The group `stopped` is not asked.
+/// otherwise issue their numbers again, with other contents.
 pub(super) async fn prepare_master(
     master: &mut ShardMaster,
-    stopped: Gid,
-) -> Result<String, CliError> {
-    let store = Connections::new(security::network(), [].into(), std::process::id().into());
+    store: &Connections,
+) -> Result<String, RecoveryError> {
     loop {
         let latest = master.latest().clone();
         let gids = latest.groups.keys().chain(latest.removed.keys());
         let (mut newer, mut current, mut silent) = (BTreeMap::new(), Vec::new(), Vec::new());
-        for &gid in gids.filter(|gid| **gid != stopped && !latest.is_lost(**gid)) {
+        for &gid in gids.filter(|gid| **gid != FIRST_SET && !latest.is_lost(**gid)) {
             let maps = adopted_maps(store.group(gid, &latest)).await;
             match maps.iter().map(|map| map.num).max() {
                 _ if !latest.groups.contains_key(&gid) => {}
                 Some(num) => current.push((gid, num.next().max(latest.groups[&gid].since))),
-                None => silent.push(gid.0),
+                None => silent.push(gid.0.to_string()),
             }
             newer.extend(maps.into_iter().filter(|it| it.num > latest.num).map(|it| (it.num, it)));
         }
@@ -55,14 +46,14 @@ pub(super) async fn prepare_master(
             continue;
         }
         if let Some((gid, num)) = current.iter().find(|(_, needed)| *needed < master.oldest()) {
-            return Err(refusal(format!(
+            return Err(RecoveryError::refused(format!(
                 "{gid} needs {num}, which neither this directory nor a group has: use another \
                  directory, or stop that group and later declare it lost"
             )));
         }
         let mut remark = format!("the shardmaster goes on from {}", latest.num);
         if !silent.is_empty() {
-            let silent = output::comma_separated(silent.iter());
+            let silent = silent.join(", ");
             remark += &format!("; these groups do not answer and may have a later one: {silent}");
         }
         return Ok(remark);
@@ -83,17 +74,15 @@ pub(super) async fn adopted_maps(group: paxosrsm::Connections<Group>) -> Vec<Sha
 /// The shardmaster from which a group learns what it has missed.
 pub(super) enum Master<'a> {
     Running(&'a mut shardmaster::Client),
-    /// The state of one that is recovered together with the group, and the identity of their node. It
-    /// may have lost the group's reports of what it has installed.
-    Recovered(&'a ShardMaster, Identity),
+    /// The state of one that is recovered together with the group, and connections with the identity
+    /// of their node. It may have lost the group's reports of what it has installed.
+    Recovered(&'a ShardMaster, &'a paxosrsm::Connections<Group>),
 }
 
 impl Master<'_> {
-    async fn overview(&mut self) -> Result<Overview, CliError> {
+    async fn overview(&mut self) -> Result<Overview, RecoveryError> {
         match self {
-            Self::Running(client) => {
-                client.overview().await.map_err(|error| no_master(error.into()))
-            }
+            Self::Running(client) => client.overview().await.map_err(no_master),
             Self::Recovered(state, _) => match state.query(shardmaster::Query::Overview) {
                 shardmaster::QueryResult::Overview(overview) => Ok(overview),
                 _ => unreachable!("the query has one kind of result"),
@@ -101,9 +90,9 @@ impl Master<'_> {
         }
     }
 
-    async fn map(&mut self, num: ConfigNum) -> Result<ShardMap, CliError> {
+    async fn map(&mut self, num: ConfigNum) -> Result<ShardMap, RecoveryError> {
         match self {
-            Self::Running(client) => Ok(client.map(Some(num)).await?),
+            Self::Running(client) => client.map(Some(num)).await.map_err(no_master),
             Self::Recovered(state, _) => {
                 Ok(state.map(num).expect("the overview covers it").clone())
             }
@@ -111,25 +100,9 @@ impl Master<'_> {
     }
 }
 
-fn no_master(CliError { exit, message }: CliError) -> CliError {
+pub(super) fn no_master(cause: impl std::fmt::Display) -> RecoveryError {
     let hint = "a group needs its shardmaster; start or recover that first, or pass --addr";
-    CliError::new(exit, format!("nothing was changed: {hint} ({message})"))
-}
-
-/// Lets a group [`catch_up`] with the shardmaster that runs at `master`.
-pub(super) async fn prepare_group(
-    group: &mut Group,
-    identity: GroupIdentity,
-    master: &Endpoints,
-    timeout: Duration,
-) -> Result<String, CliError> {
-    let (flags, seed) =
-        (ClientFlags { addr: Some(master.clone()), timeout }, std::process::id().into());
-    let master = StoreAddr::find(&flags, Need::Shardmaster).await.map_err(no_master)?.nodes();
-    let store = Connections::new(security::network(), master.0, seed);
-    let mut master = shardmaster::Client::new(store.master().clone(), seed);
-    master.timeout = timeout;
-    catch_up(group, identity, Master::Running(&mut master), &store, timeout).await
+    RecoveryError::Unreachable(format!("{hint} ({cause})"))
 }
 
 /// Repeats the steps of moves that the group has lost and the others have seen.
@@ -137,22 +110,24 @@ pub(super) async fn prepare_group(
 /// The group must not serve a shard that it has handed over. Nor may it wait for one that it has
 /// reported as received, because the old owner has dropped that.
 pub(super) async fn catch_up(
-    group: &mut Group,
-    identity: GroupIdentity,
+    survivor: &mut Survivor<Group>,
     mut master: Master<'_>,
     store: &Connections,
     timeout: Duration,
-) -> Result<String, CliError> {
+) -> Result<String, RecoveryError> {
+    let (identity, group) = (survivor.membership().group, survivor.machine_mut());
     let (gid, overview) = (group.gid(), master.overview().await?);
     let is_listed = overview.map.group_info(gid).is_some_and(|info| info.identity == identity);
     if group.map().num > overview.map.num {
         let num = group.map().num;
-        return Err(refusal(format!(
+        return Err(RecoveryError::refused(format!(
             "the shardmaster lacks {num}: recover it while this node runs"
         )));
     }
     if !is_listed || overview.map.is_lost(gid) {
-        return Err(refusal(format!("{gid} is not part of the store: create a new group instead")));
+        return Err(RecoveryError::refused(format!(
+            "{gid} is not part of the store: create a new group instead"
+        )));
     }
     // The group may have gone on with members of which this directory has never heard.
     let listed = store.group(gid, &overview.map);
@@ -160,7 +135,7 @@ pub(super) async fn catch_up(
     if let Some(node) =
         join_all(listed.servers().iter().map(is_up)).await.into_iter().flatten().next()
     {
-        return Err(node_is_up(node));
+        return Err(RecoveryError::MemberIsUp(node));
     }
     let installed = overview.installed.get(&gid).copied().unwrap_or_default();
     let maps = missed_maps(group, &overview, installed, &mut master).await?;
@@ -173,20 +148,20 @@ pub(super) async fn catch_up(
             group.apply(Command::Migrator(MigratorCommand::Reconfigure(Box::new(map))));
         }
         emptied.extend(finish_moves(group, &elsewhere, installed));
-        if let Master::Recovered(_, node) = &master {
-            emptied.extend(&empty_dropped_shards(group, node, timeout).await - &elsewhere);
+        if let Master::Recovered(_, as_node) = &master {
+            emptied.extend(&empty_dropped_shards(group, as_node, timeout).await - &elsewhere);
         }
     }
     let is_duplicate = |(shard, owned): (ShardId, &shardkv::OwnedShard)| {
         owned.phase.is_serving() && elsewhere.contains(&shard)
     };
     if group.map().num < installed || group.owned().any(is_duplicate) {
-        return Err(refusal(format!("this directory is too far behind: {GIVE_UP}")));
+        return Err(RecoveryError::refused(format!("this directory is too far behind: {GIVE_UP}")));
     }
     group.skip_versions();
     let mut remark = format!("{gid} goes on from {}", group.map().num);
     if !emptied.is_empty() {
-        let shards = output::format_ranges(emptied.into_iter().map(|shard| shard.0));
+        let shards = format_ranges(emptied.into_iter().map(|shard| shard.0));
         remark += &format!("; these shards arrived later and LOSE ALL KEYS: {shards}");
     }
     Ok(remark + "; its latest transactions may stay half applied")
@@ -201,14 +176,16 @@ async fn missed_maps(
     overview: &Overview,
     installed: ConfigNum,
     master: &mut Master<'_>,
-) -> Result<Vec<ShardMap>, CliError> {
+) -> Result<Vec<ShardMap>, RecoveryError> {
     let first = group.map().num.next().max(overview.map.since(group.gid()).unwrap_or_default());
     let last = match master {
         Master::Running(_) => installed.next().max(first).min(overview.map.num),
         Master::Recovered(..) => overview.map.num,
     };
     if first < overview.oldest {
-        return Err(refusal(format!("the shardmaster has discarded {first}: {GIVE_UP}")));
+        return Err(RecoveryError::refused(format!(
+            "the shardmaster has discarded {first}: {GIVE_UP}"
+        )));
     }
     let mut maps = Vec::new();
     for num in first.0..=last.0 {
@@ -224,7 +201,7 @@ async fn served_elsewhere(
     overview: &Overview,
     store: &Connections,
     timeout: Duration,
-) -> Result<BTreeSet<ShardId>, CliError> {
+) -> Result<BTreeSet<ShardId>, RecoveryError> {
     let (gid, latest, draining) = (group.gid(), &overview.map, overview.draining_groups());
     let assigned = missed.iter().flat_map(|map| map.shards_of(gid));
     let mut moved: BTreeSet<_> = group.owned().map(|(shard, _)| shard).chain(assigned).collect();
@@ -240,7 +217,7 @@ async fn served_elsewhere(
         let mut served = BTreeSet::new();
         for &other in &others {
             let Some(overview) = group_overview(store.group(other, latest), timeout).await else {
-                return Err(refusal(format!(
+                return Err(RecoveryError::refused(format!(
                     "{other} does not answer, and may have exchanged shards with {gid}: start or \
                      recover it first, or declare it lost"
                 )));
@@ -254,7 +231,9 @@ async fn served_elsewhere(
     if others.len() > 1 {
         tokio::time::sleep(SETTLE_TIME).await;
         if ask().await? != served {
-            return Err(refusal("shards are moving between other groups: repeat the command"));
+            return Err(RecoveryError::refused(
+                "shards are moving between other groups: repeat the command",
+            ));
         }
     }
     Ok(served)
@@ -289,15 +268,12 @@ fn finish_moves(
 }
 
 /// Starts the incoming shards empty that their only old owner has dropped, which shows that the group
-/// had received them. Returns these shards. Only a `node` may ask for a shard's data.
+/// had received them. Returns these shards. Only a node may ask for a shard's data.
 async fn empty_dropped_shards(
     group: &mut Group,
-    node: &Identity,
+    as_node: &paxosrsm::Connections<Group>,
     timeout: Duration,
 ) -> BTreeSet<ShardId> {
-    let (network, seed) = (security::network(), std::process::id().into());
-    let groups =
-        paxosrsm::Connections::<Group>::with_identity(network, node.clone(), [].into(), seed);
     let mut emptied = BTreeSet::new();
     for (shard, phase) in
         Vec::from_iter(group.owned().map(|(shard, owned)| (shard, owned.phase.clone())))
@@ -307,7 +283,7 @@ async fn empty_dropped_shards(
         let [from] = Vec::from_iter(group.map().sources(shard))[..] else { continue };
         let members = group.map().members(from).into_iter().flatten();
         let addrs = members.map(|(node, addr)| (*node, Addr::from(addr.as_str()))).collect();
-        let mut client = RetryingClient::new(groups.to_group(from, &addrs), seed);
+        let mut client = RetryingClient::new(as_node.to_group(from, &addrs), net::random_nonce());
         let query = Query::Chunk { shard, config, from: cursor };
         let Ok(result) = client.query(query.to_bytes(), timeout).await else { break };
         if matches!(QueryResult::decode(&result), Some(QueryResult::NoSuchShard)) {

@@ -1,0 +1,311 @@
+//! Lets one stopped node go on alone, after its replica set has lost its majority for good.
+//!
+//! Each replica of the node becomes the only member of its group. **Writes that the group has
+//! acknowledged without this node are lost.** They may have issued ids, versions and tokens, granted
+//! locks and moved shards, so the states are first brought in line with the rest of the cluster.
+//!
+//! ```no_run
+//! # async fn recover(config: cluster::Config) -> Result<(), cluster::RecoveryError> {
+//! let node = cluster::recovery::StoppedNode::open(config.storage)?;
+//! let timeout = std::time::Duration::from_secs(5);
+//! let recovery = node.prepare(&config.network, &config.join, timeout).await?;
+//! recovery.remarks().iter().for_each(|remark| println!("{remark}"));
+//! recovery.save()
+//! # }
+//! ```
+//!
+//! Once the node runs again, the planner retires the set's other nodes, and fills it with new ones.
+
+mod shards;
+
+use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+
+use futures_util::future::try_join_all;
+use lockmgr::LockStateMachine;
+use net::{
+    Addr, Identity, Network,
+    handshake::{INFO_SERVICE, fetch_info},
+};
+use paxos::Membership;
+use paxosrsm::{Sessions, Slot, StateMachine, Survivor};
+use protocol::{Gid, NodeId};
+use shardkv::Group;
+use shardmaster::ShardMaster;
+
+use crate::{
+    NodeError, RecoveryError,
+    admin::{discover, survey},
+    connections::addrs_of,
+    message::CALL_TIMEOUT,
+    overview::Overview,
+    registry::{FIRST_SET, GroupId, Registry},
+    storage::{DataDir, NodeFile, Storage},
+};
+use shards::Master;
+
+/// The number of fencing tokens that a recovered lock service skips.
+const SKIPPED_TOKENS: u64 = 1_000_000_000_000;
+
+/// A stopped node with the newest states that its files yield. Its directory is locked.
+pub struct StoppedNode {
+    files: Files,
+    set: Gid,
+    group: Survivor<Group>,
+    services: Option<Services>,
+}
+
+/// The replicas that only the first set has.
+struct Services {
+    registry: Survivor<Registry>,
+    shardmaster: Survivor<Sessions<ShardMaster>>,
+    locks: Survivor<LockStateMachine>,
+}
+
+/// How far one replica of a [`StoppedNode`] has come.
+#[derive(Clone, Debug)]
+pub struct ReplicaSummary {
+    /// Its group.
+    pub group: GroupId,
+    /// The first slot that it lacks. Of several survivors, the highest loses least.
+    pub applied: Slot,
+    /// The last membership that it has seen.
+    pub membership: Arc<Membership>,
+}
+
+/// A recovery that nothing has refused. Dropping it leaves the node's state as it was.
+pub struct Recovery {
+    node: StoppedNode,
+    remarks: Vec<String>,
+}
+
+impl StoppedNode {
+    /// Reads all replicas of a node. Blocks, and asks no other node.
+    ///
+    /// # Errors
+    ///
+    /// If the directory is in use or damaged, or the node is a spare or was removed.
+    pub fn open(storage: Arc<dyn Storage>) -> Result<Self, RecoveryError> {
+        let (dir, file) = DataDir::open(storage)?;
+        let file = file.ok_or_else(|| RecoveryError::refused("the directory holds no node"))?;
+        let set = file.replicas.first().ok_or(RecoveryError::Spare(file.id))?.set();
+        let mut files = Files { dir, file, replicas: Vec::new(), others: BTreeSet::new() };
+        let group = files.read(GroupId::Shards(set), Group::new(set))?;
+        let services = (set == FIRST_SET).then(|| files.read_services()).transpose()?;
+        Ok(Self { files, set, group, services })
+    }
+
+    /// Returns the node's id.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.files.file.id
+    }
+
+    /// Returns how far each replica has come.
+    #[must_use]
+    pub fn replicas(&self) -> &[ReplicaSummary] {
+        &self.files.replicas
+    }
+
+    /// Brings the states in line with the running nodes, in memory. The first set must be recovered
+    /// and started before any other.
+    ///
+    /// `addrs` are running nodes, of which this one may not have heard. `timeout` limits each request.
+    ///
+    /// # Errors
+    ///
+    /// If another node of the set runs, a needed group does not answer, or the node is too far behind.
+    pub async fn prepare(
+        mut self,
+        network: &Arc<dyn Network>,
+        addrs: &[Addr],
+        timeout: Duration,
+    ) -> Result<Recovery, RecoveryError> {
+        self.files.check_others_are_down(network).await?;
+        let mut view = self.survey(network, self.files.file.registry.clone(), addrs).await?;
+        // The copies of the nodes are committed, so they win over a log with the same version.
+        let logged = self.services.as_mut().map(|it| it.registry.machine_mut().clone());
+        if let Some(logged) = logged.filter(|it| it.version > view.registry.version) {
+            view = self.survey(network, logged, addrs).await?;
+        }
+        let (group, file) = (&mut self.group, &mut self.files.file);
+        let remarks = match &mut self.services {
+            Some(services) => services.prepare(group, file, view, network, timeout).await?,
+            None => {
+                let first_set = Vec::from_iter(addrs_of(&view.registry, FIRST_SET).into_values());
+                let addrs = if addrs.is_empty() { &first_set } else { addrs };
+                vec![prepare_later_set(group, network, addrs, timeout).await?]
+            }
+        };
+        Ok(Recovery { node: self, remarks })
+    }
+
+    /// Asks all nodes for a newer registry than `known`. Fails if the set has gone on without this
+    /// node, or with members of which its replicas have never heard.
+    async fn survey(
+        &self,
+        network: &Arc<dyn Network>,
+        known: Registry,
+        addrs: &[Addr],
+    ) -> Result<Overview, RecoveryError> {
+        let view = survey(network, known, addrs).await;
+        if view.registry.set_of(self.id()) != Some(self.set) {
+            return Err(RecoveryError::Removed(self.id()));
+        }
+        let is_member = |node: &NodeId| {
+            GroupId::of_set(self.set)
+                .any(|group| view.replica(group, *node).is_some_and(|it| it.has_membership))
+        };
+        let running = view.registry.nodes_of(self.set).find(is_member);
+        running.map_or(Ok(view), |node| Err(RecoveryError::MemberIsUp(node)))
+    }
+}
+
+impl Recovery {
+    /// Returns sentences for the operator: from where each group goes on, and what it loses.
+    #[must_use]
+    pub fn remarks(&self) -> &[String] {
+        &self.remarks
+    }
+
+    /// Accepts the loss, and makes the node the only one of its set. Blocks.
+    ///
+    /// Delete the directories of the set's other nodes: a majority of them could serve again.
+    ///
+    /// # Errors
+    ///
+    /// [`RecoveryError::Unfinished`].
+    pub fn save(self) -> Result<(), RecoveryError> {
+        let StoppedNode { files, group, services, .. } = self.node;
+        group.save()?;
+        let Some(Services { registry, shardmaster, locks }) = services else { return Ok(()) };
+        shardmaster.save()?;
+        locks.save()?;
+        registry.save()?;
+        files.dir.save(&files.file).map_err(|error| match error {
+            NodeError::Disk(_, cause) => cause.into(),
+            error => io::Error::other(error).into(),
+        })
+    }
+}
+
+/// Lets a group catch up with the running shardmaster of the cluster at `addrs`.
+async fn prepare_later_set(
+    group: &mut Survivor<Group>,
+    network: &Arc<dyn Network>,
+    addrs: &[Addr],
+    timeout: Duration,
+) -> Result<String, RecoveryError> {
+    let first_set = discover(network, addrs, timeout).await.map_err(shards::no_master)?;
+    let store = shardkv::Connections::new(Arc::clone(network), first_set, net::random_nonce());
+    let mut master = shardmaster::Client::new(store.master().clone(), net::random_nonce());
+    master.timeout = timeout;
+    shards::catch_up(group, Master::Running(&mut master), &store, timeout).await
+}
+
+impl Services {
+    /// Prepares all groups of the first set, and the copy of the registry in `file`.
+    async fn prepare(
+        &mut self,
+        group: &mut Survivor<Group>,
+        file: &mut NodeFile,
+        view: Overview,
+        network: &Arc<dyn Network>,
+        timeout: Duration,
+    ) -> Result<Vec<String>, RecoveryError> {
+        let mut remarks = Vec::new();
+        if !view.registry.nodes.keys().any(|node| view.is_up(*node)) {
+            let remark = "no other node answers: if nodes have joined since this one stopped, pass \
+                one of them as --addr, or THE CLUSTER FORGETS THEM AND THEIR KEYS";
+            remarks.push(remark.to_owned());
+        }
+        let mut registry = view.registry;
+        let nodes = Vec::from_iter(registry.nodes.keys().map(|node| node.0.to_string()));
+        remarks.push(format!("the registry has the nodes {}", nodes.join(", ")));
+
+        // The shardmaster may not know yet of every group that the registry lists.
+        let seed = net::random_nonce();
+        let store = shardkv::Connections::new(Arc::clone(network), [].into(), seed);
+        let mut maps = vec![group.machine_mut().map().clone()];
+        for &gid in registry.sets.keys().filter(|gid| **gid != FIRST_SET) {
+            maps.extend(shards::adopted_maps(store.group_at(gid, addrs_of(&registry, gid))).await);
+        }
+        maps.sort_by_key(|map| map.num);
+        let shardmaster = self.shardmaster.machine_mut().machine_mut();
+        maps.into_iter().for_each(|map| shardmaster.restore_config(map));
+        remarks.push(shards::prepare_master(shardmaster, &store).await?);
+
+        let identity = Identity::fixed(registry.cluster, file.id);
+        let as_node =
+            paxosrsm::Connections::with_identity(Arc::clone(network), identity, [].into(), seed);
+        let master = Master::Recovered(shardmaster, &as_node);
+        remarks.push(shards::catch_up(group, master, &store, timeout).await?);
+
+        self.locks.machine_mut().revoke_all(SKIPPED_TOKENS);
+        let remark =
+            "all lock sessions end: start the node only once the longest lease has run out";
+        remarks.push(remark.to_owned());
+
+        registry.skip_ids();
+        self.registry.machine_mut().clone_from(&registry);
+        file.registry = registry;
+        Ok(remarks)
+    }
+}
+
+/// A node's directory, and what has been read from it.
+struct Files {
+    dir: DataDir,
+    file: NodeFile,
+    replicas: Vec<ReplicaSummary>,
+    /// The other members of the replicas' groups, with each of their addresses.
+    others: BTreeSet<(NodeId, Addr)>,
+}
+
+impl Files {
+    fn read_services(&mut self) -> Result<Services, RecoveryError> {
+        let shardmaster = ShardMaster::new(<_>::default(), shardmaster::DEFAULT_SHARDS);
+        Ok(Services {
+            registry: self.read(GroupId::Registry, Registry::default())?,
+            shardmaster: self.read(GroupId::Shardmaster, Sessions::new(shardmaster))?,
+            locks: self.read(GroupId::Locks, LockStateMachine::default())?,
+        })
+    }
+
+    fn read<M: StateMachine>(
+        &mut self,
+        group: GroupId,
+        initial: M,
+    ) -> Result<Survivor<M>, RecoveryError> {
+        if !self.file.replicas.contains(&group) {
+            let reason = format!("this directory has no replica of {group}: use another");
+            return Err(RecoveryError::Refused(reason));
+        }
+        let storage = self.dir.open_replica(&self.file, group)?;
+        if storage.cluster.is_removed(storage.group) {
+            return Err(RecoveryError::Removed(self.file.id));
+        }
+        let survivor = Survivor::read(self.file.id, storage, initial)?;
+        let (applied, membership) = (survivor.applied(), Arc::clone(survivor.membership()));
+        self.replicas.push(ReplicaSummary { group, applied, membership });
+        self.others.extend(survivor.others().map(|(node, addr)| (node, addr.into())));
+        Ok(survivor)
+    }
+
+    /// Fails if another member runs. It may have more data, a majority, or be recovered already.
+    async fn check_others_are_down(&self, network: &Arc<dyn Network>) -> Result<(), RecoveryError> {
+        let (hello, cluster) = (Identity::client().hello(INFO_SERVICE), self.file.registry.cluster);
+        let check_is_down = async |(node, addr): &(NodeId, Addr)| {
+            let reply = fetch_info(&**network, addr, &hello, CALL_TIMEOUT).await;
+            match reply {
+                Ok(info) if info.node == *node && info.cluster == Some(cluster) => {
+                    Err(RecoveryError::MemberIsUp(*node))
+                }
+                Err(error) if error.is_denied() => Err(RecoveryError::Unreachable(format!(
+                    "a member may be up at {addr}: {error}"
+                ))),
+                _ => Ok(()),
+            }
+        };
+        try_join_all(self.others.iter().map(check_is_down)).await.map(drop)
+    }
+}

@@ -1,0 +1,141 @@
+//! Lets one stopped Paxos replica go on alone, after its group has lost its majority for good.
+//!
+//! The newest state that its files yield becomes a snapshot, with a [forced](Membership::forced)
+//! membership. What the group has acknowledged beyond that state is lost.
+
+use std::{collections::BTreeMap, io, sync::Arc};
+
+use paxos::{
+    Ballot, Membership,
+    agreement::{self, Record},
+    core::NodeRecord,
+};
+use protocol::{Lsn, NodeId, record};
+use wal::{NodeStorage, OpenError, SnapshotId, StreamId};
+
+use crate::{Codec, Restored, Slot, StateMachine, state_machine::fingerprint};
+
+/// A stopped replica that can become the only member of its group.
+///
+/// The caller must ensure that the [other members](Self::others) never run again.
+pub struct Survivor<M> {
+    node: NodeId,
+    storage: NodeStorage,
+    state: Restored<M>,
+    membership: Arc<Membership>,
+    /// The addresses with which the node was started, which may be newer than the membership's.
+    addresses: BTreeMap<NodeId, (String, u64)>,
+    promised: Ballot,
+    /// The end of all slots that the log mentions.
+    log_end: Slot,
+    last_record: Lsn,
+}
+
+/// The reason why a group cannot go on from a replica.
+#[derive(Debug, thiserror::Error)]
+pub enum SurvivorError {
+    /// The log or the snapshots cannot be read.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The newest snapshot is intact, but of another version or state machine.
+    #[error("another version wrote the snapshot")]
+    ForeignSnapshot,
+    /// The replica is no member, as far as its own log knows.
+    #[error("the group never had this directory, or has refused or removed it: use another")]
+    NoMember,
+}
+
+impl<M: StateMachine> Survivor<M> {
+    /// Applies the log to the newest snapshot, or to `initial`, up to the first slot without a value.
+    ///
+    /// A mere vote counts, because it may have been acknowledged. Values beyond a gap do not: they
+    /// may build on the missing one.
+    pub fn read(node: NodeId, mut storage: NodeStorage, initial: M) -> Result<Self, SurvivorError> {
+        let newest = storage.snapshots.newest(StreamId(storage.group.0), Restored::read);
+        let newest = newest.map_err(OpenError::Snapshots)?;
+        newest.skipped.iter().for_each(|error| tracing::warn!("skipped a snapshot: {error}"));
+        let mut state = match newest.snapshot {
+            Some((_, state)) => state.ok_or(SurvivorError::ForeignSnapshot)?,
+            None => Restored::initial(initial),
+        };
+        let (mut membership, mut addresses, mut is_older_copy) = (None, BTreeMap::new(), false);
+        let records = (storage.recovered.0, std::mem::take(&mut storage.recovered.1));
+        let replayed = record::replay(records, |records| {
+            agreement::recover(records.filter_map(|(_, record)| {
+                match record {
+                    NodeRecord::Agreement(record) => return Some(record),
+                    NodeRecord::Membership(saved) => membership = Some(saved),
+                    NodeRecord::Addresses(saved) => addresses = saved,
+                    NodeRecord::VotesLost => is_older_copy = true,
+                    _ => {}
+                }
+                None
+            }))
+        });
+        let ((acceptor, learner), last_record) = replayed.map_err(OpenError::from)?;
+        let membership = membership.filter(|it| it.member(node).is_some() && !is_older_copy);
+        let membership = membership.ok_or(SurvivorError::NoMember)?;
+        let vote = |slot| acceptor.vote(slot).map(|vote| &vote.value);
+        while let Some(value) = learner.value(state.applied).or(vote(state.applied)) {
+            for command in value.commands().unwrap_or_default().iter().filter_map(Codec::decode) {
+                state.machine.apply(command);
+            }
+            state.applied.0 += 1;
+        }
+        let votes = acceptor.votes(state.applied..Slot::END).map(|vote| vote.slot);
+        let slots = votes.chain(learner.values_from(state.applied).map(|(slot, _)| slot));
+        let log_end = slots.map(Slot::next).fold(state.applied.max(learner.committed()), Slot::max);
+        let promised = acceptor.promised();
+        Ok(Self { node, storage, state, membership, addresses, promised, log_end, last_record })
+    }
+
+    /// Returns the first slot that the state lacks. Of several survivors, the highest loses least.
+    pub fn applied(&self) -> Slot {
+        self.state.applied
+    }
+
+    /// Returns the last membership that the replica has seen.
+    pub fn membership(&self) -> &Arc<Membership> {
+        &self.membership
+    }
+
+    /// Iterates over the other members, once for each address at which they may run.
+    pub fn others(&self) -> impl Iterator<Item = (NodeId, &str)> {
+        let members = self.membership.members().map(|(node, member)| (node, &*member.address));
+        let given = self.addresses.iter().map(|(node, (address, _))| (*node, &**address));
+        members.chain(given).filter(|(node, _)| *node != self.node)
+    }
+
+    /// Returns the state. Let it skip the identifiers that the lost entries may have issued.
+    pub fn machine_mut(&mut self) -> &mut M {
+        &mut self.state.machine
+    }
+
+    /// Saves the state in place of the whole log. The membership goes first, so that the old group
+    /// never gets a replica with the changed state.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails. The replica must not start until it was read and saved again.
+    pub fn save(mut self) -> io::Result<()> {
+        let forced = self.membership.forced(self.node);
+        self.state.applied_hash =
+            fingerprint(self.state.applied_hash, &forced.number.to_le_bytes());
+        self.append(&NodeRecord::Membership(Arc::new(forced)))?;
+        let (stream, floor) = (StreamId(self.storage.group.0), self.log_end.next());
+        let id = SnapshotId { stream, index: floor.0 };
+        self.storage.snapshots.save(&id, self.state.to_payload().into_payload())?;
+        let checkpoint = Record::Checkpoint { promised: self.promised, floor, committed: floor };
+        self.append(&checkpoint.into())?;
+        self.storage.snapshots.retain(stream, &|index| index == floor.0)
+    }
+
+    fn append(&mut self, record: &NodeRecord) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        record::encode(record, &mut bytes);
+        self.storage.log.append(&bytes);
+        self.storage.log.submit();
+        self.last_record.0 += 1;
+        wal::await_durable(&mut self.storage.log, self.last_record).map(drop)
+    }
+}

@@ -1,0 +1,110 @@
+//! `synod node recover`: lets one stopped node go on alone. [`cluster::recovery`] does the work.
+
+use std::{path::PathBuf, sync::Arc};
+
+use clap::Args;
+use cluster::{
+    RecoveryError,
+    recovery::{ReplicaSummary, StoppedNode},
+    storage::Directory,
+};
+use serde_json::json;
+
+use crate::{
+    commands::start::node_error,
+    data_dir,
+    endpoints::Endpoints,
+    error::{CliError, Exit},
+    flags::{ClientFlags, Format},
+    output, security,
+};
+
+/// The flags of `synod node recover`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RecoverFlags {
+    /// Use this directory of a stopped node.
+    #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
+    data: PathBuf,
+    /// Change the directory, and accept the loss. Without this flag, only show what it has.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) async fn run(
+    flags: &RecoverFlags,
+    client: &ClientFlags,
+    format: Format,
+) -> Result<(), CliError> {
+    flags.check_directory()?;
+    let explain = |error| flags.explain(error);
+    let node = StoppedNode::open(Arc::new(Directory(flags.data.clone()))).map_err(explain)?;
+    let id = node.id().0;
+    for ReplicaSummary { group, applied, membership } in node.replicas() {
+        let object = json!({
+            "node": id, "group": group.gid().0, "replica": group.to_string(), "slots": applied.0,
+            "membership": membership.number,
+        });
+        let text = format!("node {id} of {group} has {} slots, and {membership}", applied.0);
+        output::print_result(format, &object, &text, &text)?;
+    }
+    let addrs = client.addr.as_ref().map(Endpoints::addrs).unwrap_or_default();
+    let recovery =
+        node.prepare(&security::network(), &addrs, client.timeout).await.map_err(explain)?;
+    recovery.remarks().iter().for_each(|remark| eprintln!("{remark}"));
+    if !flags.yes {
+        let message = "nothing was changed: choose the directory with the most slots and add \
+             --yes; what the group acknowledged after those slots is then lost for good";
+        return Err(CliError::new(Exit::Refused, message));
+    }
+    recovery.save().map_err(explain)?;
+    eprintln!(
+        "node {id} is now the only node of its set: start it with its usual line; delete the \
+         directories of the set's other nodes, and start them with their usual lines or add new ones"
+    );
+    Ok(())
+}
+
+impl RecoverFlags {
+    /// Fails unless `--data` is the directory of a node of `synod start`.
+    fn check_directory(&self) -> Result<(), CliError> {
+        let data = self.data.display();
+        if data_dir::is_of_start(&self.data) {
+            Ok(())
+        } else if let Some((parent, _)) = data_dir::replica_of_start(&self.data) {
+            let hint = format!("pass --data {}", parent.display());
+            Err(CliError::usage(format!("a node's replicas are recovered together: {hint}")))
+        } else if self.data.join(wal::IDENTITY_FILE).exists() {
+            let hint = "only a node of `synod start` can be recovered";
+            Err(CliError::usage(format!("{data} belongs to `synod serve`: {hint}")))
+        } else {
+            let hint = "run this on a surviving node, with its --data";
+            Err(CliError::new(Exit::Environment, format!("{data} holds no node: {hint}")))
+        }
+    }
+
+    fn explain(&self, error: RecoveryError) -> CliError {
+        let exit = match error {
+            RecoveryError::Open(error) => return node_error(error, &self.data),
+            RecoveryError::Spare(_) | RecoveryError::Removed(_) => Exit::NotFound,
+            RecoveryError::MemberIsUp(_) | RecoveryError::Refused(_) => Exit::Refused,
+            RecoveryError::Unreachable(_) => Exit::Environment,
+            RecoveryError::Unfinished(_) => Exit::Storage,
+        };
+        CliError::new(exit, error)
+    }
+}
+
+pub(super) const HELP: &str = "\
+Examples:
+  synod node recover --data synod-data         show what the directory has
+  synod node recover --data synod-data --yes   go on with it alone
+
+Use this only if a majority of a group is gone for good. Stop its other nodes, run the command
+without --yes on each directory that is left, and choose the one with the most slots. WRITES THAT THE
+GROUP ACKNOWLEDGED AFTER THOSE SLOTS ARE LOST. Recover only one directory, and delete the others: a
+majority of old nodes that cannot reach the new group would serve again.
+
+The command recovers all replicas of the node, and its usual line then starts it. Recover group 1
+first, keep the nodes of the other groups running, and pass one of them as --addr.
+
+If no directory of a group is left, see `synod cluster leave --help`.";
