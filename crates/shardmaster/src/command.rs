@@ -108,7 +108,7 @@ pub enum Refusal {
     #[error("{0} has already joined")]
     GroupExists(Gid),
     /// The group is not in the configuration.
-    #[error("there is no {0}: list the groups with `cluster members`")]
+    #[error("there is no {0}: list the groups with `synod shard groups`")]
     NoSuchGroup(Gid),
     /// The shard id is out of range.
     #[error("there is no {0}")]

@@ -13,7 +13,6 @@ use crate::{
         cert::{self, CertCommand},
         chaos::{self, ChaosFlags},
         check::{self, CheckFlags},
-        cluster::ClusterFlags,
         demo::{self, DemoFlags},
         kv::KvCommand,
         load::{self, LoadFlags},
@@ -21,6 +20,7 @@ use crate::{
         node::NodeArgs,
         restore::{self, RestoreFlags},
         serve::Layer,
+        shard::ShardArgs,
         shell::{self, ShellFlags},
         start::{self, StartFlags},
         status::{self, StatusFlags},
@@ -90,7 +90,7 @@ pub(crate) enum CliCommand {
     /// List, remove or recover the nodes of a cluster.
     Node(NodeArgs),
     /// Show or change the groups and shards of a sharded store.
-    Cluster(ClusterFlags),
+    Shard(ShardArgs),
     /// Run a command while holding a lock, or list the locks.
     #[command(after_help = lock::HELP)]
     Lock(LockFlags),

@@ -14,7 +14,7 @@ use crate::{
     commands::{
         backup, bench, cert, chaos,
         check::{self, CheckCommand},
-        cluster, demo, kv, load, lock, node, restore, serve, shell, start, status, txn, user, wal,
+        demo, kv, load, lock, node, restore, serve, shard, shell, start, status, txn, user, wal,
         watch,
     },
     config,
@@ -70,7 +70,7 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
         CliCommand::Serve { layer } => block_on(pin!(serve::run(&layer, format))),
         CliCommand::Start(flags) => block_on(pin!(start::run(&flags, format))),
         CliCommand::Node(flags) => block_on(pin!(node::run(&flags, format))),
-        CliCommand::Cluster(flags) => block_on(pin!(cluster::run(flags, format))),
+        CliCommand::Shard(flags) => block_on(pin!(shard::run(flags, format))),
         CliCommand::Lock(flags) => block_on(pin!(lock::run(&flags, format))),
         CliCommand::KeyValue(command) => {
             let (_, flags) = matches.subcommand().expect("a command was parsed");

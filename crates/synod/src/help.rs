@@ -12,7 +12,7 @@ const MAX_WIDTH: usize = 100;
 const GROUPS: [(&str, &str); 6] = [
     ("Run", "start serve"),
     ("Keys", "put get delete append cas mget mset scan expire ttl watch txn load lock shell"),
-    ("Operate", "node cluster backup restore cert user"),
+    ("Operate", "node shard backup restore cert user"),
     ("Inspect", "status wal"),
     ("Test", "demo chaos bench check"),
     ("Other", "completions version"),
@@ -113,11 +113,13 @@ fn synonym(parent: &str, word: &str) -> Option<&'static str> {
         }
         ("synod", "persist") => "use `synod expire KEY --never`",
         ("synod", "subscribe") => "use `synod watch`",
-        ("synod", "ping" | "health" | "endpoint") | ("cluster" | "node", "status") => {
+        ("synod", "ping" | "health" | "endpoint") | ("shard" | "node", "status") => {
             "use `synod status`"
         }
         ("synod", "recover") => "use `synod node recover`",
         ("synod", "member" | "members") => "use `synod node`",
+        ("synod", "cluster") => "use `synod node` or `synod shard`",
+        ("shard", "list" | "members") => "use `synod shard groups`",
         ("node", "add" | "join") => "run `synod start --join ADDR` on the new machine",
         ("txn", step) if step.contains(' ') => "put `run` before the steps",
         _ => return None,

@@ -82,7 +82,7 @@ impl LineEditor {
     }
 }
 
-/// Completes these commands, such as `cluster move`, and other words from keys in the history.
+/// Completes these commands, such as `shard move`, and other words from keys in the history.
 struct ShellHelper(Vec<String>);
 
 impl Helper for ShellHelper {}

@@ -177,7 +177,7 @@ async fn check_has_group(
     let mut client = shardmaster::Client::new(master, seed);
     client.timeout = timeout.min(CONFIRM_TIMEOUT);
     if client.map(None).await.is_ok_and(|map| map.groups.is_empty()) {
-        let message = "not applied: no group has joined: add one with `synod cluster join`";
+        let message = "not applied: no group has joined: add one with `synod shard join`";
         return Err(CliError::new(Exit::Environment, message));
     }
     Ok(())

@@ -167,7 +167,7 @@ pub(super) async fn catch_up(
     Ok(remark + "; its latest transactions may stay half applied")
 }
 
-const GIVE_UP: &str = "use another one, or give the group up with `synod cluster leave --lost`";
+const GIVE_UP: &str = "use another one, or give the group up with `synod shard leave --lost`";
 
 /// Returns the configurations that the group may have adopted in its lost entries. It reports each
 /// one as installed when it goes on to the next.

@@ -642,7 +642,7 @@ Examples:
       --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013 \\
       --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
-A group serves no keys until it is added with `synod cluster join`.
+A group serves no keys until it is added with `synod shard join`.
 
 To add a running group to a node, restart the node with --groups 1,2 --join 2, and run `synod
 member add`. A node drops a group that removes it, and exits with 0 once it has none left.

@@ -107,4 +107,4 @@ majority of old nodes that cannot reach the new group would serve again.
 The command recovers all replicas of the node, and its usual line then starts it. Recover group 1
 first, keep the nodes of the other groups running, and pass one of them as --addr.
 
-If no directory of a group is left, see `synod cluster leave --help`.";
+If no directory of a group is left, see `synod shard leave --help`.";

@@ -53,14 +53,14 @@ impl Commands {
     /// Builds the commands, and hides those that `store` lacks from help and completion.
     pub(super) fn of(store: &StoreAddr) -> Self {
         let lacking = match store {
-            StoreAddr::Kv { .. } => "txn cluster node lock",
+            StoreAddr::Kv { .. } => "txn shard node lock",
             StoreAddr::Pb { .. } => {
-                "txn cluster node lock cas mget mset scan expire ttl watch backup restore"
+                "txn shard node lock cas mget mset scan expire ttl watch backup restore"
             }
             StoreAddr::Shard { .. } => "node lock",
             StoreAddr::Cluster { .. } => "",
             StoreAddr::Locks { .. } => {
-                "txn cluster node cas mget mset scan expire ttl watch backup restore put get \
+                "txn shard node cas mget mset scan expire ttl watch backup restore put get \
                  append delete load"
             }
         };
@@ -74,7 +74,7 @@ impl Commands {
         Self(root)
     }
 
-    /// Returns what Tab completes, such as `cluster` and `cluster move`.
+    /// Returns what Tab completes, such as `shard` and `shard move`.
     pub(super) fn names(&self) -> Vec<String> {
         let is_offered = |command: &&Command| !command.is_hide_set();
         let mut names = Vec::new();

@@ -1,4 +1,4 @@
-//! `synod cluster`: shows and changes the configuration of a sharded store.
+//! `synod shard`: shows and changes the configuration of a sharded store.
 //!
 //! A configuration is a numbered assignment of shards to groups. A group has *installed* it once it
 //! has received all its shards. A group that has left is *draining* while others need its data.
@@ -36,23 +36,23 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often `--wait` and `--drain` print their progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The arguments of `synod cluster`.
+/// The arguments of `synod shard`.
 #[derive(Args, Clone, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
-pub(crate) struct ClusterFlags {
+pub(crate) struct ShardArgs {
     #[command(subcommand)]
-    command: ClusterCommand,
+    command: ShardCommand,
     #[command(flatten)]
     client: ClientFlags,
 }
 
-/// The subcommands of `synod cluster`.
+/// The subcommands of `synod shard`.
 #[derive(Clone, Debug, Subcommand)]
-pub(crate) enum ClusterCommand {
+pub(crate) enum ShardCommand {
     /// List the groups with their shard counts and installed configuration.
-    #[command(after_help = MEMBERS_HELP)]
-    Members,
-    /// Add a group and assign it a share of the shards.
+    #[command(after_help = GROUPS_HELP)]
+    Groups,
+    /// Add a group of `synod serve shardkv`, and assign it a share of the shards.
     #[command(after_help = JOIN_HELP)]
     Join {
         /// Add the group with this id. Repeat --group and --peers to add several groups at once.
@@ -118,7 +118,8 @@ pub(crate) enum ClusterCommand {
         #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
         automatic: Option<bool>,
     },
-    /// Set the shard count and the partitioning scheme, before the first group joins.
+    /// Set the shard count and the partitioning scheme, before the first group joins a
+    /// `synod serve shardmaster`.
     #[command(after_help = INIT_HELP)]
     Init {
         /// Split the keys into this many shards. More shards allow finer balancing.
@@ -133,7 +134,7 @@ pub(crate) enum ClusterCommand {
     },
 }
 
-impl ClusterCommand {
+impl ShardCommand {
     /// Fails if a cluster of `synod start` would undo the command, or cannot do without its group.
     pub(crate) fn check_under_start(&self) -> Result<(), CliError> {
         let reason = match self {
@@ -166,7 +167,7 @@ pub(crate) enum Scheme {
     FirstByte,
 }
 
-pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliError> {
+pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError> {
     let seed = u64::from(std::process::id());
     let store_addr = StoreAddr::find(&flags.client, Need::Shardmaster).await?;
     if let StoreAddr::Cluster { .. } = store_addr {
@@ -178,20 +179,20 @@ pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliEr
     master.timeout = flags.client.timeout;
     let mut admin = Admin { store, master, format };
     match flags.command {
-        ClusterCommand::Members => admin.print_members().await,
-        ClusterCommand::Config { number } => admin.print_config(number.map(ConfigNum)).await,
-        ClusterCommand::Join { group, peers, wait } => {
+        ShardCommand::Groups => admin.print_groups().await,
+        ShardCommand::Config { number } => admin.print_config(number.map(ConfigNum)).await,
+        ShardCommand::Join { group, peers, wait } => {
             // Learn the shardmaster's cluster first, so that a group of another cluster is refused.
             admin.master.map(None).await?;
             let joining = admin.prepare_join(group, peers).await?;
             admin.reconfigure(Change::Join(joining), wait).await
         }
-        ClusterCommand::Leave { group, lost: true, .. } => admin.declare_lost(&group).await,
-        ClusterCommand::Leave { group, allow_empty, drain, lost: false } => {
+        ShardCommand::Leave { group, lost: true, .. } => admin.declare_lost(&group).await,
+        ShardCommand::Leave { group, allow_empty, drain, lost: false } => {
             let gids = group.into_iter().map(Gid).collect();
             admin.reconfigure(Change::Leave { gids, allow_empty }, drain).await
         }
-        ClusterCommand::Move { shard, key, group, wait } => {
+        ShardCommand::Move { shard, key, group, wait } => {
             let shard = match key {
                 Some(key) => {
                     let map = admin.master.map(None).await?;
@@ -206,18 +207,18 @@ pub(crate) async fn run(flags: ClusterFlags, format: Format) -> Result<(), CliEr
             };
             admin.reconfigure(Change::Move(shard, Gid(group)), wait).await
         }
-        ClusterCommand::Rebalance { automatic: Some(is_enabled), .. } => {
+        ShardCommand::Rebalance { automatic: Some(is_enabled), .. } => {
             admin.master.set_auto_rebalance(is_enabled).await?;
             output::print_result(format, &json!({"automatic": is_enabled}), "", "ok")
         }
-        ClusterCommand::Rebalance { dry_run: true, .. } => {
+        ShardCommand::Rebalance { dry_run: true, .. } => {
             let plan = admin.master.overview().await?.rebalance_plan;
             let moves =
                 plan.map_err(|reason| shardmaster::Error::from(Refusal::NoRebalance(reason)))?;
             admin.print_moves(moves)
         }
-        ClusterCommand::Rebalance { .. } => admin.rebalance().await,
-        ClusterCommand::Init { shards, scheme } => {
+        ShardCommand::Rebalance { .. } => admin.rebalance().await,
+        ShardCommand::Init { shards, scheme } => {
             let scheme = match scheme {
                 Scheme::HashTag => shardmaster::Scheme::HashTag,
                 Scheme::FirstByte => shardmaster::Scheme::FirstByte,
@@ -301,7 +302,7 @@ impl Admin {
                 let moved = map.shards().filter(|(_, assignment)| assignment.since == num);
                 self.print_moves(moved.map(|(shard, assignment)| (shard, assignment.gid)))?;
             }
-            Err(_) => eprintln!("cannot list the moves: see cluster config --number {}", num.0),
+            Err(_) => eprintln!("cannot list the moves: see synod shard config --number {}", num.0),
         }
         self.print_changed(num, false)
     }
@@ -481,7 +482,7 @@ impl Admin {
         Ok(())
     }
 
-    async fn print_members(&mut self) -> Result<(), CliError> {
+    async fn print_groups(&mut self) -> Result<(), CliError> {
         let overview = self.master.overview().await?;
         let map = &overview.map;
         let mut rows = Vec::new();
@@ -560,17 +561,17 @@ async fn check_group_id(group: &paxosrsm::Connections<shardkv::Group>) -> Result
     Ok(())
 }
 
-const MEMBERS_HELP: &str = "\
+const GROUPS_HELP: &str = "\
 Examples:
-  synod cluster members
-  synod cluster members --addr db1:7301 -o json
+  synod shard groups
+  synod shard groups --addr db1:7301 -o json
 
 INSTALLED is the latest configuration for which the group has received all its shards. A group
 that has left is listed until its shards have migrated.";
 
 const JOIN_HELP: &str = "\
 Example:
-  synod cluster join --group 1 --wait \\
+  synod shard join --group 1 --wait \\
       --peers 11=127.0.0.1:7011,12=127.0.0.1:7012,13=127.0.0.1:7013
 
 The group must be running and have a leader. --wait gives up after a minute, or after --timeout
@@ -580,8 +581,8 @@ After a group has restarted on other addresses, repeat its join with the new --p
 
 const LEAVE_HELP: &str = "\
 Examples:
-  synod cluster leave --group 1 --drain
-  synod cluster leave --group 1 --lost
+  synod shard leave --group 1 --drain
+  synod shard leave --group 1 --lost
 
 Without --drain the command returns immediately, and the group's nodes must keep running until
 its shards have migrated. An interrupted --drain can be repeated. If it then reports that the
@@ -593,21 +594,21 @@ transaction that it took part in may stay half applied. If any directory of the 
 
 const MOVE_HELP: &str = "\
 Examples:
-  synod cluster move --shard 7 --group 2 --wait
-  synod cluster move --key user/ada --group 2
+  synod shard move --shard 7 --group 2 --wait
+  synod shard move --key user/ada --group 2
 
 A later join or leave may move the shard again. An interrupted --wait can be repeated.";
 
 const CONFIG_HELP: &str = "\
 Examples:
-  synod cluster config
-  synod cluster config --number 3 -o json";
+  synod shard config
+  synod shard config --number 3 -o json";
 
 const REBALANCE_HELP: &str = "\
 Examples:
-  synod cluster rebalance --dry-run
-  synod cluster rebalance
-  synod cluster rebalance --automatic on
+  synod shard rebalance --dry-run
+  synod shard rebalance
+  synod shard rebalance --automatic on
 
 Shards move only after a group's load has exceeded 1.25 times the average for 30 seconds. At
 most four shards move every 30 seconds, and none returns to its previous group within five
@@ -615,6 +616,6 @@ minutes.";
 
 const INIT_HELP: &str = "\
 Example:
-  synod cluster init --shards 1024
+  synod shard init --shards 1024
 
 This command is optional: the default is 256 shards.";
