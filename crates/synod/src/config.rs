@@ -1,5 +1,4 @@
-//! Parses settings. Flags override environment variables, which override the TOML
-//! file, which overrides the settings noted in a node's data directory.
+//! Parses settings. Flags override environment variables, which override the TOML file.
 
 use std::{
     ffi::OsString,
@@ -7,22 +6,17 @@ use std::{
 };
 
 use anyhow::Context;
-use clap::{Arg, ArgMatches, Command, error::ErrorKind, parser::ValueSource};
+use clap::{Arg, ArgMatches, Command, parser::ValueSource};
 use toml::{Table, Value};
 
-use crate::{data_dir, error::CliError, help, settings};
+use crate::{error::CliError, help};
 
 /// Parses a command line, or exits with a usage error.
 ///
 /// The keys of the `--config` file are the names of flags. A key is added to the command line if
 /// the command has that flag and neither the flag nor its variable is set. So clap checks all
 /// three sources alike, and one file can serve a node and its clients.
-///
-/// Also returns the settings that a data directory has supplied.
-pub(crate) fn parse(
-    mut root: Command,
-    mut args: Vec<OsString>,
-) -> Result<(ArgMatches, NotedSettings), CliError> {
+pub(crate) fn parse(mut root: Command, mut args: Vec<OsString>) -> Result<ArgMatches, CliError> {
     // A first pass finds `--config`. It ignores errors, because the file may supply required flags.
     let mut lenient = root.clone().ignore_errors(true);
     let mut parse_leniently =
@@ -36,91 +30,21 @@ pub(crate) fn parse(
         insert_settings(&mut root, &mut parse_leniently, &mut args, &file, path)?;
         matches = parse_leniently(&args);
     }
-    let mut noted = NotedSettings::default();
-    if let Some((service, dir)) = node_directory(&matches) {
-        let (_, flags) = leaf_subcommand(&root, &matches);
-        let given = flags.ids().filter_map(|id| flags.try_get_raw(id.as_str()).ok()?).flatten();
-        noted.given = given.map(ToOwned::to_owned).collect();
-        noted.file = dir.join(data_dir::SETTINGS_FILE);
-        let file = settings::noted_flags(dir, service)?;
-        noted.used =
-            insert_settings(&mut root, &mut parse_leniently, &mut args, &file, &noted.file)?;
-    }
-    let error = match root.try_get_matches_from_mut(args) {
-        Ok(matches) => return Ok((matches, noted)),
-        Err(error) => error,
-    };
-    if let Some(pointer) = help::pointer(leaf_subcommand(&root, &matches).0, &error) {
-        return Err(CliError::usage(pointer));
-    }
-    // The flags may be missing because the directory that should supply them cannot be read.
-    if error.kind() == ErrorKind::MissingRequiredArgument
-        && let Some((_, dir)) = node_directory(&matches)
-        && !matches!(
-            leaf_subcommand(&root, &matches).1.try_get_one::<bool>("bootstrap"),
-            Ok(Some(&true))
-        )
-    {
-        data_dir::check_usable(dir)?;
-    }
-    let text = error.to_string();
-    match noted.origin_of(text.lines().next().unwrap_or_default()) {
-        Some(origin) if error.use_stderr() => {
-            Err(CliError::usage(format!("{origin}\n{}", text.trim_end())))
-        }
-        _ => error.exit(),
-    }
-}
-
-/// The settings that came from a data directory, and that the user therefore does not see.
-#[derive(Default)]
-pub(crate) struct NotedSettings {
-    file: PathBuf,
-    /// The names of the flags, and their values.
-    used: Vec<(String, String)>,
-    /// The values that came from elsewhere.
-    given: Vec<OsString>,
-}
-
-impl NotedSettings {
-    /// Adds to an error where the settings that it mentions come from.
-    pub(crate) fn explain(&self, mut error: CliError) -> CliError {
-        if let Some(origin) = self.origin_of(&error.message) {
-            error.message += &format!("; {origin}");
-        }
-        error
-    }
-
-    /// Describes the origin of the settings that `message` mentions by flag or by address.
-    fn origin_of(&self, message: &str) -> Option<String> {
-        let is_mentioned = |part: &str| {
-            part.contains(':') && message.contains(part) && !self.given.contains(&part.into())
-        };
-        let mentioned = self.used.iter().filter(|(flag, value)| {
-            message.contains(&format!("--{flag}")) || value.split([',', '=']).any(is_mentioned)
-        });
-        let flags = Vec::from_iter(mentioned.map(|(flag, value)| format!("--{flag} {value}")));
-        let (flags, file) = (flags.join(" "), self.file.display());
-        (!flags.is_empty()).then(|| format!("`{flags}` comes from {file}, which flags override"))
-    }
-}
-
-/// Returns the layer and its `--data`, if the command runs a node.
-fn node_directory(matches: &ArgMatches) -> Option<(&str, &PathBuf)> {
-    let ("serve", serve) = matches.subcommand()? else { return None };
-    let (service, flags) = serve.subcommand()?;
-    Some((service, flags.try_get_one("data").ok()??))
+    root.try_get_matches_from_mut(args).map_err(|error| {
+        let pointer = help::pointer(leaf_subcommand(&root, &matches).0, &error);
+        pointer.map_or_else(|| error.exit(), CliError::usage)
+    })
 }
 
 /// Adds each setting in `file` to `args`, unless `args` or the environment already sets it. `path`
-/// names the file in errors. Returns the flags that were added with a value.
+/// names the file in errors.
 fn insert_settings(
     root: &mut Command,
     parse_leniently: &mut dyn FnMut(&[OsString]) -> ArgMatches,
     args: &mut Vec<OsString>,
     file: &Table,
     path: &Path,
-) -> Result<Vec<(String, String)>, CliError> {
+) -> Result<(), CliError> {
     let name = path.display();
     root.build();
     let root = &*root;
@@ -131,7 +55,6 @@ fn insert_settings(
     let insert_at = (1..args.len())
         .find(|end| std::ptr::eq(leaf_subcommand(root, &parse_leniently(&args[..*end])).0, command))
         .unwrap_or(args.len());
-    let mut inserted = Vec::new();
     for (key, value) in file {
         let Some(value) = flag_value(value).filter(|_| is_setting(root, key)) else {
             return Err(CliError::usage(format!("{name}: `{key}` is not a valid setting")));
@@ -144,13 +67,10 @@ fn insert_settings(
         match (flag.get_action().takes_values(), &value[..]) {
             (false, "false") => {}
             (false, "true") => args.insert(insert_at, format!("--{key}").into()),
-            _ => {
-                args.insert(insert_at, format!("--{key}={value}").into());
-                inserted.push((key.clone(), value));
-            }
+            _ => args.insert(insert_at, format!("--{key}={value}").into()),
         }
     }
-    Ok(inserted)
+    Ok(())
 }
 
 /// Returns the last subcommand of a command line, and its flags.

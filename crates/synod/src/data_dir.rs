@@ -16,8 +16,8 @@ use wal::{CLUSTER_FILE, Disk, DiskIdentity, IDENTITY_FILE, OpenError, RealDisk};
 
 use crate::error::{CliError, Exit};
 
-/// The settings file. It has the format of a `--config` file, with the additional key `service`.
-pub(crate) const SETTINGS_FILE: &str = "settings.toml";
+/// The file with the name of the layer that `synod serve` runs in the directory.
+pub(crate) const SERVICE_FILE: &str = "service";
 
 /// A locked data directory. Dropping it before [`keep`](Self::keep) removes what it has created.
 pub(crate) struct DataDir {
@@ -54,15 +54,9 @@ impl DataDir {
         matches!(DiskIdentity::peek(&*self.disk), Err(OpenError::Empty { .. }))
     }
 
-    /// Makes the files of a node that appear from now on part of what a drop removes. Does nothing
-    /// if the directory already has such files.
-    pub(crate) fn expect_new_node(&mut self) {
-        self.earlier_files = self.disk.list().ok().filter(|_| self.is_empty());
-    }
-
     /// Creates the files of a new node.
     pub(crate) fn init(&mut self, id: NodeId) -> Result<(), OpenError> {
-        self.expect_new_node();
+        self.earlier_files = self.disk.list().ok().filter(|_| self.is_empty());
         wal::init(&*self.disk, wal::random_disk_id(), id, &wal::Config::default()).map(drop)
     }
 
@@ -87,7 +81,7 @@ impl Drop for DataDir {
 }
 
 fn is_node_file(name: &str) -> bool {
-    let prefixes = [IDENTITY_FILE, CLUSTER_FILE, SETTINGS_FILE, "snap-", "wal-"];
+    let prefixes = [IDENTITY_FILE, CLUSTER_FILE, SERVICE_FILE, "snap-", "wal-"];
     prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 
@@ -118,7 +112,7 @@ pub(crate) fn exists(path: &Path) -> Result<bool, CliError> {
 }
 
 /// Fails unless a node could run in the directory `path`.
-pub(crate) fn check_usable(path: &Path) -> Result<(), CliError> {
+fn check_usable(path: &Path) -> Result<(), CliError> {
     if !exists(path)? {
         let message = format!(
             "{} holds no node, because it does not exist: correct --data, or add --bootstrap \

@@ -47,7 +47,7 @@ fn run() -> Result<(), CliError> {
         net::set_open_file_limit(usize::try_from(limit).unwrap_or(usize::MAX));
     }
 
-    let (matches, noted) = config::parse(cli::command(), std::env::args_os().collect())?;
+    let matches = config::parse(cli::command(), std::env::args_os().collect())?;
     logging::init(matches.subcommand_name() != Some("serve")).map_err(CliError::usage)?;
     // These commands serve requests or renew a lease, so they must never block on standard error.
     if let Some("start" | "serve" | "lock") = matches.subcommand_name() {
@@ -58,7 +58,7 @@ fn run() -> Result<(), CliError> {
     let result = dispatch(&matches, &runtime);
     // A thread may still be blocked on standard input.
     runtime.shutdown_background();
-    result.map_err(|error| noted.explain(error))
+    result
 }
 
 fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {

@@ -72,11 +72,6 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, &'static str> {
     size.map(|size| size.0).ok_or("a size is a number with a unit, such as 256B, 64MiB or 8GiB")
 }
 
-/// Formats a number of bytes so that [`parse_size`] returns exactly that number.
-pub(crate) fn format_size(bytes: u64) -> String {
-    format!("{bytes}B")
-}
-
 /// The flags that `demo` and `chaos` share.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct TestbedFlags {

@@ -64,7 +64,7 @@ mod output;
 mod output_file;
 mod progress;
 mod security;
-mod settings;
+mod service;
 mod signals;
 mod store;
 mod supervisor;

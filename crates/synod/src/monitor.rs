@@ -8,7 +8,7 @@ mod node;
 mod process;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::{Duration, SystemTime},
@@ -17,7 +17,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use gateway::{Monitor, monitor::Samples};
 use net::Addr;
-use protocol::{Histogram, NodeId};
+use protocol::{Gid, Histogram, NodeId};
 
 use crate::{commands::status, endpoints::Endpoints, flags::ClientFlags};
 use node::Node;
@@ -26,14 +26,14 @@ use node::Node;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the monitor of the node in this process, which listens at `addr`.
-pub(crate) fn of_node(addr: Addr, data: &Path) -> Arc<dyn Monitor> {
-    of_node_with_quota(addr, data, None)
-}
-
-/// Like [`of_node`], for a node that does not note its quota in `data`.
-pub(crate) fn of_node_with_quota(addr: Addr, data: &Path, quota: Option<u64>) -> Arc<dyn Monitor> {
+pub(crate) fn of_node(
+    addr: Addr,
+    data: &Path,
+    quota: u64,
+    groups: BTreeSet<Gid>,
+) -> Arc<dyn Monitor> {
     let (data, started_at, round_trips) = (data.to_owned(), SystemTime::now(), Mutex::default());
-    Arc::new(NodeMonitor { addr, data, quota, started_at, round_trips })
+    Arc::new(NodeMonitor { addr, data, quota, groups, started_at, round_trips })
 }
 
 /// Returns the monitor of a process that runs no node, and reaches its cluster at `addrs`.
@@ -44,7 +44,8 @@ pub(crate) fn of_gateway(addrs: Vec<Addr>) -> Arc<dyn Monitor> {
 struct NodeMonitor {
     addr: Addr,
     data: PathBuf,
-    quota: Option<u64>,
+    quota: u64,
+    groups: BTreeSet<Gid>,
     started_at: SystemTime,
     /// One measurement for each scrape and present peer.
     round_trips: Mutex<BTreeMap<NodeId, Histogram>>,
@@ -52,7 +53,7 @@ struct NodeMonitor {
 
 impl NodeMonitor {
     async fn ask(&self) -> Result<Node, String> {
-        Node::ask(&self.addr, &self.data).await
+        Node::ask(&self.addr, &self.groups).await
     }
 }
 

@@ -1,22 +1,14 @@
-//! `synod serve`: runs a node of one layer.
+//! `synod serve`: runs a node of one layer, to study it. The members of its group are fixed.
 //!
 //! A start that fails changes nothing. It checks the flags, the directory and the address before it
-//! opens the log, and notes its settings only once the server listens.
+//! opens the log, and claims the directory only once the server listens.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
-    io,
-    net::SocketAddr,
-    path::PathBuf,
-    sync::Arc,
+    collections::BTreeSet, convert::Infallible, io, net::SocketAddr, path::PathBuf, sync::Arc,
     time::Duration,
 };
 
-use clap::{
-    Args, Subcommand,
-    builder::{BoolishValueParser, FalseyValueParser},
-};
+use clap::{Args, Subcommand, builder::FalseyValueParser};
 use net::{Addr, IdentityError, RunningNode};
 use paxosrsm::{Config, NetworkConfig, storage::NodeStorage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
@@ -28,15 +20,13 @@ use crate::{
     addresses::{Addresses, HostPort, check_reachable},
     data_dir::DataDir,
     error::{CliError, Exit},
-    flags::{Format, format_size, parse_size},
+    flags::{Format, parse_size},
     gateway::{self, MonitorFlags},
     monitor, security,
-    settings::{self, Settings},
+    service::Service,
     signals::Signals,
 };
 
-/// The default of `--snapshot-size` for each group of a sharded store.
-const SHARD_SNAPSHOT_BYTES: u64 = 64 << 20;
 /// The interval at which a primary/backup server's role is polled for changes.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay before warning that a server has not registered with the view service. After a crash,
@@ -72,8 +62,7 @@ pub(crate) enum Layer {
 /// The flags that all node roles share.
 #[derive(Args, Default)]
 pub struct NodeFlags {
-    /// Use this data directory, created by --bootstrap. After the first start,
-    /// the directory supplies the id, the addresses and the size limits.
+    /// Use this data directory, created by --bootstrap.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// Create the data directory first. Fails if it already holds a node.
@@ -84,25 +73,14 @@ pub struct NodeFlags {
     pub monitor: MonitorFlags,
 }
 
-/// The flags of a role that is replicated by one Paxos group.
-#[derive(Args)]
-pub(crate) struct ReplicaFlags {
-    #[command(flatten)]
-    member: MemberFlags,
-    /// Join a running group instead of founding one. --peers then lists this node and at least one
-    /// member. Add the node with `synod member add` or `replace`.
-    #[arg(long, env = "SYNOD_JOIN_GROUP", value_parser = FalseyValueParser::new())]
-    join: bool,
-}
-
 /// The flags of every role that is replicated by Paxos.
 #[derive(Args)]
-struct MemberFlags {
+pub(crate) struct ReplicaFlags {
     /// Set the node id, which must be unique in the cluster.
     #[arg(long, env = "SYNOD_ID")]
     id: u16,
     /// Set the replicas of the group, including this one: 1=127.0.0.1:7001,2=... After the first
-    /// start, this only changes addresses; `synod member` changes the members.
+    /// start, only their addresses can change.
     #[arg(long, env = "SYNOD_PEERS")]
     peers: Addresses,
     /// Listen on this address instead of the node's own one in --peers, for example 0.0.0.0:7001.
@@ -110,34 +88,29 @@ struct MemberFlags {
     listen: Option<HostPort>,
     #[command(flatten)]
     node: NodeFlags,
-    /// Take a snapshot whenever the commands since the last one reach this size, such as 64MiB.
-    #[arg(long, env = "SYNOD_SNAPSHOT_SIZE", value_name = "SIZE", value_parser = parse_size)]
-    snapshot_size: Option<u64>,
-    /// Set the size of a group's data beyond which writes are refused [default: 8GiB].
-    #[arg(long, env = "SYNOD_QUOTA", value_name = "SIZE", value_parser = parse_size)]
-    quota: Option<u64>,
+    /// Take a snapshot whenever the commands since the last one reach this size.
+    #[arg(long, env = "SYNOD_SNAPSHOT_SIZE", default_value = "64MiB")]
+    #[arg(value_name = "SIZE", value_parser = parse_size)]
+    snapshot_size: u64,
+    /// Set the size of a group's data beyond which writes are refused.
+    #[arg(long, env = "SYNOD_QUOTA", default_value = "8GiB")]
+    #[arg(value_name = "SIZE", value_parser = parse_size)]
+    quota: u64,
     /// Use a leader lease to read without asking a majority. This relies on clocks and
-    /// slows down failover. Turn it off again with --leader-lease=false.
-    #[arg(long, env = "SYNOD_LEADER_LEASE", value_name = "BOOL", hide_possible_values = true)]
-    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[arg(value_parser = BoolishValueParser::new())]
-    leader_lease: Option<bool>,
+    /// slows down failover.
+    #[arg(long, env = "SYNOD_LEADER_LEASE", value_parser = FalseyValueParser::new())]
+    leader_lease: bool,
 }
 
 /// The flags of `synod serve shardkv`.
 #[derive(Args)]
 pub(crate) struct ShardFlags {
     #[command(flatten)]
-    replica: MemberFlags,
+    replica: ReplicaFlags,
     /// Host a replica of each of these groups: 1,2. They share the node's log.
     #[arg(long, env = "SYNOD_GROUPS", required = true, value_delimiter = ',')]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=paxosrsm::storage::MAX_GROUP.0.into()))]
     groups: Vec<u32>,
-    /// Join these running groups instead of founding them; all of --groups if none is given. Add the
-    /// node with `synod member add` or `replace`.
-    #[arg(long, env = "SYNOD_JOIN_GROUPS", value_name = "GROUPS")]
-    #[arg(num_args = 0..=1, value_delimiter = ',')]
-    join: Option<Vec<u32>>,
     /// Connect to these shardmaster replicas: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_MASTER")]
     master: Addresses,
@@ -185,7 +158,7 @@ pub(crate) struct LocksFlags {
     policy: lockmgr::Policy,
 }
 
-/// Runs a node until it fails, is removed, or receives a signal.
+/// Runs a node until it fails or receives a signal.
 pub(crate) async fn run(layer: &Layer, format: Format) -> Result<(), CliError> {
     match layer {
         Layer::Kvpaxos(flags) => run_kv(flags, format).await,
@@ -199,89 +172,78 @@ pub(crate) async fn run(layer: &Layer, format: Format) -> Result<(), CliError> {
 }
 
 /// Explains why a node of `service` was refused, and how the operator can recover.
-fn identity_error(error: &IdentityError, service: &str) -> CliError {
+fn identity_error(error: &IdentityError, service: Service) -> CliError {
     let hint = match (error, service) {
-        (IdentityError::Foreign(_), settings::PB_SERVICE) => {
+        (IdentityError::Foreign(_), Service::Pbservice) => {
             "correct --view or --data or, if the view service has lost its directory, see \
              `synod wal export --help`"
         }
-        (IdentityError::Foreign(_), _) => {
-            "correct the addresses or --data; to enter a running group, a new node needs --join \
-             (and no --bootstrap, now that its directory exists)"
-        }
+        (IdentityError::Foreign(_), _) => "correct the addresses or --data",
         (IdentityError::AddressInUse, _) => {
             "use the original --data or, if it is lost, stop these servers, run `synod wal export` on \
              the directory of the last primary, and `synod load` the output into a new store; \
              servers without --durable cannot be exported"
         }
         (IdentityError::ReplacedWhileFounding(_), _) => {
-            "use the original --data; if that is lost, create all nodes again if the group has \
-             never served, and otherwise see `synod member replace`"
+            "use the original --data or, if the group has never served, create all its nodes again"
         }
-        (IdentityError::IdUsed, _) => {
-            "start a node with an unused --id in a new directory, and run `synod member replace`"
-        }
-        (IdentityError::Replaced(_) | IdentityError::OlderCopy, _) => {
-            "if the original is lost, start a node with --bootstrap --join and an unused --id in a \
-             new directory, and run `synod member replace`"
+        (IdentityError::IdUsed | IdentityError::Replaced(_) | IdentityError::OlderCopy, _) => {
+            "use the original --data; the members of `synod serve` are fixed, and only `synod start` \
+             replaces a lost disk"
         }
     };
     CliError::new(Exit::Environment, format!("{error}: {hint}"))
 }
 
 /// What a node is started as.
-struct Role<'a> {
+struct Role {
     id: NodeId,
-    service: &'a str,
-    listen: &'a Addr,
+    service: Service,
     groups: BTreeSet<Gid>,
-    settings: Settings,
+    quota_bytes: u64,
 }
 
-impl<'a> Role<'a> {
+impl Role {
     /// Returns the role of a node that has one log stream.
-    fn single(id: NodeId, service: &'a str, listen: &'a Addr, settings: Settings) -> Self {
-        Self { id, service, listen, groups: [Gid::NONE].into(), settings }
+    fn single(id: NodeId, service: Service) -> Self {
+        let quota_bytes = wal::space::DEFAULT_QUOTA_BYTES;
+        Self { id, service, groups: [Gid::NONE].into(), quota_bytes }
     }
 }
 
 /// A node whose storage is open. Dropping it before [`run`](Self::run) undoes `--bootstrap`.
-pub(crate) struct StartingNode<'a> {
+struct StartingNode<'a> {
     flags: &'a NodeFlags,
-    id: NodeId,
+    role: Role,
     dir: DataDir,
-    settings: toml::Table,
 }
 
 impl StartingNode<'_> {
-    /// Notes the settings, and runs the server like [`NodeFlags::run_until_signal`].
-    pub(crate) async fn run(mut self, server: RunningNode, format: Format) -> Result<(), CliError> {
+    /// Claims the directory, and runs the server.
+    async fn run(mut self, server: RunningNode, format: Format) -> Result<(), CliError> {
         // The server's tasks have not run yet, because the runtime has only this thread.
-        let previous = settings::read(&self.dir.path).unwrap_or_default();
-        if let Err(error) = settings::write(&self.dir, &self.settings) {
+        if let Err(error) = self.role.service.claim(&self.dir.path) {
             let _ = server.stop().await;
             return Err(error);
         }
         self.dir.keep();
-        let Err(error) = self.flags.serve(self.id.0, server, format).await? else { return Ok(()) };
-        // Only the peers can reveal that the new addresses are those of another cluster.
-        let cause = error.get_ref().and_then(|error| error.downcast_ref());
-        if matches!(cause, Some(IdentityError::Foreign(_))) && !previous.is_empty() {
-            let _ = settings::write(&self.dir, &previous).inspect_err(CliError::report);
-        }
-        Err(self.flags.explain_failure(self.id.0, &error))
+        self.flags.serve(&self.role, server, format).await
     }
 }
 
 impl NodeFlags {
     /// Opens the storage of each group. Creates the directory first if `--bootstrap` is set.
-    async fn open(&self, role: Role<'_>) -> Result<(StartingNode<'_>, Vec<NodeStorage>), CliError> {
-        let Role { id, service, listen, groups, settings } = role;
+    async fn open(
+        &self,
+        role: Role,
+        listen: &Addr,
+    ) -> Result<(StartingNode<'_>, Vec<NodeStorage>), CliError> {
+        let id = role.id;
         let missing = || CliError::usage("--data is missing: pass the node's data directory");
         let data = self.data.as_deref().ok_or_else(missing)?;
         security::check_listen(listen)?;
+        role.service.check_may_use(data)?;
         let mut dir = if self.bootstrap { DataDir::create(data) } else { DataDir::open(data) }?;
-        settings::noted_flags(data, service)?;
         // A wrong directory is reported below, in preference to a busy port.
         let is_right_dir = match self.bootstrap {
             true => dir.is_empty(),
@@ -296,41 +258,47 @@ impl NodeFlags {
             dir.init(id)?;
         }
         let config = wal::Config::default();
-        let storages = NodeStorage::open_shared_on(dir.disk.clone(), id, config, &groups)?;
-        let settings = settings::to_table(service, settings);
-        Ok((StartingNode { flags: self, id, dir, settings }, storages))
+        let mut storages = NodeStorage::open_shared_on(dir.disk.clone(), id, config, &role.groups)?;
+        storages.iter_mut().for_each(|storage| storage.quota_bytes = role.quota_bytes);
+        Ok((StartingNode { flags: self, role, dir }, storages))
     }
 
-    /// Runs a server until it fails or receives SIGTERM or SIGINT. A second signal exits
-    /// immediately.
+    /// Runs a primary/backup server that needs no directory, until it fails or receives a signal.
     pub async fn run_until_signal(
         &self,
         id: u16,
         server: RunningNode,
         format: Format,
     ) -> Result<(), CliError> {
-        self.serve(id, server, format).await?.map_err(|error| self.explain_failure(id, &error))
+        self.serve(&Role::single(NodeId(id), Service::Pbservice), server, format).await
     }
 
-    /// Runs a server, and returns the result with which it has ended.
+    /// Runs a server until it fails or receives SIGTERM or SIGINT. A second signal exits immediately.
     async fn serve(
         &self,
-        id: u16,
+        role: &Role,
         mut server: RunningNode,
         format: Format,
-    ) -> Result<io::Result<()>, CliError> {
-        let signals = Signals::install(Some(id))?;
+    ) -> Result<(), CliError> {
+        let signals = Signals::install(Some(role.id.0))?;
         let (addr, data) = (gateway::local_addr(server.addr.as_str()), self.data.clone());
-        let monitor = monitor::of_node(addr, &data.unwrap_or_default());
+        let monitor = monitor::of_node(
+            addr,
+            &data.unwrap_or_default(),
+            role.quota_bytes,
+            role.groups.clone(),
+        );
         let _gateway = self.monitor.bind()?.start(None, monitor)?;
         signals.announce(server.addr.as_str(), format)?;
-        Ok(tokio::select! {
+        let result = tokio::select! {
             result = server.wait() => result.inspect(|()| eprintln!("{}", wal::OpenError::Removed)),
             () = signals.wait() => server.shutdown().await,
-        })
+        };
+        result.map_err(|error| self.explain_failure(role, &error))
     }
 
-    fn explain_failure(&self, id: u16, error: &io::Error) -> CliError {
+    fn explain_failure(&self, role: &Role, error: &io::Error) -> CliError {
+        let id = role.id.0;
         if error.get_ref().is_some_and(|error| error.is::<pbservice::Superseded>()) {
             let message =
                 format!("a newer server with --id {id} has replaced this one: use unique ids");
@@ -338,21 +306,21 @@ impl NodeFlags {
         }
         let data = self.data.clone().unwrap_or_default();
         if let Some(error) = error.get_ref().and_then(|error| error.downcast_ref()) {
-            return identity_error(error, &settings::read_service(&data));
+            return identity_error(error, role.service);
         }
         let hint = if crate::error::is_disk_full(error.kind()) {
             "nothing acknowledged is lost; make space and start the node again"
         } else {
             "it may lack acknowledged writes; check it with `synod wal verify`, and start the node \
-             only from its original files, or see `synod member replace`"
+             only from its original files"
         };
         let message = format!("the log in {} failed ({error}): {hint}", data.display());
         CliError::new(Exit::Storage, message)
     }
 }
 
-impl MemberFlags {
-    fn paxos_config(&self, service: &str, is_joining: bool) -> Result<paxos::Config, CliError> {
+impl ReplicaFlags {
+    fn paxos_config(&self, service: Service) -> Result<paxos::Config, CliError> {
         let id = self.id;
         let Some(own) = self.peers.0.get(&NodeId(id)) else {
             return Err(CliError::usage(format!("--peers lacks node {id}: add {id}=HOST:PORT")));
@@ -364,13 +332,10 @@ impl MemberFlags {
                 "add --listen 0.0.0.0:PORT",
             )?;
         }
-        let mut paxos_config = match is_joining {
-            true => paxos::Config::join(NodeId(id)),
-            false => paxos::Config::new(NodeId(id), self.peers.0.keys().copied()),
-        };
+        let mut paxos_config = paxos::Config::new(NodeId(id), self.peers.0.keys().copied());
         // Only nodes with the same origin found a group, so this keeps different services apart.
         paxos_config.origin = format!("synod serve {service}");
-        paxos_config.leader_lease = self.leader_lease.unwrap_or_default();
+        paxos_config.leader_lease = self.leader_lease;
         paxos_config.validate().map_err(CliError::usage)?;
         Ok(paxos_config)
     }
@@ -381,60 +346,40 @@ impl MemberFlags {
         NetworkConfig { listen, seed, ..NetworkConfig::new(&security::network(), me, addrs) }
     }
 
-    /// Returns the role of a replica with one log stream. `settings` are the service's own flags.
-    fn role<'a>(&'a self, service: &'a str, mut settings: Settings) -> Role<'a> {
+    /// Opens the storage of each of `groups`.
+    async fn open_groups(
+        &self,
+        service: Service,
+        groups: BTreeSet<Gid>,
+    ) -> Result<(StartingNode<'_>, Vec<NodeStorage>), CliError> {
         let id = NodeId(self.id);
-        settings.extend([
-            ("id", Some(self.id.to_string())),
-            ("peers", Some(self.peers.to_string())),
-            ("listen", self.listen.as_ref().map(|listen| listen.0.to_string())),
-            ("snapshot-size", self.snapshot_size.map(format_size)),
-            ("quota", self.quota.map(format_size)),
-            ("leader-lease", self.leader_lease.map(|is_enabled| is_enabled.to_string())),
-        ]);
         let listen = self.listen.as_ref().map_or(&self.peers.0[&id], |listen| &listen.0);
-        Role::single(id, service, listen, settings)
+        self.node.open(Role { id, service, groups, quota_bytes: self.quota }, listen).await
     }
 
-    fn with_quota(&self, storage: NodeStorage) -> NodeStorage {
-        NodeStorage { quota_bytes: self.quota.unwrap_or(storage.quota_bytes), ..storage }
-    }
-}
-
-impl ReplicaFlags {
-    /// Opens the data directory of a single-group node and returns the arguments for starting its
-    /// server. `settings` are the service's own flags, which the directory notes too.
+    /// Opens the directory of a node with one group, and returns the arguments of its server.
     async fn open(
         &self,
-        service: &str,
-        mut settings: Settings,
+        service: Service,
     ) -> Result<(StartingNode<'_>, paxos::Config, Config, NodeStorage, NetworkConfig), CliError>
     {
-        let Self { member, join } = self;
-        let paxos_config = member.paxos_config(service, *join)?;
-        if *join && member.peers.0.len() < 2 {
-            return Err(CliError::usage("--join needs a member of the group in --peers: add one"));
-        }
-        settings.push(("join", join.then(|| true.to_string())));
-        let (node, mut storages) = member.node.open(member.role(service, settings)).await?;
+        let paxos_config = self.paxos_config(service)?;
+        let (node, mut storages) = self.open_groups(service, [Gid::NONE].into()).await?;
         let storage = storages.remove(0);
-        let mut config = Config::new(NodeId(member.id));
-        let network = member.network_config(storage.seed);
-        config.snapshot_bytes = member.snapshot_size.unwrap_or(config.snapshot_bytes);
-        Ok((node, paxos_config, config, member.with_quota(storage), network))
+        let config = Config { me: NodeId(self.id), snapshot_bytes: self.snapshot_size };
+        let network = self.network_config(storage.seed);
+        Ok((node, paxos_config, config, storage, network))
     }
 }
 
 async fn run_kv(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (node, paxos_config, config, storage, network) =
-        flags.open(settings::KV_SERVICE, Vec::new()).await?;
+    let (node, paxos_config, config, storage, network) = flags.open(Service::Kvpaxos).await?;
     let server = kvpaxos::server::open(paxos_config, config, storage, network).await?;
     node.run(server.with_handle(()), format).await
 }
 
 async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError> {
-    let (node, paxos_config, config, storage, network) =
-        flags.open(settings::SHARDMASTER_SERVICE, Vec::new()).await?;
+    let (node, paxos_config, config, storage, network) = flags.open(Service::Shardmaster).await?;
     let initial_state =
         shardmaster::ShardMaster::new(shardmaster::Scheme::default(), shardmaster::DEFAULT_SHARDS);
     let server =
@@ -443,12 +388,9 @@ async fn run_master(flags: &ReplicaFlags, format: Format) -> Result<(), CliError
 }
 
 async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
-    let ShardFlags { replica, groups, join, master } = flags;
+    let ShardFlags { replica, groups, master } = flags;
     let id = NodeId(replica.id);
-    let join = join.as_ref().map_or(&[][..], |join| if join.is_empty() { groups } else { join });
-    let paxos_config = |group| replica.paxos_config(settings::SHARD_SERVICE, join.contains(group));
-    let configs = groups.iter().map(|group| Ok((Gid(*group), paxos_config(group)?)));
-    let mut configs = configs.collect::<Result<BTreeMap<_, _>, CliError>>()?;
+    let paxos_config = replica.paxos_config(Service::Shardkv)?;
     if replica.listen.is_none() {
         check_reachable(
             &replica.peers.0[&id],
@@ -456,42 +398,23 @@ async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
             "add --listen 0.0.0.0:PORT",
         )?;
     }
-    let list = |groups: &[u32]| Vec::from_iter(groups.iter().map(u32::to_string)).join(",");
-    let seen = replica.node.data.as_ref().and_then(|dir| settings::master_members(dir, master));
-    let settings = vec![
-        ("groups", Some(list(groups))),
-        ("join", (!join.is_empty()).then(|| list(join))),
-        ("master", Some(master.to_string())),
-        (settings::MASTER_MEMBERS_KEY, seen.as_ref().map(Addresses::to_string)),
-    ];
-    let groups = configs.keys().copied().collect();
-    let role = Role { groups, ..replica.role(settings::SHARD_SERVICE, settings) };
-    let (node, storages) = replica.node.open(role).await?;
-    // The noted --join may still name a group that has removed the node since.
-    let is_known = |gid| configs.contains_key(&gid) || storages[0].cluster.is_removed(gid);
-    if let Some(group) = join.iter().find(|group| !is_known(Gid(**group))) {
-        return Err(CliError::usage(format!("--join names group {group}: add it to --groups")));
-    }
+    let groups = groups.iter().copied().map(Gid).collect();
+    let (node, storages) = replica.open_groups(Service::Shardkv, groups).await?;
     let seed = storages.first().map_or(0, |storage| storage.seed);
     let options = shardkv::server::NodeOptions {
         network_config: replica.network_config(seed),
-        master: seen.unwrap_or_else(|| master.clone()).0,
-        snapshot_bytes: replica.snapshot_size.unwrap_or(SHARD_SNAPSHOT_BYTES),
+        master: master.0.clone(),
+        snapshot_bytes: replica.snapshot_size,
         resolver: Arc::new(txn2pc::RecoveryRunner),
     };
-    let groups = storages
-        .into_iter()
-        .filter_map(|storage| Some((configs.remove(&storage.group)?, replica.with_quota(storage))))
-        .collect();
-    let mut server = shardkv::server::open(options, groups).await?;
-    server.tasks.spawn(settings::follow_master(node.dir.path.clone(), server.handle.clone()));
+    let groups = storages.into_iter().map(|storage| (paxos_config.clone(), storage)).collect();
+    let server = shardkv::server::open(options, groups).await?;
     node.run(server.with_handle(()), format).await
 }
 
 async fn run_locks(flags: &LocksFlags, format: Format) -> Result<(), CliError> {
     let LocksFlags { replica, policy } = flags;
-    let (node, paxos_config, config, storage, network) =
-        replica.open(settings::LOCKS_SERVICE, vec![("policy", Some(policy.to_string()))]).await?;
+    let (node, paxos_config, config, storage, network) = replica.open(Service::Lockmgr).await?;
     let server = lockmgr::server::open(paxos_config, config, storage, network, *policy).await?;
     node.run(server.with_handle(()), format).await
 }
@@ -499,9 +422,8 @@ async fn run_locks(flags: &LocksFlags, format: Format) -> Result<(), CliError> {
 async fn run_view(flags: &ViewFlags, format: Format) -> Result<(), CliError> {
     let me = SERVICE_NODE;
     let addr = flags.listen.0.clone();
-    let settings = vec![("listen", Some(addr.to_string()))];
-    let role = Role::single(me, settings::VIEW_SERVICE, &addr, settings);
-    let (node, mut storages) = flags.node.open(role).await?;
+    let (node, mut storages) =
+        flags.node.open(Role::single(me, Service::Viewservice), &addr).await?;
     let storage = storages.remove(0);
     let options = viewservice::NodeOptions { network: security::network(), me, addr, storage };
     let server = viewservice::server::open(options).await?;
@@ -519,15 +441,8 @@ async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
         check_reachable(&flags.listen.0, &[&flags.view.0], "set --listen and --advertise")?;
     }
     let (durable, storage) = if flags.durable {
-        let settings = vec![
-            ("id", Some(flags.id.to_string())),
-            ("view", Some(flags.view.0.to_string())),
-            ("listen", Some(flags.listen.0.to_string())),
-            ("advertise", flags.advertise.as_ref().map(|addr| addr.0.to_string())),
-            ("durable", Some(true.to_string())),
-        ];
-        let role = Role::single(id, settings::PB_SERVICE, &flags.listen.0, settings);
-        let (durable, mut storages) = node.open(role).await?;
+        let role = Role::single(id, Service::Pbservice);
+        let (durable, mut storages) = node.open(role, &flags.listen.0).await?;
         (Some(durable), storages.remove(0))
     } else if node.data.is_some() || node.bootstrap {
         return Err(CliError::usage("--data and --bootstrap need --durable"));
@@ -605,15 +520,14 @@ const KV_HELP: &str = "\
 Examples:
   synod serve kvpaxos --id 1 --data data/1 --bootstrap \\
       --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
-  synod serve kvpaxos --data data/1          after the first start
   synod serve kvpaxos --config node-1.toml
-  synod serve kvpaxos --id 4 --data data/4 --bootstrap --join \\
-      --peers 4=127.0.0.1:7004,1=127.0.0.1:7001
+
+To restart a node, repeat its line without --bootstrap.
 
 A node that other machines can reach needs --certs (see `synod cert`), or --insecure.
 
 A new group serves once all its nodes have been up together. From then on a majority is enough.
-A node that joins waits for `synod member add` or `replace`. A removed node exits with 0.
+Its members are fixed: to add or replace nodes, use `synod start`.
 
 A config file:
   id = 1
@@ -643,9 +557,6 @@ Examples:
       --master 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
 
 A group serves no keys until it is added with `synod shard join`.
-
-To add a running group to a node, restart the node with --groups 1,2 --join 2, and run `synod
-member add`. A node drops a group that removes it, and exits with 0 once it has none left.
 
 The node runs until SIGTERM or Ctrl-C, or until its disk fails (exit code 7).";
 

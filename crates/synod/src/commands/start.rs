@@ -94,7 +94,7 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     let explain = |error| node_error(error, &flags.data);
     let mut node = Node::start(config).await.map_err(explain)?;
     let addr = local_addr(node.addr());
-    let monitor = monitor::of_node_with_quota(addr.clone(), &flags.data, Some(flags.quota));
+    let monitor = monitor::of_node(addr.clone(), &flags.data, flags.quota, [].into());
     let gateway = ports.start(Some(addr.as_str()), monitor)?;
     signals.announce(node.addr(), format)?;
     let ready = report_ready(addr);

@@ -27,7 +27,8 @@ use crate::{
     data_dir,
     error::{CliError, Exit},
     flags::Format,
-    output, settings,
+    output,
+    service::Service,
 };
 
 /// The length at which `dump` cuts off a printed record, except in JSON output.
@@ -69,7 +70,7 @@ pub(crate) enum WalCommand {
     },
     /// Check the files of a data directory. Exits with 1 on corruption, but not for a torn tail.
     ///
-    /// Checks the log, the snapshots, the identity, the cluster file and the syntax of the settings.
+    /// Checks the log, the snapshots, the identity, the cluster file and the service's name.
     /// Does not check whether this version can decode the data, or whether the directory is an old copy.
     #[command(after_help = "Example:\n  synod wal verify synod-data")]
     Verify {
@@ -207,7 +208,7 @@ fn describe_verdict(dir: &Path, report: &Inspection) -> Result<String, CliError>
 
 /// Scans the log. Also returns, for each Paxos stream, the slot below which it needs a snapshot.
 fn scan_log(dir: &Path) -> Result<(Inspection, BTreeMap<StreamId, u64>), CliError> {
-    let is_paxos = settings::PAXOS_SERVICES.contains(&settings::read_service(dir).as_str());
+    let is_paxos = Service::of(dir).unwrap_or_default().is_some_and(Service::uses_paxos);
     let mut floors = BTreeMap::new();
     let report = wal::inspect_dir(dir, &mut |entry| {
         if is_paxos
@@ -229,7 +230,7 @@ fn read_cluster_file(dir: &Path, report: &Inspection) -> Result<ClusterFile, Str
         Err(error) => return Err(inspect_error(dir, error).message),
         // A service creates the file before its first record.
         Ok(file) if file.exists() || report.streams.is_empty() => return Ok(file),
-        Ok(file) if settings::read_service(dir).is_empty() => return Ok(file),
+        Ok(file) if matches!(Service::of(dir), Ok(None)) => return Ok(file),
         Ok(_) => "is missing",
     };
     let hint =
@@ -245,8 +246,8 @@ fn check_small_files(dir: &Path, report: &Inspection) -> (SnapshotStore, Option<
     let store = SnapshotStore::new(Arc::new(RealDisk::read_only(dir)));
     match read_cluster_file(dir, report) {
         Ok(file) => {
-            let error = settings::read(dir).err();
-            let damage = error.map(|error| (data_dir::SETTINGS_FILE.to_owned(), error.message));
+            let error = Service::of(dir).err();
+            let damage = error.map(|error| (data_dir::SERVICE_FILE.to_owned(), error.message));
             (store.owned_by(Arc::new(file)), damage)
         }
         Err(message) => (store, Some((CLUSTER_FILE.to_owned(), message))),
@@ -344,13 +345,13 @@ fn verify(dir: &Path, format: Format) -> Result<(), CliError> {
 }
 
 fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), CliError> {
-    let service = settings::read_service(dir);
+    let service = Service::of(dir).unwrap_or_default();
     let print_entry =
         |&InspectedRecord { file, offset, position, durable_mark, body }: &InspectedRecord<'_>| {
             let (stream, length, content) = match body {
                 RecordBody::Data { stream, lsn, payload } => {
                     let raw = || format!("undecodable: {}", payload.escape_ascii());
-                    let record = format_record(&service, payload).unwrap_or_else(raw);
+                    let record = format_record(service, payload).unwrap_or_else(raw);
                     (Some(stream.0), payload.len(), format!("{stream} record {}: {record}", lsn.0))
                 }
                 RecordBody::Truncate { stream, first_needed } => (
@@ -383,18 +384,15 @@ fn dump(dir: &Path, stream_filter: Option<u32>, format: Format) -> Result<(), Cl
 }
 
 /// Decodes a record of the named service and formats it; `None` if it is not such a record.
-fn format_record(service: &str, bytes: &[u8]) -> Option<String> {
-    match service {
-        settings::VIEW_SERVICE => Some(format!("{:?}", decode::<viewservice::Record>(bytes).ok()?)),
-        settings::PB_SERVICE => Some(format!("{:?}", decode::<pbservice::Record>(bytes).ok()?)),
-        settings::KV_SERVICE => format_paxos_record::<Command<kvpaxos::Command>>(bytes),
-        settings::SHARDMASTER_SERVICE => {
-            format_paxos_record::<Command<shardmaster::Command>>(bytes)
-        }
-        settings::SHARD_SERVICE => format_paxos_record::<shardkv::Command>(bytes),
-        settings::LOCKS_SERVICE => format_paxos_record::<lockmgr::LogEntry>(bytes),
-        settings::REGISTRY_SERVICE => format_paxos_record::<cluster::registry::Command>(bytes),
-        _ => None,
+fn format_record(service: Option<Service>, bytes: &[u8]) -> Option<String> {
+    match service? {
+        Service::Viewservice => Some(format!("{:?}", decode::<viewservice::Record>(bytes).ok()?)),
+        Service::Pbservice => Some(format!("{:?}", decode::<pbservice::Record>(bytes).ok()?)),
+        Service::Kvpaxos => format_paxos_record::<Command<kvpaxos::Command>>(bytes),
+        Service::Shardmaster => format_paxos_record::<Command<shardmaster::Command>>(bytes),
+        Service::Shardkv => format_paxos_record::<shardkv::Command>(bytes),
+        Service::Lockmgr => format_paxos_record::<lockmgr::LogEntry>(bytes),
+        Service::Registry => format_paxos_record::<cluster::registry::Command>(bytes),
     }
 }
 

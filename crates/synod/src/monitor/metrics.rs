@@ -15,20 +15,19 @@ use shardkv::{GroupStats, Query, QueryResult};
 use tokio::time::{Instant, timeout};
 
 use super::node::{CALL_TIMEOUT, Node, Replica};
-use crate::{commands::status::is_leader, flags::parse_size, settings};
+use crate::commands::status::is_leader;
 
 const KEYS: (&str, &str) = ("synod_keys", "Keys that the replica serves.");
 const STATE_BYTES: (&str, &str) = ("synod_state_bytes", "The size that counts toward the quota.");
 const IS_FULL: (&str, &str) = ("synod_server_is_full", "1 at the quota or the disk's reserve.");
 
-/// Adds the free space in `data`, and the quota. Without `quota`, that is the one noted in `data`.
-pub(super) fn add_space(samples: &mut Samples, data: &Path, quota: Option<u64>) {
+/// Adds the free space in `data`, and the quota.
+pub(super) fn add_space(samples: &mut Samples, data: &Path, quota: u64) {
     if let Ok(disk) = rustix::fs::statvfs(data) {
         let bytes = disk.f_bavail as f64 * disk.f_frsize as f64;
         samples.gauge("synod_disk_free_bytes", "Free space of the data directory.", &[], bytes);
     }
-    let quota = quota.or_else(|| parse_size(&settings::read_flag(data, "quota")?).ok());
-    let bytes = quota.unwrap_or(wal::space::DEFAULT_QUOTA_BYTES) as f64;
+    let bytes = quota as f64;
     samples.gauge("synod_quota_bytes", "The size at which a group refuses writes.", &[], bytes);
 }
 

@@ -1,6 +1,9 @@
 //! Asks the node in this process about itself, and judges whether it is healthy and ready.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use cluster::{
     Admin,
@@ -16,7 +19,7 @@ use pbservice::ServerRole;
 use protocol::{Gid, NodeId};
 use tokio::time::timeout;
 
-use crate::{commands::status::label, endpoints::NodeKind, security::network, settings};
+use crate::{commands::status::label, endpoints::NodeKind, security::network};
 
 /// The time limit for the first answer of a node. Kubernetes gives a probe one second by default.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(900);
@@ -48,8 +51,8 @@ pub(super) struct Replica {
 }
 
 impl Node {
-    /// Asks the node at `addr`, whose directory is `data`. Fails if it does not answer at all.
-    pub(super) async fn ask(addr: &Addr, data: &Path) -> Result<Self, String> {
+    /// Asks the node at `addr`. Fails if it does not answer at all.
+    pub(super) async fn ask(addr: &Addr, groups: &BTreeSet<Gid>) -> Result<Self, String> {
         let hello = Identity::client().hello(INFO_SERVICE);
         let info = match fetch_info(&*network(), addr, &hello, CALL_TIMEOUT).await {
             Ok(info) => info,
@@ -67,7 +70,7 @@ impl Node {
             Some(NodeKind::Shardmaster) => node.add_group(addr, GroupId::Shardmaster),
             Some(NodeKind::Locks) => node.add_group(addr, GroupId::Locks),
             Some(NodeKind::ShardNode) => {
-                hosted_groups(data).into_iter().for_each(|it| node.add_group(addr, it));
+                groups.iter().for_each(|gid| node.add_group(addr, GroupId::Shards(*gid)));
             }
             Some(NodeKind::PbServer) => node.add_pair(addr).await,
             Some(NodeKind::ViewService) | None => {}
@@ -164,10 +167,4 @@ impl Replica {
         let lag = newest.unwrap_or(replica.consensus.committed).0.saturating_sub(replica.applied.0);
         (lag > MAX_LAG_SLOTS).then(|| format!("group {group}: the replica is {lag} slots behind"))
     }
-}
-
-/// Returns the groups of a node of `synod serve shardkv`.
-fn hosted_groups(data: &Path) -> Vec<GroupId> {
-    let list = settings::read_flag(data, "groups").unwrap_or_default();
-    list.split(',').filter_map(|id| Some(GroupId::Shards(Gid(id.parse().ok()?)))).collect()
 }

@@ -1,0 +1,74 @@
+//! The service to which a data directory belongs. Its first successful start decides that.
+
+use std::{fs, path::Path};
+
+use anyhow::Context;
+use cluster::registry::GroupId;
+
+use crate::{
+    data_dir::{self, SERVICE_FILE},
+    error::{CliError, Exit},
+    output_file::OutputFile,
+};
+
+/// What writes a log. The names are those of `synod serve`, and part of the disk format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum Service {
+    Kvpaxos,
+    Shardmaster,
+    Shardkv,
+    Lockmgr,
+    Viewservice,
+    Pbservice,
+    /// Only `synod start` runs it.
+    Registry,
+}
+
+impl Service {
+    /// Returns the service of the log in `dir`, or `None` before its first start.
+    pub(crate) fn of(dir: &Path) -> Result<Option<Self>, CliError> {
+        let path = dir.join(SERVICE_FILE);
+        Ok(Some(match data_dir::replica_of_start(dir).map(|(_, group)| group) {
+            Some(GroupId::Shards(_)) => Self::Shardkv,
+            Some(GroupId::Registry) => Self::Registry,
+            Some(GroupId::Shardmaster) => Self::Shardmaster,
+            Some(GroupId::Locks) => Self::Lockmgr,
+            None if !path.exists() => return Ok(None),
+            None => {
+                let name = fs::read(&path).context(format!("cannot read {}", path.display()))?;
+                String::from_utf8_lossy(&name).trim().parse().map_err(|_| {
+                    let hint = "remove it, and start the node with its usual line";
+                    CliError::new(Exit::Storage, format!("{} is corrupt: {hint}", path.display()))
+                })?
+            }
+        }))
+    }
+
+    /// Returns whether the log holds Paxos records.
+    pub(crate) fn uses_paxos(self) -> bool {
+        !matches!(self, Self::Viewservice | Self::Pbservice)
+    }
+
+    /// Fails if `dir` belongs to another service, or to `synod start`.
+    pub(crate) fn check_may_use(self, dir: &Path) -> Result<(), CliError> {
+        let is_of_start = data_dir::is_of_start(dir) || data_dir::replica_of_start(dir).is_some();
+        let owner = match Self::of(dir)? {
+            _ if is_of_start => "start".to_owned(),
+            Some(owner) if owner != self => format!("serve {owner}"),
+            _ => return Ok(()),
+        };
+        let hint = "use that command, or another --data";
+        let message = format!("{} belongs to `synod {owner}`: {hint}", dir.display());
+        Err(CliError::new(Exit::Environment, message))
+    }
+
+    /// Writes the service's name into `dir`, unless it has one.
+    pub(crate) fn claim(self, dir: &Path) -> Result<(), CliError> {
+        let (path, can_replace) = (dir.join(SERVICE_FILE), false);
+        if path.exists() {
+            return Ok(());
+        }
+        OutputFile::open(&path, can_replace)?.write(|file| writeln!(file, "{self}"))
+    }
+}
