@@ -1,9 +1,9 @@
 //! The global flags and the list of commands.
 //!
-//! Each flag has an environment variable named after it: `--snapshot-size` is
-//! `SYNOD_SNAPSHOT_SIZE`. `tests/it/flags.rs` enforces this and lists the exceptions.
+//! Only the flags of a node and of a connection have environment variables, which are named after them:
+//! `--snapshot-size` is `SYNOD_SNAPSHOT_SIZE`. No variable changes what a client command does.
 
-use clap::{Args, Command, CommandFactory, Parser, Subcommand, builder::FalseyValueParser};
+use clap::{Args, Command, CommandFactory, Parser, Subcommand};
 use serde_json::json;
 
 use crate::{
@@ -58,7 +58,7 @@ pub fn command() -> Command {
 #[command(after_help = HELP)]
 pub(crate) struct Cli {
     /// Set the output format [default: table on a terminal, otherwise plain].
-    #[arg(short, long, global = true, env = "SYNOD_OUTPUT", value_name = "FORMAT")]
+    #[arg(short, long, global = true, value_name = "FORMAT")]
     #[arg(help_heading = "General")]
     pub(crate) output: Option<Format>,
     /// Read settings from this TOML file. Flags and environment variables override it.
@@ -144,7 +144,7 @@ pub(crate) enum CliCommand {
     #[command(after_help = VERSION_HELP)]
     Version {
         /// Include format versions, limits and build details.
-        #[arg(long, env = "SYNOD_VERBOSE", value_parser = FalseyValueParser::new())]
+        #[arg(long)]
         verbose: bool,
     },
 }

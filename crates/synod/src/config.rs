@@ -22,7 +22,10 @@ pub(crate) fn parse(mut root: Command, mut args: Vec<OsString>) -> Result<ArgMat
     let mut parse_leniently =
         |args: &[OsString]| lenient.try_get_matches_from_mut(args).unwrap_or_default();
     let mut matches = parse_leniently(&args);
-    if let Ok(Some(path)) = matches.try_get_one::<PathBuf>("config") {
+    // The demo has no settings, and must run whatever the environment holds.
+    if let Ok(Some(path)) = matches.try_get_one::<PathBuf>("config")
+        && matches.subcommand_name() != Some("demo")
+    {
         let name = path.display();
         let text = std::fs::read_to_string(path).context(format!("cannot read {name}"))?;
         let file: Table =

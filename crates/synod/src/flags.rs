@@ -77,21 +77,21 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, &'static str> {
 pub(crate) struct TestbedFlags {
     /// Run this many single-key clients. A sharded store also gets half as many transaction
     /// clients.
-    #[arg(long, env = "SYNOD_CLIENTS", default_value_t = 16)]
+    #[arg(long, default_value_t = 16)]
     #[arg(value_parser = value_parser!(u16).range(1..))]
     pub(crate) clients: u16,
     /// Use this seed for all random choices.
-    #[arg(long, env = "SYNOD_SEED")]
+    #[arg(long)]
     pub(crate) seed: Option<u64>,
     /// Allow a key to be unavailable for this long while its group has a majority.
-    #[arg(long, env = "SYNOD_MAX_OUTAGE", default_value = "5s")]
+    #[arg(long, default_value = "5s")]
     #[arg(value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) max_outage: Duration,
     /// Keep the nodes' data and logs here. By default they are kept only after a failure.
-    #[arg(long, env = "SYNOD_DIR")]
+    #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
     /// Write every request and reply to this file, for `synod check history`.
-    #[arg(long, env = "SYNOD_HISTORY", value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     pub(crate) history: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) html: HtmlFlag,

@@ -14,7 +14,7 @@ pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Args, Clone, Debug)]
 pub(crate) struct HtmlFlag {
     /// Write a timeline of the history to this self-contained HTML file.
-    #[arg(long, env = "SYNOD_HTML", value_name = "OUT")]
+    #[arg(long, value_name = "OUT")]
     html: Option<PathBuf>,
 }
 

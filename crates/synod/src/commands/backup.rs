@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytesize::ByteSize;
-use clap::{Args, builder::FalseyValueParser};
+use clap::Args;
 use serde_json::json;
 
 use crate::{
@@ -30,7 +30,7 @@ pub(crate) struct BackupFlags {
     /// Write the backup to this file or pipe; `-` is standard output.
     file: PathBuf,
     /// Replace the file if it exists.
-    #[arg(long, env = "SYNOD_FORCE", value_parser = FalseyValueParser::new())]
+    #[arg(long)]
     force: bool,
     #[command(flatten)]
     client: ClientFlags,

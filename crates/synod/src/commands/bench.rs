@@ -4,7 +4,7 @@ mod workload;
 
 use std::{num::NonZeroU64, path::Path, rc::Rc, time::Duration};
 
-use clap::{Args, ValueEnum, builder::FalseyValueParser, value_parser};
+use clap::{Args, ValueEnum, value_parser};
 use lockmgr::{LockMode, LockSpec, Name, OwnerOptions, Session};
 use protocol::Rng;
 use serde_json::{Value, json};
@@ -89,7 +89,7 @@ pub(crate) struct BenchFlags {
     #[arg(value_enum, default_value_t = WorkloadKind::Put, value_name = "WORKLOAD")]
     workload: WorkloadKind,
     /// Start this kind of store [default: kv, or shard if the workload or a flag needs it].
-    #[arg(long, env = "SYNOD_STORE", value_name = "KIND")]
+    #[arg(long, value_name = "KIND")]
     store: Option<StoreKind>,
     /// Measure the running store at these nodes instead. Writes keys with the prefix
     /// `synod-bench/`, even for the workload `get`, and deletes them after the run.
@@ -99,7 +99,6 @@ pub(crate) struct BenchFlags {
     #[arg(conflicts_with_all = ["round_trip", "bandwidth"])]
     addr: Option<Endpoints>,
     /// Start a sharded store with this many groups of three replicas [default: 3].
-    // No environment variable: `SYNOD_GROUPS` lists a node's group ids, and this is a count.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
     groups: Option<u32>,
     /// Split the keys of a sharded store into this many shards [default: 256].
@@ -107,72 +106,71 @@ pub(crate) struct BenchFlags {
     #[arg(value_parser = value_parser!(u16).range(1..=i64::from(shardmaster::MAX_SHARDS)))]
     shards: Option<u16>,
     /// Host all groups on the same three nodes.
-    #[arg(long, env = "SYNOD_COLOCATED", value_parser = FalseyValueParser::new())]
+    #[arg(long)]
     colocated: bool,
     /// Make this percentage of transactions span several groups. By default keys are picked
     /// independently.
-    #[arg(long, env = "SYNOD_CROSS", value_name = "PERCENT")]
+    #[arg(long, value_name = "PERCENT")]
     #[arg(value_parser = value_parser!(u64).range(..=100))]
     cross: Option<u64>,
     /// Make such a transaction span this many groups [default: 2].
-    #[arg(long, env = "SYNOD_SPAN", value_name = "N", requires = "cross")]
+    #[arg(long, value_name = "N", requires = "cross")]
     #[arg(value_parser = value_parser!(u8).range(1..))]
     span: Option<u8>,
     /// Write this many keys in each transaction [default: 2].
-    #[arg(long, env = "SYNOD_WRITES", value_name = "N")]
+    #[arg(long, value_name = "N")]
     #[arg(value_parser = value_parser!(u8).range(1..=64))]
     writes: Option<u8>,
     /// Select the keys of transactions from a Zipf distribution with this exponent [default: 0, which
     /// is uniform; 0.99 for the workload `contended`].
-    #[arg(long, env = "SYNOD_ZIPF", value_name = "EXPONENT")]
+    #[arg(long, value_name = "EXPONENT")]
     zipf: Option<f64>,
     /// Use this commit protocol [default: votes].
-    #[arg(long, env = "SYNOD_COMMIT")]
+    #[arg(long)]
     commit: Option<CommitProtocol>,
     /// Read in this way in the workload `contended` [default: for-update].
-    #[arg(long, env = "SYNOD_READ", value_name = "MODE")]
+    #[arg(long, value_name = "MODE")]
     read: Option<ReadMode>,
     /// Add this round-trip time, such as 2ms, to all peer and client connections.
-    #[arg(long, env = "SYNOD_ROUND_TRIP", default_value = "0ms")]
+    #[arg(long, default_value = "0ms")]
     #[arg(value_name = "DURATION", value_parser = parse_duration)]
     round_trip: Duration,
     /// Allow each node to send this much per second, such as 256KiB, over all its connections.
-    #[arg(long, env = "SYNOD_BANDWIDTH", value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     bandwidth: Option<u64>,
     /// Run primary and backup without a log.
-    #[arg(long, env = "SYNOD_IN_MEMORY", value_parser = FalseyValueParser::new())]
+    #[arg(long)]
     in_memory: bool,
     /// Start the replicas with --leader-lease.
-    // No environment variable: the setting of a running store's nodes would conflict with `--addr`.
     #[arg(long)]
     leader_lease: bool,
     /// Run this many clients, each with one request in flight.
-    #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 64)]
+    #[arg(long, short, default_value_t = 64)]
     #[arg(value_parser = value_parser!(u16).range(1..))]
     clients: u16,
     /// Run this many clients for each group, instead of --clients.
-    #[arg(long, env = "SYNOD_CLIENTS_PER_GROUP", value_name = "N", requires = "groups")]
+    #[arg(long, value_name = "N", requires = "groups")]
     #[arg(value_parser = value_parser!(u16).range(1..))]
     clients_per_group: Option<u16>,
     /// Use this many connections [default: one per 64 clients].
-    #[arg(long, env = "SYNOD_CONNECTIONS")]
+    #[arg(long)]
     connections: Option<u16>,
     /// Write values of this size.
-    #[arg(long, env = "SYNOD_SIZE", default_value = "256B", value_parser = parse_size)]
+    #[arg(long, default_value = "256B", value_parser = parse_size)]
     size: u64,
     /// Use this many keys or locks.
-    #[arg(long, env = "SYNOD_KEYS", default_value_t = 10_000)]
+    #[arg(long, default_value_t = 10_000)]
     #[arg(value_parser = value_parser!(u64).range(1..))]
     keys: u64,
     /// Measure for this long.
-    #[arg(long, env = "SYNOD_DURATION", default_value = "5s", value_parser = parse_duration)]
+    #[arg(long, default_value = "5s", value_parser = parse_duration)]
     duration: Duration,
     /// Run for this long before measuring.
-    #[arg(long, env = "SYNOD_WARMUP", default_value = "1s", value_parser = parse_duration)]
+    #[arg(long, default_value = "1s", value_parser = parse_duration)]
     #[arg(value_name = "DURATION")]
     warmup: Duration,
     /// Use this seed for all random choices.
-    #[arg(long, env = "SYNOD_SEED", default_value_t = 1)]
+    #[arg(long, default_value_t = 1)]
     seed: u64,
 }
 

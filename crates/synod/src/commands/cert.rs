@@ -74,7 +74,7 @@ pub(crate) struct IssueFlags {
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
     /// Set the time after which the certificate expires.
-    #[arg(long, env = "SYNOD_VALID_FOR", default_value = "365d")]
+    #[arg(long, default_value = "365d")]
     #[arg(value_name = "DURATION", value_parser = parse_duration)]
     valid_for: Duration,
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ::cluster::{overview::Overview, planner::FORM_AFTER, registry::FIRST_SET};
-use clap::{Args, builder::FalseyValueParser};
+use clap::Args;
 use histcheck::MarkKind;
 use protocol::Rng;
 use shardkv::{Gid, ShardId};
@@ -44,16 +44,16 @@ const MOVE_SALT: u64 = 0x407E;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ChaosFlags {
     /// Run the test on this kind of store.
-    #[arg(long, env = "SYNOD_STORE", value_name = "KIND", default_value = "shard")]
+    #[arg(long, value_name = "KIND", default_value = "shard")]
     store: StoreKind,
     /// Inject faults for this long.
-    #[arg(long, env = "SYNOD_DURATION", default_value = "60s", value_parser = parse_duration)]
+    #[arg(long, default_value = "60s", value_parser = parse_duration)]
     duration: Duration,
     /// Start the replicas with --leader-lease.
-    #[arg(long, env = "SYNOD_LEADER_LEASE", value_parser = FalseyValueParser::new())]
+    #[arg(long)]
     leader_lease: bool,
     /// Delete a replica's disk every 5 s and replace the replica, instead of restarting nodes.
-    #[arg(long, env = "SYNOD_REPLACE", value_parser = FalseyValueParser::new())]
+    #[arg(long)]
     replace: bool,
     #[command(flatten)]
     testbed: TestbedFlags,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use ::cluster::registry::{FIRST_SET, GroupId};
-use clap::{Args, Parser, builder::FalseyValueParser};
+use clap::{Args, Parser};
 use gateway::{Gateway, users::Users};
 use histcheck::MarkKind;
 use protocol::Gid;
@@ -38,13 +38,13 @@ const DOWN_AFTER: Duration = Duration::from_secs(5);
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DemoFlags {
     /// Run the demo on this kind of store.
-    #[arg(long, env = "SYNOD_STORE", value_name = "KIND", default_value = "shard")]
+    #[arg(long, value_name = "KIND", default_value = "shard")]
     store: StoreKind,
     /// Exit after the verdict instead of opening a shell.
-    #[arg(long, env = "SYNOD_NO_SHELL", value_parser = FalseyValueParser::new())]
+    #[arg(long)]
     no_shell: bool,
     /// Wait this long between two events.
-    #[arg(long, env = "SYNOD_PAUSE", default_value = "1500ms")]
+    #[arg(long, default_value = "1500ms")]
     #[arg(value_name = "DURATION", value_parser = parse_duration)]
     pause: Duration,
     #[command(flatten)]

@@ -3,7 +3,7 @@
 use std::{io::Read, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
-use clap::{Args, Subcommand, builder::FalseyValueParser};
+use clap::{Args, Subcommand};
 use kvpaxos::{Entry, Expect, Projection, Version};
 use serde_json::json;
 
@@ -120,14 +120,14 @@ pub(crate) struct KeyValue {
 #[group(required = true, multiple = false)]
 pub(crate) struct CasCondition {
     /// Write only if the key has this value.
-    #[arg(long, env = "SYNOD_IF_VALUE", value_name = "OLD", allow_hyphen_values = true)]
+    #[arg(long, value_name = "OLD", allow_hyphen_values = true)]
     #[arg(value_parser = raw_bytes())]
     if_value: Option<Bytes>,
     /// Write only if the key has this version.
-    #[arg(long, value_name = "VERSION", env = "SYNOD_IF_VERSION")]
+    #[arg(long, value_name = "VERSION")]
     if_version: Option<u64>,
     /// Write only if the key does not exist.
-    #[arg(long, env = "SYNOD_IF_ABSENT", value_parser = FalseyValueParser::new())]
+    #[arg(long)]
     if_absent: bool,
 }
 

@@ -53,7 +53,7 @@ pub(crate) struct LoadFlags {
     /// Read this file; `-` is standard input.
     file: PathBuf,
     /// Set the input format.
-    #[arg(long, env = "SYNOD_FORMAT", default_value = "tsv")]
+    #[arg(long, default_value = "tsv")]
     format: InputFormat,
     #[command(flatten)]
     writers: WriterFlags,
@@ -63,7 +63,7 @@ pub(crate) struct LoadFlags {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct WriterFlags {
     /// Use this many concurrent clients.
-    #[arg(long, short, env = "SYNOD_CLIENTS", default_value_t = 8)]
+    #[arg(long, short, default_value_t = 8)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
     clients: u16,
     #[command(flatten)]

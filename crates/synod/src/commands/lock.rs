@@ -50,18 +50,18 @@ pub(crate) struct WithFlags {
     /// Acquire the lock with this name.
     name: String,
     /// Set the lock mode: X (exclusive) or S (shared).
-    #[arg(long, env = "SYNOD_MODE", default_value = "X")]
+    #[arg(long, default_value = "X")]
     mode: LockMode,
     /// Set the lease: how long the service keeps the lock without a renewal.
-    #[arg(long, env = "SYNOD_LEASE", default_value = "30s", value_parser = parse_duration)]
+    #[arg(long, default_value = "30s", value_parser = parse_duration)]
     #[arg(value_name = "DURATION")]
     lease: Duration,
     /// Keep the lock blocked for this long if its lease expires.
-    #[arg(long, env = "SYNOD_LOCK_DELAY", default_value = "0s", value_parser = parse_duration)]
+    #[arg(long, default_value = "0s", value_parser = parse_duration)]
     #[arg(value_name = "DURATION")]
     lock_delay: Duration,
     /// Wait this long for the lock, on top of --timeout; 0s fails immediately if it is held.
-    #[arg(long, env = "SYNOD_WAIT", default_value = "10s", value_parser = parse_duration)]
+    #[arg(long, default_value = "10s", value_parser = parse_duration)]
     #[arg(value_name = "DURATION")]
     wait: Duration,
     #[command(flatten)]

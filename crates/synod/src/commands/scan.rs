@@ -1,7 +1,7 @@
 //! `synod scan`: lists a range of keys in byte order, page by page.
 
 use bytes::Bytes;
-use clap::{Args, builder::FalseyValueParser};
+use clap::Args;
 use kvpaxos::{KeyRange, Projection, Scan};
 use serde_json::json;
 
@@ -17,26 +17,26 @@ use crate::{
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ScanFlags {
     /// List only keys with this prefix.
-    #[arg(long, env = "SYNOD_PREFIX", default_value = "", hide_default_value = true)]
+    #[arg(long, default_value = "", hide_default_value = true)]
     #[arg(value_parser = raw_bytes())]
     prefix: Bytes,
     /// List only keys from this one on.
-    #[arg(long, env = "SYNOD_START", value_name = "KEY", value_parser = raw_bytes())]
+    #[arg(long, value_name = "KEY", value_parser = raw_bytes())]
     start: Option<Bytes>,
     /// List only keys after this one, such as the last one of an earlier scan.
-    #[arg(long, env = "SYNOD_AFTER", value_name = "KEY", value_parser = raw_bytes())]
+    #[arg(long, value_name = "KEY", value_parser = raw_bytes())]
     after: Option<Bytes>,
     /// List only keys before this one.
-    #[arg(long, env = "SYNOD_END", value_name = "KEY", value_parser = raw_bytes())]
+    #[arg(long, value_name = "KEY", value_parser = raw_bytes())]
     end: Option<Bytes>,
     /// List at most this many keys.
-    #[arg(long, env = "SYNOD_LIMIT")]
+    #[arg(long)]
     limit: Option<usize>,
     /// Print keys without their values.
-    #[arg(long, env = "SYNOD_KEYS_ONLY", value_parser = FalseyValueParser::new())]
+    #[arg(long)]
     keys_only: bool,
     /// Print only the number of keys.
-    #[arg(long, env = "SYNOD_COUNT_ONLY", value_parser = FalseyValueParser::new())]
+    #[arg(long)]
     count_only: bool,
 }
 

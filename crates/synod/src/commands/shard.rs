@@ -8,10 +8,7 @@ use std::{
     time::Duration,
 };
 
-use clap::{
-    Args, Subcommand, ValueEnum,
-    builder::{BoolishValueParser, FalseyValueParser},
-};
+use clap::{Args, Subcommand, ValueEnum, builder::BoolishValueParser};
 use cluster::{inspect::group_overview, overview::format_ranges, registry::FIRST_SET};
 use futures_util::future::join_all;
 use net::CallError;
@@ -56,10 +53,10 @@ pub(crate) enum ShardCommand {
     #[command(after_help = JOIN_HELP)]
     Join {
         /// Add the group with this id. Repeat --group and --peers to add several groups at once.
-        #[arg(long, env = "SYNOD_GROUP", required = true)]
+        #[arg(long, required = true)]
         group: Vec<u32>,
         /// Set the group's replicas: 11=127.0.0.1:7011,12=...
-        #[arg(long, env = "SYNOD_PEERS", required = true)]
+        #[arg(long, required = true)]
         peers: Vec<Addresses>,
         /// Wait until the group has installed all its shards.
         #[arg(long)]
@@ -69,13 +66,13 @@ pub(crate) enum ShardCommand {
     #[command(after_help = LEAVE_HELP)]
     Leave {
         /// Remove the group with this id. Repeat the flag to remove several groups at once.
-        #[arg(long, env = "SYNOD_GROUP", required = true)]
+        #[arg(long, required = true)]
         group: Vec<u32>,
         /// Allow removing the last group. No key is served until another group joins.
-        #[arg(long, env = "SYNOD_ALLOW_EMPTY", value_parser = FalseyValueParser::new())]
+        #[arg(long)]
         allow_empty: bool,
         /// Wait until the group's shards have migrated, so that its nodes can be shut down.
-        #[arg(long, env = "SYNOD_DRAIN", value_parser = FalseyValueParser::new())]
+        #[arg(long)]
         drain: bool,
         /// Remove a group of which no directory is left. ALL ITS KEYS ARE LOST. Implies --drain.
         #[arg(long, conflicts_with = "allow_empty")]
@@ -85,13 +82,13 @@ pub(crate) enum ShardCommand {
     #[command(after_help = MOVE_HELP)]
     Move {
         /// Move the shard with this number.
-        #[arg(long, env = "SYNOD_SHARD", conflicts_with = "key", required_unless_present = "key")]
+        #[arg(long, conflicts_with = "key", required_unless_present = "key")]
         shard: Option<u16>,
         /// Move the shard that contains this key.
-        #[arg(long, env = "SYNOD_KEY")]
+        #[arg(long)]
         key: Option<String>,
         /// Move the shard to this group.
-        #[arg(long, env = "SYNOD_GROUP")]
+        #[arg(long)]
         group: u32,
         /// Wait until the group has installed the shard.
         #[arg(long)]
@@ -101,20 +98,17 @@ pub(crate) enum ShardCommand {
     #[command(after_help = CONFIG_HELP)]
     Config {
         /// Show the configuration with this number instead of the latest.
-        #[arg(long, env = "SYNOD_NUMBER")]
+        #[arg(long)]
         number: Option<u64>,
     },
     /// Move shards from heavily loaded groups to lightly loaded ones.
     #[command(after_help = REBALANCE_HELP)]
     Rebalance {
         /// Print the moves without making them.
-        #[arg(
-            long, env = "SYNOD_DRY_RUN", value_parser = FalseyValueParser::new(),
-            conflicts_with = "automatic"
-        )]
+        #[arg(long, conflicts_with = "automatic")]
         dry_run: bool,
         /// Turn automatic rebalancing on or off.
-        #[arg(long, env = "SYNOD_AUTOMATIC", value_name = "on|off")]
+        #[arg(long, value_name = "on|off")]
         #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
         automatic: Option<bool>,
     },
@@ -124,12 +118,12 @@ pub(crate) enum ShardCommand {
     Init {
         /// Split the keys into this many shards. More shards allow finer balancing.
         #[arg(
-            long, env = "SYNOD_SHARDS", default_value_t = shardmaster::DEFAULT_SHARDS,
+            long, default_value_t = shardmaster::DEFAULT_SHARDS,
             value_parser = clap::value_parser!(u16).range(1..=i64::from(shardmaster::MAX_SHARDS))
         )]
         shards: u16,
         /// Select how keys are mapped to shards.
-        #[arg(long, env = "SYNOD_SCHEME", default_value = "hash-tag")]
+        #[arg(long, default_value = "hash-tag")]
         scheme: Scheme,
     },
 }

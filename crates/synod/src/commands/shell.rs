@@ -16,7 +16,7 @@ use std::{
 };
 
 use anyhow::Context;
-use clap::{Parser, builder::FalseyValueParser};
+use clap::Parser;
 use commands::{Action, Builtin, Commands};
 use rustyline::error::ReadlineError;
 use tokio::{
@@ -28,7 +28,7 @@ use crate::{
     commands::{kv, txn},
     endpoints::Endpoints,
     error::{CliError, Exit},
-    flags::{ClientFlags, Format, value_name},
+    flags::{ClientFlags, Format},
     line_editor::{LineEditor, add_line, split_commands},
     store::{Client, Need, StoreAddr},
     supervisor,
@@ -45,7 +45,7 @@ pub(crate) struct ShellFlags {
     #[arg(long, env = "SYNOD_HISTORY_FILE", value_name = "FILE")]
     history_file: Option<PathBuf>,
     /// Continue a script after a failed command. The first failure sets the exit code.
-    #[arg(long, env = "SYNOD_KEEP_GOING", value_parser = FalseyValueParser::new())]
+    #[arg(long)]
     keep_going: bool,
     #[command(flatten)]
     client: ClientFlags,
@@ -207,13 +207,12 @@ impl Shell {
     async fn execute_all(&mut self, text: &str) -> Result<ControlFlow<()>, CliError> {
         for words in split_commands(text).ok_or_else(|| CliError::usage("a quote is not closed"))? {
             let start = Instant::now();
-            match self.commands.parse(&words)? {
+            match self.commands.parse(&words, self.format)? {
                 Action::Builtin(Builtin::Quit) => return Ok(Break(())),
                 Action::Builtin(Builtin::Timing) => self.is_timing = !self.is_timing,
                 Action::Builtin(Builtin::Output { format }) => self.format = format,
                 Action::KeyValue(command, format) => {
                     let (store_addr, timeout) = (self.store_addr.clone(), self.timeout);
-                    let format = format.unwrap_or(self.format);
                     kv::execute(command, self.client()?, &store_addr, timeout, format).await?;
                 }
                 Action::Txn(steps) => {
@@ -244,7 +243,6 @@ impl Shell {
             .args(arguments)
             .env("SYNOD_ADDR", &self.addr)
             .env("SYNOD_TIMEOUT", humantime::format_duration(self.timeout).to_string())
-            .env("SYNOD_OUTPUT", value_name(&self.format))
             // The child must not read the rest of a script.
             .stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() })
             .spawn()

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use clap::{Args, builder::FalseyValueParser};
+use clap::Args;
 use futures_util::future::join_all;
 use health::{GroupStatus, Health, HealthLevel, ShardCounts};
 use net::CallError;
@@ -58,7 +58,7 @@ pub(crate) struct StatusFlags {
     #[arg(value_name = "DURATION")]
     wait: Duration,
     /// Add columns about each node's log and disk.
-    #[arg(long, env = "SYNOD_VERBOSE", value_parser = FalseyValueParser::new())]
+    #[arg(long)]
     verbose: bool,
     #[command(flatten)]
     client: ClientFlags,

@@ -40,7 +40,7 @@ pub(crate) enum TxnCommand {
         #[arg(value_name = "STEP")]
         steps: Vec<String>,
         /// Read the steps from this file, one per line; `-` is standard input.
-        #[arg(long, env = "SYNOD_FILE", conflicts_with = "steps")]
+        #[arg(long, conflicts_with = "steps")]
         file: Option<PathBuf>,
     },
     /// Show whether a transaction committed.

@@ -21,7 +21,7 @@ pub(crate) enum UserCommand {
         /// Set the user's name.
         name: String,
         /// Add the user to this file, which is created if it is missing.
-        #[arg(long, env = "SYNOD_USERS", value_name = "FILE")]
+        #[arg(long, value_name = "FILE")]
         users: PathBuf,
         /// Set the user's role.
         #[arg(long)]

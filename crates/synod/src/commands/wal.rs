@@ -65,7 +65,7 @@ pub(crate) enum WalCommand {
         #[arg(env = "SYNOD_DATA")]
         dir: PathBuf,
         /// Print only the records of this stream.
-        #[arg(long, env = "SYNOD_STREAM")]
+        #[arg(long)]
         stream: Option<u32>,
     },
     /// Check the files of a data directory. Exits with 1 on corruption, but not for a torn tail.

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use clap::{Args, builder::FalseyValueParser};
+use clap::Args;
 use kvpaxos::{
     Change, Entry, KeyRange, Scan, Version, Write,
     watch::{Position, Watch, WatchEnded, WatchError},
@@ -48,13 +48,13 @@ pub(crate) struct WatchFlags {
     #[arg(default_value = "", hide_default_value = true, value_parser = raw_bytes())]
     prefix: Bytes,
     /// Save the position in this file, and resume from it if it exists.
-    #[arg(long, env = "SYNOD_POSITION", value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     position: Option<PathBuf>,
     /// Print the existing keys first, as puts, unless the watch resumes.
-    #[arg(long, env = "SYNOD_INITIAL", value_parser = FalseyValueParser::new())]
+    #[arg(long)]
     initial: bool,
     /// Exit after this many changes, not counting the existing keys.
-    #[arg(long, env = "SYNOD_COUNT", value_name = "N")]
+    #[arg(long, value_name = "N")]
     count: Option<u64>,
     #[command(flatten)]
     client: ClientFlags,

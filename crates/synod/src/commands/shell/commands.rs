@@ -10,7 +10,7 @@ use crate::{
     cli,
     commands::kv::KvCommand,
     error::{CliError, Exit},
-    flags::Format,
+    flags::{Format, value_name},
     help,
     store::StoreAddr,
 };
@@ -36,8 +36,8 @@ pub(super) enum Builtin {
 /// What the shell does for one command.
 pub(super) enum Action {
     Builtin(Builtin),
-    /// Reads or writes keys with the shell's client, in the format of `-o` if that is given.
-    KeyValue(KvCommand, Option<Format>),
+    /// Reads or writes keys with the shell's client.
+    KeyValue(KvCommand, Format),
     /// Runs these steps as a transaction, with the shell's client.
     Txn(String),
     /// Runs `synod` with these arguments.
@@ -87,8 +87,8 @@ impl Commands {
         names
     }
 
-    /// Parses one command.
-    pub(super) fn parse(&mut self, words: &[String]) -> Result<Action, CliError> {
+    /// Parses one command. `format` applies unless it has `-o`.
+    pub(super) fn parse(&mut self, words: &[String], format: Format) -> Result<Action, CliError> {
         // Messages and examples name the commands with the program, and are pasted like that.
         let words = words.strip_prefix(&["synod".to_owned()]).unwrap_or(words);
         if let [command, steps @ ..] = words
@@ -102,7 +102,11 @@ impl Commands {
             let hint = format!("run `synod {name}` in another terminal");
             return Err(CliError::usage(format!("the shell runs only client commands: {hint}")));
         }
-        match self.0.try_get_matches_from_mut(words).and_then(|matches| action(&matches, words)) {
+        match self
+            .0
+            .try_get_matches_from_mut(words)
+            .and_then(|matches| action(&matches, words, format))
+        {
             Ok(action) => Ok(action),
             Err(help) if !help.use_stderr() => Ok(Action::Help(help.to_string())),
             Err(error) => Err(CliError::new(Exit::Usage, self.explain(&error, words))),
@@ -133,15 +137,16 @@ impl Commands {
     }
 }
 
-fn action(matches: &ArgMatches, words: &[String]) -> Result<Action, clap::Error> {
+fn action(matches: &ArgMatches, words: &[String], format: Format) -> Result<Action, clap::Error> {
     let (name, flags) = matches.subcommand().expect("clap requires a command");
     let is_given = |flag| flags.value_source(flag) == Some(ValueSource::CommandLine);
     if Builtin::has_subcommand(name) {
         return Builtin::from_arg_matches(matches).map(Action::Builtin);
     }
     if !KvCommand::has_subcommand(name) || ["addr", "timeout", "config"].into_iter().any(is_given) {
-        return Ok(Action::Program(words.to_vec()));
+        let output = (!is_given("output")).then(|| format!("--output={}", value_name(&format)));
+        return Ok(Action::Program([output.as_slice(), words].concat()));
     }
-    let format = flags.get_one("output").copied().filter(|_| is_given("output"));
+    let format = flags.get_one("output").copied().unwrap_or(format);
     Ok(Action::KeyValue(KvCommand::from_arg_matches(matches)?, format))
 }
