@@ -68,6 +68,7 @@
 //! driver ─▶ Peers ─▶ Network ─▶ Server ─▶ RpcService ─▶ Inbox ─▶ driver ─▶ DurableCore ─▶ Log
 //! ```
 
+mod addresses;
 mod admission;
 mod cluster;
 pub mod codec;
@@ -90,6 +91,7 @@ mod shutdown;
 #[cfg(feature = "tls")]
 pub mod tls;
 
+pub use addresses::{HostPort, NodeAddrs};
 pub use admission::set_open_file_limit;
 pub use cluster::{IdentityError, Parent, check_addresses, learn_cluster};
 pub use counters::Counters;

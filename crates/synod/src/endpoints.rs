@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, io, str::FromStr, time::Duration};
 use cluster::DEFAULT_ADDR;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use net::{
-    Addr, Identity,
+    Addr, HostPort, Identity, NodeAddrs,
     handshake::{HandshakeError, INFO_SERVICE, NodeInfo, fetch_info},
 };
 use paxosrsm::client_service::RequestValidator;
@@ -13,7 +13,6 @@ use protocol::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    addresses::{Addresses, HostPort},
     error::{CliError, Exit},
     security,
 };
@@ -27,7 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 pub enum Endpoints {
     /// The nodes to use: `1=db1:7001,2=db2:7001`.
-    Nodes(Addresses),
+    Nodes(NodeAddrs),
     /// Addresses without ids: `db1:7001,db2:7001`. The first node to reply lists the group's nodes.
     Seeds(Vec<Addr>),
 }
@@ -91,7 +90,7 @@ pub(crate) struct Contact {
     pub(crate) node: NodeId,
     pub(crate) kind: NodeKind,
     /// The nodes of its group: the given ones if they have ids, otherwise those that it names.
-    pub(crate) nodes: Addresses,
+    pub(crate) nodes: NodeAddrs,
     /// All addresses that were given.
     pub(crate) given: Vec<Addr>,
 }
@@ -121,7 +120,7 @@ impl Endpoints {
         info.addrs.insert(info.node, addr.clone());
         let nodes = match self {
             Self::Nodes(nodes) => nodes.clone(),
-            Self::Seeds(_) => Addresses(info.addrs.clone()),
+            Self::Seeds(_) => NodeAddrs(info.addrs.clone()),
         };
         let others = BTreeSet::from_iter(nodes.0.values().chain(&given).filter(|it| **it != addr));
         let replies = join_all(others.into_iter().map(|addr| ask(addr, CLUSTER_CHECK_TIMEOUT)));

@@ -10,11 +10,10 @@ use std::{
 use clap::Args;
 use cluster::DEFAULT_ADDR;
 use gateway::{Config, Gateway, Monitor, Store, users::Users};
-use net::Addr;
+use net::{Addr, HostPort};
 use wal::OpenError;
 
 use crate::{
-    addresses::HostPort,
     endpoints::Endpoints,
     error::{CliError, Exit},
     flags::Format,

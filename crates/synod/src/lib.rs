@@ -41,7 +41,6 @@ macro_rules! eprintln {
     };
 }
 
-mod addresses;
 mod backup_file;
 mod cli;
 mod color;
@@ -70,7 +69,6 @@ mod store;
 mod supervisor;
 
 pub use self::gateway::MonitorFlags;
-pub use addresses::Addresses;
 pub use cli::command;
 pub use cluster::overview::format_ranges;
 pub use commands::{serve::NodeFlags, status::health};
@@ -79,7 +77,7 @@ pub use endpoints::Endpoints;
 pub use error::{CliError, Exit};
 pub use flags::Format;
 pub use local_cluster::supervise;
-pub use store::{Client, Connections, Put};
+pub use store::{Client, Put};
 
 /// Compiles the README's Rust example as a doctest.
 #[cfg(doctest)]

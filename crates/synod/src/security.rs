@@ -103,3 +103,19 @@ pub(crate) fn check_listen(addr: &Addr) -> Result<(), CliError> {
     WARNING.call_once(|| eprintln!("warning: with --insecure, {danger}"));
     Ok(())
 }
+
+/// Fails if `own` is a loopback address while one of `others` is on another machine.
+///
+/// Many systems resolve their own host name to a loopback address.
+pub(crate) fn check_reachable(own: &Addr, others: &[&Addr], hint: &str) -> Result<(), CliError> {
+    let is_loopback = |addr: &Addr| {
+        Some(addr.as_str().to_socket_addrs().ok()?.next()?.ip().to_canonical().is_loopback())
+    };
+    if is_loopback(own) == Some(true)
+        && let Some(other) = others.iter().find(|other| is_loopback(other) == Some(false))
+    {
+        let message = format!("{own} is a loopback address here, which {other} cannot reach");
+        return Err(CliError::usage(format!("{message}: {hint}")));
+    }
+    Ok(())
+}

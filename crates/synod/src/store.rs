@@ -8,13 +8,13 @@ use kvpaxos::{
     BackupSummary, Entry, Expect, Expiry, KeyRange, Projection, Scan, Timestamp, Version,
     watch::{Position, Watch},
 };
-use net::Addr;
+use net::{Addr, NodeAddrs};
 use paxosrsm::Codec;
-use protocol::{ClusterId, NodeId};
+use protocol::NodeId;
+use testbed::Connections;
 use txn2pc::{MiniTransaction, Op, OpResult};
 
 use crate::{
-    addresses::Addresses,
     endpoints::{Contact, NodeKind},
     error::{CliError, Exit},
     flags::ClientFlags,
@@ -56,7 +56,7 @@ pub(crate) enum StoreAddr {
     /// A single Paxos group.
     Kv {
         /// The replicas.
-        peers: Addresses,
+        peers: NodeAddrs,
     },
     /// A primary/backup store.
     Pb {
@@ -66,17 +66,17 @@ pub(crate) enum StoreAddr {
     /// A sharded store.
     Shard {
         /// The shardmaster's replicas.
-        master: Addresses,
+        master: NodeAddrs,
     },
     /// A cluster of `synod start`: a sharded store and a lock service.
     Cluster {
         /// The nodes of the shardmaster and of the lock service.
-        first_set: Addresses,
+        first_set: NodeAddrs,
     },
     /// A lock service.
     Locks {
         /// The replicas.
-        peers: Addresses,
+        peers: NodeAddrs,
     },
 }
 
@@ -98,7 +98,7 @@ impl StoreAddr {
         let hint = match (kind, need) {
             (NodeKind::Node, _) => {
                 let network = security::network();
-                let first_set = Addresses(cluster::discover(&network, &given, timeout).await?);
+                let first_set = NodeAddrs(cluster::discover(&network, &given, timeout).await?);
                 return Ok(match need {
                     Need::Locks => Self::Locks { peers: first_set },
                     _ => Self::Cluster { first_set },
@@ -149,11 +149,11 @@ impl StoreAddr {
     }
 
     /// Returns the nodes that a client calls first.
-    pub(crate) fn nodes(&self) -> Addresses {
+    pub(crate) fn nodes(&self) -> NodeAddrs {
         match self.clone() {
             Self::Kv { peers } | Self::Locks { peers } | Self::Shard { master: peers } => peers,
             Self::Cluster { first_set } => first_set,
-            Self::Pb { view } => Addresses([(viewservice::SERVICE_NODE, view)].into()),
+            Self::Pb { view } => NodeAddrs([(viewservice::SERVICE_NODE, view)].into()),
         }
     }
 }
@@ -163,7 +163,7 @@ impl StoreAddr {
 /// The local state of `node` is asked first, because the groups also serve while the shardmaster
 /// has no majority.
 async fn check_has_group(
-    master: &Addresses,
+    master: &NodeAddrs,
     node: NodeId,
     timeout: Duration,
 ) -> Result<(), CliError> {
@@ -205,72 +205,38 @@ pub(crate) fn unsupported_by_pb(feature: &str) -> CliError {
     CliError::new(Exit::Usage, message)
 }
 
-/// Connections to a store. Any number of clients can share them.
-#[derive(Clone)]
-pub enum Connections {
-    /// Connections to a single Paxos group.
-    Kv(kvpaxos::Connections),
-    /// Connections to a primary/backup store.
-    Pb(pbservice::Connections),
-    /// Connections to a sharded store.
-    Shard(shardkv::Connections),
-}
-
-impl From<testbed::Connections> for Connections {
-    fn from(connections: testbed::Connections) -> Self {
-        match connections {
-            testbed::Connections::Kv(group) => Self::Kv(group),
-            testbed::Connections::Pb(store) => Self::Pb(store),
-            testbed::Connections::Shard(store) => Self::Shard(store),
-        }
+/// Deletes the keys that begin with `prefix`, not atomically, and returns the count.
+pub(crate) async fn delete_prefix(
+    store: &Connections,
+    prefix: Bytes,
+    timeout: Duration,
+) -> Result<u64, CliError> {
+    if let Connections::Pb(_) = store {
+        return Err(unsupported_by_pb("--prefix"));
     }
-}
-
-impl Connections {
-    /// Returns the id of the cluster, or 0 if no node has answered yet or the store is
-    /// primary/backup.
-    pub(crate) fn cluster(&self) -> ClusterId {
-        match self {
-            Self::Kv(connections) => connections.cluster().unwrap_or_default(),
-            Self::Shard(connections) => connections.master().cluster().unwrap_or_default(),
-            Self::Pb(_) => ClusterId::default(),
-        }
-    }
-
-    /// Deletes the keys that begin with `prefix`, not atomically, and returns the count.
-    pub(crate) async fn delete_prefix(
-        &self,
-        prefix: Bytes,
-        timeout: Duration,
-    ) -> Result<u64, CliError> {
-        if let Self::Pb(_) = self {
-            return Err(unsupported_by_pb("--prefix"));
-        }
-        let incomplete = |error| {
-            let hint = "some keys may have been deleted: repeat the command";
-            CliError::new(Exit::Unknown, format!("a request failed ({error}); {hint}"))
+    let incomplete = |error| {
+        let hint = "some keys may have been deleted: repeat the command";
+        CliError::new(Exit::Unknown, format!("a request failed ({error}); {hint}"))
+    };
+    let seeds = (u64::from(std::process::id())..).take(DELETE_CLIENTS);
+    let mut clients = Vec::from_iter(seeds.map(|seed| Client::new(store, seed, timeout)));
+    let mut range = KeyRange::prefix(prefix);
+    let mut deleted = 0;
+    loop {
+        let mut keys = Vec::new();
+        let mut collect = |page: Vec<(Bytes, Entry)>| {
+            keys.extend(page.into_iter().map(|(key, _)| key));
+            Ok(())
         };
-        let seeds = (u64::from(std::process::id())..).take(DELETE_CLIENTS);
-        let mut clients = Vec::from_iter(seeds.map(|seed| Client::new(self, seed, timeout)));
-        let mut range = KeyRange::prefix(prefix);
-        let mut deleted = 0;
-        loop {
-            let mut keys = Vec::new();
-            let mut collect = |page: Vec<(Bytes, Entry)>| {
-                keys.extend(page.into_iter().map(|(key, _)| key));
-                Ok(())
-            };
-            let (limit, projection) = (DELETE_BATCH_KEYS, Projection::Keys);
-            let scan = Scan { range: range.clone(), limit, projection };
-            let next = clients[0].scan(scan, &mut collect).await;
-            let next =
-                next.map_err(|error| if deleted == 0 { error } else { incomplete(error) })?;
-            let shares = keys.chunks(keys.len() / DELETE_CLIENTS + 1).zip(&mut clients);
-            let counts = try_join_all(shares.map(|(keys, client)| client.delete_each(keys))).await;
-            deleted += counts.map_err(incomplete)?.iter().sum::<u64>();
-            let Some(next) = next else { return Ok(deleted) };
-            range.start = next;
-        }
+        let (limit, projection) = (DELETE_BATCH_KEYS, Projection::Keys);
+        let scan = Scan { range: range.clone(), limit, projection };
+        let next = clients[0].scan(scan, &mut collect).await;
+        let next = next.map_err(|error| if deleted == 0 { error } else { incomplete(error) })?;
+        let shares = keys.chunks(keys.len() / DELETE_CLIENTS + 1).zip(&mut clients);
+        let counts = try_join_all(shares.map(|(keys, client)| client.delete_each(keys))).await;
+        deleted += counts.map_err(incomplete)?.iter().sum::<u64>();
+        let Some(next) = next else { return Ok(deleted) };
+        range.start = next;
     }
 }
 

@@ -2,24 +2,13 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, io,
+    io,
     net::{Ipv4Addr, TcpListener},
     sync::atomic::{AtomicU8, Ordering},
 };
 
-use net::Addr;
+use net::{Addr, NodeAddrs};
 use protocol::NodeId;
-
-/// Nodes and their addresses. Displayed as `--peers` takes them: `1=HOST:PORT,2=HOST:PORT`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeAddrs(pub BTreeMap<NodeId, Addr>);
-
-impl fmt::Display for NodeAddrs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nodes = self.0.iter().map(|(node, addr)| format!("{}={addr}", node.0));
-        f.write_str(&Vec::from_iter(nodes).join(","))
-    }
-}
 
 /// Finds a free loopback address for each node.
 ///

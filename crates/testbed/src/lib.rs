@@ -33,10 +33,11 @@ mod txn_keys;
 mod verdict;
 mod workload;
 
-pub use addresses::{NodeAddrs, free_addresses};
+pub use addresses::free_addresses;
 pub use bank::Bank;
 pub use error::{Error, ErrorKind, check_failed};
 pub use measure::{Latencies, measure};
+pub use net::NodeAddrs;
 pub use processes::{Processes, REPLICAS, Topology, exit_with_parent};
 pub use proxy::Partition;
 pub use recorder::{Recorder, RecordingClient};

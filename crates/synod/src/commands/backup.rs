@@ -8,6 +8,7 @@ use std::{
 use bytesize::ByteSize;
 use clap::Args;
 use serde_json::json;
+use testbed::Connections;
 
 use crate::{
     backup_file::{Header, Totals, Writer},
@@ -60,7 +61,12 @@ async fn take(flags: &BackupFlags, file: &OutputFile) -> Result<(Header, Totals)
     let connections = StoreAddr::find(&flags.client, Need::Keys).await?.connect(seed)?;
     let mut client = Client::new(&connections, seed, flags.client.timeout);
     let mut backup = client.backup().await?;
-    let (cluster, summary) = (connections.cluster(), backup.summary());
+    let cluster = match &connections {
+        Connections::Kv(group) => group.cluster(),
+        Connections::Shard(store) => store.master().cluster(),
+        Connections::Pb(_) => None,
+    };
+    let (cluster, summary) = (cluster.unwrap_or_default(), backup.summary());
     let header = Header { cluster, time: SystemTime::now().into(), summary };
     let failed = |error| file.error(&error);
     let mut draft = file.begin()?;

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum, value_parser};
 use lockmgr::{LockMode, LockSpec, Name, OwnerOptions, Session};
 use protocol::Rng;
 use serde_json::{Value, json};
-use testbed::{NodeAddrs, Processes, REPLICAS, Topology, TxnMix, check_failed, cluster, measure};
+use testbed::{Connections, Processes, REPLICAS, Topology, TxnMix, check_failed, cluster, measure};
 use tokio::task::JoinSet;
 
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
     flags::{ClientFlags, Format, StoreKind, parse_duration, parse_size, value_name},
     local_cluster::{pass_or_fail, supervise},
     output, security,
-    store::{Client, Connections, Need, StoreAddr, unsupported_by_pb},
+    store::{self, Client, Need, StoreAddr, unsupported_by_pb},
 };
 use workload::{Workload, key, prefix};
 
@@ -326,8 +326,7 @@ async fn run_workload(
     if flags.addr.is_none() {
         cluster::start(&mut nodes, flags.groups.unwrap_or(DEFAULT_GROUPS), flags.shards).await?;
     }
-    let endpoints =
-        running.clone().map_or_else(|| nodes.endpoints(), |store| NodeAddrs(store.nodes().0));
+    let endpoints = running.clone().map_or_else(|| nodes.endpoints(), |store| store.nodes());
     let connection_count =
         flags.connections.map_or(flags.clients().div_ceil(CLIENTS_PER_CONNECTION), u32::from);
     let seeds = (0..connection_count.max(1)).map(|number| flags.seed ^ u64::from(number));
@@ -354,7 +353,7 @@ async fn run_workload(
     }
     let connect = |seed| match &running {
         Some(store) => store.connect(seed),
-        None => Ok(testbed::Connections::new(&nodes.topology, endpoints.clone(), seed).into()),
+        None => Ok(Connections::new(&nodes.topology, endpoints.clone(), seed)),
     };
     let connections = seeds.map(connect).collect::<Result<Vec<_>, _>>()?;
     let map = match &connections[0] {
@@ -415,7 +414,7 @@ async fn measure_with_load(
 
 /// Deletes the keys of a workload from the user's store.
 async fn delete_keys(connections: &Connections, kind: WorkloadKind) {
-    if connections.delete_prefix(prefix(kind).into(), REQUEST_TIMEOUT).await.is_err() {
+    if store::delete_prefix(connections, prefix(kind).into(), REQUEST_TIMEOUT).await.is_err() {
         eprintln!("cannot delete the benchmark's keys: run synod delete --prefix {KEY_PREFIX}");
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     flags::{ClientFlags, Format},
     output,
     output_file::OutputFile,
-    store::{Client, Need, StoreAddr},
+    store::{self, Client, Need, StoreAddr},
 };
 
 /// The commands that read and write keys.
@@ -186,7 +186,8 @@ pub(crate) async fn execute(
         }
         KvCommand::Delete { key, base64, .. } => {
             let connections = store_addr.connect(std::process::id().into())?;
-            let count = connections.delete_prefix(decode_key(&key, base64)?, timeout).await?;
+            let count =
+                store::delete_prefix(&connections, decode_key(&key, base64)?, timeout).await?;
             let table = format!("ok, keys deleted: {count}");
             output::print_result(format, &json!({"count": count}), &count.to_string(), &table)
         }

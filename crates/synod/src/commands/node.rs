@@ -14,13 +14,12 @@ use cluster::{
     registry::{FIRST_SET, GroupId, Phase},
 };
 use futures_util::future::join_all;
-use net::Addr;
+use net::{Addr, HostPort};
 use protocol::{Gid, NodeId};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    addresses::HostPort,
     commands::status::PROBE_TIMEOUT,
     endpoints::NodeKind,
     error::{CliError, Exit},

@@ -9,7 +9,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand, builder::FalseyValueParser};
-use net::{Addr, IdentityError, RunningNode};
+use net::{Addr, HostPort, IdentityError, NodeAddrs, RunningNode};
 use paxosrsm::{Config, NetworkConfig, storage::NodeStorage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
 use protocol::{Gid, NodeId};
@@ -17,7 +17,6 @@ use tokio::time::{Instant, sleep};
 use viewservice::{MAX_SERVERS, Outage, RequestError, SERVICE_NODE};
 
 use crate::{
-    addresses::{Addresses, HostPort, check_reachable},
     data_dir::DataDir,
     error::{CliError, Exit},
     flags::{Format, parse_size},
@@ -82,7 +81,7 @@ pub(crate) struct ReplicaFlags {
     /// Set the replicas of the group, including this one: 1=127.0.0.1:7001,2=... After the first
     /// start, only their addresses can change.
     #[arg(long, env = "SYNOD_PEERS")]
-    peers: Addresses,
+    peers: NodeAddrs,
     /// Listen on this address instead of the node's own one in --peers, for example 0.0.0.0:7001.
     #[arg(long, env = "SYNOD_LISTEN", value_name = "ADDR")]
     listen: Option<HostPort>,
@@ -113,7 +112,7 @@ pub(crate) struct ShardFlags {
     groups: Vec<u32>,
     /// Connect to these shardmaster replicas: 1=127.0.0.1:7001,2=...
     #[arg(long, env = "SYNOD_MASTER")]
-    master: Addresses,
+    master: NodeAddrs,
 }
 
 /// The flags of `synod serve viewservice`.
@@ -326,7 +325,7 @@ impl ReplicaFlags {
             return Err(CliError::usage(format!("--peers lacks node {id}: add {id}=HOST:PORT")));
         };
         if self.listen.is_none() {
-            check_reachable(
+            security::check_reachable(
                 own,
                 &Vec::from_iter(self.peers.0.values()),
                 "add --listen 0.0.0.0:PORT",
@@ -392,7 +391,7 @@ async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
     let id = NodeId(replica.id);
     let paxos_config = replica.paxos_config(Service::Shardkv)?;
     if replica.listen.is_none() {
-        check_reachable(
+        security::check_reachable(
             &replica.peers.0[&id],
             &Vec::from_iter(master.0.values()),
             "add --listen 0.0.0.0:PORT",
@@ -438,7 +437,11 @@ async fn run_pb(flags: &PbFlags, format: Format) -> Result<(), CliError> {
         return Err(CliError::usage(format!("peers cannot reach {advertised}: set --advertise")));
     }
     if flags.advertise.is_none() {
-        check_reachable(&flags.listen.0, &[&flags.view.0], "set --listen and --advertise")?;
+        security::check_reachable(
+            &flags.listen.0,
+            &[&flags.view.0],
+            "set --listen and --advertise",
+        )?;
     }
     let (durable, storage) = if flags.durable {
         let role = Role::single(id, Service::Pbservice);

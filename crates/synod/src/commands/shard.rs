@@ -11,7 +11,7 @@ use std::{
 use clap::{Args, Subcommand, ValueEnum, builder::BoolishValueParser};
 use cluster::{inspect::group_overview, overview::format_ranges, registry::FIRST_SET};
 use futures_util::future::join_all;
-use net::CallError;
+use net::{CallError, NodeAddrs};
 use protocol::NodeId;
 use serde_json::json;
 use shardkv::{ConfigNum, Gid, ShardId};
@@ -19,7 +19,6 @@ use shardmaster::{Change, Client, JoiningGroup, Refusal};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    addresses::Addresses,
     commands::status::{self, PROBE_TIMEOUT, RETRY_INTERVAL},
     error::{CliError, Exit, placed_by_cluster},
     flags::{ClientFlags, Format},
@@ -57,7 +56,7 @@ pub(crate) enum ShardCommand {
         group: Vec<u32>,
         /// Set the group's replicas: 11=127.0.0.1:7011,12=...
         #[arg(long, required = true)]
-        peers: Vec<Addresses>,
+        peers: Vec<NodeAddrs>,
         /// Wait until the group has installed all its shards.
         #[arg(long)]
         wait: bool,
@@ -389,7 +388,7 @@ impl Admin {
     async fn prepare_join(
         &mut self,
         group: Vec<u32>,
-        peers: Vec<Addresses>,
+        peers: Vec<NodeAddrs>,
     ) -> Result<BTreeMap<Gid, JoiningGroup>, CliError> {
         if group.len() != peers.len() {
             return Err(CliError::usage("each --group needs its own --peers, in the same order"));
@@ -433,7 +432,7 @@ impl Admin {
 
     /// Checks that a group has a leader, consists of `peers`, and has no newer configuration than
     /// the shardmaster.
-    async fn check_can_join(&mut self, gid: Gid, peers: &Addresses) -> Result<(), CliError> {
+    async fn check_can_join(&mut self, gid: Gid, peers: &NodeAddrs) -> Result<(), CliError> {
         let group = self.store.group_at(gid, peers.0.clone());
         let timeout = self.master.timeout;
         let deadline = Instant::now() + timeout;

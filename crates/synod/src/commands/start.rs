@@ -8,11 +8,10 @@ use std::{
 
 use clap::{Args, builder::FalseyValueParser};
 use cluster::{Client, Config, DEFAULT_ADDR, Node, NodeError};
-use net::Addr;
+use net::{Addr, HostPort};
 use wal::OpenError;
 
 use crate::{
-    addresses::{HostPort, check_reachable},
     data_dir,
     error::{CliError, Exit},
     flags::{Format, parse_duration, parse_size},
@@ -86,7 +85,7 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
         ..Config::new(&flags.data)
     };
     let others = Vec::from_iter(config.join.iter().chain(&config.advertise));
-    check_reachable(&config.listen, &others, "use --listen 0.0.0.0:PORT")?;
+    security::check_reachable(&config.listen, &others, "use --listen 0.0.0.0:PORT")?;
     security::check_listen(&config.listen)?;
     data_dir::check_creatable(&flags.data)?;
     let ports = flags.gateway.bind(&config.listen)?;

@@ -20,6 +20,7 @@ use protocol::{Gid, NodeId};
 use report::ShardView;
 pub(crate) use report::{Report, add_health};
 use shardkv::ShardId;
+use testbed::Connections;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -27,7 +28,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
     security,
-    store::{Connections, Need, StoreAddr},
+    store::{Need, StoreAddr},
 };
 
 /// The delay before retrying a node that may still be starting.

@@ -1,15 +1,14 @@
-//! Addresses as they appear in flags and settings.
+//! Addresses as people write them in flags and settings.
 
-use std::{collections::BTreeMap, net::ToSocketAddrs, str::FromStr};
+use std::{collections::BTreeMap, str::FromStr};
 
-use net::Addr;
 use protocol::NodeId;
 
-use crate::error::CliError;
+use crate::Addr;
 
 /// The address of one node: `127.0.0.1:7100`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct HostPort(pub Addr);
+pub struct HostPort(pub Addr);
 
 impl FromStr for HostPort {
     type Err = String;
@@ -28,9 +27,9 @@ impl FromStr for HostPort {
 
 /// Nodes and their addresses: `1=127.0.0.1:7001,2=127.0.0.1:7002`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Addresses(pub BTreeMap<NodeId, Addr>);
+pub struct NodeAddrs(pub BTreeMap<NodeId, Addr>);
 
-impl FromStr for Addresses {
+impl FromStr for NodeAddrs {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -54,26 +53,10 @@ impl FromStr for Addresses {
     }
 }
 
-impl std::fmt::Display for Addresses {
+impl std::fmt::Display for NodeAddrs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let parts: Vec<String> =
             self.0.iter().map(|(id, addr)| format!("{}={addr}", id.0)).collect();
         f.write_str(&parts.join(","))
     }
-}
-
-/// Fails if `own` is a loopback address while one of `others` is on another machine.
-///
-/// Many systems resolve their own host name to a loopback address.
-pub(crate) fn check_reachable(own: &Addr, others: &[&Addr], hint: &str) -> Result<(), CliError> {
-    let is_loopback = |addr: &Addr| {
-        Some(addr.as_str().to_socket_addrs().ok()?.next()?.ip().to_canonical().is_loopback())
-    };
-    if is_loopback(own) == Some(true)
-        && let Some(other) = others.iter().find(|other| is_loopback(other) == Some(false))
-    {
-        let message = format!("{own} is a loopback address here, which {other} cannot reach");
-        return Err(CliError::usage(format!("{message}: {hint}")));
-    }
-    Ok(())
 }
