@@ -6,10 +6,14 @@
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
     io::{self, Write},
-    sync::{Condvar, Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
 };
 
+use crossbeam_channel::{Receiver, Sender, bounded};
 use tracing_subscriber::{filter::Targets, prelude::*};
 
 use crate::color;
@@ -21,26 +25,20 @@ const DEFAULT_FILTER: &str = "info,tarpc=off";
 /// its connections to nodes that have no id yet.
 const BRIEF_FILTER: &str =
     "warn,cluster=info,net::tls=info,tarpc=off,net::peers=error,net::identity=error";
-/// The size of the queue at which further lines are dropped, in bytes.
-const MAX_QUEUED_BYTES: usize = 256 << 10;
+/// The length of the queue at which further lines are dropped.
+const MAX_QUEUED_LINES: usize = 1024;
 /// The longest time that an exiting process waits for its last lines to be read.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-#[derive(Default)]
-struct Queue {
-    lines: Vec<u8>,
-    /// The number of lines that were dropped after `lines`.
-    dropped: u64,
-    is_writing: bool,
+enum Queued {
+    Line(Vec<u8>),
+    /// Is dropped once the lines before it are written.
+    Flush(Sender<()>),
 }
 
-/// `None` while lines are written directly.
-static QUEUE: Mutex<Option<Queue>> = Mutex::new(None);
-static QUEUE_CHANGED: Condvar = Condvar::new();
-
-fn lock_queue() -> MutexGuard<'static, Option<Queue>> {
-    QUEUE.lock().unwrap_or_else(PoisonError::into_inner)
-}
+/// Unset while lines are written directly.
+static QUEUE: OnceLock<Sender<Queued>> = OnceLock::new();
+static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// Sends the events that `SYNOD_LOG` selects to standard error. `is_brief` selects the default.
 pub(crate) fn init(is_brief: bool) -> Result<(), String> {
@@ -58,8 +56,9 @@ pub(crate) fn init(is_brief: bool) -> Result<(), String> {
 
 /// Queues all later lines, so that [`write_line`] never blocks. Call [`flush`] before exiting.
 pub(crate) fn write_in_background() -> io::Result<()> {
-    std::thread::Builder::new().name("stderr".to_owned()).spawn(write_queued_lines)?;
-    *lock_queue() = Some(Queue::default());
+    let (sender, queue) = bounded(MAX_QUEUED_LINES);
+    std::thread::Builder::new().name("stderr".to_owned()).spawn(move || write_queued(&queue))?;
+    QUEUE.get_or_init(|| sender);
     // The default hook could block, and so keep a broken node from exiting.
     std::panic::set_hook(Box::new(|panic| {
         eprintln!("synod {panic}");
@@ -74,45 +73,31 @@ pub(crate) fn write_in_background() -> io::Result<()> {
 
 /// Writes `line`, which must end with a newline or a carriage return. Errors are ignored.
 pub(crate) fn write_line(line: &[u8]) {
-    match &mut *lock_queue() {
-        None => drop(io::stderr().write_all(line)),
-        Some(queue) if queue.lines.len() >= MAX_QUEUED_BYTES => queue.dropped += 1,
-        Some(queue) => {
-            queue.lines.extend_from_slice(line);
-            QUEUE_CHANGED.notify_all();
-        }
+    let Some(queue) = QUEUE.get() else { return drop(io::stderr().write_all(line)) };
+    if queue.try_send(Queued::Line(line.to_vec())).is_err() {
+        DROPPED_LINES.fetch_add(1, Relaxed);
     }
 }
 
 /// Waits up to [`FLUSH_TIMEOUT`] until all queued lines are written.
 pub(crate) fn flush() {
-    drop(QUEUE_CHANGED.wait_timeout_while(lock_queue(), FLUSH_TIMEOUT, |queue| {
-        queue.as_ref().is_some_and(|queue| queue.is_writing || !queue.lines.is_empty())
-    }));
-}
-
-fn write_queued_lines() {
-    loop {
-        let Queue { mut lines, dropped, .. } = take_queue();
-        if dropped > 0 {
-            let _ = writeln!(lines, "dropped {dropped} log lines: standard error was not read");
-        }
-        let _ = io::stderr().write_all(&lines);
+    let (deadline, (marker, written)) = (Instant::now() + FLUSH_TIMEOUT, bounded(0));
+    if QUEUE.get().is_some_and(|queue| queue.send_deadline(Queued::Flush(marker), deadline).is_ok())
+    {
+        let _ = written.recv_deadline(deadline);
     }
 }
 
-/// Marks the previous lines as written, and waits for new ones.
-fn take_queue() -> Queue {
-    let mut guard = lock_queue();
-    loop {
-        if let Some(queue) = &mut *guard {
-            if !queue.lines.is_empty() {
-                return std::mem::replace(queue, Queue { is_writing: true, ..Queue::default() });
-            }
-            queue.is_writing = false;
-            QUEUE_CHANGED.notify_all();
+fn write_queued(queue: &Receiver<Queued>) {
+    for queued in queue {
+        match queued {
+            Queued::Line(line) => drop(io::stderr().write_all(&line)),
+            Queued::Flush(marker) => drop(marker),
         }
-        guard = QUEUE_CHANGED.wait(guard).unwrap_or_else(PoisonError::into_inner);
+        if let count @ 1.. = DROPPED_LINES.swap(0, Relaxed) {
+            let _ =
+                writeln!(io::stderr(), "dropped {count} log lines: standard error was not read");
+        }
     }
 }
 
