@@ -13,7 +13,7 @@ use paxosrsm::{LazySnapshot, SnapshotReader, StateMachine, read_serde};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BackupSummary, MAX_HISTORY_BYTES, MAX_VALUE, Table, Version, Write,
+    BackupSummary, MAX_HISTORY_BYTES, MAX_VALUE, Table, Write,
     command::{Command, Expect, MAX_RESULT_BYTES, Query, QueryResult, Response, VersionedValue},
 };
 pub use scheduler::StoreScheduler;
@@ -111,12 +111,6 @@ impl Store {
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<VersionedValue> {
         self.table.get(key).map(|entry| (entry.value.clone(), entry.version))
-    }
-
-    /// Leaves the next `count` versions unused. A store that lacks the end of its log calls this,
-    /// because it may have issued them.
-    pub fn skip_versions(&mut self, count: u64) {
-        self.table.skip_to(Version(self.table.clock().0 + count));
     }
 
     /// Returns the table as the only shard of a watch.

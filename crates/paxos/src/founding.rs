@@ -39,7 +39,7 @@ pub struct Roster {
     pub member: Member,
     /// All founders, including this node. Empty if the node joins an existing group.
     pub founders: BTreeSet<NodeId>,
-    /// A description of the initial state, such as the kind of store or the restored snapshot.
+    /// A description of the initial state, such as the kind of store.
     /// Nodes with different origins cannot found a group.
     pub origin: String,
     /// The list of step 1. Empty until all founders are known.

@@ -149,9 +149,8 @@ impl ConsensusEngine for paxos::Config {
         Paxos::recover(self.clone(), seed, applied, records).map_err(|error| error.to_string())
     }
 
-    fn prepare(&mut self, addresses: BTreeMap<NodeId, String>, origin: &str) {
+    fn prepare(&mut self, addresses: BTreeMap<NodeId, String>) {
         self.addresses.extend(addresses);
-        self.origin = format!("{} from {origin}", self.origin).trim_start().to_owned();
     }
 
     fn is_joining(&self) -> bool {

@@ -289,11 +289,7 @@ impl<E: ConsensusEngine> Host<E> {
     ) -> Result<RecoveredReplica<E>, OpenError> {
         let NodeStorage { group, log, recovered, snapshots, cluster, seed, wal, .. } = storage;
         let (records, saved) = record::replay(recovered, |records| records.collect())?;
-        let origin = match restored.applied.0 {
-            0 => "an empty state".to_owned(),
-            _ => format!("snapshot {:016x}", restored.applied_hash),
-        };
-        engine.prepare(self.addrs.iter().map(|(id, at)| (*id, at.to_string())).collect(), &origin);
+        engine.prepare(self.addrs.iter().map(|(id, at)| (*id, at.to_string())).collect());
         let consensus =
             engine.recover(seed, restored.applied, records).map_err(OpenError::Recovery)?;
         let is_member = consensus.membership().is_some();

@@ -1,8 +1,8 @@
-//! Snapshot files. A replica stores, sends and exports a snapshot in this one format.
+//! Snapshot files. A replica stores and sends a snapshot in this one format.
 //!
 //! ```text
-//!  0 "SYNODSNP"     12 u64 index          21 u128 origin    end-12 u64 length up to here
-//!  8 u32 version    20 u8 1 if exported   37 payload        end-4  u32 checksum of 0..end-12
+//!  0 "SYNODSNP"     12 u64 index     24 u64 cluster or 0    end-12 u64 length up to here
+//!  8 u32 version    20 u32 stream    32 payload             end-4  u32 checksum of 0..end-12
 //! ```
 //!
 //! Snapshots are written and read incrementally, so no file is ever in memory as a whole.
@@ -17,8 +17,8 @@ use crate::{ClusterId, Disk, StreamId};
 
 /// The first bytes of every snapshot.
 pub const MAGIC: [u8; 8] = *b"SYNODSNP";
-const VERSION: u32 = 3;
-const HEADER_LEN: usize = 37;
+const VERSION: u32 = 4;
+const HEADER_LEN: usize = 32;
 const TRAILER_LEN: usize = 12;
 const BUFFER_BYTES: usize = 64 << 10;
 /// A file is synced each time it has grown by this much. One large sync at the end would delay the
@@ -33,23 +33,15 @@ pub type WritePayload<'a> = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + S
 /// must tolerate any input.
 pub type ReadPayload<T> = fn(SnapshotHeader, &mut SnapshotReader<'_>) -> T;
 
-/// Where a snapshot comes from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// A replica wrote it to replace records of this log stream. The cluster is `None` if the
-    /// replica did not know its cluster id yet.
-    Stream(StreamId, Option<ClusterId>),
-    /// It was exported from this cluster.
-    Export(ClusterId),
-}
-
 /// The metadata at the start of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotHeader {
     /// The snapshot covers all slots below this one.
     pub index: u64,
-    /// Where the snapshot comes from.
-    pub origin: Origin,
+    /// The log stream whose records it replaces.
+    pub stream: StreamId,
+    /// The cluster of the replica that wrote it, if that knew its cluster id already.
+    pub cluster: Option<ClusterId>,
 }
 
 impl SnapshotHeader {
@@ -62,14 +54,9 @@ impl SnapshotHeader {
 
     fn start<W: Write>(self, output: W) -> io::Result<PayloadWriter<W>> {
         let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, Checksummed::new(output));
-        let (is_export, origin) = match self.origin {
-            Origin::Stream(stream, cluster) => {
-                (0, u128::from(cluster.map_or(0, |id| id.0)) << 64 | u128::from(stream.0))
-            }
-            Origin::Export(cluster) => (1, cluster.0.into()),
-        };
+        let cluster = self.cluster.map_or(0, |id| id.0).to_le_bytes();
         let (version, index) = (VERSION.to_le_bytes(), self.index.to_le_bytes());
-        let fields = [&MAGIC[..], &version, &index, &[is_export], &origin.to_le_bytes()];
+        let fields = [&MAGIC[..], &version, &index, &self.stream.0.to_le_bytes(), &cluster];
         buffered.write_all(&fields.concat())?;
         Ok(PayloadWriter(buffered))
     }
@@ -105,13 +92,9 @@ impl SnapshotHeader {
             return Err(corrupt("its format version is unknown"));
         }
         let index = u64::from_le_bytes(bytes[12..20].try_into().expect("8 bytes"));
-        let origin = u128::from_le_bytes(bytes[21..].try_into().expect("16 bytes"));
-        let cluster = Some(ClusterId((origin >> 64) as u64)).filter(|id| id.0 != 0);
-        let origin = match bytes[20] {
-            0 => Origin::Stream(StreamId(origin as u32), cluster),
-            _ => Origin::Export(ClusterId(origin as u64)),
-        };
-        let header = Self { index, origin };
+        let stream = StreamId(u32::from_le_bytes(bytes[20..24].try_into().expect("4 bytes")));
+        let cluster = u64::from_le_bytes(bytes[24..].try_into().expect("8 bytes"));
+        let header = Self { index, stream, cluster: (cluster != 0).then_some(ClusterId(cluster)) };
         on_payload(header, &mut Read::take(&mut body as &mut dyn Read, payload_len));
         io::copy(&mut body, &mut io::sink())?;
         verify_trailer(body.get_ref().trailer(), input).map(|()| header)
@@ -263,7 +246,7 @@ impl SnapshotId {
     /// Returns the header of the file, without a cluster.
     #[must_use]
     pub fn header(&self) -> SnapshotHeader {
-        SnapshotHeader { index: self.index, origin: Origin::Stream(self.stream, None) }
+        SnapshotHeader { index: self.index, stream: self.stream, cluster: None }
     }
 
     fn unfinished_name(&self) -> String {
@@ -323,10 +306,7 @@ impl SnapshotStore {
     pub fn create(&self, snapshot: &SnapshotId) -> io::Result<PayloadWriter> {
         self.discard(snapshot)?;
         let file = self.disk.open(&snapshot.unfinished_name(), true)?;
-        let header = SnapshotHeader {
-            index: snapshot.index,
-            origin: Origin::Stream(snapshot.stream, self.cluster()),
-        };
+        let header = SnapshotHeader { cluster: self.cluster(), ..snapshot.header() };
         header.start(Box::new(FileCursor { file, offset: 0 }))
     }
 
@@ -423,20 +403,16 @@ impl SnapshotStore {
         let len = file.size()?;
         let (header, decoded) =
             SnapshotHeader::read(&mut FileCursor { file, offset: 0 }, len, decode)?;
-        match header.origin {
-            Origin::Stream(_, Some(other))
-                if self.owner.is_some() && self.cluster() != Some(other) =>
-            {
+        match header.cluster {
+            Some(other) if self.owner.is_some() && self.cluster() != Some(other) => {
                 Err(corrupt(&format!("it belongs to another cluster ({other})")))
             }
-            Origin::Stream(stream, _) if (stream, header.index) == (id.stream, id.index) => {
-                Ok(decoded)
-            }
+            _ if (header.stream, header.index) == (id.stream, id.index) => Ok(decoded),
             _ => Err(corrupt("its stream or index differs from the one in its name")),
         }
     }
 
-    /// Opens the payload of a snapshot as a stream. It checks neither the origin nor the version.
+    /// Opens the payload of a snapshot as a stream. It does not check the header.
     ///
     /// # Errors
     ///

@@ -82,17 +82,6 @@ impl NodeStorage {
         Ok(storages.remove(0))
     }
 
-    /// Opens the data directory of a node that hosts several groups. See
-    /// [`open_shared_on`](Self::open_shared_on).
-    pub fn open_shared(
-        path: &Path,
-        node: NodeId,
-        config: Config,
-        groups: &BTreeSet<Gid>,
-    ) -> Result<Vec<Self>, OpenError> {
-        Self::open_shared_on(Arc::new(RealDisk::open(path)?), node, config, groups)
-    }
-
     /// Opens one storage for each group, in order. They share one log, so one sync serves all of
     /// them.
     ///

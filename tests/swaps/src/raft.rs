@@ -70,8 +70,6 @@ pub struct RaftEngine {
     pub heartbeat_ticks: usize,
     /// The shortest election timeout in ticks. The longest is twice as long. Default: 20.
     pub election_ticks: usize,
-    /// The initial state, which all founders must share. The server sets it.
-    pub origin: String,
 }
 
 impl RaftEngine {
@@ -79,7 +77,7 @@ impl RaftEngine {
     #[must_use]
     pub fn new(me: NodeId, members: &[NodeId]) -> Self {
         let (members, tick) = (members.to_vec(), Duration::from_millis(25));
-        Self { me, members, tick, heartbeat_ticks: 3, election_ticks: 20, origin: String::new() }
+        Self { me, members, tick, heartbeat_ticks: 3, election_ticks: 20 }
     }
 }
 
@@ -130,10 +128,6 @@ impl ConsensusEngine for RaftEngine {
             is_paused: false,
             is_stopped: false,
         })
-    }
-
-    fn prepare(&mut self, _: BTreeMap<NodeId, String>, origin: &str) {
-        origin.clone_into(&mut self.origin);
     }
 
     fn connection_class(request: &RaftRequest) -> ConnectionClass {

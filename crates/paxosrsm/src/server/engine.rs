@@ -39,10 +39,8 @@ pub trait ConsensusEngine: Sized + Send + 'static {
         records: RecoveredRecords<Self>,
     ) -> Result<Self::Consensus, String>;
 
-    /// Receives what the server knows before [`recover`](Self::recover): the configured `addresses`
-    /// with the node's own, and a description of the initial state. Nodes whose `origin` differs
-    /// must not found a group together.
-    fn prepare(&mut self, _addresses: BTreeMap<NodeId, String>, _origin: &str) {}
+    /// Receives the configured addresses, with the node's own, before [`recover`](Self::recover).
+    fn prepare(&mut self, _addresses: BTreeMap<NodeId, String>) {}
 
     /// Returns whether the node joins a running group, whose members then tell it the cluster id.
     fn is_joining(&self) -> bool {

@@ -8,8 +8,7 @@ use crate::format::{
     DecodedHeader, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader,
     StreamBounds,
 };
-use crate::snapshots::{Origin, SnapshotHeader};
-use crate::{ClusterId, Config, DiskIdentity, SimDisk, SnapshotStore, StreamId, init};
+use crate::{Config, DiskIdentity, SimDisk, SnapshotStore, StreamId, init};
 
 fn sample_record_header(kind: RecordKind, stream: u32, lsn: u64, payload: &[u8]) -> RecordHeader {
     RecordHeader {
@@ -62,18 +61,11 @@ fn disk_format_matches_golden_bytes() {
     let opened = DiskIdentity::open(&disk, node).unwrap();
     assert_eq!(opened, DiskIdentity { disk: id, node, incarnation: 1 });
     golden.add("identity, opened", &read_file(&disk, "identity").unwrap());
-    golden.section("a snapshot of stream 7 at index 300, as stored and as exported");
+    golden.section("a snapshot of stream 7 at index 300");
     let snapshots = SnapshotStore::new(std::sync::Arc::new(disk.clone()));
     let saved = crate::SnapshotId { stream: StreamId(7), index: 300 };
     snapshots.save(&saved, Box::new(|output| output.write_all(b"state"))).unwrap();
     golden.add(&saved.file_name(), &read_file(&disk, &saved.file_name()).unwrap());
-    let (header, mut image) =
-        (SnapshotHeader { index: 300, origin: Origin::Export(ClusterId(id.0)) }, Vec::new());
-    header.write(&mut image, Box::new(|output| output.write_all(b"state"))).unwrap();
-    let read =
-        SnapshotHeader::read(&mut &image[..], image.len() as u64, |_, payload| payload.limit());
-    assert_eq!(read.unwrap(), (header, 5));
-    golden.add("exported", &image);
     golden.finish();
 }
 

@@ -18,11 +18,7 @@ impl RaftEngine {
         let disk = DiskId(Rng::new(seed).fork(self.me.0.into()).next_u64());
         let (member, founders) =
             (Member::new(disk, String::new()), self.members.iter().copied().collect());
-        let origin = self.origin.clone();
-        Founding::new(
-            saved,
-            Roster { node: self.me, member, founders, origin, ..Roster::default() },
-        )
+        Founding::new(saved, Roster { node: self.me, member, founders, ..Roster::default() })
     }
 }
 
