@@ -52,6 +52,7 @@
 //! `docs/cluster.md` follows one repair through all of them.
 
 mod admin;
+pub mod backup;
 mod client;
 mod config;
 mod connections;

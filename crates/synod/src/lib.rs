@@ -41,7 +41,6 @@ macro_rules! eprintln {
     };
 }
 
-mod backup_file;
 mod cli;
 mod color;
 mod commands;
@@ -77,7 +76,7 @@ pub use endpoints::Endpoints;
 pub use error::{CliError, Exit};
 pub use flags::Format;
 pub use local_cluster::supervise;
-pub use store::{Client, Put};
+pub use store::Client;
 
 /// Compiles the README's Rust example as a doctest.
 #[cfg(doctest)]

@@ -6,8 +6,9 @@ use std::{
 };
 
 use bytesize::ByteSize;
+use cluster::backup::Totals;
 
-use crate::{backup_file::Totals, logging};
+use crate::logging;
 
 /// The time between two updates of the line on a terminal.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);

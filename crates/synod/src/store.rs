@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 use bytes::Bytes;
+use cluster::backup::Put;
 use futures_util::future::try_join_all;
 use kvpaxos::{
-    BackupSummary, Entry, Expect, Expiry, KeyRange, Projection, Scan, Timestamp, Version,
+    BackupSummary, Entry, Expect, Expiry, KeyRange, Projection, Scan, Version,
     watch::{Position, Watch},
 };
 use net::{Addr, NodeAddrs};
@@ -30,8 +31,6 @@ const DELETE_BATCH_KEYS: usize = 100_000;
 /// The number of clients that delete a batch concurrently.
 const DELETE_CLIENTS: usize = 32;
 
-/// A key, its value, and its deadline if it expires.
-pub type Put = (Bytes, Bytes, Option<Timestamp>);
 /// Receives the keys of a scan, page by page.
 type OnPage<'a> = &'a mut dyn FnMut(Vec<(Bytes, Entry)>) -> Result<(), CliError>;
 

@@ -7,11 +7,11 @@ use std::{
 
 use bytesize::ByteSize;
 use clap::Args;
+use cluster::backup::{Header, Totals, Writer};
 use serde_json::json;
 use testbed::Connections;
 
 use crate::{
-    backup_file::{Header, Totals, Writer},
     error::CliError,
     flags::{ClientFlags, Format},
     output,

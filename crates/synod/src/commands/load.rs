@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
+use cluster::backup::{self, Put};
 use kvpaxos::{MAX_KEY, MAX_VALUE};
 use serde_json::{Value, json};
 use tokio::{sync::mpsc, task::JoinSet};
@@ -22,7 +23,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{ClientFlags, Format},
     output,
-    store::{Client, Need, Put, StoreAddr},
+    store::{Client, Need, StoreAddr},
 };
 
 const MAX_BATCH_LINES: usize = 256;
@@ -197,7 +198,7 @@ fn read_lines(
     loop {
         line_number += 1;
         let mut line = read_line(&mut input)?;
-        if line_number == 1 && line.starts_with(crate::backup_file::MAGIC) {
+        if line_number == 1 && line.starts_with(backup::MAGIC) {
             return Err(CliError::usage("this is a backup: use `synod restore`"));
         }
         if line_number == 1 && line.starts_with(BYTE_ORDER_MARK) {

@@ -11,10 +11,10 @@ use std::{
 };
 
 use clap::Args;
+use cluster::backup::{Header, ReadError, Reader, Totals, Writer};
 use kvpaxos::{KeyRange, Timestamp, Version};
 
 use crate::{
-    backup_file::{Header, ReadError, Reader, Totals, Writer},
     commands::{
         backup::{DEFAULT_TIMEOUT, print_summary},
         load::{self, Batches, WriterFlags},
@@ -62,7 +62,7 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
         let (mut reader, _) = Reader::open(file).map_err(failed)?;
         let mut progress = Progress::new("restoring", totals.keys);
         let (now, mut expired) = (Timestamp::from(SystemTime::now()), 0_u64);
-        while let Some(put @ (.., deadline)) = reader.next().map_err(failed)? {
+        while let Some(put @ (.., deadline)) = reader.next_key().map_err(failed)? {
             expired += u64::from(deadline.is_some_and(|deadline| deadline <= now));
             batches.push(put)?;
             progress.update(reader.totals());
@@ -119,7 +119,7 @@ fn verify(path: &Path, input: &File, copy: Option<&File>) -> Result<(Header, Tot
     let (mut reader, header) = Reader::open(input).map_err(failed)?;
     let mut copy = copy.map(|file| Writer::new(file, header)).transpose().map_err(copy_error)?;
     let mut progress = Progress::new("verifying", header.summary.keys);
-    while let Some(put) = reader.next().map_err(failed)? {
+    while let Some(put) = reader.next_key().map_err(failed)? {
         copy.as_mut().map(|copy| copy.add(&put)).transpose().map_err(copy_error)?;
         progress.update(reader.totals());
     }

@@ -8,15 +8,49 @@
 //!
 //! Integers are little-endian, and records are encoded by [`protocol::codec`]. The checksum is the
 //! CRC-32C of all bytes before it. Nothing may follow it.
+//!
+//! A program takes a backup that `synod restore` reads like this:
+//!
+//! ```
+//! use cluster::backup::{Header, Reader, Writer};
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let dir = tempfile::tempdir()?;
+//! # let config = cluster::Config { listen: "127.0.0.1:0".into(), ..cluster::Config::new(&dir) };
+//! # let node = cluster::Node::start(config).await?;
+//! # let timeout = std::time::Duration::from_secs(60);
+//! # let client = cluster::Client::connect(node.addr()).await?.with_timeout(timeout);
+//! client.put("ada", "100").await?;
+//! let mut backup = client.store().backup().await?;
+//! let (time, summary) = (std::time::SystemTime::now().into(), backup.summary());
+//! let mut file = Vec::new();
+//! let mut writer = Writer::new(&mut file, Header { cluster: Default::default(), time, summary })?;
+//! while let Some(page) = backup.next_page().await? {
+//!     for (key, entry) in page {
+//!         writer.add(&(key, entry.value, entry.deadline))?;
+//!     }
+//! }
+//! writer.finish()?;
+//!
+//! let (mut reader, _) = Reader::open(&file[..])?;
+//! assert_eq!(reader.next_key()?, Some(("ada".into(), "100".into(), None)));
+//! assert_eq!(reader.next_key()?, None);
+//! # Ok(())
+//! # }
+//! ```
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
+use bytes::Bytes;
 use kvpaxos::{BackupSummary, MAX_KEY, MAX_VALUE, Timestamp};
 use protocol::{ClusterId, codec};
 
-use crate::store::Put;
+/// A key, its value, and its deadline if it expires.
+pub type Put = (Bytes, Bytes, Option<Timestamp>);
 
-pub(crate) const MAGIC: &[u8; 8] = b"SYNODBAK";
+/// The first bytes of every backup.
+pub const MAGIC: &[u8; 8] = b"SYNODBAK";
 const FORMAT_VERSION: u32 = 1;
 /// Enough for the largest key and value, their lengths and a deadline.
 const MAX_RECORD_BYTES: u64 = (MAX_KEY + MAX_VALUE + 64) as u64;
@@ -24,19 +58,24 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 /// The origin of a backup.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Header {
-    pub(crate) cluster: ClusterId,
+pub struct Header {
+    /// The cluster, which only labels the file.
+    pub cluster: ClusterId,
     /// When the backup was taken, by the clock of the machine that took it.
-    pub(crate) time: Timestamp,
-    pub(crate) summary: BackupSummary,
+    pub time: Timestamp,
+    /// The number of keys, and the highest version that the store had issued.
+    pub summary: BackupSummary,
 }
 
 /// What has been written or read so far.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Totals {
-    pub(crate) keys: u64,
-    pub(crate) bytes: u64,
-    pub(crate) checksum: u32,
+pub struct Totals {
+    /// The number of keys.
+    pub keys: u64,
+    /// The number of bytes of the file.
+    pub bytes: u64,
+    /// The CRC-32C of these bytes, without the one in the trailer.
+    pub checksum: u32,
 }
 
 impl Totals {
@@ -52,13 +91,14 @@ impl Totals {
 }
 
 /// Writes a backup. Without [`finish`](Self::finish), the output is refused as incomplete.
-pub(crate) struct Writer<W: Write> {
+pub struct Writer<W: Write> {
     output: BufWriter<W>,
     totals: Totals,
 }
 
 impl<W: Write> Writer<W> {
-    pub(crate) fn new(output: W, Header { cluster, time, summary }: Header) -> io::Result<Self> {
+    /// Begins a backup with its header.
+    pub fn new(output: W, Header { cluster, time, summary }: Header) -> io::Result<Self> {
         let output = BufWriter::with_capacity(BUFFER_BYTES, output);
         let mut writer = Self { output, totals: Totals::default() };
         writer.write(MAGIC)?;
@@ -68,17 +108,19 @@ impl<W: Write> Writer<W> {
         Ok(writer)
     }
 
-    pub(crate) fn add(&mut self, put: &Put) -> io::Result<()> {
+    /// Writes one key.
+    pub fn add(&mut self, put: &Put) -> io::Result<()> {
         self.totals.keys += 1;
         self.write_record(&codec::encode(put, MAX_RECORD_BYTES).map_err(io::Error::other)?)
     }
 
-    pub(crate) fn totals(&self) -> Totals {
+    /// Returns the totals so far.
+    pub fn totals(&self) -> Totals {
         self.totals
     }
 
     /// Writes the trailer, and flushes the output.
-    pub(crate) fn finish(mut self) -> io::Result<Totals> {
+    pub fn finish(mut self) -> io::Result<Totals> {
         self.write_record(&[])?;
         self.write(&self.totals.keys.to_le_bytes())?;
         self.output.write_all(&self.totals.checksum.to_le_bytes())?;
@@ -98,16 +140,22 @@ impl<W: Write> Writer<W> {
 }
 
 /// The reason why an input cannot be used as a backup.
-#[derive(Debug)]
-pub(crate) enum ReadError {
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// The input cannot be read.
+    #[error("the backup cannot be read: {0}")]
     Io(io::Error),
     /// The input is not a backup.
+    #[error("the input is not a backup")]
     Foreign,
     /// The backup has this version of the format.
+    #[error("the backup has the unknown format {0}")]
     OtherVersion(u32),
     /// The input ends before its trailer does.
+    #[error("the end of the backup is missing")]
     Incomplete,
     /// The input was changed, as this clause says.
+    #[error("the backup is damaged: {0}")]
     Damaged(&'static str),
 }
 
@@ -122,14 +170,15 @@ impl From<io::Error> for ReadError {
 
 const INVALID_RECORD: ReadError = ReadError::Damaged("a record is invalid");
 
-/// Reads a backup. Its header and keys are verified only once [`next`](Self::next) returns `None`.
-pub(crate) struct Reader<R> {
+/// Reads a backup. It is verified only once [`next_key`](Self::next_key) returns `None`.
+pub struct Reader<R> {
     input: BufReader<R>,
     totals: Totals,
 }
 
 impl<R: Read> Reader<R> {
-    pub(crate) fn open(input: R) -> Result<(Self, Header), ReadError> {
+    /// Reads the header.
+    pub fn open(input: R) -> Result<(Self, Header), ReadError> {
         let input = BufReader::with_capacity(BUFFER_BYTES, input);
         let mut reader = Self { input, totals: Totals::default() };
         // Byte by byte, so that a short file of another kind does not count as incomplete.
@@ -148,7 +197,7 @@ impl<R: Read> Reader<R> {
     }
 
     /// Returns the next key, or `None` after the last. Do not call it again after that.
-    pub(crate) fn next(&mut self) -> Result<Option<Put>, ReadError> {
+    pub fn next_key(&mut self) -> Result<Option<Put>, ReadError> {
         let record = self.read_record()?;
         if record.is_empty() {
             return self.read_trailer().map(|()| None);
@@ -160,7 +209,8 @@ impl<R: Read> Reader<R> {
         put.map(Some).ok_or(INVALID_RECORD)
     }
 
-    pub(crate) fn totals(&self) -> Totals {
+    /// Returns the totals so far.
+    pub fn totals(&self) -> Totals {
         self.totals
     }
 
