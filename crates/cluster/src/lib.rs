@@ -50,6 +50,9 @@
 //! [`registry`] for the replicated state, [`planner`] for the rules of placement and repair, and
 //! [`founding`] for a node's first start. All three are free of I/O. `node.rs` runs a node, and
 //! `docs/cluster.md` follows one repair through all of them.
+//!
+//! To operate an embedded node: [`inspect::cluster`] judges the whole store and [`probe`] one node,
+//! [`backup`] is the file of a backup, and [`recovery`] goes on after the loss of a majority.
 
 mod admin;
 pub mod backup;
@@ -58,11 +61,13 @@ mod config;
 mod connections;
 mod error;
 pub mod founding;
+pub mod health;
 pub mod inspect;
 mod message;
 mod node;
 pub mod overview;
 pub mod planner;
+pub mod probe;
 pub mod recovery;
 pub mod registry;
 mod router;

@@ -368,6 +368,12 @@ impl NodeEntry {
 }
 
 impl GroupId {
+    /// Returns the name in tables and metrics, which for a group of shards is only its number.
+    #[must_use]
+    pub fn label(self) -> String {
+        if let Self::Shards(gid) = self { gid.0.to_string() } else { self.to_string() }
+    }
+
     /// Iterates over the groups that a replica set holds.
     pub fn of_set(gid: Gid) -> impl Iterator<Item = Self> + Clone {
         let count = if gid == FIRST_SET { 4 } else { 1 };

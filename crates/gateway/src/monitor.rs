@@ -1,9 +1,13 @@
 //! The routes for operators: probes, metrics, status and the console.
 //!
-//! Their facts come from a [`Monitor`]. Each kind is cached briefly, so that no number of callers
-//! can load the nodes.
+//! Their facts come from a [`Monitor`], usually a [`StoreMonitor`]. Each kind is cached briefly, so that
+//! no number of callers can load the nodes.
 
 mod cache;
+pub mod json;
+mod metrics;
+mod process;
+mod store;
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,6 +26,8 @@ use serde_json::json;
 pub use crate::metrics::{Labels, Samples};
 use crate::shared::Shared;
 use cache::Cache;
+pub use metrics::{add_keys, add_storage};
+pub use store::{LocalNode, SURVEY_TIMEOUT, StoreMonitor};
 
 /// How long the answer of a probe, and a node's metrics, are reused.
 const LOCAL_MAX_AGE: Duration = Duration::from_millis(250);

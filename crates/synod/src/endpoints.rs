@@ -74,7 +74,7 @@ impl NodeKind {
         (Self::PbServer, pbservice::server::SERVICE, "a pb server"),
     ];
 
-    pub(crate) fn of(info: &NodeInfo) -> Option<Self> {
+    fn of(info: &NodeInfo) -> Option<Self> {
         let is_mounted = |service| info.services.iter().any(|mounted| mounted == service);
         Self::ALL.iter().find(|(_, service, _)| is_mounted(service)).map(|(kind, ..)| *kind)
     }

@@ -137,7 +137,7 @@ impl Ports {
     pub(crate) fn start(
         self,
         store: Option<&str>,
-        monitor: Arc<dyn Monitor>,
+        monitor: impl Monitor,
     ) -> Result<Option<Gateway>, CliError> {
         let (Self { redis, http, users, notes }, certificates) =
             (self, security::server_certificates());
@@ -156,6 +156,7 @@ impl Ports {
             eprintln!("without users, only /health and /ready answer: {hint}");
         }
         let store = store.map(|addrs| Store::new(security::network(), addrs));
+        let monitor = Arc::new(monitor);
         Ok(Some(Gateway::start(Config { redis, http, store, certificates, users, monitor })?))
     }
 }

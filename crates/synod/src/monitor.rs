@@ -1,122 +1,96 @@
-//! The facts behind a gateway's probes, metrics and console.
-//!
-//! A monitor is an ordinary client, also of its own node. It keeps no connection, so no answer
-//! depends on what was down before.
+//! The monitors of this process. That of a layer which runs alone wraps the gateway's.
 
-mod metrics;
-mod node;
-mod process;
-
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::{Path, PathBuf},
-    sync::{Arc, Mutex},
-    time::{Duration, SystemTime},
-};
-
+use cluster::probe::DISK_HANGS;
 use futures_util::future::BoxFuture;
-use gateway::{Monitor, monitor::Samples};
+use gateway::{
+    Monitor,
+    monitor::{LocalNode, SURVEY_TIMEOUT, Samples, StoreMonitor, add_keys, add_storage},
+};
 use net::Addr;
-use protocol::{Gid, Histogram, NodeId};
+use pbservice::{NodeStatus, ServerRole};
+use protocol::NodeId;
 
-use crate::{commands::status, endpoints::Endpoints, flags::ClientFlags};
-use node::Node;
+use crate::{endpoints::Endpoints, inspection::Inspection, security};
 
-/// The time limit of each step of a survey: the default of `synod status --timeout`.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Returns the monitor of the node in this process, which listens at `addr`.
-pub(crate) fn of_node(
-    addr: Addr,
-    data: &Path,
-    quota: u64,
-    groups: BTreeSet<Gid>,
-) -> Arc<dyn Monitor> {
-    let (data, started_at, round_trips) = (data.to_owned(), SystemTime::now(), Mutex::default());
-    Arc::new(NodeMonitor { addr, data, quota, groups, started_at, round_trips })
+/// Returns the monitor of the node in this process.
+pub(crate) fn of_node(node: LocalNode) -> StoreMonitor {
+    StoreMonitor::of_node(security::network(), node).with_certificates(security::certificates())
 }
 
 /// Returns the monitor of a process that runs no node, and reaches its cluster at `addrs`.
-pub(crate) fn of_gateway(addrs: Vec<Addr>) -> Arc<dyn Monitor> {
-    Arc::new(GatewayMonitor { addrs, started_at: SystemTime::now() })
+pub(crate) fn of_gateway(addrs: Vec<Addr>) -> StoreMonitor {
+    StoreMonitor::of_gateway(security::network(), addrs).with_certificates(security::certificates())
 }
 
-struct NodeMonitor {
-    addr: Addr,
-    data: PathBuf,
-    quota: u64,
-    groups: BTreeSet<Gid>,
-    started_at: SystemTime,
-    /// One measurement for each scrape and present peer.
-    round_trips: Mutex<BTreeMap<NodeId, Histogram>>,
+/// A monitor whose status is that of whatever runs at `endpoints`.
+pub(crate) struct LayerMonitor {
+    pub(crate) inner: StoreMonitor,
+    pub(crate) endpoints: Endpoints,
+    /// The primary/backup server in this process, if there is one.
+    pub(crate) pb_server: Option<(NodeId, Addr)>,
 }
 
-impl NodeMonitor {
-    async fn ask(&self) -> Result<Node, String> {
-        Node::ask(&self.addr, &self.groups).await
+impl LayerMonitor {
+    async fn pb_status(&self) -> Option<NodeStatus> {
+        let (node, addr) = self.pb_server.clone()?;
+        // The view service is not called, so its address does not matter.
+        let store =
+            pbservice::Connections::new(security::network(), addr.clone(), net::random_nonce());
+        let member = viewservice::Member { node, incarnation: <_>::default() };
+        store.add_server(&viewservice::MemberAddr { member, addr: addr.to_string() });
+        store.status(node).await.ok()
+    }
+
+    async fn pb_obstacle(&self) -> Option<&'static str> {
+        self.pb_server.as_ref()?;
+        let Some(NodeStatus { server, .. }) = self.pb_status().await else {
+            return Some("the server does not run");
+        };
+        match (server.role, server.is_complete) {
+            _ if server.is_disk_stalled => Some(DISK_HANGS),
+            (ServerRole::Fenced, _) => Some("it was the primary, and waits for a new view"),
+            (ServerRole::Backup, false) => Some("it receives the state from the primary"),
+            _ => None,
+        }
     }
 }
 
-impl Monitor for NodeMonitor {
+impl Monitor for LayerMonitor {
     fn health(&self) -> BoxFuture<'_, Vec<String>> {
-        Box::pin(async { self.ask().await.map_or_else(|cause| vec![cause], |node| node.faults()) })
+        Box::pin(async {
+            match self.pb_status().await {
+                Some(status) if status.server.is_disk_stalled => vec![DISK_HANGS.to_owned()],
+                _ => self.inner.health().await,
+            }
+        })
     }
 
     fn readiness(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
-            match self.ask().await {
-                Ok(node) => node.obstacles().await,
-                Err(cause) => vec![cause],
+            let mut obstacles = self.inner.readiness().await;
+            if obstacles.is_empty() {
+                obstacles.extend(self.pb_obstacle().await.map(str::to_owned));
             }
+            obstacles
         })
     }
 
     fn metrics(&self) -> BoxFuture<'_, Samples> {
         Box::pin(async {
-            let mut samples = process::samples(self.started_at);
-            metrics::add_space(&mut samples, &self.data, self.quota);
-            let node = self.ask().await.unwrap_or_default();
-            metrics::add_node(&mut samples, &node, &self.round_trips).await;
+            let mut samples = self.inner.metrics().await;
+            if let Some(NodeStatus { server, log, .. }) = self.pb_status().await {
+                let labels = &[("group", "pb")];
+                add_keys(&mut samples, labels, server.keys);
+                add_storage(&mut samples, labels, server.bytes, server.is_full, log.as_ref());
+            }
             samples
         })
     }
 
     fn status(&self) -> BoxFuture<'_, Result<String, String>> {
-        Box::pin(survey(vec![self.addr.clone()]))
-    }
-}
-
-struct GatewayMonitor {
-    addrs: Vec<Addr>,
-    started_at: SystemTime,
-}
-
-impl Monitor for GatewayMonitor {
-    /// The process has no log, and its answer shows that it runs.
-    fn health(&self) -> BoxFuture<'_, Vec<String>> {
-        Box::pin(async { Vec::new() })
-    }
-
-    fn readiness(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
-            let (endpoints, should_retry) = (Endpoints::Seeds(self.addrs.clone()), false);
-            let error = endpoints.contact(node::CALL_TIMEOUT, should_retry).await.err();
-            Vec::from_iter(error.map(|it| it.message.replace("not applied: ", "")))
+            let inspection = Inspection::of(&self.endpoints, SURVEY_TIMEOUT).await;
+            inspection.map(|it| it.to_json()).map_err(|error| error.message)
         })
     }
-
-    fn metrics(&self) -> BoxFuture<'_, Samples> {
-        Box::pin(async { process::samples(self.started_at) })
-    }
-
-    fn status(&self) -> BoxFuture<'_, Result<String, String>> {
-        Box::pin(survey(self.addrs.clone()))
-    }
-}
-
-/// Returns what `synod status -o json` prints.
-async fn survey(addrs: Vec<Addr>) -> Result<String, String> {
-    let flags = ClientFlags { addr: Some(Endpoints::Seeds(addrs)), timeout: SURVEY_TIMEOUT };
-    let report = status::report(&flags).await.map_err(|error| error.message)?;
-    Ok(report.to_json().iter().map(|object| format!("{object}\n")).collect())
 }

@@ -8,7 +8,7 @@ use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use cluster::{
     Admin, AdminError,
-    inspect::group_overview,
+    inspect::{PROBE_TIMEOUT, group_overview},
     overview::Overview,
     planner::{Finding, RemovalRefusal, Severity, findings},
     registry::{FIRST_SET, GroupId, Phase},
@@ -20,7 +20,6 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    commands::status::PROBE_TIMEOUT,
     endpoints::NodeKind,
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},

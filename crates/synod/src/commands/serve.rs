@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
+use ::gateway::monitor::LocalNode;
 use clap::{Args, Subcommand, builder::FalseyValueParser};
+use cluster::{probe::Hosted, registry::GroupId};
 use net::{Addr, HostPort, IdentityError, NodeAddrs, RunningNode};
 use paxosrsm::{Config, NetworkConfig, storage::NodeStorage};
 use pbservice::{Connections, Reply, Request, server::ReplicaHandle};
@@ -18,10 +20,12 @@ use viewservice::{MAX_SERVERS, Outage, RequestError, SERVICE_NODE};
 
 use crate::{
     data_dir::DataDir,
+    endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{Format, parse_size},
     gateway::{self, MonitorFlags},
-    monitor, security,
+    monitor::{self, LayerMonitor},
+    security,
     service::Service,
     signals::Signals,
 };
@@ -208,6 +212,28 @@ impl Role {
         let quota_bytes = wal::space::DEFAULT_QUOTA_BYTES;
         Self { id, service, groups: [Gid::NONE].into(), quota_bytes }
     }
+
+    fn monitor(&self, addr: Addr, data: PathBuf) -> LayerMonitor {
+        let hosted = match self.service {
+            Service::Kvpaxos => Hosted::Kvpaxos,
+            Service::Shardmaster => Hosted::Groups(vec![GroupId::Shardmaster]),
+            Service::Lockmgr => Hosted::Groups(vec![GroupId::Locks]),
+            Service::Shardkv => {
+                Hosted::Groups(self.groups.iter().copied().map(GroupId::Shards).collect())
+            }
+            _ => Hosted::Groups(Vec::new()),
+        };
+        LayerMonitor {
+            endpoints: Endpoints::Seeds(vec![addr.clone()]),
+            pb_server: (self.service == Service::Pbservice).then(|| (self.id, addr.clone())),
+            inner: monitor::of_node(LocalNode {
+                addr,
+                hosted,
+                data,
+                quota_bytes: self.quota_bytes,
+            }),
+        }
+    }
 }
 
 /// A node whose storage is open. Dropping it before [`run`](Self::run) undoes `--bootstrap`.
@@ -281,12 +307,7 @@ impl NodeFlags {
     ) -> Result<(), CliError> {
         let signals = Signals::install(Some(role.id.0))?;
         let (addr, data) = (gateway::local_addr(server.addr.as_str()), self.data.clone());
-        let monitor = monitor::of_node(
-            addr,
-            &data.unwrap_or_default(),
-            role.quota_bytes,
-            role.groups.clone(),
-        );
+        let monitor = role.monitor(addr, data.unwrap_or_default());
         let _gateway = self.monitor.bind()?.start(None, monitor)?;
         signals.announce(server.addr.as_str(), format)?;
         let result = tokio::select! {

@@ -9,7 +9,12 @@ use std::{
 };
 
 use clap::{Args, Subcommand, ValueEnum, builder::BoolishValueParser};
-use cluster::{inspect::group_overview, overview::format_ranges, registry::FIRST_SET};
+use cluster::{
+    health::check_quorum,
+    inspect::{PROBE_TIMEOUT, RETRY_INTERVAL, group_overview, replica_statuses},
+    overview::format_ranges,
+    registry::FIRST_SET,
+};
 use futures_util::future::join_all;
 use net::{CallError, NodeAddrs};
 use protocol::NodeId;
@@ -19,7 +24,6 @@ use shardmaster::{Change, Client, JoiningGroup, Refusal};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    commands::status::{self, PROBE_TIMEOUT, RETRY_INTERVAL},
     error::{CliError, Exit, placed_by_cluster},
     flags::{ClientFlags, Format},
     output::{self, row},
@@ -266,8 +270,7 @@ impl Admin {
                 continue;
             }
             if map.members(gid).is_some() {
-                let nodes =
-                    status::replica_statuses(&self.store.group(gid, &map), PROBE_TIMEOUT).await;
+                let nodes = replica_statuses(&self.store.group(gid, &map), PROBE_TIMEOUT).await;
                 if let Some((node, _)) = nodes.iter().find(|(_, status)| status.is_ok()) {
                     let hint = "keep its keys with `synod node recover`, or stop it first";
                     let message = format!("not applied: node {} of {gid} is up: {hint}", node.0);
@@ -343,7 +346,7 @@ impl Admin {
             map.groups.keys().chain(&draining).filter(|gid| installed.get(gid) < Some(&map.num))
         {
             let group = self.store.group(gid, &map);
-            let nodes = status::replica_statuses(&group, PROBE_TIMEOUT).await;
+            let nodes = replica_statuses(&group, PROBE_TIMEOUT).await;
             let is_full =
                 nodes.iter().flat_map(|(_, status)| status).any(|status| status.replica.is_full);
             let overview = group_overview(group, PROBE_TIMEOUT).await;
@@ -438,8 +441,8 @@ impl Admin {
         let deadline = Instant::now() + timeout;
         let leader = loop {
             check_group_id(&group).await?;
-            let nodes = status::replica_statuses(&group, PROBE_TIMEOUT).await;
-            match status::check_quorum(&nodes) {
+            let nodes = replica_statuses(&group, PROBE_TIMEOUT).await;
+            match check_quorum(&nodes) {
                 Ok((leader, _)) => break leader.replica.clone(),
                 Err(_) if Instant::now() < deadline && !group.is_misconfigured() => {
                     sleep(RETRY_INTERVAL).await

@@ -6,8 +6,9 @@ use std::{
     time::Duration,
 };
 
+use ::gateway::monitor::LocalNode;
 use clap::{Args, builder::FalseyValueParser};
-use cluster::{Client, Config, DEFAULT_ADDR, Node, NodeError};
+use cluster::{Client, Config, DEFAULT_ADDR, Node, NodeError, probe::Hosted};
 use net::{Addr, HostPort};
 use wal::OpenError;
 
@@ -93,7 +94,12 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     let explain = |error| node_error(error, &flags.data);
     let mut node = Node::start(config).await.map_err(explain)?;
     let addr = local_addr(node.addr());
-    let monitor = monitor::of_node(addr.clone(), &flags.data, flags.quota, [].into());
+    let monitor = monitor::of_node(LocalNode {
+        addr: addr.clone(),
+        hosted: Hosted::ByRegistry,
+        data: flags.data.clone(),
+        quota_bytes: flags.quota,
+    });
     let gateway = ports.start(Some(addr.as_str()), monitor)?;
     signals.announce(node.addr(), format)?;
     let ready = report_ready(addr);

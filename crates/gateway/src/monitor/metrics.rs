@@ -7,19 +7,17 @@ use std::{
     time::Duration,
 };
 
+use cluster::{
+    health::is_leader,
+    probe::{CALL_TIMEOUT, Probe, Replica},
+};
 use futures_util::future::{join, join_all};
-use gateway::monitor::{Labels, Samples};
-use paxosrsm::{Codec, message::NodeStatus};
+use paxosrsm::{Codec, message::NodeStatus, wal};
 use protocol::{Histogram, NodeId};
 use shardkv::{GroupStats, Query, QueryResult};
 use tokio::time::{Instant, timeout};
 
-use super::node::{CALL_TIMEOUT, Node, Replica};
-use crate::commands::status::is_leader;
-
-const KEYS: (&str, &str) = ("synod_keys", "Keys that the replica serves.");
-const STATE_BYTES: (&str, &str) = ("synod_state_bytes", "The size that counts toward the quota.");
-const IS_FULL: (&str, &str) = ("synod_server_is_full", "1 at the quota or the disk's reserve.");
+use crate::metrics::{Labels, Samples};
 
 /// Adds the free space in `data`, and the quota.
 pub(super) fn add_space(samples: &mut Samples, data: &Path, quota: u64) {
@@ -34,7 +32,7 @@ pub(super) fn add_space(samples: &mut Samples, data: &Path, quota: u64) {
 /// Adds the figures of the node's replicas, and one more round trip to each of its peers.
 pub(super) async fn add_node(
     samples: &mut Samples,
-    node: &Node,
+    node: &Probe,
     round_trips: &Mutex<BTreeMap<NodeId, Histogram>>,
 ) {
     let stats = join_all(node.replicas.iter().map(|replica| shard_stats(replica, node.id)));
@@ -47,13 +45,6 @@ pub(super) async fn add_node(
         samples.gauge("synod_server_has_leader", help, labels, has_leader.into());
         replica.status.iter().for_each(|status| add_replica(samples, labels, status));
         stats.into_iter().for_each(|stats| add_shards(samples, &replica.group, stats));
-    }
-    if let Some(pbservice::NodeStatus { server, log, .. }) = &node.pair {
-        let labels = &[("group", "pb")];
-        samples.gauge(KEYS.0, KEYS.1, labels, server.keys as f64);
-        samples.gauge(STATE_BYTES.0, STATE_BYTES.1, labels, server.bytes as f64);
-        samples.gauge(IS_FULL.0, IS_FULL.1, labels, server.is_full.into());
-        add_log(samples, labels, log.as_ref());
     }
     let mut round_trips = round_trips.lock().unwrap_or_else(PoisonError::into_inner);
     round_trips.retain(|peer, _| measured.contains_key(peer));
@@ -74,7 +65,7 @@ async fn shard_stats(replica: &Replica, me: NodeId) -> Option<GroupStats> {
 }
 
 /// Returns the time of a call to each peer, or `None` if it does not answer.
-async fn measure_peers(node: &Node) -> BTreeMap<NodeId, Option<Duration>> {
+async fn measure_peers(node: &Probe) -> BTreeMap<NodeId, Option<Duration>> {
     let mut peers = BTreeMap::new();
     for replica in &node.replicas {
         for peer in replica.status.iter().flat_map(|status| &status.replica.consensus.peers) {
@@ -99,12 +90,10 @@ fn add_replica(samples: &mut Samples, labels: Labels, status: &NodeStatus) {
     let NodeStatus { replica, log, requests, .. } = status;
     let consensus = &replica.consensus;
     let voters = Vec::from_iter(consensus.membership.iter().flat_map(|it| it.voters.keys()));
-    for ((name, help), value) in [
-        (("synod_server_is_leader", "1 if the replica leads."), is_leader(status).into()),
-        (("synod_server_voters", "Voters of the group."), voters.len() as u64),
-        (("synod_server_proposals_pending", "Commands that wait."), requests.pending_commands),
-        (STATE_BYTES, replica.state_bytes),
-        (IS_FULL, replica.is_full.into()),
+    for (name, help, value) in [
+        ("synod_server_is_leader", "1 if the replica leads.", is_leader(status).into()),
+        ("synod_server_voters", "Voters of the group.", voters.len() as u64),
+        ("synod_server_proposals_pending", "Commands that wait.", requests.pending_commands),
     ] {
         samples.gauge(name, help, labels, value as f64);
     }
@@ -127,10 +116,26 @@ fn add_replica(samples: &mut Samples, labels: Labels, status: &NodeStatus) {
     }
     let help = "Durations of the commands that clients sent here.";
     samples.histogram("synod_server_write_duration_seconds", help, labels, &requests.command_times);
-    add_log(samples, labels, log.as_ref());
+    add_storage(samples, labels, replica.state_bytes, replica.is_full, log.as_ref());
 }
 
-fn add_log(samples: &mut Samples, labels: Labels, log: Option<&wal::Stats>) {
+/// Adds the number of keys that a replica serves.
+pub fn add_keys(samples: &mut Samples, labels: Labels, keys: u64) {
+    samples.gauge("synod_keys", "Keys that the replica serves.", labels, keys as f64);
+}
+
+/// Adds the size of a replica's state, whether it refuses writes, and the sync times of its log.
+pub fn add_storage(
+    samples: &mut Samples,
+    labels: Labels,
+    bytes: u64,
+    is_full: bool,
+    log: Option<&wal::Stats>,
+) {
+    let help = "The size that counts toward the quota.";
+    samples.gauge("synod_state_bytes", help, labels, bytes as f64);
+    let help = "1 at the quota or the disk's reserve.";
+    samples.gauge("synod_server_is_full", help, labels, is_full.into());
     if let Some(log) = log {
         let help = "Times to write and sync one batch of the log.";
         samples.histogram("synod_disk_wal_fsync_duration_seconds", help, labels, &log.sync_times);
@@ -140,7 +145,7 @@ fn add_log(samples: &mut Samples, labels: Labels, log: Option<&wal::Stats>) {
 fn add_shards(samples: &mut Samples, group: &str, stats: GroupStats) {
     let GroupStats { keys, serving, outgoing, incoming, frozen, received, oldest_prepared } = stats;
     let labels = [("group", group)];
-    samples.gauge(KEYS.0, KEYS.1, &labels, keys as f64);
+    add_keys(samples, &labels, keys);
     let phases =
         [("serving", serving), ("outgoing", outgoing), ("incoming", incoming), ("frozen", frozen)];
     for (phase, count) in phases {

@@ -1,54 +1,28 @@
-//! The status of a cluster of `synod start`: all its groups, and what its planner is doing.
+//! Judges a cluster of `synod start`: all its groups, and what its planner is doing.
 //!
 //! The advice differs from that for a single layer, because such a cluster repairs itself.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bytes::Bytes;
-use cluster::{
-    Admin,
+use protocol::NodeId;
+
+use super::{GroupStatus, Health, HealthLevel, IdleNode, MemberState, Report, ShardCounts};
+use crate::{
     overview::{Contact, MAX_SILENCE, Overview},
     planner::{self, Severity},
-    registry::{FIRST_SET, GroupId, Phase, Registry},
+    registry::{GroupId, Phase},
 };
-use futures_util::future::join_all;
-use net::Addr;
-use paxosrsm::{Codec, client_service::RequestValidator};
-use protocol::{Gid, NodeId};
-
-use super::{
-    SEED,
-    health::{self, GroupStatus, Health, HealthLevel, MemberState, ShardCounts},
-    inspect_group, inspect_sharded, label, lock_query,
-    report::Report,
-};
-use crate::{error::CliError, security};
 
 type Groups = BTreeMap<GroupId, GroupStatus>;
 
-/// Inspects each group of the cluster, and judges them together with the planner's findings.
-pub(super) async fn inspect(addrs: &[Addr], time_limit: Duration) -> Result<Report, CliError> {
-    let network = security::network();
-    let mut view = Admin::connect(&network, addrs, time_limit).await?.overview().await;
-    let registry = &view.registry;
-    let store = shardkv::Connections::new(network, addrs_of(registry, FIRST_SET), SEED);
-    let ((sharded, counts, shards), registry_group, locks) = tokio::join!(
-        inspect_sharded(&store, time_limit),
-        inspect_service::<Registry>(registry, Bytes::new(), time_limit),
-        inspect_service::<lockmgr::LockStateMachine>(registry, lock_query(), time_limit),
-    );
-    let Health(store_level, _) = health::of_sharded(&sharded, counts);
-    let id = |gid: Gid| if gid.is_some() { GroupId::Shards(gid) } else { GroupId::Shardmaster };
-    let mut groups = Groups::from_iter(sharded.into_iter().map(|group| (id(group.gid), group)));
-    // The shardmaster does not know a group that has yet to join, and may be down.
-    let others = registry.sets.keys().filter(|gid| !groups.contains_key(&id(**gid))).map(|gid| {
-        let group = store.group_at(*gid, addrs_of(registry, *gid));
-        inspect_group(*gid, group, shardkv::Query::Overview.to_bytes(), time_limit)
-    });
-    let others = join_all(others).await;
-    groups.extend(others.into_iter().map(|(group, _)| (id(group.gid), group)));
-    groups.extend([(GroupId::Registry, registry_group), (GroupId::Locks, locks)]);
-
+/// Judges all groups together with the planner's findings. `store_level` is the verdict on the
+/// sharded store alone.
+pub(crate) fn of_cluster(
+    mut view: Overview,
+    groups: Groups,
+    counts: ShardCounts,
+    store_level: HealthLevel,
+) -> Report {
     // A node that has just registered counts as silent until the leader asks it again.
     let is_new =
         |contact: &Contact| matches!(contact, Contact::Silent(time) if *time < MAX_SILENCE);
@@ -56,12 +30,7 @@ pub(super) async fn inspect(addrs: &[Addr], time_limit: Duration) -> Result<Repo
     add_recent_failures(&mut view, &groups);
     let mut report = judge(&view, &groups, counts, store_level);
     report.is_changing |= has_new_node;
-    report.add_shards(&shards);
-    report.add_down(view.registry.nodes.keys().filter(|node| !view.is_up(**node)).collect());
-    for (id, group) in &groups {
-        let name = if let GroupId::Shards(gid) = id { label(*gid) } else { id.to_string() };
-        report.add_group(Some(&name), group);
-    }
+    report.down = Some(view.registry.nodes.keys().copied().filter(|it| !view.is_up(*it)).collect());
     for (&node, entry) in &view.registry.nodes {
         if replies_of(&groups, node).next().is_none() {
             let role = match view.registry.set_of(node) {
@@ -69,26 +38,12 @@ pub(super) async fn inspect(addrs: &[Addr], time_limit: Duration) -> Result<Repo
                 Some(_) => "joining",
                 None => "spare",
             };
-            report.add_idle_node(node, &entry.address, role, view.is_up(node));
+            let state = if view.is_up(node) { MemberState::Up } else { MemberState::Unreachable };
+            report.idle.push(IdleNode { node, address: entry.address.clone(), role, state });
         }
     }
-    Ok(report)
-}
-
-fn addrs_of(registry: &Registry, set: Gid) -> BTreeMap<NodeId, Addr> {
-    let addr = |node| Some((node, registry.nodes.get(&node)?.address.as_str().into()));
-    registry.nodes_of(set).filter_map(addr).collect()
-}
-
-/// Inspects a group that the first set runs beside the sharded store.
-async fn inspect_service<V: RequestValidator>(
-    registry: &Registry,
-    query: Bytes,
-    time_limit: Duration,
-) -> GroupStatus {
-    let addrs = addrs_of(registry, FIRST_SET);
-    let group = paxosrsm::Connections::<V>::new(security::network(), addrs, SEED);
-    inspect_group(Gid::NONE, group, query, time_limit).await.0
+    report.groups = groups.into_iter().map(|(id, group)| (Some(id), group)).collect();
+    report
 }
 
 /// Returns for each replica of `node` whether it has replied.
@@ -114,7 +69,7 @@ fn add_recent_failures(view: &mut Overview, groups: &Groups) {
     }
 }
 
-/// Returns a report without rows. `store_level` is the verdict on the sharded store alone.
+/// Returns the verdict and the findings.
 fn judge(
     view: &Overview,
     groups: &Groups,

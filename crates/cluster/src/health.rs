@@ -1,16 +1,89 @@
 //! Judges the health of a store from the replies of its nodes. Does no I/O.
+//!
+//! [`inspect`](crate::inspect) collects the replies, and returns a [`Report`].
+
+#![deny(clippy::disallowed_methods)]
+
+mod whole_store;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use net::Addr;
 use paxos::{Membership, PeerHealth};
-use paxosrsm::message::{NodeStatus, ReplicaStatus};
-use pbservice::ServerRole;
+use paxosrsm::{
+    consensus::Role,
+    message::{NodeStatus, ReplicaStatus},
+};
 use protocol::{Gid, NodeId};
-use viewservice::{MemberAddr, Outage};
+use shardkv::ShardId;
 
-use super::{Replies, is_leader};
-use crate::output;
+use crate::registry::GroupId;
+pub(crate) use whole_store::of_cluster;
+
+/// Nodes, each with its status or the error from requesting it.
+pub type Replies<T> = Vec<(NodeId, Result<T, String>)>;
+
+/// The result of inspecting a store once.
+pub struct Report {
+    /// The verdict.
+    pub health: Health,
+    /// Sentences that explain the verdict, the most urgent first.
+    pub findings: Vec<String>,
+    /// Whether the store is making a change that will end by itself.
+    pub is_changing: bool,
+    /// The Paxos groups. The only group of a single layer has no id.
+    pub groups: Vec<(Option<GroupId>, GroupStatus)>,
+    /// Where the shards are, if the store is sharded.
+    pub shards: Option<ShardView>,
+    /// The nodes of a cluster that the verdict counts as down. `None` for a single layer.
+    pub down: Option<Vec<NodeId>>,
+    /// The nodes of a cluster that run no replica.
+    pub idle: Vec<IdleNode>,
+}
+
+impl Report {
+    /// Returns a report that has only a verdict.
+    #[must_use]
+    pub fn new(health: Health) -> Self {
+        let (findings, groups, idle) = <_>::default();
+        Self { health, findings, is_changing: false, groups, shards: None, down: None, idle }
+    }
+
+    /// Returns the report on a store that cannot be asked, because of `error`.
+    pub fn unreachable(error: impl fmt::Display) -> Self {
+        let reason = error.to_string().trim_start_matches("not applied: ").to_owned();
+        Self::new(Health(HealthLevel::NotServing, reason))
+    }
+
+    /// Returns the verdict and the findings in one line.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        [&[self.health.to_string()], &self.findings[..]].concat().join("; ")
+    }
+}
+
+/// Where the shards of a store are.
+#[derive(Default)]
+pub struct ShardView {
+    /// The owner of each shard in the latest configuration.
+    pub owners: Vec<Gid>,
+    /// The previous owner of each shard that its new owner does not serve yet.
+    pub moving: BTreeMap<ShardId, Gid>,
+    /// The number of keys in each group that has answered.
+    pub keys: BTreeMap<Gid, u64>,
+}
+
+/// A node of a cluster that runs no replica.
+pub struct IdleNode {
+    /// Its id.
+    pub node: NodeId,
+    /// Its advertised address.
+    pub address: String,
+    /// `spare`, `joining` or `leaving`.
+    pub role: &'static str,
+    /// [`MemberState::Up`] or [`MemberState::Unreachable`].
+    pub state: MemberState,
+}
 
 /// The condition of a store or a group, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +99,9 @@ pub enum HealthLevel {
 }
 
 impl HealthLevel {
-    pub(super) fn name(self) -> &'static str {
+    /// Returns the name that `synod status` prints.
+    #[must_use]
+    pub fn name(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
             Self::Degraded => "degraded",
@@ -40,7 +115,9 @@ impl HealthLevel {
 pub struct Health(pub HealthLevel, pub String);
 
 impl Health {
-    pub(super) fn is_serving(&self) -> bool {
+    /// Returns whether the store is healthy or degraded.
+    #[must_use]
+    pub fn is_serving(&self) -> bool {
         self.0 < HealthLevel::NotServing
     }
 }
@@ -69,7 +146,9 @@ pub enum MemberState {
 }
 
 impl MemberState {
-    pub(crate) fn name(self) -> &'static str {
+    /// Returns the name that `synod status` prints.
+    #[must_use]
+    pub fn name(self) -> &'static str {
         match self {
             Self::Up => "up",
             Self::Unreachable => "unreachable",
@@ -92,14 +171,6 @@ pub struct MemberHealth {
     pub behind: Option<u64>,
     /// The time since it last answered the leader.
     pub last_contact: Option<Duration>,
-}
-
-impl MemberHealth {
-    /// Returns the columns BEHIND and CONTACT.
-    pub(crate) fn cells(&self) -> [String; 2] {
-        let contact = self.last_contact.map(|time| format!("{:.2}s", time.as_secs_f64()));
-        [output::or_dash(self.behind), output::or_dash(contact)]
-    }
 }
 
 /// What was observed of one Paxos group.
@@ -140,7 +211,7 @@ impl GroupStatus {
 
     /// Returns the leader with the highest term. The leader that a follower names counts only
     /// if that leader did not reply itself.
-    pub(crate) fn leader(&self) -> Option<NodeId> {
+    fn leader(&self) -> Option<NodeId> {
         let has_no_reply = |node: &NodeId| self.replicas().all(|replica| replica.me != *node);
         let claims = self.nodes.iter().flat_map(|(_, status)| status).filter_map(|status| {
             let consensus = &status.replica.consensus;
@@ -151,7 +222,7 @@ impl GroupStatus {
     }
 
     /// Returns the status of the leader, if it has replied.
-    pub(crate) fn leader_status(&self) -> Option<&ReplicaStatus> {
+    fn leader_status(&self) -> Option<&ReplicaStatus> {
         self.replica(self.leader()?)
     }
 
@@ -160,7 +231,7 @@ impl GroupStatus {
         self.leader_status()?.consensus.peers.iter().find(|peer| peer.node == node)
     }
 
-    pub(super) fn state(&self, node: NodeId) -> MemberState {
+    fn state(&self, node: NodeId) -> MemberState {
         let is_refused = self.peer(node).is_some_and(|peer| peer.is_refused);
         let Some(replica) = self.replica(node) else {
             return if is_refused { MemberState::Refused } else { MemberState::Unreachable };
@@ -192,9 +263,15 @@ impl GroupStatus {
         }
     }
 
+    /// Returns whether the newest membership has `node` as a learner.
+    #[must_use]
+    pub fn is_learner(&self, node: NodeId) -> bool {
+        self.membership().is_some_and(|all| all.learners.contains_key(&node))
+    }
+
     /// Returns what the count of voters that are up does not say about a node.
     fn remark(&self, node: NodeId) -> Option<String> {
-        let is_learner = self.membership().is_some_and(|all| all.learners.contains_key(&node));
+        let is_learner = self.is_learner(node);
         let id = node.0;
         Some(match self.state(node) {
             MemberState::Refused => {
@@ -210,7 +287,7 @@ impl GroupStatus {
     }
 
     /// Returns a problem that needs an operator even if all nodes are up.
-    pub(super) fn alarm(&self) -> Option<String> {
+    fn alarm(&self) -> Option<String> {
         for first in self.replicas() {
             if let Some(second) = self.replicas().find(|second| first.differs_from(second)) {
                 let (first, second) = (first.me.0, second.me.0);
@@ -223,7 +300,7 @@ impl GroupStatus {
     }
 
     /// Returns whether any node is out of space.
-    pub(super) fn has_full_node(&self) -> bool {
+    pub(crate) fn has_full_node(&self) -> bool {
         self.replicas().any(|replica| replica.is_full)
     }
 
@@ -249,7 +326,7 @@ impl GroupStatus {
     }
 
     /// Returns how many more nodes can fail.
-    pub(super) fn tolerated(&self) -> usize {
+    fn tolerated(&self) -> usize {
         self.count_up().saturating_sub(self.majority())
     }
 
@@ -292,7 +369,9 @@ impl GroupStatus {
     }
 }
 
-fn out_of_space(NodeId(node): NodeId) -> String {
+/// Returns the alarm for a node that refuses writes.
+#[must_use]
+pub fn out_of_space(NodeId(node): NodeId) -> String {
     format!("node {node} is out of space: delete keys, or raise its disk size or quota")
 }
 
@@ -315,7 +394,7 @@ pub struct ShardCounts {
 
 impl ShardCounts {
     /// Returns the problems of the shards that have a group.
-    pub(super) fn findings(self) -> Vec<(HealthLevel, String)> {
+    fn findings(self) -> Vec<(HealthLevel, String)> {
         let mut findings = Vec::new();
         if self.stuck > 0 {
             let hint = "check that the groups can reach the shardmaster and each other";
@@ -375,50 +454,20 @@ pub fn of_sharded(groups: &[GroupStatus], shards: ShardCounts) -> Health {
     Health(findings[0].0, texts + &moving)
 }
 
-/// Judges a primary/backup store by its view and by the replies of the two servers.
+/// Returns whether a replica believes that it leads.
 #[must_use]
-pub fn of_pair(status: &viewservice::Status, servers: &Replies<pbservice::NodeStatus>) -> Health {
-    let name = |server: &MemberAddr| format!("node {}", server.member.node.0);
-    let reply = |server: &MemberAddr| {
-        let (_, reply) = servers.iter().find(|(node, _)| *node == server.member.node)?;
-        Some(&reply.as_ref().ok()?.server)
-    };
-    let defect = |server: &MemberAddr| match reply(server) {
-        None => Some(format!("{} is unreachable", name(server))),
-        Some(reply) => reply.is_disk_stalled.then(|| format!("the disk of {} hangs", name(server))),
-    };
-    let primary = match (&status.outage, &status.view.primary) {
-        (Some(outage), _) if *outage != Outage::NoServers => {
-            return Health(HealthLevel::NotServing, outage.to_string());
-        }
-        (_, None) => {
-            return Health(HealthLevel::NotServing, "no server has registered yet".to_owned());
-        }
-        (_, Some(primary)) => primary,
-    };
-    if let Some(defect) = defect(primary) {
-        return Health(HealthLevel::NotServing, format!("the primary has failed: {defect}"));
-    }
-    // A server with an older view is about to adopt the current one.
-    if let Some(reply) = reply(primary).filter(|reply| reply.view.number >= status.view.number)
-        && matches!(reply.role, ServerRole::Fenced | ServerRole::Idle | ServerRole::Backup)
-    {
-        let text = format!("{} does not act as primary: see its log output", name(primary));
-        return Health(HealthLevel::NotServing, text);
-    }
-    let mut pair = std::iter::once(primary).chain(&status.view.backup);
-    if let Some(full) = pair.find(|server| reply(server).is_some_and(|reply| reply.is_full)) {
-        return Health(HealthLevel::Alarm, out_of_space(full.member.node));
-    }
-    let primary = name(primary);
-    let reason = match status.view.backup.as_ref().map(|backup| (name(backup), defect(backup))) {
-        None => "it has no backup".to_owned(),
-        Some((_, Some(defect))) => defect,
-        Some((backup, None)) if !status.is_acknowledged => backup + " is receiving the state",
-        Some((backup, None)) => {
-            let text = format!("{primary} is primary, {backup} is backup; either can fail");
-            return Health(HealthLevel::Healthy, text);
-        }
-    };
-    Health(HealthLevel::Degraded, format!("{primary} is primary and must not fail: {reason}"))
+pub fn is_leader(status: &NodeStatus) -> bool {
+    status.replica.consensus.role == Role::Leader
+}
+
+pub(crate) fn count_up(nodes: &Replies<NodeStatus>) -> usize {
+    nodes.iter().filter(|(_, status)| status.is_ok()).count()
+}
+
+/// Returns the leader of a group and the number of further failures it tolerates, or the reason it
+/// is unavailable.
+pub fn check_quorum(nodes: &Replies<NodeStatus>) -> Result<(&NodeStatus, usize), &'static str> {
+    let tolerated = count_up(nodes).checked_sub(nodes.len() / 2 + 1).ok_or("no majority")?;
+    let leader = nodes.iter().flat_map(|(_, status)| status).find(|status| is_leader(status));
+    Ok((leader.ok_or("no leader")?, tolerated))
 }

@@ -1,60 +1,74 @@
-//! Asks the node in this process about itself, and judges whether it is healthy and ready.
+//! Asks one node about itself, and judges whether it is healthy and ready.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use cluster::{
-    Admin,
-    registry::{GroupId, Registry},
-};
 use futures_util::future::join_all;
 use net::{
-    Addr, Identity,
+    Addr, Identity, Network,
     handshake::{INFO_SERVICE, fetch_info},
 };
 use paxosrsm::{client_service::RequestValidator, message::NodeStatus};
-use pbservice::ServerRole;
 use protocol::{Gid, NodeId};
 use tokio::time::timeout;
 
-use crate::{commands::status::label, endpoints::NodeKind, security::network};
+use crate::{
+    Admin,
+    registry::{GroupId, Registry},
+};
 
 /// The time limit for the first answer of a node. Kubernetes gives a probe one second by default.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(900);
+pub const CALL_TIMEOUT: Duration = Duration::from_millis(900);
 /// The time limit for a leader's answer. Without it, a replica is judged by what it knows itself.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(300);
 /// The number of slots that a ready replica may lack. Under load it always lacks some.
 const MAX_LAG_SLOTS: u64 = 256;
 
-/// What the node says of itself.
+/// The fault of a node whose log makes no progress.
+pub const DISK_HANGS: &str = "the log takes no writes: the disk hangs";
+
+/// The Paxos replicas that a node should run.
+#[derive(Clone, Debug)]
+pub enum Hosted {
+    /// Those that its copy of the registry gives a [`Node`](crate::Node).
+    ByRegistry,
+    /// Those of these groups, in a layer that runs alone.
+    Groups(Vec<GroupId>),
+    /// One of `kvpaxos`.
+    Kvpaxos,
+}
+
+/// What a node says of itself.
 #[derive(Default)]
-pub(super) struct Node {
-    pub(super) id: NodeId,
-    pub(super) replicas: Vec<Replica>,
-    /// The status of a server of a primary/backup store.
-    pub(super) pair: Option<pbservice::NodeStatus>,
+pub struct Probe {
+    /// The node's id.
+    pub id: NodeId,
+    /// The replicas that it should run.
+    pub replicas: Vec<Replica>,
     /// Why the node does not serve yet, apart from the state of its replicas.
     waits: Vec<String>,
 }
 
 /// One of the node's Paxos replicas.
-pub(super) struct Replica {
+pub struct Replica {
     /// The group's name in `synod status` and in labels.
-    pub(super) group: String,
-    pub(super) has_shards: bool,
+    pub group: String,
+    /// Whether the group is one of `shardkv`.
+    pub has_shards: bool,
     /// Connections to this replica and to the other members that it knows.
-    pub(super) connections: paxosrsm::Connections<()>,
+    pub connections: paxosrsm::Connections<()>,
     /// `None` while the replica starts, and after its removal.
-    pub(super) status: Option<NodeStatus>,
+    pub status: Option<NodeStatus>,
 }
 
-impl Node {
+impl Probe {
     /// Asks the node at `addr`. Fails if it does not answer at all.
-    pub(super) async fn ask(addr: &Addr, groups: &BTreeSet<Gid>) -> Result<Self, String> {
+    pub async fn ask(
+        network: &Arc<dyn Network>,
+        addr: &Addr,
+        hosted: &Hosted,
+    ) -> Result<Self, String> {
         let hello = Identity::client().hello(INFO_SERVICE);
-        let info = match fetch_info(&*network(), addr, &hello, CALL_TIMEOUT).await {
+        let info = match fetch_info(&**network, addr, &hello, CALL_TIMEOUT).await {
             Ok(info) => info,
             // With an expired certificate the open connections still work. A restart would end them.
             Err(error) if error.is_denied() => {
@@ -63,29 +77,25 @@ impl Node {
             Err(error) => return Err(format!("the node does not answer: {error}")),
         };
         let mut node = Self { id: info.node, ..Self::default() };
-        match NodeKind::of(&info) {
+        match hosted {
             _ if info.cluster.is_none() => node.waits.push("it waits for its cluster".to_owned()),
-            Some(NodeKind::Node) => node.add_set(addr).await,
-            Some(NodeKind::Kv) => node.add::<kvpaxos::Store>(addr, "kv", Gid::NONE),
-            Some(NodeKind::Shardmaster) => node.add_group(addr, GroupId::Shardmaster),
-            Some(NodeKind::Locks) => node.add_group(addr, GroupId::Locks),
-            Some(NodeKind::ShardNode) => {
-                groups.iter().for_each(|gid| node.add_group(addr, GroupId::Shards(*gid)));
+            Hosted::ByRegistry => node.add_set(network, addr).await,
+            Hosted::Groups(groups) => {
+                groups.iter().for_each(|it| node.add_group(network, addr, *it))
             }
-            Some(NodeKind::PbServer) => node.add_pair(addr).await,
-            Some(NodeKind::ViewService) | None => {}
+            Hosted::Kvpaxos => node.add::<kvpaxos::Store>(network, addr, "kv", Gid::NONE),
         }
         join_all(node.replicas.iter_mut().map(|replica| replica.ask(info.node))).await;
         Ok(node)
     }
 
     /// Adds the replicas that its own copy of the registry gives a node of `synod start`.
-    async fn add_set(&mut self, addr: &Addr) {
-        match Admin::connect(&network(), std::slice::from_ref(addr), CALL_TIMEOUT).await {
+    async fn add_set(&mut self, network: &Arc<dyn Network>, addr: &Addr) {
+        match Admin::connect(network, std::slice::from_ref(addr), CALL_TIMEOUT).await {
             Ok(admin) => {
                 let registry = admin.registry();
                 let groups = registry.set_of(self.id).into_iter().flat_map(GroupId::of_set);
-                groups.for_each(|group| self.add_group(addr, group));
+                groups.for_each(|group| self.add_group(network, addr, group));
                 if registry.missing_founders() > 0 {
                     self.waits.push("it waits for the other nodes of --join".to_owned());
                 }
@@ -94,48 +104,42 @@ impl Node {
         }
     }
 
-    fn add_group(&mut self, addr: &Addr, group: GroupId) {
-        let (name, gid) = (&group.to_string(), group.gid());
+    fn add_group(&mut self, network: &Arc<dyn Network>, addr: &Addr, group: GroupId) {
+        let (name, gid) = (&group.label(), group.gid());
         match group {
-            GroupId::Shards(_) => self.add::<shardkv::Group>(addr, &label(gid), gid),
-            GroupId::Registry => self.add::<Registry>(addr, name, gid),
-            GroupId::Shardmaster => self.add::<shardmaster::ShardMaster>(addr, name, gid),
-            GroupId::Locks => self.add::<lockmgr::LockStateMachine>(addr, name, gid),
+            GroupId::Shards(_) => self.add::<shardkv::Group>(network, addr, name, gid),
+            GroupId::Registry => self.add::<Registry>(network, addr, name, gid),
+            GroupId::Shardmaster => self.add::<shardmaster::ShardMaster>(network, addr, name, gid),
+            GroupId::Locks => self.add::<lockmgr::LockStateMachine>(network, addr, name, gid),
         }
     }
 
-    fn add<V: RequestValidator>(&mut self, addr: &Addr, name: &str, gid: Gid) {
-        let all = paxosrsm::Connections::<V>::new(network(), BTreeMap::new(), net::random_nonce());
+    fn add<V: RequestValidator>(
+        &mut self,
+        network: &Arc<dyn Network>,
+        addr: &Addr,
+        name: &str,
+        gid: Gid,
+    ) {
+        let all = paxosrsm::Connections::<V>::new(
+            Arc::clone(network),
+            BTreeMap::new(),
+            net::random_nonce(),
+        );
         let connections = all.to_replica(gid, self.id, addr.clone()).untyped();
         let (group, has_shards) = (name.to_owned(), gid.is_some());
         self.replicas.push(Replica { group, has_shards, connections, status: None });
     }
 
-    async fn add_pair(&mut self, addr: &Addr) {
-        // The view service is not called, so its address does not matter.
-        let store = pbservice::Connections::new(network(), addr.clone(), net::random_nonce());
-        let member = viewservice::Member { node: self.id, incarnation: <_>::default() };
-        store.add_server(&viewservice::MemberAddr { member, addr: addr.to_string() });
-        self.pair = store.status(self.id).await.ok();
-        let wait = match self.pair.as_ref().map(|it| (it.server.role, it.server.is_complete)) {
-            None => "the server does not run",
-            Some((ServerRole::Fenced, _)) => "it was the primary, and waits for a new view",
-            Some((ServerRole::Backup, false)) => "it receives the state from the primary",
-            Some(_) => return,
-        };
-        self.waits.push(wait.to_owned());
-    }
-
     /// Returns the faults that call for a restart. Waiting, for whatever reason, is none.
-    pub(super) fn faults(&self) -> Vec<String> {
+    pub fn faults(&self) -> Vec<String> {
         let mut statuses = self.replicas.iter().flat_map(|replica| &replica.status);
-        let is_stalled = statuses.any(|status| status.replica.is_disk_stalled)
-            || self.pair.as_ref().is_some_and(|status| status.server.is_disk_stalled);
-        Vec::from_iter(is_stalled.then(|| "the log takes no writes: the disk hangs".to_owned()))
+        let is_stalled = statuses.any(|status| status.replica.is_disk_stalled);
+        Vec::from_iter(is_stalled.then(|| DISK_HANGS.to_owned()))
     }
 
     /// Returns the reasons why the node is not ready.
-    pub(super) async fn obstacles(&self) -> Vec<String> {
+    pub async fn obstacles(&self) -> Vec<String> {
         let of_replicas = join_all(self.replicas.iter().map(Replica::obstacle)).await;
         [self.faults(), self.waits.clone(), of_replicas.into_iter().flatten().collect()].concat()
     }

@@ -5,16 +5,16 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use gateway::monitor::Samples;
+use net::tls::Certificates;
 use rustix::process::{Resource, getrlimit};
 
-use crate::security;
+use crate::metrics::Samples;
 
 /// The unit of the CPU times in `/proc`, which Linux keeps fixed.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Returns the figures that this system offers. Most need `/proc`.
-pub(super) fn samples(started_at: SystemTime) -> Samples {
+pub(super) fn samples(started_at: SystemTime, certificates: Option<&Certificates>) -> Samples {
     let mut samples = Samples::default();
     let labels = [("version", env!("CARGO_PKG_VERSION"))];
     samples.gauge("synod_build_info", "Always 1, with the version as a label.", &labels, 1.0);
@@ -23,7 +23,7 @@ pub(super) fn samples(started_at: SystemTime) -> Samples {
     }
     let unix = |time: SystemTime| time.duration_since(UNIX_EPOCH).ok().map(|it| it.as_secs_f64());
     let (started_at, expires_at) =
-        (unix(started_at), security::certificates().and_then(|it| unix(it.expires_at())));
+        (unix(started_at), certificates.and_then(|it| unix(it.expires_at())));
     let open_files = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
     let max_files = getrlimit(Resource::Nofile).current.map(|limit| limit as f64);
     for (name, help, value) in [

@@ -1,0 +1,58 @@
+//! The status of a store as JSON Lines, for `/v1/status` and `synod status -o json`.
+
+use cluster::health::{HealthLevel, IdleNode, MemberState, Report, ShardView};
+use net::Addr;
+use protocol::NodeId;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+/// Returns a line for each replica and each idle node, and then one for the verdict.
+#[must_use]
+pub fn report(report: &Report) -> String {
+    let mut rows = Vec::new();
+    for (id, group) in &report.groups {
+        for (node, status) in &group.nodes {
+            let health = group.member_health(*node);
+            let mut row = reply(*node, group.addrs.get(node).map_or("-", Addr::as_str), status);
+            row["group"] = json!(group.gid.0);
+            row["learner"] = json!(group.is_learner(*node));
+            row["state"] = json!(health.state.name());
+            row["behind"] = json!(health.behind);
+            row["last_contact_ms"] = json!(health.last_contact.map(|time| time.as_millis() as u64));
+            if let Some(id) = id.filter(|_| !group.gid.is_some()) {
+                row["service"] = json!(id.label());
+            }
+            rows.push(row);
+        }
+    }
+    rows.extend(report.idle.iter().map(|IdleNode { node, address, role, state }| {
+        let (is_up, state) = (*state == MemberState::Up, state.name());
+        json!({"node": node.0, "address": address, "up": is_up, "state": state, "role": role})
+    }));
+    let mut details = json!({});
+    if let Some(ShardView { owners, moving, keys }) = &report.shards {
+        details["shards"] = json!({"owners": owners, "moving_from": moving, "keys": keys});
+    }
+    if let Some(down) = &report.down {
+        details["down"] = json!(down);
+    }
+    lines(rows, details, report)
+}
+
+/// Returns the object for the status of the node at `addr`, or for the reason why there is none.
+pub fn reply(node: NodeId, addr: &str, status: &Result<impl Serialize, String>) -> Value {
+    let mut row = status.as_ref().map_or_else(|error| json!({"error": error}), |it| json!(it));
+    row["node"] = json!(node.0);
+    row["address"] = json!(addr);
+    row["up"] = json!(status.is_ok());
+    row
+}
+
+/// Returns `rows`, and then the object `details` with the verdict of `report`.
+#[must_use]
+pub fn lines(rows: Vec<Value>, mut details: Value, report: &Report) -> String {
+    details["healthy"] = json!(report.health.0 == HealthLevel::Healthy);
+    details["state"] = json!(report.health.0.name());
+    details["summary"] = json!(report.summary());
+    rows.into_iter().chain([details]).map(|object| format!("{object}\n")).collect()
+}

@@ -1,0 +1,113 @@
+//! The monitor of a node, or of a gateway that has none.
+//!
+//! It is an ordinary client, also of its own node. It keeps no connection, so no answer depends on
+//! what was down before.
+
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{Arc, Mutex},
+    time::{Duration, SystemTime},
+};
+
+use cluster::{
+    inspect,
+    probe::{CALL_TIMEOUT, Hosted, Probe},
+};
+use futures_util::future::BoxFuture;
+use net::{Addr, Network, tls::Certificates};
+use protocol::{Histogram, NodeId};
+
+use super::{Monitor, Samples, json, metrics, process};
+
+/// The time limit of each step of a survey: the default of `synod status --timeout`.
+pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The node that runs in the same process as its monitor.
+pub struct LocalNode {
+    /// The address at which this process reaches it.
+    pub addr: Addr,
+    /// Its replicas: [`Hosted::ByRegistry`] for a [`cluster::Node`].
+    pub hosted: Hosted,
+    /// Its data directory, whose free space is a metric.
+    pub data: PathBuf,
+    /// The size at which its groups refuse writes.
+    pub quota_bytes: u64,
+}
+
+/// The probes and metrics of this process, and the status of its cluster.
+pub struct StoreMonitor {
+    network: Arc<dyn Network>,
+    addrs: Vec<Addr>,
+    node: Option<LocalNode>,
+    certificates: Option<Arc<Certificates>>,
+    started_at: SystemTime,
+    /// One measurement for each scrape and present peer.
+    round_trips: Mutex<BTreeMap<NodeId, Histogram>>,
+}
+
+impl StoreMonitor {
+    /// Returns the monitor of a process that runs `node`.
+    pub fn of_node(network: Arc<dyn Network>, node: LocalNode) -> Self {
+        let addrs = vec![node.addr.clone()];
+        Self { node: Some(node), ..Self::of_gateway(network, addrs) }
+    }
+
+    /// Returns the monitor of a process that runs no node, and reaches its cluster at `addrs`.
+    pub fn of_gateway(network: Arc<dyn Network>, addrs: Vec<Addr>) -> Self {
+        let (started_at, round_trips) = (SystemTime::now(), Mutex::default());
+        Self { network, addrs, node: None, certificates: None, started_at, round_trips }
+    }
+
+    /// Adds the expiry of `certificates` to the metrics.
+    #[must_use]
+    pub fn with_certificates(self, certificates: Option<Arc<Certificates>>) -> Self {
+        Self { certificates, ..self }
+    }
+
+    async fn probe(&self, node: &LocalNode) -> Result<Probe, String> {
+        Probe::ask(&self.network, &node.addr, &node.hosted).await
+    }
+}
+
+impl Monitor for StoreMonitor {
+    fn health(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async {
+            // Without a node the process has no log, and its answer shows that it runs.
+            let Some(node) = &self.node else { return Vec::new() };
+            self.probe(node).await.map_or_else(|cause| vec![cause], |probe| probe.faults())
+        })
+    }
+
+    fn readiness(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async {
+            let Some(node) = &self.node else {
+                let error = cluster::discover(&self.network, &self.addrs, CALL_TIMEOUT).await.err();
+                return Vec::from_iter(error.map(|it| it.to_string().replace("not applied: ", "")));
+            };
+            match self.probe(node).await {
+                Ok(probe) => probe.obstacles().await,
+                Err(cause) => vec![cause],
+            }
+        })
+    }
+
+    fn metrics(&self) -> BoxFuture<'_, Samples> {
+        Box::pin(async {
+            let mut samples = process::samples(self.started_at, self.certificates.as_deref());
+            if let Some(node) = &self.node {
+                metrics::add_space(&mut samples, &node.data, node.quota_bytes);
+                let probe = self.probe(node).await.unwrap_or_default();
+                metrics::add_node(&mut samples, &probe, &self.round_trips).await;
+            }
+            samples
+        })
+    }
+
+    fn status(&self) -> BoxFuture<'_, Result<String, String>> {
+        Box::pin(async {
+            let report = inspect::cluster(&self.network, &self.addrs, SURVEY_TIMEOUT).await;
+            Ok(json::report(&report))
+        })
+    }
+}
