@@ -79,7 +79,7 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
         }
         CliCommand::Watch(flags) => block_on(pin!(watch::run(&flags, format))),
         CliCommand::Txn(flags) => block_on(pin!(txn::run(&flags, format))),
-        CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, format))),
+        CliCommand::Shell(flags) => block_on(pin!(shell::run(&flags, cli::command(), format))),
         CliCommand::Load(flags) => block_on(pin!(load::run(&flags, format))),
         CliCommand::Status(flags) => block_on(pin!(status::run(&flags, format))),
         CliCommand::Wal(flags) => wal::run(&flags, format),
@@ -92,7 +92,7 @@ fn dispatch(matches: &ArgMatches, runtime: &Runtime) -> Result<(), CliError> {
             CheckCommand::Backup { file } => restore::check(&file, format),
         },
         CliCommand::Bench(flags) => block_on(pin!(bench::run(&flags, format))),
-        CliCommand::Demo(flags) => block_on(pin!(demo::run(&flags, format))),
+        CliCommand::Demo(flags) => block_on(pin!(demo::run(&flags, cli::command(), format))),
         CliCommand::Chaos(flags) => block_on(pin!(chaos::run(&flags, format))),
         CliCommand::Completions { shell } => cli::print_completions(shell),
         CliCommand::Version { verbose } => cli::print_version(verbose, format),

@@ -52,8 +52,12 @@ pub(crate) struct DemoFlags {
     testbed: TestbedFlags,
 }
 
-/// Runs the demo. Fails if it is interrupted or a check fails.
-pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliError> {
+/// Runs the demo, whose shell has the commands of `program`. Fails if it is interrupted or a check fails.
+pub(crate) async fn run(
+    flags: &DemoFlags,
+    program: clap::Command,
+    format: Format,
+) -> Result<(), CliError> {
     supervise(flags.testbed.dir.as_deref(), async |dir| {
         let can_partition = true;
         let reporter = Reporter::new(&flags.testbed, format)?;
@@ -75,7 +79,7 @@ pub(crate) async fn run(flags: &DemoFlags, format: Format) -> Result<(), CliErro
         let command = format!("demo --no-shell --store {store} --pause {pause}ms");
         reporter.finish(&mut testbed, workload, &command).await?;
         if !flags.no_shell && std::io::stdin().is_terminal() {
-            open_shell(&testbed.nodes, format).await?;
+            open_shell(&testbed.nodes, program, format).await?;
         }
         Ok(())
     })
@@ -101,14 +105,18 @@ fn start_console(testbed: &Testbed) -> Result<Gateway, CliError> {
 }
 
 /// Opens `synod shell` on the demo's cluster.
-async fn open_shell(nodes: &Processes, format: Format) -> Result<(), CliError> {
+async fn open_shell(
+    nodes: &Processes,
+    program: clap::Command,
+    format: Format,
+) -> Result<(), CliError> {
     let pids = nodes.running().into_iter().zip(nodes.pids());
     let pids: Vec<_> = pids.map(|(node, pid)| format!("{}={pid}", node.0)).collect();
     eprintln!("\nThe nodes run until you quit. Their process ids, for kill -9: {}", pids.join(" "));
     let command = format!("shell --addr {}", nodes.client_addr());
     eprintln!("$ synod {command}");
     let flags = ShellFlags::try_parse_from(command.split(' ')).map_err(check_failed)?;
-    shell::run(&flags, format).await
+    shell::run(&flags, program, format).await
 }
 
 /// The fault sequences, one for each kind of store. Unsharded stores use `Gid::NONE` as their group

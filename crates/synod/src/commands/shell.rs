@@ -51,15 +51,19 @@ pub(crate) struct ShellFlags {
     client: ClientFlags,
 }
 
-/// Runs the shell. A script fails at its first failed command; an interactive session fails only on
-/// terminal errors.
-pub(crate) async fn run(flags: &ShellFlags, format: Format) -> Result<(), CliError> {
+/// Runs the commands of `program`. A script fails at its first failed command; an interactive session
+/// fails only on terminal errors.
+pub(crate) async fn run(
+    flags: &ShellFlags,
+    program: clap::Command,
+    format: Format,
+) -> Result<(), CliError> {
     if flags.history_file.as_ref().is_some_and(|path| path.as_os_str() == "-") {
         return Err(CliError::usage("--history-file is read too: name a file, or /dev/null"));
     }
     let store_addr = StoreAddr::find(&flags.client, Need::Any).await?;
     let mut shell = Shell {
-        commands: Commands::of(&store_addr),
+        commands: Commands::of(program, &store_addr),
         addr: all_addresses(flags.client.endpoints(), &store_addr),
         store_addr,
         timeout: flags.client.timeout,

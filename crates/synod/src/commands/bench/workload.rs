@@ -8,12 +8,14 @@ use shardkv::ShardMap;
 use testbed::{TxnKeys, check_failed};
 use txn2pc::{AckAt, MiniTransaction, Op};
 
-use super::{BenchFlags, CommitProtocol, KEY_PREFIX, ReadMode, WorkloadKind};
+use super::flags::{BenchFlags, CommitProtocol, ReadMode, WorkloadKind};
 use crate::{
     error::{CliError, Exit},
     store::Client,
 };
 
+/// The prefix of all keys and locks, which keeps them apart from the user's own keys and locks.
+pub(super) const KEY_PREFIX: &str = "synod-bench/";
 /// The share of gets in the workload `mixed`.
 const MIXED_GETS_PER_MILLE: u64 = 500;
 

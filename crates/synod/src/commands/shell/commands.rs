@@ -7,7 +7,6 @@ use clap::{
 };
 
 use crate::{
-    cli,
     commands::kv::KvCommand,
     error::{CliError, Exit},
     flags::{Format, value_name},
@@ -50,8 +49,8 @@ pub(super) enum Action {
 pub(super) struct Commands(Command);
 
 impl Commands {
-    /// Builds the commands, and hides those that `store` lacks from help and completion.
-    pub(super) fn of(store: &StoreAddr) -> Self {
+    /// Adds the shell's commands to those of `program`, and hides those that `store` lacks.
+    pub(super) fn of(program: Command, store: &StoreAddr) -> Self {
         let lacking = match store {
             StoreAddr::Kv { .. } => "txn shard node lock",
             StoreAddr::Pb { .. } => {
@@ -64,7 +63,7 @@ impl Commands {
                  append delete load"
             }
         };
-        let root = Builtin::augment_subcommands(cli::command()).mut_subcommands(|command| {
+        let root = Builtin::augment_subcommands(program).mut_subcommands(|command| {
             let mut hidden = lacking.split(' ').chain(REFUSED);
             let is_hidden = hidden.any(|name| name == command.get_name());
             command.hide(is_hidden)
