@@ -43,6 +43,9 @@ pub struct Config {
     pub quota_bytes: u64,
     /// See [`paxosrsm::Config::snapshot_bytes`]. Default: 64 MiB.
     pub snapshot_bytes: u64,
+    /// Remarks of the program that runs the node, for the cluster's status. Each continues the
+    /// words "node 1". Default: none.
+    pub remarks: Vec<String>,
     /// Where the node keeps its data.
     pub storage: Arc<dyn Storage>,
     /// The network. Default: TCP.
@@ -63,6 +66,7 @@ impl Config {
             leader_lease: false,
             quota_bytes: wal::space::DEFAULT_QUOTA_BYTES,
             snapshot_bytes: paxosrsm::Config::new(<_>::default()).snapshot_bytes,
+            remarks: Vec::new(),
             storage: Arc::new(Directory(data.as_ref().to_owned())),
             network: Arc::new(TcpNetwork),
         }

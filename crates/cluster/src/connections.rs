@@ -81,6 +81,14 @@ impl Connections {
         self.nodes.call(node, request).await
     }
 
+    /// Returns the remarks of `node` as sentences, or none if it does not answer.
+    pub(crate) async fn remarks(&self, registry: &Registry, node: NodeId) -> Vec<String> {
+        let Ok(Reply::Remarks(remarks)) = self.call(registry, node, Request::Remarks).await else {
+            return Vec::new();
+        };
+        remarks.iter().map(|remark| format!("node {} {remark}", node.0)).collect()
+    }
+
     /// Returns the status of one replica, if it answers.
     pub(crate) async fn status(
         &self,

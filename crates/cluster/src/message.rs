@@ -46,13 +46,17 @@ pub(crate) enum Request {
     Overview,
     /// Asks the registry's leader to begin the removal of a node.
     Remove(NodeId),
+    /// Asks for the node's [`Config::remarks`](crate::Config::remarks).
+    Remarks,
 }
 
 impl Request {
     /// Returns the role that the sender needs.
     pub(crate) fn role(&self) -> Role {
         match self {
-            Self::Describe(None) | Self::Poll(None) | Self::Overview => Role::Client,
+            Self::Describe(None) | Self::Poll(None) | Self::Overview | Self::Remarks => {
+                Role::Client
+            }
             Self::Remove(_) => Role::Admin,
             Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) => Role::Node,
         }
@@ -72,6 +76,7 @@ pub(crate) enum Reply {
     Removal(Result<(), RemovalRefusal>),
     /// The request cannot be served now or here, for this reason.
     Unavailable(String),
+    Remarks(Vec<String>),
 }
 
 /// Returns connections to this service.

@@ -1,6 +1,7 @@
 //! The Redis and HTTP ports of a process: their flags, their defaults, and `synod serve gateway`.
 
 use std::{
+    io,
     net::{SocketAddr, TcpListener},
     path::PathBuf,
     str::FromStr,
@@ -80,8 +81,8 @@ pub(crate) struct Ports {
     redis: Option<TcpListener>,
     http: Option<TcpListener>,
     users: Users,
-    /// What to tell the operator at the start.
-    notes: Vec<String>,
+    /// Why a default port is missing, as in "runs without Redis: ...".
+    pub(crate) remarks: Vec<String>,
 }
 
 impl GatewayFlags {
@@ -98,12 +99,11 @@ impl GatewayFlags {
                 port => port + i32::from(default) - i32::from(DEFAULT_PORTS.0),
             };
             let addr = format!("{host}:{port}");
-            let note =
-                |error| format!("running without --{name}: cannot listen on {addr} ({error})");
-            Ok(TcpListener::bind(&addr).map_err(|error| ports.notes.push(note(error))).ok())
+            let remark = |error| describe_missing(name, &addr, &error);
+            Ok(TcpListener::bind(&addr).map_err(|error| ports.remarks.push(remark(error))).ok())
         };
-        let redis = bind(&self.redis, "redis", DEFAULT_PORTS.1)?;
-        let http = bind(&self.http, "http", DEFAULT_PORTS.2)?;
+        let redis = bind(&self.redis, "Redis", DEFAULT_PORTS.1)?;
+        let http = bind(&self.http, "HTTP", DEFAULT_PORTS.2)?;
         Ok(Ports { redis, http, ..ports })
     }
 }
@@ -114,6 +114,15 @@ impl MonitorFlags {
         let http = self.http.as_ref().and_then(|Port(addr)| addr.as_ref()).map(bind).transpose()?;
         Ok(Ports { http, ..Ports::new(self.users.as_ref())? })
     }
+}
+
+fn describe_missing(protocol: &str, addr: &str, error: &io::Error) -> String {
+    let cause = match error.kind() {
+        io::ErrorKind::AddrInUse => format!("clients of {addr} reach another program"),
+        _ => format!("it cannot listen on {addr} ({error})"),
+    };
+    let flag = protocol.to_lowercase();
+    format!("runs without {protocol}: {cause}, so give --{flag} a free address, or `off`")
 }
 
 fn bind(addr: &Addr) -> Result<TcpListener, CliError> {
@@ -129,7 +138,7 @@ impl Ports {
             None if security::certificates().is_some() => Users::nobody(),
             None => Users::everybody(),
         };
-        Ok(Self { redis: None, http: None, users, notes: Vec::new() })
+        Ok(Self { redis: None, http: None, users, remarks: Vec::new() })
     }
 
     /// Starts the gateway, if it has a port, and says where it is. It serves the keys of the cluster at
@@ -139,9 +148,9 @@ impl Ports {
         store: Option<&str>,
         monitor: impl Monitor,
     ) -> Result<Option<Gateway>, CliError> {
-        let (Self { redis, http, users, notes }, certificates) =
+        let (Self { redis, http, users, remarks }, certificates) =
             (self, security::server_certificates());
-        notes.iter().for_each(|note| eprintln!("{note}"));
+        remarks.iter().for_each(|remark| eprintln!("this process {remark}"));
         if redis.is_none() && http.is_none() {
             return Ok(None);
         }

@@ -43,6 +43,7 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
             Reply::Version(host.registry.borrow().version)
         }
         Request::Overview => Reply::Overview(Box::new(overview()?)),
+        Request::Remarks => Reply::Remarks(host.config.remarks.clone()),
         Request::Remove(node) => {
             let view = overview()?;
             let planned = plan_removal(&view, node);

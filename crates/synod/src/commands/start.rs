@@ -92,6 +92,8 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     let ports = flags.gateway.bind(&config.listen)?;
     let signals = Signals::install(None)?;
     let explain = |error| node_error(error, &flags.data);
+    let remarks = ports.remarks.clone();
+    let config = Config { remarks: remarks.clone(), ..config };
     let mut node = Node::start(config).await.map_err(explain)?;
     let addr = local_addr(node.addr());
     let monitor = monitor::of_node(LocalNode {
@@ -102,7 +104,7 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     });
     let gateway = ports.start(Some(addr.as_str()), monitor)?;
     signals.announce(node.addr(), format)?;
-    let ready = report_ready(addr);
+    let ready = report_ready(addr, &remarks);
     tokio::select! {
         result = node.wait() => result.map_err(explain).and(Err(removed(&flags.data))),
         () = signals.wait() => {
@@ -113,8 +115,8 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     }
 }
 
-/// Says what to try next, once a read through `addr` has succeeded.
-async fn report_ready(addr: Addr) -> Infallible {
+/// Says what to try next and what will not work, once a read through `addr` has succeeded.
+async fn report_ready(addr: Addr, remarks: &[String]) -> Infallible {
     let read =
         async || Client::connect_over(security::network(), addr.as_str()).await?.get("").await;
     while read().await.is_err() {
@@ -123,7 +125,11 @@ async fn report_ready(addr: Addr) -> Infallible {
     let flag =
         if addr.as_str() == DEFAULT_ADDR { String::new() } else { format!(" --addr {addr}") };
     let certs = security::certificates().map_or("", |_| " --certs DIR");
-    eprintln!("the store is ready: try `synod put greeting hello{flag}{certs}`");
+    let hint = format!("try `synod put greeting hello{flag}{certs}`");
+    match remarks {
+        [] => eprintln!("the store is ready: {hint}"),
+        _ => eprintln!("the store is ready, but this node {}; {hint}", remarks.join("; it ")),
+    }
     std::future::pending().await
 }
 
