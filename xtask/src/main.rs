@@ -13,13 +13,14 @@ mod test_layer;
 mod tidy;
 
 use std::{
+    fs,
     path::{Path, PathBuf},
     process::ExitCode,
 };
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use process::{cargo, run_inherited, stdout};
+use process::{cargo, run_inherited};
 
 /// Development commands of Synod.
 #[derive(Debug, Parser)]
@@ -105,12 +106,28 @@ impl Workspace {
         Ok(Self { root, target })
     }
 
-    /// Lists the files that git does not ignore. Includes those whose deletion is not yet staged.
+    /// Lists the files outside the build folder and the folders that `.gitignore` names. It does not
+    /// ask git, which knows nothing of a source archive.
     fn files(&self) -> Result<Vec<String>> {
-        let mut git = std::process::Command::new("git");
-        git.current_dir(&self.root);
-        git.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
-        Ok(stdout(&mut git)?.split_terminator('\0').map(str::to_owned).collect())
+        let ignored = fs::read_to_string(self.root.join(".gitignore")).unwrap_or_default();
+        let ignored = ignored.lines().filter_map(|line| line.strip_suffix('/')).chain([".git"]);
+        let ignored = Vec::from_iter(ignored);
+        let (mut files, mut folders) = (Vec::new(), vec![self.root.clone()]);
+        while let Some(folder) = folders.pop() {
+            for entry in fs::read_dir(&folder).context(format!("cannot list {folder:?}"))? {
+                let (kind, path) = entry.and_then(|it| Ok((it.file_type()?, it.path())))?;
+                if path == self.target || ignored.iter().any(|name| path.ends_with(name)) {
+                    continue;
+                }
+                if kind.is_dir() {
+                    folders.push(path);
+                } else if kind.is_file() {
+                    files.push(path.strip_prefix(&self.root)?.to_string_lossy().into_owned());
+                }
+            }
+        }
+        files.sort();
+        Ok(files)
     }
 
     /// Runs a command of the optimized binary.
@@ -135,6 +152,7 @@ fn main() -> ExitCode {
 /// Runs one command. Returns false if a check failed.
 fn run(command: Command) -> Result<bool> {
     let workspace = Workspace::find()?;
+    process::raise_open_file_limit();
     match command {
         Command::Test(options) => test_layer::run(&workspace, &options),
         Command::TestAll { changed } => test_all::run(&workspace, changed),

@@ -10,9 +10,21 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process_group, setrlimit};
 
 /// The time between two checks whether a child has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The soft limit of open files for child processes. Some versions of macOS refuse more.
+const OPEN_FILES: u64 = 10_240;
+
+/// Raises the limit of open files that children inherit, as far as the system allows. The tests of
+/// one program share it.
+pub(crate) fn raise_open_file_limit() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let current = current.map(|it| it.max(OPEN_FILES).min(maximum.unwrap_or(u64::MAX)));
+    let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
+}
 
 /// Returns a command that runs cargo in `root`.
 pub(crate) fn cargo(root: &Path) -> Command {
@@ -31,7 +43,11 @@ pub(crate) fn cargo(root: &Path) -> Command {
 
 /// Returns a command without the environment variables that change tests and benchmarks.
 pub(crate) fn isolated(program: &Path) -> Command {
-    let mut command = Command::new(program);
+    isolate(Command::new(program))
+}
+
+/// Like [`isolated`], for a command that exists already.
+pub(crate) fn isolate(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os() {
         if name.as_encoded_bytes().starts_with(b"SYNOD_") || name == "UPDATE_GOLDENFILES" {
             command.env_remove(name);
@@ -108,9 +124,7 @@ pub(crate) fn run_until(
 
 /// Kills the child's process group, so that no server started by a test survives.
 fn kill_group(child: &mut Child) -> Result<()> {
-    let group = format!("-{}", child.id());
-    let stopped = Command::new("kill").args(["-KILL", "--", &group]).status();
-    if !stopped.is_ok_and(|status| status.success()) {
+    if kill_process_group(Pid::from_child(child), Signal::KILL).is_err() {
         child.kill()?;
     }
     child.wait()?;

@@ -30,7 +30,7 @@ const TEST_TOOLS: [&str; 3] = ["sim", "histcheck", "testkit"];
 pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     let (mut findings, mut files) = (Vec::new(), Vec::new());
     for path in &workspace.files()? {
-        // Deleted files are listed until the deletion is committed; binary files are skipped.
+        // Binary files are skipped.
         let Ok(text) = fs::read_to_string(workspace.root.join(path)) else { continue };
         if path.ends_with(".rs") && text.lines().count() > MAX_LINES {
             findings.push(format!("{path}: more than {MAX_LINES} lines"));
