@@ -1,4 +1,4 @@
-# The steps of .ci/run as separate jobs, and an audit of the dependencies.
+# .ci/run on Linux, the two commands of the README on macOS, and an audit of the dependencies.
 name: CI
 
 on:
@@ -14,9 +14,9 @@ env:
   RUST_VERSION: "1.95"
 
 jobs:
-  tests:
+  linux:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
       - uses: dtolnay/rust-toolchain@master
@@ -24,21 +24,19 @@ jobs:
           toolchain: ${{ env.RUST_VERSION }}
           components: clippy, rustfmt
       - uses: Swatinem/rust-cache@v2
-      - run: cargo xtask test-all
+      - run: bash .ci/run
 
-  mutants:
-    runs-on: ubuntu-latest
-    timeout-minutes: 60
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
       - uses: dtolnay/rust-toolchain@master
         with:
           toolchain: ${{ env.RUST_VERSION }}
       - uses: Swatinem/rust-cache@v2
-        with:
-          workspaces: . -> target/mutants/target
-      - run: cargo xtask mutants --strict
-      - run: cargo test --package swaps --all-features
+      - run: cargo run -- demo --no-shell
+      - run: cargo xtask test-all
 
   dependencies:
     runs-on: ubuntu-latest

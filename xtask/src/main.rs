@@ -4,6 +4,7 @@
 
 mod bench;
 mod lab;
+mod lint;
 mod mutants;
 mod package;
 mod process;
@@ -28,12 +29,14 @@ use process::{cargo, run_inherited};
 enum Command {
     /// Run the tests of one layer, simplest first, then those above. The last line is the verdict.
     Test(test_layer::Options),
-    /// Build and run all tests and checks. The last line is the verdict.
+    /// Build and run all tests. Ends with a row for each layer, and the verdict.
     TestAll {
         /// Run only the test programs that have changed since they last passed.
         #[arg(long)]
         changed: bool,
     },
+    /// Check the formatting, and run `tidy`, clippy and rustdoc.
+    Lint,
     /// Check crate dependencies, file lengths, imports, links, quotes and doc comments.
     Tidy,
     /// Build and check the registry packages of `paxos` and the crates below it. Publish nothing.
@@ -156,6 +159,7 @@ fn run(command: Command) -> Result<bool> {
     match command {
         Command::Test(options) => test_layer::run(&workspace, &options),
         Command::TestAll { changed } => test_all::run(&workspace, changed),
+        Command::Lint => lint::run(&workspace),
         Command::Tidy => tidy::run(&workspace),
         Command::Package => package::run(&workspace),
         Command::Fix => fix(&workspace),

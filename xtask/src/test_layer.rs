@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// The layers, each after those that it depends on.
-const LAYERS: [&str; 10] = [
+pub(crate) const LAYERS: [&str; 10] = [
     "wal",
     "paxos",
     "paxosrsm",

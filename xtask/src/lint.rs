@@ -1,0 +1,35 @@
+//! `cargo xtask lint`: the checks that a change must pass beside the tests.
+//!
+//! They are no part of `test-all`, because a user's compiler may have other lints, or no clippy.
+
+use anyhow::Result;
+
+use crate::{
+    Workspace,
+    process::{cargo, run_inherited},
+    tidy,
+};
+
+/// The checks that cargo runs, with its arguments.
+const CHECKS: [(&str, &str); 4] = [
+    ("fmt", "fmt --all --check"),
+    ("fmt-peers", "fmt --check --manifest-path xtask/peers/Cargo.toml"),
+    ("clippy", "clippy --quiet --workspace --all-targets -- -D warnings"),
+    ("rustdoc", "doc --quiet --workspace --no-deps"),
+];
+
+/// Runs all checks, even after a failure. Returns false if one has failed.
+pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
+    let mut has_passed = report("tidy", tidy::run(workspace)?);
+    for (name, arguments) in CHECKS {
+        let mut command = cargo(&workspace.root);
+        command.args(arguments.split(' ')).env("RUSTDOCFLAGS", "-D warnings");
+        has_passed &= report(name, run_inherited(&mut command)?);
+    }
+    Ok(has_passed)
+}
+
+fn report(name: &str, has_passed: bool) -> bool {
+    println!("{} {name}", if has_passed { "ok    " } else { "FAILED" });
+    has_passed
+}
