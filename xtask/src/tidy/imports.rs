@@ -1,4 +1,6 @@
 //! Finds two files of a crate that import each other. A module and its own children may.
+//!
+//! In the binary, where each command could call any other, no file may be in a cycle of any length.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,9 +34,19 @@ pub(super) fn mutual_imports(files: &[(String, String)]) -> Vec<String> {
     }
     let mutual =
         edges.iter().filter(|&&(a, b)| !b.starts_with(a) && a < b && edges.contains(&(b, a)));
-    mutual
-        .map(|(a, b)| format!("{} and {} import each other", modules[*a].0, modules[*b].0))
-        .collect()
+    let mutual =
+        mutual.map(|(a, b)| format!("{} and {} import each other", modules[*a].0, modules[*b].0));
+    let cyclic = modules.iter().filter(|(it, _)| it[0] == "synod" && is_in_cycle(it, &edges));
+    mutual.chain(cyclic.map(|(_, (path, _))| format!("{path} is in an import cycle"))).collect()
+}
+
+fn is_in_cycle<'a>(start: &ItemPath<'a>, edges: &BTreeSet<(&ItemPath<'a>, &ItemPath<'a>)>) -> bool {
+    let (mut reached, mut pending) = (BTreeSet::new(), vec![start]);
+    while let Some(module) = pending.pop() {
+        let imported = edges.iter().filter(|(from, to)| *from == module && from != to);
+        pending.extend(imported.map(|(_, to)| *to).filter(|to| reached.insert(*to)));
+    }
+    reached.contains(start)
 }
 
 /// Returns the items that the unindented `use` declarations of `module` name.
@@ -68,6 +80,14 @@ fn imports<'a>(module: &[&'a str], text: &'a str) -> Vec<ItemPath<'a>> {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn longer_cycle_in_the_binary_is_found() {
+        let files = [("a", "b"), ("b", "c"), ("c", "a"), ("d", "a")].map(|(name, used)| {
+            (format!("crates/synod/src/{name}.rs"), format!("\nuse crate::{used};"))
+        });
+        assert_eq!(super::mutual_imports(&files).len(), 3);
+    }
+
     #[test]
     fn siblings_may_not_import_each_other_even_through_reexports() {
         let files = [
