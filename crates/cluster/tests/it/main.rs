@@ -13,6 +13,7 @@ mod registry;
 
 // Real nodes in virtual time
 mod nodes;
+mod recovery;
 mod whole_store;
 
 // A node on a real disk and port
