@@ -40,6 +40,11 @@ pub enum SurvivorError {
     /// The newest snapshot is intact, but of another version or state machine.
     #[error("another version wrote the snapshot")]
     ForeignSnapshot,
+    /// The log begins after the newest intact snapshot, so that going on would lose the whole state.
+    #[error(
+        "the snapshot that the log needs is missing or unreadable: repair it, or use another directory"
+    )]
+    SnapshotLost,
     /// The replica is no member, as far as its own log knows.
     #[error("the group never had this directory, or has refused or removed it: use another")]
     NoMember,
@@ -75,6 +80,9 @@ impl<M: StateMachine> Survivor<M> {
         let ((acceptor, learner), last_record) = replayed.map_err(OpenError::from)?;
         let membership = membership.filter(|it| it.member(node).is_some() && !is_older_copy);
         let membership = membership.ok_or(SurvivorError::NoMember)?;
+        if state.applied < learner.floor() {
+            return Err(SurvivorError::SnapshotLost);
+        }
         let vote = |slot| acceptor.vote(slot).map(|vote| &vote.value);
         while let Some(value) = learner.value(state.applied).or(vote(state.applied)) {
             for command in value.commands().unwrap_or_default().iter().filter_map(Codec::decode) {

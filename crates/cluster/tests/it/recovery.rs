@@ -5,6 +5,7 @@ use cluster::{
     health::HealthLevel,
     inspect,
     recovery::{Recovery, StoppedNode},
+    storage::Storage,
 };
 
 use crate::simulation::{Simulation, TIMEOUT, addr};
@@ -60,4 +61,20 @@ async fn recovered_store_is_healthy_and_issues_no_version_again() {
     let client = simulation.client().await;
     assert_eq!(client.get("key").await.unwrap(), None);
     assert!(client.put("key", "new").await.unwrap() > lost);
+}
+
+#[tokio::test(start_paused = true)]
+async fn survivor_without_the_snapshot_of_its_log_is_refused() {
+    let mut simulation = Simulation::with(3, 1).await;
+    for machine in 1..=3 {
+        simulation.kill(machine).await;
+    }
+    // After a recovery, the log begins at a snapshot.
+    prepare(&simulation, 1).await.unwrap().save().unwrap();
+    let disk = simulation.storages[&1].disk("group-1").unwrap();
+    for name in disk.list().unwrap().iter().filter(|name| name.starts_with("snap-")) {
+        disk.remove(name).unwrap();
+    }
+    let error = prepare(&simulation, 1).await.err().expect("an empty state is refused");
+    assert!(error.to_string().contains("snapshot"), "{error}");
 }
