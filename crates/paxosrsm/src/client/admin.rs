@@ -13,12 +13,6 @@ use crate::{
 };
 
 impl<V> Connections<V> {
-    /// Stops following the membership, for a caller that chooses the addresses itself.
-    #[must_use]
-    pub fn pinned(self) -> Self {
-        Self { directory: None, ..self }
-    }
-
     /// Returns the address at which `node` is called.
     #[must_use]
     pub fn addr(&self, node: NodeId) -> Option<Addr> {
