@@ -56,6 +56,11 @@ pub(crate) fn run(workspace: &Workspace, skips_unchanged: bool) -> Result<bool> 
     let packages = Vec::from_iter(programs.chunk_by(|a, b| a.name == b.name));
     let is_skipped = |it: &Program| skips_unchanged && is_unchanged(workspace, it).unwrap_or(false);
 
+    for program in programs.iter().filter(|program| !is_skipped(program)) {
+        // An interrupted run must not leave the stamp of a program that has failed.
+        let _ = fs::remove_file(stamp(workspace, program));
+    }
+
     let mut rows = in_order(&packages, |package| {
         let mut row = Row::new(&package[0].name);
         for program in package {
@@ -71,8 +76,9 @@ pub(crate) fn run(workspace: &Workspace, skips_unchanged: bool) -> Result<bool> 
     for (package, row) in packages.iter().zip(&mut rows) {
         for program in package.iter().filter(|program| !is_skipped(program)) {
             run_into(row, test_command(program, [TIMING_PREFIX, "--test-threads=1"]));
-            let passed_at = if row.has_passed() { built_at } else { SystemTime::UNIX_EPOCH };
-            File::create(stamp(workspace, program))?.set_modified(passed_at)?;
+            if row.has_passed() {
+                File::create(stamp(workspace, program))?.set_modified(built_at)?;
+            }
         }
     }
     let mut doctests = isolate(cargo(&workspace.root));

@@ -1,6 +1,6 @@
-//! The monitors of this process. That of a layer which runs alone wraps the gateway's.
+//! The monitors of this process. Unless it is a node of `synod start`, it wraps the gateway's.
 
-use cluster::probe::DISK_HANGS;
+use cluster::probe::{CALL_TIMEOUT, DISK_HANGS};
 use futures_util::future::BoxFuture;
 use gateway::{
     Monitor,
@@ -17,20 +17,30 @@ pub(crate) fn of_node(node: LocalNode) -> StoreMonitor {
     StoreMonitor::of_node(security::network(), node).with_certificates(security::certificates())
 }
 
-/// Returns the monitor of a process that runs no node, and reaches its cluster at `addrs`.
-pub(crate) fn of_gateway(addrs: Vec<Addr>) -> StoreMonitor {
-    StoreMonitor::of_gateway(security::network(), addrs).with_certificates(security::certificates())
+/// Returns the monitor of a node of `synod serve`. `pb_server` is its id if it runs `pbservice`.
+pub(crate) fn of_layer(node: LocalNode, pb_server: Option<NodeId>) -> impl Monitor {
+    let endpoints = Endpoints::Seeds(vec![node.addr.clone()]);
+    let pb_server = pb_server.map(|id| (id, node.addr.clone()));
+    ServiceMonitor { inner: of_node(node), endpoints, has_node: true, pb_server }
+}
+
+/// Returns the monitor of a process that runs no node, and reaches its store at `addrs`.
+pub(crate) fn of_gateway(addrs: Vec<Addr>) -> impl Monitor {
+    let inner = StoreMonitor::of_gateway(security::network(), addrs.clone());
+    let inner = inner.with_certificates(security::certificates());
+    ServiceMonitor { inner, endpoints: Endpoints::Seeds(addrs), has_node: false, pb_server: None }
 }
 
 /// A monitor whose status is that of whatever runs at `endpoints`.
-pub(crate) struct LayerMonitor {
-    pub(crate) inner: StoreMonitor,
-    pub(crate) endpoints: Endpoints,
+struct ServiceMonitor {
+    inner: StoreMonitor,
+    endpoints: Endpoints,
+    has_node: bool,
     /// The primary/backup server in this process, if there is one.
-    pub(crate) pb_server: Option<(NodeId, Addr)>,
+    pb_server: Option<(NodeId, Addr)>,
 }
 
-impl LayerMonitor {
+impl ServiceMonitor {
     async fn pb_status(&self) -> Option<NodeStatus> {
         let (node, addr) = self.pb_server.clone()?;
         // The view service is not called, so its address does not matter.
@@ -55,7 +65,7 @@ impl LayerMonitor {
     }
 }
 
-impl Monitor for LayerMonitor {
+impl Monitor for ServiceMonitor {
     fn health(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
             match self.pb_status().await {
@@ -67,6 +77,12 @@ impl Monitor for LayerMonitor {
 
     fn readiness(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
+            if !self.has_node {
+                // This also fails if the addresses lead to two clusters.
+                let should_retry = false;
+                let error = self.endpoints.contact(CALL_TIMEOUT, should_retry).await.err();
+                return Vec::from_iter(error.map(|it| it.message.replace("not applied: ", "")));
+            }
             let mut obstacles = self.inner.readiness().await;
             if obstacles.is_empty() {
                 obstacles.extend(self.pb_obstacle().await.map(str::to_owned));

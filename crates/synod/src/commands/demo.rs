@@ -25,7 +25,7 @@ use crate::{
     error::CliError,
     flags::{Format, StoreKind, TestbedFlags, parse_duration, value_name},
     local_cluster::{Reporter, new_testbed, supervise},
-    monitor::{self, LayerMonitor},
+    monitor,
 };
 
 /// The number of accounts in the bank workload.
@@ -91,14 +91,13 @@ fn start_console(testbed: &Testbed) -> Result<Gateway, CliError> {
     let endpoints: Endpoints = testbed.nodes.client_addr().parse().map_err(check_failed)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let addr = listener.local_addr()?;
-    let inner = monitor::of_gateway(endpoints.addrs());
     let gateway = Gateway::start(gateway::Config {
         redis: None,
         http: Some(listener),
         store: None,
         certificates: None,
         users: Users::everybody(),
-        monitor: Arc::new(LayerMonitor { inner, endpoints, pb_server: None }),
+        monitor: Arc::new(monitor::of_gateway(endpoints.addrs())),
     })?;
     testbed.recorder.log(&format!("watch it in a browser: http://{addr}/"));
     Ok(gateway)

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use ::gateway::monitor::LocalNode;
+use ::gateway::{Monitor, monitor::LocalNode};
 use clap::{Args, Subcommand, builder::FalseyValueParser};
 use cluster::{probe::Hosted, registry::GroupId};
 use net::{Addr, HostPort, IdentityError, NodeAddrs, RunningNode};
@@ -20,12 +20,10 @@ use viewservice::{MAX_SERVERS, Outage, RequestError, SERVICE_NODE};
 
 use crate::{
     data_dir::DataDir,
-    endpoints::Endpoints,
     error::{CliError, Exit},
     flags::{Format, parse_size},
     gateway::{self, MonitorFlags},
-    monitor::{self, LayerMonitor},
-    security,
+    monitor, security,
     service::Service,
     signals::Signals,
 };
@@ -163,7 +161,7 @@ pub(crate) struct LocksFlags {
 
 /// Runs a node until it fails or receives a signal.
 pub(crate) async fn run(layer: &Layer, format: Format) -> Result<(), CliError> {
-    match layer {
+    let result = match layer {
         Layer::Kvpaxos(flags) => run_kv(flags, format).await,
         Layer::Shardmaster(flags) => run_master(flags, format).await,
         Layer::Shardkv(flags) => run_shard(flags, format).await,
@@ -171,7 +169,12 @@ pub(crate) async fn run(layer: &Layer, format: Format) -> Result<(), CliError> {
         Layer::Pbservice(flags) => run_pb(flags, format).await,
         Layer::Lockmgr(flags) => run_locks(flags, format).await,
         Layer::Gateway(flags) => gateway::serve(flags, format).await,
-    }
+    };
+    // The libraries advise what a program can do with them.
+    result.map_err(|CliError { exit, message }| {
+        let advice = "go on without the node (only `synod start` replaces one)";
+        CliError { exit, message: message.replace("replace the node", advice) }
+    })
 }
 
 /// Explains why a node of `service` was refused, and how the operator can recover.
@@ -213,7 +216,7 @@ impl Role {
         Self { id, service, groups: [Gid::NONE].into(), quota_bytes }
     }
 
-    fn monitor(&self, addr: Addr, data: PathBuf) -> LayerMonitor {
+    fn monitor(&self, addr: Addr, data: PathBuf) -> impl Monitor + use<> {
         let hosted = match self.service {
             Service::Kvpaxos => Hosted::Kvpaxos,
             Service::Shardmaster => Hosted::Groups(vec![GroupId::Shardmaster]),
@@ -223,16 +226,8 @@ impl Role {
             }
             _ => Hosted::Groups(Vec::new()),
         };
-        LayerMonitor {
-            endpoints: Endpoints::Seeds(vec![addr.clone()]),
-            pb_server: (self.service == Service::Pbservice).then(|| (self.id, addr.clone())),
-            inner: monitor::of_node(LocalNode {
-                addr,
-                hosted,
-                data,
-                quota_bytes: self.quota_bytes,
-            }),
-        }
+        let node = LocalNode { addr, hosted, data, quota_bytes: self.quota_bytes };
+        monitor::of_layer(node, (self.service == Service::Pbservice).then_some(self.id))
     }
 }
 
