@@ -69,7 +69,7 @@ pub use golden::Golden;
 pub use hardware::{BusyTime, CpuCosts, Hardware};
 pub use runner::{
     in_own_process, is_replay, is_soak, is_tracing, panic_message, panic_text, report_skipped,
-    run_test, seed_range,
+    run_test, scratch_dir, seed_range,
 };
 pub use script_runner::{ScriptRunner, run_scripts};
 pub use seeds::seeds;

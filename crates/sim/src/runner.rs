@@ -11,6 +11,7 @@ use std::{
     io::{self, Write},
     ops::Range,
     panic::{self, AssertUnwindSafe},
+    path::PathBuf,
     process::Command,
     thread,
 };
@@ -26,6 +27,8 @@ const CHILD: &str = "SYNOD_TEST_CHILD";
 
 /// The factor by which a soak round multiplies the number of seeds.
 const SOAK_FACTOR: u64 = 20;
+/// The free space that `/dev/shm` must have for the tests to use it.
+const MIN_TMPFS_BYTES: u64 = 8 << 30;
 
 fn env_number(variable: &str) -> Option<u64> {
     let text = env::var(variable).ok()?;
@@ -49,6 +52,17 @@ pub fn is_replay() -> bool {
 #[must_use]
 pub fn is_tracing() -> bool {
     env::var_os(TRACE).is_some()
+}
+
+/// Returns the directory for test data: `/dev/shm` if it has enough space, but a real disk in a
+/// soak round.
+///
+/// Each new node preallocates and syncs 64 MiB, which on a disk stalls the nodes of all other
+/// tests. Data in `/dev/shm` survives SIGKILL just as it does on a disk.
+#[must_use]
+pub fn scratch_dir() -> PathBuf {
+    let free = rustix::fs::statvfs("/dev/shm").map_or(0, |fs| fs.f_bavail * fs.f_frsize);
+    if free < MIN_TMPFS_BYTES || is_soak() { env::temp_dir() } else { "/dev/shm".into() }
 }
 
 /// Returns the path of the running test, which the test harness uses as the thread name.

@@ -37,8 +37,7 @@ pub struct Served {
 impl Cluster {
     /// Starts three nodes, and waits until each holds a replica of every group.
     pub async fn start() -> Self {
-        // Each node preallocates and syncs its logs, which on a disk stalls the other tests.
-        let dir = TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap();
+        let dir = TempDir::new_in(sim::scratch_dir()).expect("a directory for the nodes");
         let mut nodes: Vec<Node> = Vec::new();
         for name in ["1", "2", "3"] {
             let join = nodes.first().map(|first| first.addr().into()).into_iter().collect();
