@@ -30,6 +30,28 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 static OPEN_FILE_LIMIT: AtomicUsize = AtomicUsize::new(usize::MAX);
 
+/// Raises the soft limit of this process to 65,536 open files, as far as the system allows, and
+/// returns the resulting limit.
+pub fn raise_open_file_limit() -> usize {
+    #[cfg(unix)]
+    {
+        use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+        // Some versions of macOS refuse more than 10,240, although they report no hard limit.
+        for wanted in [10_240, 65_536] {
+            let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+            let limit = maximum.map_or(wanted, |maximum| maximum.min(wanted));
+            if current.is_some_and(|current| current < limit) {
+                let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), maximum });
+            }
+        }
+        if let Some(limit) = getrlimit(Resource::Nofile).current {
+            return usize::try_from(limit).unwrap_or(usize::MAX);
+        }
+    }
+    usize::MAX
+}
+
 /// Declares how many files this process may open. A server that starts afterwards leaves a quarter
 /// of the limit for its data files and outgoing connections.
 pub fn set_open_file_limit(limit: usize) {

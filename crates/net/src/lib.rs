@@ -92,7 +92,7 @@ mod shutdown;
 pub mod tls;
 
 pub use addresses::{HostPort, NodeAddrs};
-pub use admission::set_open_file_limit;
+pub use admission::{raise_open_file_limit, set_open_file_limit};
 pub use cluster::{IdentityError, Parent, check_addresses, learn_cluster};
 pub use counters::Counters;
 pub use driver::{

@@ -6,7 +6,6 @@ use std::{
 };
 
 use clap::{ArgMatches, FromArgMatches};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{
@@ -23,9 +22,6 @@ use crate::{
     logging, output, security, supervisor,
 };
 
-/// The soft limit of open files is raised to this number, if the hard limit allows it.
-const OPEN_FILE_LIMIT: u64 = 65_536;
-
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
@@ -37,15 +33,7 @@ pub fn main() -> ExitCode {
 }
 
 fn run() -> Result<(), CliError> {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let limit = maximum.map_or(OPEN_FILE_LIMIT, |maximum| maximum.min(OPEN_FILE_LIMIT));
-    if current.is_some_and(|current| current < limit) {
-        // A failure is harmless: the node just accepts fewer connections.
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), maximum });
-    }
-    if let Some(limit) = getrlimit(Resource::Nofile).current {
-        net::set_open_file_limit(usize::try_from(limit).unwrap_or(usize::MAX));
-    }
+    net::set_open_file_limit(net::raise_open_file_limit());
 
     let matches = config::parse(cli::command(), std::env::args_os().collect())?;
     logging::init(matches.subcommand_name() != Some("serve")).map_err(CliError::usage)?;
