@@ -170,6 +170,8 @@ async fn slow_reader_applies_backpressure(network: &dyn Network) {
 }
 
 async fn concurrent_connections_are_independent(network: &dyn Network) {
+    // A few suites at once would exceed the 256 open files that macOS allows by default.
+    crate::raise_open_file_limit();
     let mut listener = listen(network).await;
     let mut pairs = Vec::new();
     for _ in 0..32 {

@@ -60,9 +60,10 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Creates a cluster without nodes.
+    /// Creates a cluster without nodes, and raises the limit of open files for this process.
     #[must_use]
     pub fn new(parts: Parts) -> Self {
+        net::raise_open_file_limit();
         let (running, hosts, power_cuts) = Default::default();
         let (faults, dir) = (FaultInjector::new(), TempDir::new().expect("a directory"));
         Self { parts, faults, running, hosts, dir, power_cuts }

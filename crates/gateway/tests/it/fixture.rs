@@ -7,14 +7,22 @@ use std::{
 };
 
 use cluster::{Admin, Client, Config, Node, registry::FIRST_SET};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select_all};
 use gateway::{Gateway, Monitor, Store, monitor::Samples, users::Users};
 use net::{Network, TcpNetwork};
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::{sleep, timeout},
+};
 
 /// The time limit for any expected event.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// The open files that the clusters of [`CLUSTER_SLOTS`] need together.
+const MIN_OPEN_FILES: usize = 1024;
+
+/// Limits the clusters that run at once, since each takes about 200 open files and 230 MB of disk.
+static CLUSTER_SLOTS: Semaphore = Semaphore::const_new(4);
 
 /// Waits for `event`, and fails the test after [`TIMEOUT`].
 pub async fn within_timeout<T>(event: impl Future<Output = T>) -> T {
@@ -25,6 +33,7 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     pub client: Client,
     pub dir: TempDir,
+    _slot: SemaphorePermit<'static>,
 }
 
 /// A gateway and its addresses.
@@ -37,24 +46,32 @@ pub struct Served {
 impl Cluster {
     /// Starts three nodes, and waits until each holds a replica of every group.
     pub async fn start() -> Self {
+        let limit = net::raise_open_file_limit();
+        assert!(limit >= MIN_OPEN_FILES, "`ulimit -Hn` is {limit}; raise it to {MIN_OPEN_FILES}");
+        let _slot = CLUSTER_SLOTS.acquire().await.unwrap();
         let dir = TempDir::new_in(sim::scratch_dir()).expect("a directory for the nodes");
         let mut nodes: Vec<Node> = Vec::new();
         for name in ["1", "2", "3"] {
             let join = nodes.first().map(|first| first.addr().into()).into_iter().collect();
             let config =
                 Config { listen: "127.0.0.1:0".into(), join, ..Config::new(dir.path().join(name)) };
-            nodes.push(Node::start(config).await.unwrap());
+            nodes.push(Node::start(config).await.expect("the node starts"));
         }
-        let addr = nodes[0].addr();
+        let addr = &*nodes[0].addr().to_owned();
         let settle = async {
             while !is_complete(addr).await {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        within_timeout(settle).await;
+        tokio::select! {
+            result = timeout(TIMEOUT, settle) => result.expect("each group gets three voters"),
+            (result, ..) = select_all(nodes.iter_mut().map(|node| Box::pin(node.wait()))) => {
+                panic!("a node in {} has stopped: {}", dir.path().display(), result.unwrap_err())
+            }
+        }
         let client = Client::connect(addr).await.unwrap().with_timeout(TIMEOUT);
         client.get("").await.unwrap();
-        Self { nodes, client, dir }
+        Self { nodes, client, dir, _slot }
     }
 
     pub fn gateway(&self, users: Users) -> Served {

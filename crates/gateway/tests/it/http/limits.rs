@@ -81,6 +81,10 @@ async fn requests_of_a_client_that_reads_nothing_wait_while_others_are_served() 
 
 #[tokio::test]
 async fn watches_are_limited_and_a_closed_one_makes_room() {
+    // The connections of a port may take a tenth of the open files.
+    if net::raise_open_file_limit() < 2600 {
+        return sim::report_skipped("`ulimit -Hn` is below 2600");
+    }
     let (_cluster, served, _) = start().await;
     let (line, mut watches) = ("GET /v1/watch?prefix=%7Ba%7D", Vec::new());
     for _ in 0..256 {
