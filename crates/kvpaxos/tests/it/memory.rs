@@ -1,5 +1,4 @@
 //! The memory use of sessions and replicas. Each test of resident memory runs in its own process.
-#![cfg(target_os = "linux")]
 
 use bytes::Bytes;
 use kvpaxos::{Command, Store};
@@ -17,6 +16,9 @@ fn resident_bytes() -> u64 {
 #[test]
 fn idle_session_costs_little_memory() {
     const CLIENTS: u64 = 100_000;
+    if cfg!(not(target_os = "linux")) {
+        return sim::report_skipped("needs the `/proc` of Linux");
+    }
     sim::in_own_process(|| {
         let put = Command::Put(b("k"), Bytes::from(vec![7; 1000]));
         let mut sessions = Sessions::new(Store::default());
@@ -39,6 +41,9 @@ fn idle_session_costs_little_memory() {
 
 #[tokio::test]
 async fn replicas_need_at_most_twice_their_data() {
+    if cfg!(not(target_os = "linux")) {
+        return sim::report_skipped("needs the `/proc` of Linux");
+    }
     // Rerun this test in a child process whose allocator returns large blocks to the system at
     // once, so that resident memory measures the memory in use.
     let (variable, setting) =

@@ -93,7 +93,6 @@ async fn dropping_server_and_client_aborts_their_tasks() {
     wait_until("all tasks have ended", || alive_tasks() == before).await;
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn shutdown_closes_all_server_sockets() {
     #[tokio::main(flavor = "current_thread")]
@@ -108,6 +107,9 @@ fn shutdown_closes_all_server_sockets() {
         assert_eq!(descriptors(), before + 5);
         server.shutdown().await.unwrap();
         assert_eq!(descriptors(), before + 2, "only the clients' sockets remain");
+    }
+    if cfg!(not(target_os = "linux")) {
+        return sim::report_skipped("needs the `/proc` of Linux");
     }
     sim::in_own_process(test);
 }
