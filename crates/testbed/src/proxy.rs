@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use net::{Addr, Network, TcpNetwork, handshake};
+use net::{Addr, Network, TcpNetwork, handshake, limits::MIN_ACCEPT_BACKOFF};
 use protocol::NodeId;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -126,7 +126,11 @@ impl Link {
     async fn accept(self, listener: std::net::TcpListener) -> io::Result<()> {
         let listener = TcpListener::from_std(listener)?;
         loop {
-            tokio::spawn(self.clone().relay(listener.accept().await?.0));
+            match listener.accept().await {
+                Ok((caller, _)) => drop(tokio::spawn(self.clone().relay(caller))),
+                // The caller has given up already, or this process is out of files for now.
+                Err(_) => tokio::time::sleep(MIN_ACCEPT_BACKOFF).await,
+            }
         }
     }
 
