@@ -8,6 +8,9 @@ mod flawed_consensus;
 mod combinations;
 mod full_disks;
 
+// The simulated benchmark
+mod throughput;
+
 // Determinism
 mod determinism;
 

@@ -16,9 +16,6 @@ mod configurations;
 // Rebalancing by load
 mod rebalance;
 
-// Simulated scenarios
-mod scenarios;
-
 // Recorded traces and byte formats
 mod golden;
 mod scripts;

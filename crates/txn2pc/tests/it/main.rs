@@ -18,7 +18,6 @@ mod shared_client;
 
 // Simulated scenarios
 mod scenarios;
-mod throughput;
 
 // Simulated random faults
 mod random_runs;
