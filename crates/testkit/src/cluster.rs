@@ -1,5 +1,6 @@
 //! Real servers of any service in one process, which a test can stop, crash and cut off.
 
+mod kv;
 mod parts;
 mod primary_backup;
 mod sharded;
@@ -15,7 +16,7 @@ use net::{
     Addr, FaultInjector, Network, RunningNode,
     conformance::{free_addrs, open_when_free},
 };
-use paxosrsm::{NetworkConfig, message::NodeStatus};
+use paxosrsm::NetworkConfig;
 use protocol::{Gid, NodeId};
 use tempfile::TempDir;
 use wal::{Disk, NodeStorage, OpenError, SimDisk};
@@ -73,17 +74,6 @@ impl TestCluster {
     pub async fn group(parts: Parts, service: Service) -> Self {
         let mut cluster = Self::new(parts);
         cluster.add_group(service, 1).await;
-        cluster
-    }
-
-    /// Starts a key/value store, and waits until all its nodes accept clients.
-    pub async fn kv(parts: Parts) -> Self {
-        let cluster = Self::group(parts, Service::Kv).await;
-        let connections = cluster.kv_connections("operator");
-        for node in cluster.nodes() {
-            wait_until("the node is founded", async || connections.status(node).await.is_ok())
-                .await;
-        }
         cluster
     }
 
@@ -219,31 +209,6 @@ impl TestCluster {
         for result in futures_util::future::join_all(shutdowns).await {
             result.expect("no server has failed");
         }
-    }
-
-    /// Connects to the key/value store under the fault label `label`.
-    #[must_use]
-    pub fn kv_connections(&self, label: &str) -> kvpaxos::Connections {
-        kvpaxos::Connections::new(self.network(label), self.addrs(), 1)
-    }
-
-    /// Returns a client of the key/value store with a long timeout.
-    #[must_use]
-    pub fn kv_client(&self, seed: u64) -> kvpaxos::Client {
-        let mut client = kvpaxos::Client::new(self.kv_connections("client"), seed);
-        client.timeout = CLIENT_TIMEOUT;
-        client
-    }
-
-    /// Returns the status of a node of the key/value store.
-    pub async fn kv_status(&self, node: NodeId) -> NodeStatus {
-        self.kv_connections("operator").status(node).await.expect("a status")
-    }
-
-    /// Waits until a node of the key/value store reports itself as the leader.
-    pub async fn kv_leader(&self) -> NodeId {
-        let connections = self.kv_connections("operator");
-        testbed::cluster::wait_for_leader(&connections, None).await.expect("a leader")
     }
 }
 

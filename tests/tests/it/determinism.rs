@@ -1,6 +1,10 @@
 //! A seed determines every event of a simulation.
 
-use testkit::simulation::random_runs::{run_kv, run_pb, run_shards, run_transactions};
+use testkit::simulation::{
+    kv::random_run::run_kv,
+    pb::random_run::run_pb,
+    shard::random_run::{run_shards, run_transactions},
+};
 
 /// Memory addresses and the order of hash maps differ between processes, and must not affect a run.
 #[test]

@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use sim::FaultPlan;
 use testkit::simulation::{
-    kv::{Params, random_run::setup},
-    random_runs::{power_cut_plan, run, run_kv, run_seeds, with_drift},
+    kv::{
+        Params,
+        random_run::{run_kv, setup},
+    },
+    random_runs::{power_cut_plan, run, run_seeds, with_drift},
     replacements,
     sim_cluster::{StoreParams, scenario},
     slow_hardware::{self, group_params, workload},

@@ -5,7 +5,12 @@ use std::{fs, time::Duration};
 use lab::Assets;
 use protocol::NodeId;
 use serde_json::Value;
-use testkit::simulation::{kv::script::KvCluster, random_runs, sim_cluster::put};
+use testkit::simulation::{
+    kv::{random_run::run_kv, script::KvCluster},
+    pb::random_run::run_pb,
+    shard::random_run::run_transactions,
+    sim_cluster::put,
+};
 
 /// The tests below run this in a process of its own.
 #[test]
@@ -51,7 +56,7 @@ fn recording_ends_with_the_event_that_fails() {
 #[test]
 #[ignore = "a part of the next test"]
 fn hashes_are_printed() {
-    let runs = [random_runs::run_kv(3), random_runs::run_pb(3), random_runs::run_transactions(3)];
+    let runs = [run_kv(3), run_pb(3), run_transactions(3)];
     println!("hashes {:?}", runs.map(|(_, hash)| hash));
 }
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use protocol::Time;
 use testkit::simulation::{
-    pb::{Params, params::random_plan},
-    random_runs::{power_cut_plan, run, run_pb, run_seeds},
+    pb::{Params, params::random_plan, random_run::run_pb},
+    random_runs::{power_cut_plan, run, run_seeds},
     sim_cluster::scenario,
     slow_hardware::{self, workload},
 };

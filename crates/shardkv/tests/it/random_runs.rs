@@ -1,8 +1,8 @@
 //! Runs whose sizes, workload and faults are drawn from the seed.
 
 use testkit::simulation::{
-    random_runs::{run, run_seeds, run_shards},
-    shard::{Params, params::random_plan},
+    random_runs::{run, run_seeds},
+    shard::{Params, params::random_plan, random_run::run_shards},
     sim_cluster::scenario,
 };
 

@@ -6,6 +6,7 @@ mod invariants;
 pub mod node;
 pub mod params;
 mod present;
+pub mod random_run;
 pub mod script;
 
 use std::time::Duration;

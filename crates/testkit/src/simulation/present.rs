@@ -9,7 +9,7 @@ pub mod rules;
 
 use histcheck::{Completion, Invocation, ReturnValue};
 use protocol::Core;
-use sim::observation::ClientView;
+use sim::observation::{ClientView, Label, Tone};
 
 pub use groups::Groups;
 
@@ -34,6 +34,12 @@ pub fn client_name(index: usize) -> String {
 pub(crate) fn text(bytes: &[u8]) -> String {
     let cut = bytes.len().saturating_sub(MAX_SHOWN_BYTES);
     format!("{}{}", if cut > 0 { "…" } else { "" }, bytes[cut..].escape_ascii())
+}
+
+/// Labels a routine message by the name of its variant.
+pub(crate) fn other(debug_text: &str) -> Label {
+    let name = debug_text.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
+    Label::new(Tone::Request, name).routine_if(true)
 }
 
 pub(crate) fn value_text(value: Option<impl AsRef<[u8]>>) -> String {

@@ -10,7 +10,6 @@ use sim::{Fault, FaultPlan};
 
 use crate::simulation::{
     code_probes::CodeProbes,
-    kv, pb, shard,
     sim_cluster::{SimCluster, SimStore, StoreParams},
 };
 
@@ -86,32 +85,6 @@ pub fn run_seeds(
         assert!(!sim::is_soak() || runs_reaching(label, 1) > 0, "never reached: {label}");
     }
     runs
-}
-
-pub fn run_kv(seed: u64) -> RunSummary {
-    let (params, plan) = kv::random_run::setup(seed);
-    run(&params, plan)
-}
-
-pub fn run_pb(seed: u64) -> RunSummary {
-    let params = pb::Params::from_seed(seed);
-    run(&params, pb::params::random_plan(seed, &params))
-}
-
-pub fn run_shards(seed: u64) -> RunSummary {
-    let params = shard::Params::from_seed(seed);
-    run(&params, shard::params::random_plan(seed, &params))
-}
-
-pub fn run_transactions(seed: u64) -> RunSummary {
-    let params = shard::Params::with_transactions(seed);
-    run(&params, shard::params::random_plan(seed, &params))
-}
-
-/// Runs transactions beside listings, watches, backups and keys that expire.
-pub fn run_data_model(seed: u64) -> RunSummary {
-    let params = shard::Params { has_data_model: true, ..shard::Params::with_transactions(seed) };
-    run(&params, shard::params::random_plan(seed, &params))
 }
 
 /// Draws a plan of frequent power cuts, some of which hit all nodes at once.

@@ -13,6 +13,7 @@ pub mod network;
 pub mod node;
 pub mod params;
 mod present;
+pub mod random_run;
 pub mod script;
 pub mod throughput;
 pub mod txn_script;

@@ -3,9 +3,13 @@
 use std::time::Duration;
 
 use testkit::simulation::{
-    random_runs::{run, run_data_model, run_seeds, run_transactions, with_drift},
+    random_runs::{run, run_seeds, with_drift},
     replacements,
-    shard::{Params, params::random_plan},
+    shard::{
+        Params,
+        params::random_plan,
+        random_run::{run_data_model, run_transactions},
+    },
     sim_cluster::scenario,
     slow_hardware::{self, group_params, workload},
 };

@@ -10,8 +10,11 @@ use paxosrsm::{
     sessions,
 };
 use testkit::simulation::{
-    kv::{replay, script::KvCluster},
-    scenarios::{kv_replicas, scenario_on},
+    kv::{
+        replay,
+        script::{KvCluster, kv_replicas},
+    },
+    scenarios::scenario_on,
     sim_cluster::{append, count_tokens, get, put, scenario},
 };
 

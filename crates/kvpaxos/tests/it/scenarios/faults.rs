@@ -5,8 +5,11 @@ use std::time::Duration;
 use protocol::{NodeId, Rng};
 use sim::{Fault, random_partition};
 use testkit::simulation::{
-    kv::{Params, script::KvCluster},
-    scenarios::{kv_replicas, scenario_on},
+    kv::{
+        Params,
+        script::{KvCluster, kv_replicas},
+    },
+    scenarios::scenario_on,
     sim_cluster::{
         append, count_tokens, get, own_key_action, put, random_action, reliable_plan, scenario,
     },

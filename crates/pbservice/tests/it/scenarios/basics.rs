@@ -11,8 +11,11 @@ use pbservice::{
 };
 use protocol::Rng;
 use testkit::simulation::{
-    pb::{Params, script::PbCluster},
-    scenarios::{pb_pair, pb_servers, scenario_on},
+    pb::{
+        Params,
+        script::{PbCluster, pb_pair, pb_servers},
+    },
+    scenarios::scenario_on,
     sim_cluster::{append, get, put, random_action, reliable_plan, scenario},
 };
 use viewservice::PING_INTERVAL;

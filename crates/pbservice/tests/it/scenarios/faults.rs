@@ -8,8 +8,11 @@ use pbservice::ServerRole;
 use protocol::{NodeId, Rng, Time};
 use sim::{Fault, SLOWDOWN};
 use testkit::simulation::{
-    pb::{Params, script::PbCluster},
-    scenarios::{NO_LOSS, pb_pair, scenario_on},
+    pb::{
+        Params,
+        script::{PbCluster, pb_pair},
+    },
+    scenarios::{NO_LOSS, scenario_on},
     sim_cluster::{append, count_tokens, get, put, random_action, reliable_plan, scenario},
 };
 use viewservice::PING_INTERVAL;

@@ -10,11 +10,11 @@ use protocol::{Gid, NodeId, Rng, Time};
 use shardmaster::{Change, Command, GroupReport, ShardId, ShardMap};
 use sim::{Fault, FaultPlan};
 use testkit::simulation::{
-    scenarios::{NO_LOSS, scenario_on, serving_groups, unjoined_groups},
+    scenarios::{NO_LOSS, scenario_on},
     shard::{
         Params,
         admin::IDENTITY,
-        script::{KEYS, ShardedCluster, keys},
+        script::{KEYS, ShardedCluster, keys, serving_groups, unjoined_groups},
     },
     sim_cluster::{append, get, put, scenario},
 };

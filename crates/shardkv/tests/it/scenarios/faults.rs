@@ -9,8 +9,8 @@ use std::time::Duration;
 use histcheck::{Completion, Invocation, Operation};
 use protocol::{NodeId, Rng, codec};
 use testkit::simulation::{
-    scenarios::{NO_LOSS, compacting_groups, scenario_on, unjoined_groups},
-    shard::script::{KEYS, ShardedCluster, keys},
+    scenarios::{NO_LOSS, scenario_on},
+    shard::script::{KEYS, ShardedCluster, compacting_groups, keys, unjoined_groups},
     sim_cluster::{append, get, put, scenario},
 };
 

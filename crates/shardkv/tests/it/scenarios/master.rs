@@ -10,11 +10,11 @@ use protocol::{Gid, NodeId};
 use shardmaster::{Change, Command, ConfigNum, Query, QueryResult};
 use sim::Fault;
 use testkit::simulation::{
-    scenarios::{NO_LOSS, compacting_groups, scenario_on, unjoined_groups},
+    scenarios::{NO_LOSS, scenario_on},
     shard::{
         Params,
         admin::{AdminRequest, join_change},
-        script::{ShardedCluster, keys},
+        script::{ShardedCluster, compacting_groups, keys, unjoined_groups},
     },
     sim_cluster::{put, scenario},
 };

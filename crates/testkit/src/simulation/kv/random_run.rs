@@ -6,9 +6,18 @@ use protocol::{Rng, Time};
 use sim::{Fault, FaultPlan, random_partition};
 
 use super::Params;
-use crate::simulation::{sim_cluster::StoreParams, workload::WorkloadParams};
+use crate::simulation::{
+    random_runs::{RunSummary, run},
+    sim_cluster::StoreParams,
+    workload::WorkloadParams,
+};
 
 const FAULT_PHASE: Duration = Duration::from_millis(2500);
+
+pub fn run_kv(seed: u64) -> RunSummary {
+    let (params, plan) = setup(seed);
+    run(&params, plan)
+}
 
 pub fn setup(seed: u64) -> (Params, FaultPlan) {
     setup_with(seed, None)

@@ -7,7 +7,10 @@ use protocol::NodeId;
 use sim::Fault;
 
 use super::{KvStore, Params};
-use crate::simulation::sim_cluster::{SimCluster, lossy_plan};
+use crate::simulation::{
+    scenarios::Setup,
+    sim_cluster::{SimCluster, lossy_plan},
+};
 
 pub type KvCluster<E = paxos::Config> = SimCluster<KvStore<E>>;
 
@@ -92,4 +95,8 @@ impl<E: ConsensusEngine> KvCluster<E> {
             applied.all(|other| Some(other) == first)
         })
     }
+}
+
+pub fn kv_replicas(replicas: u16) -> Setup<KvCluster> {
+    Box::new(move |seed| KvCluster::reliable(replicas, seed))
 }

@@ -11,8 +11,8 @@ use sim::observation::{ClientView, Effect, Label, Step, Tone};
 use super::{LockService, lock_name, mode_of};
 use crate::simulation::present::{
     client_views,
-    groups::{Node, Service, other},
-    rules, sender, text,
+    groups::{Node, Service},
+    other, rules, sender, text,
 };
 
 impl Service for LockService {

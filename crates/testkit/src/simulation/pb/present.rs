@@ -9,7 +9,7 @@ use viewservice::{MemberAddr, View};
 
 use super::{Node, PbStore, node::Record};
 use crate::simulation::present::{
-    client_views, entries, groups::other, operation_text, rules, sender, text, value_text,
+    client_views, entries, operation_text, other, rules, sender, text, value_text,
 };
 
 /// The presenter of the primary/backup store.

@@ -8,7 +8,7 @@ use sim::{Fault, FaultPlan};
 use viewservice::{SERVICE_NODE, ViewState};
 
 use super::{Node, Params, PbStore};
-use crate::simulation::sim_cluster::reliable_plan;
+use crate::simulation::{scenarios::Setup, sim_cluster::reliable_plan};
 
 pub type PbCluster = crate::simulation::sim_cluster::SimCluster<PbStore>;
 
@@ -112,4 +112,14 @@ impl PbCluster {
         cluster.run_for(Duration::from_millis(150));
         cluster
     }
+}
+
+/// Sets up servers that have no view yet.
+pub fn pb_servers(servers: u16) -> Setup<PbCluster> {
+    Box::new(move |seed| PbCluster::reliable(servers, seed))
+}
+
+/// Sets up servers with server 1 as the primary and server 2 as the backup.
+pub fn pb_pair(servers: u16) -> Setup<PbCluster> {
+    Box::new(move |seed| PbCluster::paired(Params::new(servers), reliable_plan(seed)))
 }

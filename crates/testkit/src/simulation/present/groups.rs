@@ -20,7 +20,7 @@ use sim::{
     },
 };
 
-use super::{OPERATOR, rules};
+use super::{OPERATOR, other, rules};
 
 /// The number of slots that a node shows.
 const SHOWN_SLOTS: u64 = 10;
@@ -211,12 +211,6 @@ fn value_text<S: Service>(node: NodeId, value: &Value) -> String {
         (_, Some([first, rest @ ..])) => format!("{} +{}", text(first), rest.len()),
         _ => "no-op".into(),
     }
-}
-
-/// Labels a routine message by the name of its variant.
-pub(crate) fn other(debug_text: &str) -> Label {
-    let name = debug_text.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
-    Label::new(Tone::Request, name).routine_if(true)
 }
 
 fn paxos_request<S: Service>(system: &S, node: NodeId, request: &core::Request) -> Label {

@@ -18,8 +18,8 @@ use super::{
 };
 use crate::simulation::present::{
     OPERATOR, client_name, client_views, entries,
-    groups::{Node, Service, other},
-    operation_text, rules, text, value_text,
+    groups::{Node, Service},
+    operation_text, other, rules, text, value_text,
 };
 use crate::simulation::sim_cluster::SimStore;
 

@@ -18,7 +18,10 @@ use super::{
     Params, ShardedStore,
     admin::{AdminRequest, join_change},
 };
-use crate::simulation::sim_cluster::{SimCluster, get, lossy_plan, put};
+use crate::simulation::{
+    scenarios::Setup,
+    sim_cluster::{SimCluster, get, lossy_plan, put},
+};
 
 /// How long a script waits for an operation or a migration.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(50);
@@ -250,4 +253,28 @@ impl ShardedCluster {
 pub fn keys(count: usize) -> Vec<String> {
     let more = (KEYS.len()..).map(|n| format!("{}.{n}", KEYS[n % KEYS.len()]));
     KEYS.map(str::to_owned).into_iter().chain(more).take(count).collect()
+}
+
+/// Sets up groups that have not joined yet. `loss` is the message loss rate, per mille.
+pub fn unjoined_groups(groups: u32, loss: u64) -> Setup<ShardedCluster> {
+    Box::new(move |seed| SimCluster::with_groups(groups, 3, seed, loss))
+}
+
+/// Sets up groups that have all joined and installed their shards.
+pub fn serving_groups(groups: u32, loss: u64) -> Setup<ShardedCluster> {
+    Box::new(move |seed| SimCluster::with_joined_groups(groups, seed, loss))
+}
+
+/// Sets up groups that have not joined yet, with reliable links and custom log compaction.
+pub fn compacting_groups(
+    groups: u32,
+    snapshot_bytes: u64,
+    trailing_slots: u64,
+) -> Setup<ShardedCluster> {
+    Box::new(move |seed| {
+        let mut params = Params::new(groups, 3, 10);
+        params.group.snapshot_bytes = snapshot_bytes;
+        params.group.trailing_slots = trailing_slots;
+        SimCluster::with_params(params, seed)
+    })
 }

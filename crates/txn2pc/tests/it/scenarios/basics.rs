@@ -9,9 +9,9 @@ use protocol::{NodeId, Rng, Time};
 use shardkv::{MiniTransaction, Op};
 use sim::Fault;
 use testkit::simulation::{
-    scenarios::{NO_LOSS, scenario_on, serving_groups},
+    scenarios::{NO_LOSS, scenario_on},
     shard::{
-        script::{KEYS, ShardedCluster, keys},
+        script::{KEYS, ShardedCluster, keys, serving_groups},
         txn_script::{Value, append_op, put_op, txn_of},
     },
     sim_cluster::scenario,

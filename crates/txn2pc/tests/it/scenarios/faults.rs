@@ -10,9 +10,9 @@ use protocol::NodeId;
 use shardkv::Op;
 use sim::Fault;
 use testkit::simulation::{
-    scenarios::{NO_LOSS, scenario_on, serving_groups},
+    scenarios::{NO_LOSS, scenario_on},
     shard::{
-        script::ShardedCluster,
+        script::{ShardedCluster, serving_groups},
         txn_script::{put_op, txn_of},
     },
     sim_cluster::{get, put, scenario},
