@@ -1,8 +1,11 @@
 //! Real servers of any service in one process, which a test can stop, crash and cut off.
 
+#[cfg(feature = "kvpaxos")]
 mod kv;
 mod parts;
+#[cfg(feature = "pbservice")]
 mod primary_backup;
+#[cfg(feature = "shardkv")]
 mod sharded;
 
 use std::{
@@ -16,13 +19,15 @@ use net::{
     Addr, FaultInjector, Network, RunningNode,
     conformance::{free_addrs, open_when_free},
 };
-use paxosrsm::NetworkConfig;
 use protocol::{Gid, NodeId};
 use tempfile::TempDir;
 use wal::{Disk, NodeStorage, OpenError, SimDisk};
 
+use parts::Launch;
 pub use parts::{Parts, SHARDS, Service};
+#[cfg(feature = "pbservice")]
 pub use primary_backup::VIEW_LABEL;
+#[cfg(feature = "shardkv")]
 pub use sharded::Placement;
 
 /// The time limit for any expected event. Generous, because tests may run on a busy machine.
@@ -126,6 +131,7 @@ impl TestCluster {
             None => Arc::new(host.disk.clone()),
         };
         let groups = match &host.service {
+            #[cfg(feature = "shardkv")]
             Service::Shards(groups, _) => groups.clone(),
             _ => BTreeSet::from([Gid::NONE]),
         };
@@ -139,11 +145,9 @@ impl TestCluster {
         storages: Vec<NodeStorage>,
     ) -> Result<Server, OpenError> {
         let Host { service, addrs, .. } = &self.hosts[&me];
-        let network_config = NetworkConfig {
-            seed: storages[0].seed,
-            ..NetworkConfig::new(&self.network(label), me, addrs.clone())
-        };
-        self.parts.open(service.clone(), storages, network_config, self.addrs()).await
+        let (service, addrs) = (service.clone(), addrs.clone());
+        let (network, directory) = (self.network(label), self.addrs());
+        self.parts.open(Launch { service, storages, network, me, addrs, directory }).await
     }
 
     /// Starts a node's server from its storage.

@@ -16,6 +16,12 @@
 //! The suites of the other parts are in the crates of their traits. `docs/swap.md` is a walk through
 //! all of them.
 //!
+//! # Features
+//!
+//! The default, `full`, builds every layer. Without it, each of the features `kvpaxos`, `lockmgr`,
+//! `shardkv` and `pbservice` adds the equipment for that layer, so that its tests run while another
+//! layer does not compile. [`check_consensus`] needs `kvpaxos`, and [`check_stores`] needs `full`.
+//!
 //! # Limits
 //!
 //! A suite that passes has found no bug in its runs, which is no proof. The runs are short enough
@@ -28,16 +34,27 @@
 //! [`simulation`] for whole stores on a simulated network, and [`direct`] for a sharded store
 //! without replicas.
 
+#![cfg_attr(not(feature = "full"), allow(unused, reason = "the other layers use it"))]
+
 mod cluster;
+#[cfg(feature = "kvpaxos")]
 mod consensus;
 #[allow(missing_docs, reason = "equipment of Synod's own tests")]
+#[cfg(feature = "shardkv")]
 pub mod direct;
 #[allow(missing_docs, reason = "equipment of Synod's own tests")]
 pub mod simulation;
+#[cfg(feature = "full")]
 mod stores;
 
-pub use cluster::{Parts, Placement, SHARDS, Service, TestCluster, VIEW_LABEL, wait_until};
+#[cfg(feature = "shardkv")]
+pub use cluster::Placement;
+#[cfg(feature = "pbservice")]
+pub use cluster::VIEW_LABEL;
+pub use cluster::{Parts, SHARDS, Service, TestCluster, wait_until};
+#[cfg(feature = "kvpaxos")]
 pub use consensus::{MAX_TRAILING_ENTRIES, check_consensus};
+#[cfg(feature = "full")]
 pub use stores::check_stores;
 
 /// Converts a string to `Bytes`.

@@ -11,16 +11,22 @@
 
 pub mod clients;
 pub mod code_probes;
+#[cfg(feature = "paxosrsm")]
 pub mod group;
 pub mod history;
 pub mod hosts;
+#[cfg(feature = "kvpaxos")]
 pub mod kv;
+#[cfg(feature = "lockmgr")]
 pub mod locks;
+#[cfg(feature = "pbservice")]
 pub mod pb;
 pub mod present;
 pub mod random_runs;
+#[cfg(feature = "kvpaxos")]
 pub mod replacements;
 pub mod scenarios;
+#[cfg(feature = "shardkv")]
 pub mod shard;
 pub mod sim_cluster;
 pub mod slow_hardware;

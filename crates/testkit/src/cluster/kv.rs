@@ -1,6 +1,7 @@
 //! A replicated key/value store in a [`TestCluster`].
 
-use paxosrsm::message::NodeStatus;
+use futures_util::future::select_all;
+use paxosrsm::{consensus::Role, message::NodeStatus};
 use protocol::NodeId;
 
 use super::{CLIENT_TIMEOUT, Parts, Service, TestCluster, wait_until};
@@ -39,6 +40,12 @@ impl TestCluster {
     /// Waits until a node of the key/value store reports itself as the leader.
     pub async fn kv_leader(&self) -> NodeId {
         let connections = self.kv_connections("operator");
-        testbed::cluster::wait_for_leader(&connections, None).await.expect("a leader")
+        let is_leader = |status: NodeStatus| status.replica.consensus.role == Role::Leader;
+        let elected = async |node| {
+            let leads = async || connections.status(node).await.is_ok_and(is_leader);
+            wait_until("a node leads", leads).await;
+            node
+        };
+        select_all(self.running.keys().map(|node| Box::pin(elected(*node)))).await.0
     }
 }

@@ -1,18 +1,16 @@
 //! The replaceable parts of a server, and how each service starts on them.
 
+#[cfg(feature = "paxosrsm")]
+mod replica;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
     sync::Arc,
 };
 
-use futures_util::future::BoxFuture;
 use net::{Addr, MemoryNetwork, Network, RunningNode};
-use paxosrsm::{Config, ConsensusEngine, NetworkConfig};
 use protocol::{Gid, Lsn, NodeId};
-use shardkv::server::IntentResolver;
-use shardmaster::{Scheme, ShardMaster};
-use viewservice::SERVICE_NODE;
 use wal::{Disk, DiskIdentity, MemoryLog, NodeStorage, OpenError, RealDisk};
 
 use super::Server;
@@ -24,31 +22,37 @@ pub const SHARDS: u16 = 16;
 #[derive(Clone)]
 pub enum Service {
     /// A replica of the key/value store.
+    #[cfg(feature = "kvpaxos")]
     Kv,
     /// A replica of the lock service.
+    #[cfg(feature = "lockmgr")]
     Locks(lockmgr::Policy),
     /// A replica of the shardmaster.
+    #[cfg(feature = "shardkv")]
     Master,
     /// A replica of each of these groups of the sharded store.
-    Shards(BTreeSet<Gid>, Arc<dyn IntentResolver>),
+    #[cfg(feature = "shardkv")]
+    Shards(BTreeSet<Gid>, Arc<dyn shardkv::server::IntentResolver>),
     /// The view service.
+    #[cfg(feature = "pbservice")]
     Views,
     /// A server of the primary/backup store.
+    #[cfg(feature = "pbservice")]
     PrimaryBackup,
 }
 
 /// Everything that a server starts from.
-struct Launch {
-    service: Service,
-    storages: Vec<NodeStorage>,
-    network_config: NetworkConfig,
+pub(super) struct Launch {
+    pub(super) service: Service,
+    pub(super) storages: Vec<NodeStorage>,
+    pub(super) network: Arc<dyn Network>,
+    pub(super) me: NodeId,
+    pub(super) addrs: BTreeMap<NodeId, Addr>,
     /// The addresses of the shardmaster or the view service.
-    directory: BTreeMap<NodeId, Addr>,
-    snapshot_bytes: u64,
+    pub(super) directory: BTreeMap<NodeId, Addr>,
 }
 
 type Opened<T> = Result<T, OpenError>;
-type OpenServer = dyn Fn(Launch) -> BoxFuture<'static, Opened<Server>> + Send + Sync;
 type OpenStorage =
     dyn Fn(Arc<dyn Disk>, NodeId, &BTreeSet<Gid>) -> Opened<Vec<NodeStorage>> + Send + Sync;
 type OpenDisk = dyn Fn(&Path) -> Opened<Arc<dyn Disk>> + Send + Sync;
@@ -62,7 +66,8 @@ pub struct Parts {
     pub(super) network: Arc<dyn Network>,
     pub(super) replicas: u16,
     snapshot_bytes: u64,
-    open_server: Arc<OpenServer>,
+    #[cfg(feature = "paxosrsm")]
+    open_replica: Arc<replica::Opener>,
     pub(super) open_storage: Arc<OpenStorage>,
     /// `None` for simulated disks.
     pub(super) open_disk: Option<Arc<OpenDisk>>,
@@ -73,8 +78,9 @@ impl Default for Parts {
         Self {
             network: Arc::new(MemoryNetwork::new()),
             replicas: 3,
-            snapshot_bytes: Config::new(NodeId(1)).snapshot_bytes,
-            open_server: server_opener(|me, members| paxos::Config::new(me, members.to_vec())),
+            snapshot_bytes: 64 << 20,
+            #[cfg(feature = "paxosrsm")]
+            open_replica: replica::opener(|me, members| paxos::Config::new(me, members.to_vec())),
             open_storage: wal_opener(wal::Config::small()),
             open_disk: None,
         }
@@ -82,12 +88,6 @@ impl Default for Parts {
 }
 
 impl Parts {
-    /// Replaces the consensus protocol. `new_engine` gets a node's id and the members of its group.
-    #[must_use]
-    pub fn consensus<E: ConsensusEngine>(self, new_engine: fn(NodeId, &[NodeId]) -> E) -> Self {
-        Self { open_server: server_opener(new_engine), ..self }
-    }
-
     /// Replaces the log. `open` returns a node's storage for each of its groups. The disk is empty
     /// at the node's first start.
     #[must_use]
@@ -126,6 +126,7 @@ impl Parts {
     }
 
     /// Sets the bytes of commands after which a server takes a snapshot or a checkpoint.
+    /// The default is 64 MiB.
     #[must_use]
     pub fn snapshot_bytes(self, snapshot_bytes: u64) -> Self {
         Self { snapshot_bytes, ..self }
@@ -161,15 +162,29 @@ impl Parts {
         })
     }
 
-    pub(super) fn open(
-        &self,
-        service: Service,
-        storages: Vec<NodeStorage>,
-        network_config: NetworkConfig,
-        directory: BTreeMap<NodeId, Addr>,
-    ) -> BoxFuture<'static, Opened<Server>> {
-        let snapshot_bytes = self.snapshot_bytes;
-        (self.open_server)(Launch { service, storages, network_config, directory, snapshot_bytes })
+    pub(super) async fn open(&self, launch: Launch) -> Opened<Server> {
+        match launch.service {
+            #[cfg(feature = "pbservice")]
+            Service::Views => {
+                let Launch { mut storages, network, me, addrs, .. } = launch;
+                let (addr, storage) = (addrs[&me].clone(), storages.remove(0));
+                let options = viewservice::NodeOptions { network, me, addr, storage };
+                Ok(erase(viewservice::server::open(options).await?))
+            }
+            #[cfg(feature = "pbservice")]
+            Service::PrimaryBackup => {
+                let Launch { mut storages, network, me, addrs, directory, .. } = launch;
+                let (addr, storage) = (addrs[&me].clone(), storages.remove(0));
+                let view_addr = directory[&viewservice::SERVICE_NODE].clone();
+                let options = pbservice::NodeOptions { network, addr, view_addr, storage };
+                let checkpoint_bytes = self.snapshot_bytes as usize;
+                let config =
+                    pbservice::Config { checkpoint_bytes, ..pbservice::Config::new(me, "") };
+                Ok(erase(pbservice::server::open(config, options).await?))
+            }
+            #[cfg(feature = "paxosrsm")]
+            _ => (self.open_replica)(launch, self.snapshot_bytes).await,
+        }
     }
 }
 
@@ -179,52 +194,6 @@ fn wal_opener(config: wal::Config) -> Arc<OpenStorage> {
             wal::init(&*disk, wal::random_disk_id(), node, &config)?;
         }
         NodeStorage::open_shared_on(disk, node, config, groups)
-    })
-}
-
-fn server_opener<E: ConsensusEngine>(new_engine: fn(NodeId, &[NodeId]) -> E) -> Arc<OpenServer> {
-    Arc::new(move |launch| Box::pin(open_server(new_engine, launch)))
-}
-
-async fn open_server<E: ConsensusEngine>(
-    new_engine: fn(NodeId, &[NodeId]) -> E,
-    Launch { service, mut storages, network_config, directory, snapshot_bytes }: Launch,
-) -> Opened<Server> {
-    let (me, members) = (network_config.me, Vec::from_iter(network_config.addrs.keys().copied()));
-    let (engine, config) = (|| new_engine(me, &members), Config { me, snapshot_bytes });
-    let (network, addr) = (Arc::clone(&network_config.network), network_config.addrs[&me].clone());
-    let mut storage = || storages.remove(0);
-    Ok(match service {
-        Service::Kv => {
-            erase(kvpaxos::server::open(engine(), config, storage(), network_config).await?)
-        }
-        Service::Locks(policy) => {
-            erase(lockmgr::server::open(engine(), config, storage(), network_config, policy).await?)
-        }
-        Service::Master => {
-            let state = ShardMaster::new(Scheme::HashTag, SHARDS);
-            let node =
-                shardmaster::server::open(engine(), config, storage(), network_config, state);
-            erase(node.await?)
-        }
-        Service::Shards(_, resolver) => {
-            let groups = storages.into_iter().map(|storage| (engine(), storage)).collect();
-            let master = directory;
-            let options =
-                shardkv::server::NodeOptions { network_config, master, snapshot_bytes, resolver };
-            erase(shardkv::server::open(options, groups).await?)
-        }
-        Service::Views => {
-            let options = viewservice::NodeOptions { network, me, addr, storage: storage() };
-            erase(viewservice::server::open(options).await?)
-        }
-        Service::PrimaryBackup => {
-            let (view_addr, storage) = (directory[&SERVICE_NODE].clone(), storage());
-            let options = pbservice::NodeOptions { network, addr, view_addr, storage };
-            let checkpoint_bytes = snapshot_bytes as usize;
-            let config = pbservice::Config { checkpoint_bytes, ..pbservice::Config::new(me, "") };
-            erase(pbservice::server::open(config, options).await?)
-        }
     })
 }
 

@@ -1,9 +1,9 @@
 //! A sharded store in a [`TestCluster`]: a shardmaster, and the nodes that host groups.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use net::conformance::free_addrs;
-use protocol::{Gid, NodeId};
+use protocol::Gid;
 use shardkv::{
     Client, Connections,
     server::{IntentResolver, NoResolver},
@@ -14,20 +14,6 @@ use super::{Parts, Service, TIMEOUT, TestCluster};
 
 /// Lists of group ids. The groups of each list share their nodes.
 pub type Placement = &'static [&'static [u32]];
-
-impl Parts {
-    /// Returns real files and short timeouts, for tests that run in real time.
-    #[must_use]
-    pub fn fast() -> Self {
-        let new_engine = |me, members: &[NodeId]| paxos::Config {
-            heartbeat_interval: Duration::from_millis(40),
-            election_timeout: Duration::from_millis(250),
-            probe_timeout: Duration::from_millis(60),
-            ..paxos::Config::new(me, members.to_vec())
-        };
-        Self::default().consensus(new_engine).in_files().snapshot_bytes(1 << 20)
-    }
-}
 
 impl TestCluster {
     /// Starts a sharded store on [`Parts::fast`], which resolves no stuck transactions.

@@ -4,6 +4,7 @@
 //! the core breaks a rule. The rules themselves are in [`rules`]. This module has the
 //! shared parts; each store has its own in its `present.rs`.
 
+#[cfg(feature = "paxosrsm")]
 pub(crate) mod groups;
 pub mod rules;
 
@@ -11,6 +12,7 @@ use histcheck::{Completion, Invocation, ReturnValue};
 use protocol::Core;
 use sim::observation::{ClientView, Label, Tone};
 
+#[cfg(feature = "paxosrsm")]
 pub use groups::Groups;
 
 use crate::simulation::{clients::Clients, workload::Workload};

@@ -111,6 +111,7 @@ pub fn power_cut_plan(seed: u64, nodes: &[NodeId]) -> FaultPlan {
 }
 
 /// Replaces slow nodes with clocks that drift as much as leases tolerate.
+#[cfg(feature = "paxosrsm")]
 pub fn with_drift(mut plan: FaultPlan) -> FaultPlan {
     for (_, fault) in &mut plan.faults {
         if let Fault::Slow(node, _) = *fault {

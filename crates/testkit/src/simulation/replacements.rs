@@ -20,7 +20,7 @@ use sim::{ClusterView, FaultPlan};
 use crate::simulation::{
     code_probes::CodeProbes,
     history::count_acknowledged,
-    kv, shard,
+    kv,
     sim_cluster::{SimCluster, SimStore, StoreParams},
     workload::WorkloadParams,
 };
@@ -70,7 +70,10 @@ pub fn run_kv(seed: u64) -> CodeProbes {
 }
 
 /// Replaces replicas of the shardmaster and of two groups, under transactions and shard moves.
+#[cfg(feature = "shardkv")]
 pub fn run_transactions(seed: u64) -> CodeProbes {
+    use crate::simulation::shard;
+
     let mut params = shard::Params { groups: 2, ..shard::Params::with_transactions(seed) };
     (params.group.replicas, params.group.spares) = (3, SPARES);
     (params.workload, params.txn_clients) = (workload(params.workload), 2);

@@ -15,6 +15,7 @@ pub mod params;
 mod present;
 pub mod random_run;
 pub mod script;
+#[cfg(feature = "full")]
 pub mod throughput;
 pub mod txn_script;
 pub mod txn_workload;
@@ -76,6 +77,8 @@ pub struct ShardedStore {
     data_model: data_model::DataModel,
     pub scripted_txns: txn_script::ScriptedTxns,
     /// While this is set, the invariants are not checked, because that takes most of a run's time.
+    is_unchecked: bool,
+    #[cfg(feature = "full")]
     measurement: Option<throughput::Measurement>,
     groups: BTreeMap<Gid, ReplicaGroup>,
     tasks: BTreeMap<NodeId, BackgroundTasks>,
@@ -115,6 +118,8 @@ impl ShardedStore {
             txn_workload: Default::default(),
             data_model: Default::default(),
             scripted_txns: Default::default(),
+            is_unchecked: false,
+            #[cfg(feature = "full")]
             measurement: None,
             groups: (0..=params.groups).map(group).collect(),
             tasks: BTreeMap::new(),
@@ -326,7 +331,7 @@ impl SystemUnderTest for ShardedStore {
         action: &Action<Node>,
         durable: &[Record<Node>],
     ) -> CheckResult {
-        if self.measurement.is_some() {
+        if self.is_unchecked {
             return Ok(());
         }
         let group = self.groups.get_mut(&gid_of(node)).expect("a known group");
@@ -341,7 +346,7 @@ impl SystemUnderTest for ShardedStore {
         } else {
             self.leaders.remove(&node);
         }
-        if self.measurement.is_some() {
+        if self.is_unchecked {
             return Ok(());
         }
         let gid = gid_of(node);

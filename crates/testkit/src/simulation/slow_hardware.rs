@@ -8,8 +8,9 @@ use std::time::Duration;
 use protocol::Rng;
 use sim::FaultPlan;
 
+#[cfg(feature = "paxosrsm")]
+use crate::simulation::group::GroupParams;
 use crate::simulation::{
-    group::GroupParams,
     history::OperationMix,
     random_runs,
     sim_cluster::{SimStore, StoreParams},
@@ -34,6 +35,7 @@ pub fn workload(seed: u64) -> WorkloadParams {
 }
 
 /// Returns the production defaults, except that half of the runs take frequent snapshots.
+#[cfg(feature = "paxosrsm")]
 pub fn group_params(seed: u64, replicas: u16) -> GroupParams {
     let defaults = GroupParams { max_in_flight_batches: 2, ..GroupParams::new(replicas) };
     if seed.is_multiple_of(2) {

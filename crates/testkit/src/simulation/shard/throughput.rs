@@ -78,6 +78,7 @@ impl Benchmark {
         let keys = TxnKeys::new(self.mix, KEY_PREFIX.into(), &cluster.map());
         let keys = Rc::new(keys.expect("keys in as many groups as a transaction spans"));
         let fresh = || Measurement { keys: Rc::clone(&keys), latencies: Vec::new(), attempts: 0 };
+        cluster.world.system.is_unchecked = true;
         cluster.world.system.measurement = Some(fresh());
         // Clients share clerks, so that a short warm-up suffices to find the leaders of all groups.
         for clerk in cluster.add_txn_clients(self.groups as usize) {

@@ -1,0 +1,74 @@
+//! Starts a replica of any service on any consensus protocol.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use paxosrsm::{Config, ConsensusEngine, NetworkConfig};
+use protocol::NodeId;
+
+use super::{Launch, Opened, Parts, SHARDS, Server, Service, erase};
+
+/// A function that starts a replica, given the bytes of commands between two snapshots.
+pub(super) type Opener = dyn Fn(Launch, u64) -> BoxFuture<'static, Opened<Server>> + Send + Sync;
+
+impl Parts {
+    /// Replaces the consensus protocol. `new_engine` gets a node's id and the members of its group.
+    #[must_use]
+    pub fn consensus<E: ConsensusEngine>(self, new_engine: fn(NodeId, &[NodeId]) -> E) -> Self {
+        Self { open_replica: opener(new_engine), ..self }
+    }
+
+    /// Returns real files and short timeouts, for tests that run in real time.
+    #[must_use]
+    pub fn fast() -> Self {
+        let new_engine = |me, members: &[NodeId]| paxos::Config {
+            heartbeat_interval: Duration::from_millis(40),
+            election_timeout: Duration::from_millis(250),
+            probe_timeout: Duration::from_millis(60),
+            ..paxos::Config::new(me, members.to_vec())
+        };
+        Self::default().consensus(new_engine).in_files().snapshot_bytes(1 << 20)
+    }
+}
+
+pub(super) fn opener<E: ConsensusEngine>(new_engine: fn(NodeId, &[NodeId]) -> E) -> Arc<Opener> {
+    Arc::new(move |launch, snapshot_bytes| Box::pin(open(new_engine, launch, snapshot_bytes)))
+}
+
+async fn open<E: ConsensusEngine>(
+    new_engine: fn(NodeId, &[NodeId]) -> E,
+    Launch { service, mut storages, network, me, addrs, directory }: Launch,
+    snapshot_bytes: u64,
+) -> Opened<Server> {
+    let members = Vec::from_iter(addrs.keys().copied());
+    let (engine, config) = (|| new_engine(me, &members), Config { me, snapshot_bytes });
+    let network_config =
+        NetworkConfig { seed: storages[0].seed, ..NetworkConfig::new(&network, me, addrs) };
+    let mut storage = || storages.remove(0);
+    Ok(match service {
+        #[cfg(feature = "kvpaxos")]
+        Service::Kv => {
+            erase(kvpaxos::server::open(engine(), config, storage(), network_config).await?)
+        }
+        #[cfg(feature = "lockmgr")]
+        Service::Locks(policy) => {
+            erase(lockmgr::server::open(engine(), config, storage(), network_config, policy).await?)
+        }
+        #[cfg(feature = "shardkv")]
+        Service::Master => {
+            let state = shardmaster::ShardMaster::new(shardmaster::Scheme::HashTag, SHARDS);
+            let node =
+                shardmaster::server::open(engine(), config, storage(), network_config, state);
+            erase(node.await?)
+        }
+        #[cfg(feature = "shardkv")]
+        Service::Shards(_, resolver) => {
+            let groups = storages.into_iter().map(|storage| (engine(), storage)).collect();
+            let master = directory;
+            let options =
+                shardkv::server::NodeOptions { network_config, master, snapshot_bytes, resolver };
+            erase(shardkv::server::open(options, groups).await?)
+        }
+        _ => unreachable!("this service has no consensus"),
+    })
+}
