@@ -2,6 +2,7 @@
 
 mod imports;
 mod prose;
+mod test_builds;
 
 use std::{fs, path::Path};
 
@@ -55,6 +56,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<bool> {
     let metadata = stdout(cargo.args(["metadata", "--format-version", "1", "--no-deps"]))?;
     let page = fs::read_to_string(workspace.root.join(ARCHITECTURE)).context(ARCHITECTURE)?;
     findings.extend(undeclared_dependencies(&page, &serde_json::from_str(&metadata)?));
+    findings.extend(test_builds::check(&workspace.root, &page)?);
     findings.iter().for_each(|finding| println!("{finding}"));
     Ok(findings.is_empty())
 }

@@ -1,0 +1,48 @@
+//! Checks that the tests of a layer build no crate above or beside it.
+//!
+//! The manifests do not show this, because it depends on the features of `testkit`.
+
+use std::{collections::BTreeSet, path::Path};
+
+use anyhow::Result;
+
+use super::{ARCHITECTURE, TEST_TOOLS, allowed};
+use crate::{
+    process::{cargo, stdout},
+    test_layer::LAYERS,
+};
+
+/// Compares what cargo builds for the tests of each layer with the table in `page`.
+pub(super) fn check(root: &Path, page: &str) -> Result<Vec<String>> {
+    let mut findings = Vec::new();
+    for layer in LAYERS {
+        let tree = stdout(cargo(root).args(["tree", "--prefix", "none", "--package", layer]))?;
+        findings.extend(not_below(page, layer, &tree).iter().map(|name| {
+            format!("the tests of {layer} build {name}, which is not below it: see {ARCHITECTURE}")
+        }));
+    }
+    Ok(findings)
+}
+
+/// Returns our crates in the output of `cargo tree` on which `layer` may not depend, even indirectly.
+fn not_below<'a>(page: &str, layer: &str, tree: &'a str) -> BTreeSet<&'a str> {
+    let (mut below, mut pending) = (BTreeSet::from(TEST_TOOLS), vec![layer]);
+    while let Some(name) = pending.pop() {
+        if below.insert(name) {
+            pending.extend(allowed(page, name).unwrap_or_default());
+        }
+    }
+    let built = tree.lines().filter_map(|line| line.split(' ').next());
+    built.filter(|name| allowed(page, name).is_some() && !below.contains(name)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_our_crates_above_or_beside_are_found() {
+        let page = "| crate | may depend on |\n|---|---|\n| `a`, `sim` | nothing |\n\
+                    | `b`, `beside` | `a` |\n| `c` | `b` |\n| `above` | `c` |\n";
+        let tree = "c v1\nb v1\na v1\nserde v1\nsim v1\nabove v1\nbeside v1 (*)\n";
+        assert_eq!(super::not_below(page, "c", tree), ["above", "beside"].into());
+    }
+}
