@@ -82,20 +82,31 @@ enum Outcome {
     Failed(String),
 }
 
-/// Runs the command. Returns false if the verdict is *wrong*.
+/// Runs the command. Returns false if the verdict is *wrong* or *incomplete*.
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<bool> {
     let layer = &*options.layer;
     ensure!(LAYERS.contains(&layer), "there is no layer {layer}; use one of {}", LAYERS.join(", "));
     let mut run = Run { workspace, options, differing: 0 };
-    let mut fault = run.test_packages(&[layer])?;
+    let mut fault = match run.build(&[layer]) {
+        Some(programs) => run.test_packages(&[layer], &programs)?,
+        None => Some(format!("the tests of {layer} do not compile")),
+    };
     if fault.is_none() && !options.only {
         let mut metadata = cargo(&workspace.root);
         metadata.args(["metadata", "--format-version", "1", "--no-deps"]);
         let metadata = serde_json::from_str(&stdout(&mut metadata)?)?;
         let above = packages_above(layer, &metadata);
         if !above.is_empty() {
-            println!("\nThe layers above: {}", above.join(", "));
-            fault = run.test_packages(&above)?;
+            println!("\n{layer} passes its own tests. The layers above: {}", above.join(", "));
+            // The cause may be a changed interface of this layer, or unfinished work in another.
+            let Some(programs) = run.build(&above) else {
+                println!(
+                    "\nVerdict: incomplete: {layer} passes its own tests, but those of the layers \
+                     above do not compile (--only leaves them out)"
+                );
+                return Ok(false);
+            };
+            fault = run.test_packages(&above, &programs)?;
         }
     }
     match (&fault, run.differing) {
@@ -138,13 +149,15 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Builds and tests `packages`. Returns the first fault.
-    fn test_packages(&mut self, packages: &[&str]) -> Result<Option<String>> {
+    /// Builds the tests of `packages`. Returns `None` if they do not compile.
+    fn build(&self, packages: &[&str]) -> Option<Vec<Program>> {
         let mut build = cargo(&self.workspace.root);
         build.arg("test").args(packages.iter().flat_map(|package| ["--package", package]));
-        let Ok(programs) = programs::build_with(build) else {
-            return Ok(Some(format!("the tests of {} do not compile", packages.join(", "))));
-        };
+        programs::build_with(build).ok()
+    }
+
+    /// Tests `packages` in order. Returns the first fault.
+    fn test_packages(&mut self, packages: &[&str], programs: &[Program]) -> Result<Option<String>> {
         for package in packages {
             let programs = programs.iter().filter(|program| program.package == *package);
             let tests = ordered_tests(&self.workspace.root, programs)?;
