@@ -11,6 +11,7 @@ mod sharded;
 use std::{
     any::Any,
     collections::{BTreeMap, BTreeSet},
+    io::ErrorKind,
     sync::Arc,
     time::Duration,
 };
@@ -157,8 +158,11 @@ impl TestCluster {
     /// If the server refuses to start.
     pub async fn try_start(&mut self, node: NodeId) -> Result<(), OpenError> {
         let open = || async { self.open(node, &node.to_string(), self.open_storage(node)?).await };
-        let server =
-            open_when_free(open, |error| matches!(error, OpenError::Listen { .. })).await?;
+        let is_addr_in_use = |error: &OpenError| match error {
+            OpenError::Listen { reason, .. } => reason.kind() == ErrorKind::AddrInUse,
+            _ => false,
+        };
+        let server = open_when_free(open, is_addr_in_use).await?;
         self.running.insert(node, server);
         Ok(())
     }
