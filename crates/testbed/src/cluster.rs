@@ -14,7 +14,7 @@ use pbservice::ServerRole;
 use protocol::NodeId;
 use shardkv::{ConfigNum, Gid, Query, QueryResult, ShardMap};
 use shardmaster::Change;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use viewservice::ViewNum;
 
 use crate::{Connections, Error, Processes, Topology, check_failed};
@@ -23,7 +23,8 @@ use crate::{Connections, Error, Processes, Topology, check_failed};
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The time limit for a status request to a node that may be unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The range of the delay between two polls. It grows with the time waited.
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
 /// An arbitrary seed for the client that reconfigures the store.
 const MASTER_CLIENT_SEED: u64 = 0x5A4D;
 
@@ -32,11 +33,13 @@ pub async fn wait_for<T>(
     event: &str,
     mut poll: impl AsyncFnMut() -> Option<T>,
 ) -> Result<T, Error> {
+    let started = Instant::now();
+    let delay = || (started.elapsed() / 16).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1);
     let polling = async {
         loop {
             match poll().await {
                 Some(result) => return result,
-                None => tokio::time::sleep(POLL_INTERVAL).await,
+                None => tokio::time::sleep(delay()).await,
             }
         }
     };
@@ -62,9 +65,9 @@ pub fn connect(nodes: &Processes, seed: u64) -> Connections {
     Connections::new(&nodes.topology, nodes.endpoints(), seed)
 }
 
-/// Starts all nodes, waits until the store is available, and returns a summary. Only
-/// [`Topology::Sharded`] uses `groups`, the number of groups that join, and `shards`, which overrides
-/// the default shard count.
+/// Starts all nodes, waits until the store is available, and returns a summary. A sharded store then
+/// has `groups` groups, each with its shards. Only [`Topology::Sharded`] uses `shards`, which
+/// overrides the default shard count.
 pub async fn start(
     nodes: &mut Processes,
     groups: u32,
@@ -76,7 +79,16 @@ pub async fn start(
         return Ok("a lock service".to_owned());
     }
     if let Topology::Start(_) = nodes.topology {
-        let registry = settle(nodes, "the store to serve", |_| true).await?.registry;
+        // The groups form one after another, and each has its own time limit.
+        for count in 2..=groups as usize {
+            observe(nodes, "a new group", |view| view.registry.sets.len() >= count).await?;
+        }
+        let Overview { registry, shards, .. } =
+            settle(nodes, "the store to serve", |_| true).await?;
+        if let (2.., Connections::Shard(store), Some(shards)) = (groups, connect(nodes, 0), shards)
+        {
+            wait_until_installed(&store, shards.latest).await?;
+        }
         let first = node_names(registry.nodes_of(FIRST_SET));
         return Ok(format!("group 1, the shardmaster and the locks run on {first}"));
     }
@@ -107,10 +119,17 @@ pub async fn observe(
 ) -> Result<Overview, Error> {
     let network: Arc<dyn Network> = Arc::new(TcpNetwork);
     let addrs = Vec::from_iter(nodes.running().into_iter().map(|node| nodes.addr(node).clone()));
-    let mut admin = Admin::connect(&network, &addrs, TIMEOUT).await.map_err(check_failed)?;
+    let check_alive = |nodes: &mut Processes| {
+        nodes.running().into_iter().try_for_each(|it| nodes.check_alive(it))
+    };
+    let exit = wait_for("an exit", async || check_alive(nodes).err());
+    let mut admin = tokio::select! {
+        admin = Admin::connect(&network, &addrs, TIMEOUT) => admin.map_err(check_failed)?,
+        Ok(error) = exit => return Err(error),
+    };
     let mut last_findings = Vec::new();
     let poll = async || {
-        if let Err(error) = nodes.running().into_iter().try_for_each(|it| nodes.check_alive(it)) {
+        if let Err(error) = check_alive(nodes) {
             return Some(Err(error));
         }
         let view = admin.overview().await;

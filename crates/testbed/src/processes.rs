@@ -30,6 +30,7 @@ const FIRST_JOINER: u16 = 1001;
 /// The environment variable that makes a child exit when its standard input, a pipe from the
 /// parent, closes.
 const EXIT_WITH_PARENT_VAR: &str = "SYNOD_EXIT_WITH_PARENT";
+const LOG_VAR: &str = "SYNOD_LOG";
 
 /// The roles of a cluster's nodes.
 #[derive(PartialEq)]
@@ -63,6 +64,8 @@ pub struct Processes {
     pub leader_lease: bool,
     /// The `--down-after` of `synod start`, if not the default.
     pub down_after: Option<Duration>,
+    /// The only `SYNOD_*` variables of the nodes. At first, the `SYNOD_LOG` of this process.
+    pub variables: Vec<(&'static str, String)>,
     /// The `--join` of `synod start`: the first nodes, at the addresses of their first start.
     join: Option<String>,
     /// The registry of `synod start`, as last seen.
@@ -100,6 +103,7 @@ impl Processes {
             peers,
             leader_lease: false,
             down_after: None,
+            variables: Vec::from_iter(std::env::var(LOG_VAR).map(|filter| (LOG_VAR, filter))),
             join: None,
             registry: Registry::default(),
             proxy: None,
@@ -108,10 +112,11 @@ impl Processes {
         })
     }
 
-    /// Runs the nodes with the binary at `path` instead of the current one.
+    /// Runs the nodes with the binary at `path` instead of the current one, and without variables.
     #[must_use]
     pub fn with_program(mut self, path: &Path) -> Self {
         path.clone_into(&mut self.program);
+        self.variables.clear();
         self
     }
 
@@ -294,12 +299,12 @@ impl Processes {
         }
         // The settings of this process do not apply to its children.
         for (name, _) in std::env::vars_os() {
-            if name.as_encoded_bytes().starts_with(b"SYNOD_") && name != "SYNOD_LOG" {
+            if name.as_encoded_bytes().starts_with(b"SYNOD_") {
                 command.env_remove(name);
             }
         }
         let log = File::options().create(true).append(true).open(data.with_extension("log"))?;
-        command.env(EXIT_WITH_PARENT_VAR, "1").stdin(Stdio::piped());
+        command.envs(self.variables.clone()).env(EXIT_WITH_PARENT_VAR, "1").stdin(Stdio::piped());
         command.stdout(log.try_clone()?).stderr(log);
         self.running.insert(node, command.spawn()?);
         Ok(())
@@ -358,10 +363,19 @@ impl Processes {
         self.running.get_mut(&node)?.try_wait().ok().flatten()
     }
 
-    /// Fails if a node has exited on its own.
-    pub(crate) fn check_alive(&mut self, node: NodeId) -> Result<(), Error> {
-        let exited = |status| Err(check_failed(format!("node {} exited with {status}", node.0)));
-        self.exit_status(node).map_or(Ok(()), exited)
+    /// Fails if a node has exited on its own, with the last line of its log.
+    pub fn check_alive(&mut self, node: NodeId) -> Result<(), Error> {
+        let Some(status) = self.exit_status(node) else { return Ok(()) };
+        let log = self.log(node);
+        let last = log.lines().last().unwrap_or_default();
+        Err(check_failed(format!("node {} exited with {status}, after {last:?}", node.0)))
+    }
+
+    /// Returns everything that a node has printed.
+    #[must_use]
+    pub fn log(&self, node: NodeId) -> String {
+        let bytes = std::fs::read(self.data_dir(node).with_extension("log")).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
     }
 
     /// Returns the nodes that were started and not killed.

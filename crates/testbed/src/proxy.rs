@@ -38,6 +38,8 @@ pub enum Partition {
     Between(NodeId, NodeId),
     /// Clients cannot reach this node.
     FromClients(NodeId),
+    /// Only clients can reach this node.
+    FromNodes(NodeId),
 }
 
 /// Limits what each node sends over all its connections together. Clients have no limit.
@@ -196,6 +198,7 @@ impl Link {
             Partition::Isolate(node) => involves(node),
             Partition::Between(first, second) => involves(first) && involves(second),
             Partition::FromClients(node) => involves(node) && self.caller.is_none(),
+            Partition::FromNodes(node) => involves(node) && self.caller.is_some(),
         };
         // An error means that the proxy is shutting down.
         let _ = self.partition.clone().wait_for(|partition| !is_cut(*partition)).await;

@@ -34,7 +34,9 @@ fn node_command(store: &TestCluster, node: NodeId) -> Command {
 }
 
 fn start_node(store: &TestCluster, node: NodeId) -> BackgroundProcess {
-    BackgroundProcess::start(&mut node_command(store, node))
+    let mut node = BackgroundProcess::start(&mut node_command(store, node));
+    node.wait_for_output("is listening on");
+    node
 }
 
 /// Opens more connections than the node has file descriptors. A third of them skip the handshake.
@@ -79,8 +81,7 @@ async fn idle_clients_lock_out_neither_replicas_nor_operators() {
     store.run_ok("append k a");
     drop((second, third));
     let mut idle = idle_clients(&store, NODES[0]).await;
-    let mut second = start_node(&store, NODES[1]);
-    second.wait_for_output("is listening on");
+    let _second = start_node(&store, NODES[1]);
     idle.extend(idle_clients(&store, NODES[1]).await);
     store.run_ok("append k b");
     assert_eq!(store.run_ok("get k"), "ab");

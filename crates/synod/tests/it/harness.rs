@@ -6,7 +6,7 @@ use std::{
     net::Shutdown,
     ops::{Deref, DerefMut},
     os::{fd::OwnedFd, unix::net::UnixStream},
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, ChildStdin, Command, Output, Stdio},
     time::{Duration, Instant},
 };
@@ -14,6 +14,7 @@ use std::{
 use protocol::NodeId;
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 use serde_json::Value;
+use sim::scratch_dir;
 use tempfile::{NamedTempFile, TempDir};
 use testbed::{Processes, REPLICAS, Topology};
 
@@ -23,8 +24,8 @@ pub(crate) const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The nodes of a store with one group.
 pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-/// The free space that `/dev/shm` must have for the tests to use it.
-const MIN_TMPFS_BYTES: u64 = 8 << 30;
+/// The number of lines that a failed test shows from the log of each node.
+const SHOWN_LOG_LINES: usize = 20;
 
 // The documented exit codes. They repeat `synod::Exit`, so that a change there fails a test.
 pub(crate) const EXIT_CHECK_FAILED: i32 = 1;
@@ -34,16 +35,6 @@ pub(crate) const EXIT_REFUSED: i32 = 4;
 pub(crate) const EXIT_UNKNOWN: i32 = 5;
 pub(crate) const EXIT_ENVIRONMENT: i32 = 6;
 pub(crate) const EXIT_STORAGE: i32 = 7;
-
-/// Returns the directory for test data: `/dev/shm` if it has enough space, but a real disk in a
-/// soak run.
-///
-/// Each new node preallocates and syncs 64 MiB, which on a disk stalls the nodes of all other
-/// tests. Data in `/dev/shm` survives SIGKILL just as it does on a disk.
-fn scratch_dir() -> PathBuf {
-    let free = rustix::fs::statvfs("/dev/shm").map_or(0, |fs| fs.f_bavail * fs.f_frsize);
-    if free < MIN_TMPFS_BYTES || sim::is_soak() { std::env::temp_dir() } else { "/dev/shm".into() }
-}
 
 pub(crate) fn tempdir() -> TempDir {
     TempDir::with_prefix_in("synod-test-", scratch_dir()).unwrap()
@@ -180,27 +171,43 @@ impl TestCluster {
         Self { nodes: nodes.with_program(Path::new(SYNOD)), dir }
     }
 
-    /// Starts a cluster and waits until all its nodes listen and know their cluster id.
     pub(crate) fn launch(topology: Topology) -> Self {
-        let mut cluster = Self::unstarted(topology);
-        if let Topology::Start(_) = cluster.topology {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.unwrap().block_on(testbed::cluster::start(&mut cluster, 1, None)).unwrap();
-            return cluster;
-        }
-        cluster.start_all().unwrap();
-        for node in cluster.running() {
-            wait_until("the node listens", || cluster.log(node).contains("is listening on"));
-            // A view service has its cluster id before it listens.
-            if node != viewservice::SERVICE_NODE {
-                wait_until("the node knows its cluster", || {
-                    cluster.log(node).contains("now belongs to")
-                });
-            }
-        }
-        cluster
+        Self::unstarted(topology).started()
     }
 
+    /// Starts all nodes, and waits until they listen and know their cluster id. Under `synod start`,
+    /// it waits until every three nodes serve a group.
+    pub(crate) fn started(mut self) -> Self {
+        if let Topology::Start(count) = self.topology {
+            let start = || {
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+                let groups = (count / REPLICAS).into();
+                runtime.unwrap().block_on(testbed::cluster::start(&mut self, groups, None))
+            };
+            // The test may have a runtime of its own.
+            std::thread::scope(|scope| scope.spawn(start).join()).unwrap().unwrap();
+            return self;
+        }
+        self.start_all().unwrap();
+        let nodes = self.running();
+        wait_until("the nodes listen and know their cluster", || {
+            nodes.iter().for_each(|node| self.check_alive(*node).unwrap());
+            nodes.iter().all(|node| {
+                // A view service has its cluster id before it listens.
+                let log = self.log(*node);
+                log.contains("is listening on")
+                    && (*node == viewservice::SERVICE_NODE || log.contains("now belongs to"))
+            })
+        });
+        self
+    }
+
+    /// Launches three nodes of `synod start`.
+    pub(crate) fn store() -> Self {
+        Self::launch(Topology::Start(3))
+    }
+
+    /// Launches three nodes of `synod serve kvpaxos`.
     pub(crate) fn kv() -> Self {
         Self::launch(Topology::Kv)
     }
@@ -289,14 +296,19 @@ impl TestCluster {
         wal::NodeStorage::init(&self.data_dir(node), node, &wal::Config::default()).unwrap();
     }
 
-    /// Returns everything that a node has printed.
-    pub(crate) fn log(&self, node: NodeId) -> String {
-        fs::read_to_string(self.data_dir(node).with_extension("log")).unwrap()
-    }
-
     /// Makes a node's writes fail beyond this offset in any file, as on a full disk.
     pub(crate) fn limit_file_size(&self, node: NodeId, bytes: u64) {
         limit_file_size(self.pid(node).unwrap(), bytes);
+    }
+}
+
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        for node in self.peers.0.keys().filter(|_| std::thread::panicking()) {
+            let log = self.log(*node);
+            let skipped = log.lines().count().saturating_sub(SHOWN_LOG_LINES);
+            log.lines().skip(skipped).for_each(|line| eprintln!("{node}: {line}"));
+        }
     }
 }
 
@@ -352,18 +364,24 @@ impl BackgroundProcess {
         String::from_utf8_lossy(&fs::read(&self.output).unwrap()).into_owned()
     }
 
-    /// Waits until `message` appears after the previous match.
+    /// Waits until `message` appears after the previous match. Fails at once if the process exits
+    /// without it.
     #[track_caller]
     pub(crate) fn wait_for_output(&mut self, message: &str) {
-        let find = || self.output()[self.position..].find(message);
-        assert!(eventually(&mut || find().is_some()), "no {message:?} in {:?}", self.output());
-        self.position += find().unwrap() + message.len();
+        let find = |this: &Self| this.output()[this.position..].find(message);
+        eventually(&mut || self.has_exited() || find(self).is_some());
+        let Some(offset) = find(self) else { panic!("no {message:?} in:\n{}", self.output()) };
+        self.position += offset + message.len();
+    }
+
+    pub(crate) fn has_exited(&mut self) -> bool {
+        self.child.try_wait().unwrap().is_some()
     }
 
     /// Waits for the process to exit, and returns its exit code and output.
     #[track_caller]
     pub(crate) fn wait_for_exit(mut self) -> (i32, String) {
-        let has_ended = eventually(&mut || self.child.try_wait().unwrap().is_some());
+        let has_ended = eventually(&mut || self.has_exited());
         assert!(has_ended, "the process did not exit: {:?}", self.output());
         (
             self.child.wait().unwrap().code().expect("the process was not killed by a signal"),

@@ -62,8 +62,9 @@ impl Nodes {
     /// Starts any kind of node, and waits until it is healthy.
     fn spawn(&mut self, machine: u16, line: &str) {
         let line = format!("{line} --http {}", self.addr(HTTP + machine));
-        self.running
-            .insert(machine, BackgroundProcess::start(command(&line).current_dir(&self.dir)));
+        let mut node = BackgroundProcess::start(command(&line).current_dir(&self.dir));
+        node.wait_for_output("is listening on");
+        self.running.insert(machine, node);
         self.wait_for(machine, "/health", 200, "ok");
     }
 

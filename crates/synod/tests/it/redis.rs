@@ -37,7 +37,7 @@ fn start_gateway(addrs: &str) -> (BackgroundProcess, SocketAddr) {
 
 #[tokio::test]
 async fn every_node_serves_the_keys_of_the_command_line() {
-    let store = std::thread::spawn(|| TestCluster::launch(Topology::Start(3))).join().unwrap();
+    let store = TestCluster::store();
     store.run_ok("put n 1");
     for (node, expected) in NODES.into_iter().zip([":2", ":3", ":4"]) {
         let mut redis = Redis::connect(announced(&store.log(node))).await;
@@ -76,7 +76,7 @@ fn default_ports_follow_the_node_and_only_a_given_one_must_be_free() {
 
 #[tokio::test]
 async fn idle_deaf_and_oversized_clients_cost_little_memory() {
-    let store = std::thread::spawn(|| TestCluster::launch(Topology::Start(3))).join().unwrap();
+    let store = TestCluster::store();
     let (gateway, addr) = start_gateway(&store.client_addr());
     let status = format!("/proc/{}/status", gateway.child.id());
     let resident_mib = || {

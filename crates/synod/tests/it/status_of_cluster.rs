@@ -36,7 +36,9 @@ impl Nodes {
     fn add(&mut self, id: u16, flags: &str) {
         let join = if id == 1 { String::new() } else { format!("--join {}", self.addr(1)) };
         let line = format!("start --listen {} --data {id} {join} {flags}", self.addr(id));
-        self.running.insert(id, BackgroundProcess::start(command(&line).current_dir(&self.dir)));
+        let mut node = BackgroundProcess::start(command(&line).current_dir(&self.dir));
+        node.wait_for_output("is listening on");
+        self.running.insert(id, node);
         wait_until("the node is listed", || {
             stdout(&self.status("")).contains(self.addr(id).as_str())
         });
