@@ -8,12 +8,13 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use protocol::{Gid, NodeId};
+use protocol::NodeId;
 use testbed::Topology;
 
+use crate::files::paths_below;
 use crate::harness::{
-    BackgroundProcess, EXIT_NOT_FOUND, EXIT_REFUSED, NODES, TestCluster, assert_fails, assert_ok,
-    exit_code, stderr, wait_until,
+    EXIT_NOT_FOUND, EXIT_REFUSED, NODES, TestCluster, assert_fails, assert_ok, exit_code, stderr,
+    wait_until,
 };
 
 /// A file system in a private mount namespace, which disappears even if the test is killed.
@@ -24,7 +25,7 @@ struct Mount {
 }
 
 impl Mount {
-    /// Creates `node` on the file system that the shell command `mount` mounts at `$0`.
+    /// Gives `node` the file system that the shell command `mount` mounts at `$0`.
     fn for_node(store: &TestCluster, node: NodeId, mount: &str) -> Option<Self> {
         let point = store.data_dir(node).with_extension("mount");
         fs::create_dir(&point).unwrap();
@@ -42,7 +43,6 @@ impl Mount {
             return None;
         };
         symlink(&mount.path, store.data_dir(node)).unwrap();
-        store.create_node(node);
         Some(mount)
     }
 }
@@ -75,7 +75,7 @@ fn delete_until_writable(store: &TestCluster, keys: usize) {
 
 #[test]
 fn restarts_take_no_disk_space() {
-    let mut store = TestCluster::kv();
+    let mut store = TestCluster::store();
     for _ in 0..2 {
         store.run_ok("append k x");
         restart_all(&mut store);
@@ -83,18 +83,19 @@ fn restarts_take_no_disk_space() {
     assert_eq!(store.run_ok("get k"), "xx");
     for node in NODES {
         store.kill(node).unwrap();
-        let files = fs::read_dir(store.data_dir(node)).unwrap().flatten();
-        let bytes: u64 = files.map(|file| file.metadata().unwrap().len()).sum();
-        assert!(bytes < 65 << 20, "{node} uses {bytes} bytes");
+        let files = paths_below(&store.data_dir(node));
+        let bytes: u64 = files.iter().map(|file| file.metadata().unwrap().len()).sum();
+        // Each log has two segments: of 32 MiB for the keys, and of 2 MiB for the other three.
+        assert!(bytes < 77 << 20, "{node} uses {bytes} bytes");
     }
 }
 
 #[test]
 fn nodes_on_full_disks_refuse_writes_restart_and_delete() {
-    let mut store = TestCluster::unstarted(Topology::Kv);
-    let mount = |node: &_| Mount::for_node(&store, *node, "mount -t tmpfs -o size=80m none $0");
-    let Some(_mounts) = NODES.iter().map(mount).collect::<Option<Vec<_>>>() else { return };
-    store.start_all().unwrap();
+    let store = TestCluster::unstarted(Topology::Start(3));
+    let mount = |node: &_| Mount::for_node(&store, *node, "mount -t tmpfs -o size=92m none $0");
+    let Some(_mounts) = store.peers.0.keys().map(mount).collect::<Option<Vec<_>>>() else { return };
+    let mut store = store.started();
     let keys = fill(&store, 300_000);
     restart_all(&mut store);
     assert_eq!(store.run_ok("get 0").len(), 300_000);
@@ -104,20 +105,9 @@ fn nodes_on_full_disks_refuse_writes_restart_and_delete() {
 
 #[test]
 fn group_at_its_quota_aborts_transactions_and_accepts_deletes() {
-    let mut store = TestCluster::unstarted(Topology::Sharded(vec![vec![1, 2]]));
-    NODES.iter().for_each(|node| store.start(*node).unwrap());
-    let peers = store.members(Gid(1));
-    let _nodes = [11, 12, 13].map(|id| {
-        let flags = "--groups 1,2 --bootstrap --quota 100000B";
-        let line = format!("serve shardkv --id {id} --data node-{id} --peers {peers} {flags}");
-        let mut node = BackgroundProcess::start(&mut store.command(&line));
-        node.wait_for_output("is listening on");
-        node
-    });
-    store.run_ok("cluster init --shards 4");
-    for gid in [1, 2] {
-        store.run_ok(&format!("cluster join --wait --group {gid} --peers {peers}"));
-    }
+    let mut store = TestCluster::unstarted(Topology::Start(6));
+    store.variables.push(("SYNOD_QUOTA", "100000B".into()));
+    let store = store.started();
     let keys = fill(&store, 40_000);
     // One of these keys is in the full group, and some are in the other.
     let mset = format!("mset {keys} v a v b v c v d v e v f v");
@@ -131,15 +121,17 @@ fn group_at_its_quota_aborts_transactions_and_accepts_deletes() {
 
 #[test]
 fn hung_disk_does_not_count_as_healthy() {
-    let mut store = TestCluster::unstarted(Topology::Kv);
+    let store = TestCluster::unstarted(Topology::Start(3));
     let script = "truncate -s 150M $0.img && mkfs.ext4 -q $0.img && mount -o loop $0.img $0";
-    let Some(mount) = Mount::for_node(&store, NODES[2], script) else { return };
-    store.start_all().unwrap();
+    let (node, addr) = store.peers.0.clone().pop_last().unwrap();
+    let Some(mount) = Mount::for_node(&store, node, script) else { return };
+    let store = store.started();
+    let node = NODES.into_iter().find(|node| *store.addr(*node) == addr).unwrap();
     store.wait_for_status("healthy");
     assert_ok(&Command::new("fsfreeze").arg("-f").arg(&mount.path).output().unwrap());
     store.run_ok("put k v");
-    store.wait_for_status("hangs");
-    wait_until("the node logs it", || store.log(NODES[2]).contains("the disk is slow"));
+    store.wait_for_status(&format!("the disk of node {} hangs", node.0));
+    wait_until("the node logs it", || store.log(node).contains("the disk is slow"));
     store.wait_for_status("degraded");
     assert_ok(&Command::new("fsfreeze").arg("-u").arg(&mount.path).output().unwrap());
     store.wait_for_status("healthy");

@@ -10,8 +10,8 @@ use testbed::{Topology, free_addresses};
 use viewservice::SERVICE_NODE;
 
 use crate::harness::{
-    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster, assert_fails, command,
-    exit_code, stderr, wait_until,
+    BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok,
+    command, exit_code, program, stderr, wait_until,
 };
 
 /// Restarts a node with a new, empty directory.
@@ -25,10 +25,7 @@ fn replace_disk(store: &mut TestCluster, node: NodeId) {
 fn copy_disk(store: &TestCluster, node: NodeId) {
     let dir = store.data_dir(node);
     let copy = dir.with_extension("copy");
-    fs::create_dir(&copy).unwrap();
-    for file in fs::read_dir(&dir).unwrap().flatten() {
-        fs::copy(file.path(), copy.join(file.file_name())).unwrap();
-    }
+    assert_ok(&program("cp").arg("-Rp").args([dir, copy]).output().unwrap());
 }
 
 /// Puts the result of [`copy_disk`] in place of the directory of a stopped node.
@@ -67,9 +64,9 @@ fn empty_disk_does_not_take_up_an_id_that_has_voted() {
 
 #[test]
 fn older_copy_of_a_directory_is_stopped() {
-    let (mut store, [n1, n2, n3]) = (TestCluster::kv(), NODES);
+    let (mut store, [n1, n2, n3]) = (TestCluster::store(), NODES);
     store.run_ok("put x 0");
-    store.wait_for_status("3 of 3 nodes up");
+    store.wait_for_status("healthy: 3 of 3 nodes up");
     store.kill(n2).unwrap();
     copy_disk(&store, n2);
     store.start(n2).unwrap();
@@ -78,7 +75,7 @@ fn older_copy_of_a_directory_is_stopped() {
     // Node 2 has voted for that write. Either node 1 leads and has received the vote, or node 3
     // learns of it from its first probe.
     store.start(n3).unwrap();
-    store.wait_for_status("3 of 3 nodes up");
+    store.wait_for_status("healthy: 3 of 3 nodes up");
     store.kill(n2).unwrap();
     restore_disk(&store, n2);
     store.start(n2).unwrap();
@@ -94,16 +91,18 @@ fn older_copy_of_a_directory_is_stopped() {
 
 #[test]
 fn older_copy_is_stopped_after_a_restart_of_all_nodes() {
-    let (mut store, [_, n2, _]) = (TestCluster::kv(), NODES);
+    let (mut store, [_, n2, _]) = (TestCluster::store(), NODES);
     store.run_ok("put x 0");
     store.kill(n2).unwrap();
     copy_disk(&store, n2);
     store.start(n2).unwrap();
-    store.wait_for_status("3 of 3 nodes up");
+    store.wait_for_status("healthy: 3 of 3 nodes up");
     // Nodes log the votes that they know of once a second.
+    let mut shell = BackgroundProcess::start(&mut store.command("shell -o table"));
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(3) {
-        store.run_ok("put x 1");
+        shell.send_input("put x 1\n");
+        shell.wait_for_output("ok, version");
     }
     NODES.into_iter().for_each(|node| store.kill(node).unwrap());
     restore_disk(&store, n2);
@@ -114,13 +113,13 @@ fn older_copy_is_stopped_after_a_restart_of_all_nodes() {
 
 #[test]
 fn copies_of_all_stopped_nodes_take_the_store_back() {
-    let mut store = TestCluster::kv();
+    let mut store = TestCluster::store();
     for (value, change) in [(1, copy_disk as fn(&TestCluster, NodeId)), (2, restore_disk)] {
         store.run_ok(&format!("put x {value}"));
         NODES.into_iter().for_each(|node| store.kill(node).unwrap());
         NODES.into_iter().for_each(|node| change(&store, node));
         NODES.into_iter().for_each(|node| store.start(node).unwrap());
-        store.wait_for_status("3 of 3 nodes up");
+        store.wait_for_status("healthy: 3 of 3 nodes up");
         assert_eq!(store.run_ok("get x"), "1");
     }
 }

@@ -25,7 +25,6 @@ mod listing;
 mod load;
 mod locked_commands;
 mod locks;
-mod lost_majority;
 mod manual;
 mod members;
 mod members_under_load;

@@ -167,7 +167,7 @@ fn node_survives_malformed_network_input() {
 
 #[test]
 fn full_disk_stops_node_without_data_loss() {
-    let mut store = TestCluster::kv();
+    let mut store = TestCluster::store();
     let value = "v".repeat(100_000);
     store.run_ok(&format!("put 0 {value}"));
     // With node 3 down, every write needs node 1. Node 2 is killed before the final reads, so they
@@ -183,7 +183,7 @@ fn full_disk_stops_node_without_data_loss() {
         }
     }
     assert_eq!(store.wait_for_exit(NODES[0]), Some(EXIT_STORAGE));
-    assert!(store.log(NODES[0]).contains("nothing acknowledged is lost"));
+    assert!(store.log(NODES[0]).contains("the disk has failed"));
     store.kill(NODES[1]).unwrap();
     store.start(NODES[0]).unwrap();
     store.start(NODES[2]).unwrap();

@@ -5,6 +5,7 @@ use testbed::Topology;
 
 use crate::{
     harness::{BackgroundProcess, EXIT_REFUSED, TestCluster, assert_fails, assert_ok, json_lines},
+    manual::Manual,
     sharded::join_flags,
 };
 
@@ -128,4 +129,20 @@ fn group_without_space_for_its_shard_is_reported_and_can_leave() {
     }
     store.run_ok("cluster leave --group 2 --drain");
     assert_eq!(store.run_ok("get k"), "vw");
+}
+
+#[test]
+fn manual_replaces_a_lost_group_which_cannot_join_again() {
+    let mut manual = Manual::new();
+    manual.run_session("shards", 9);
+    (11..=13).for_each(|id| manual.node(id).kill());
+    manual.run_session("lost group", 3);
+    manual.run("cluster leave --group 1 --lost");
+    manual.wait_for_verdict("healthy");
+
+    let lines = [11, 12, 13].map(|id| manual.node(id).line.clone());
+    let _nodes = lines.map(|line| BackgroundProcess::start(&mut manual.command(&line)));
+    let join =
+        format!("cluster join --group 1 --peers {}", manual.node(11).flag("--peers").unwrap());
+    assert_fails(&manual.command(&join).output().unwrap(), EXIT_REFUSED, "declared lost");
 }

@@ -1,4 +1,4 @@
-//! Each node in turn gets SIGTERM and is started again, while clients keep working.
+//! Each node of `synod start` in turn gets SIGTERM and is started again, under load.
 //!
 //! The tests print the slowest request but do not limit it, because other tests share the machine.
 //! To measure it: `cargo test --release -p synod rolling_restarts -- --test-threads 1 --nocapture`
@@ -19,16 +19,13 @@ use rustix::process::Signal;
 use testbed::{NodeAddrs, Topology};
 use txn2pc::{MiniTransaction, Op};
 
-use crate::{
-    harness::{TIMEOUT, TestCluster, signal, stdout, wait_until},
-    sharded::join_flags,
-};
+use crate::harness::{TIMEOUT, TestCluster, signal, wait_until};
 
 const CLIENTS: u64 = 4;
 /// The number of requests that must complete while a node is down.
 const REQUESTS_PER_OUTAGE: u64 = 200;
 
-/// What the clients and the test share.
+/// What the clients of one workload and the test share.
 #[derive(Default)]
 struct Load {
     is_over: AtomicBool,
@@ -51,8 +48,8 @@ impl Load {
 }
 
 async fn write_and_read(load: &Load, NodeAddrs(nodes): NodeAddrs, seed: u64) {
-    let connections = kvpaxos::Connections::new(Arc::new(TcpNetwork), nodes, seed);
-    let mut client = kvpaxos::Client::new(connections, seed);
+    let connections = shardkv::Connections::new(Arc::new(TcpNetwork), nodes, seed);
+    let mut client = shardkv::Client::new(connections, seed);
     client.timeout = TIMEOUT;
     while load.goes_on() {
         let version = load.time(client.put(seed.to_string().into(), "v".into())).await;
@@ -78,7 +75,7 @@ async fn use_locks(load: &Load, NodeAddrs(nodes): NodeAddrs, seed: u64) {
 }
 
 /// Adds to keys of both groups in one transaction, and reads them back.
-async fn run_transactions(load: &Load, NodeAddrs(master): NodeAddrs, seed: u64) {
+async fn run_transactions([load]: &[Load; 1], NodeAddrs(master): NodeAddrs, seed: u64) {
     let connections = shardkv::Connections::new(Arc::new(TcpNetwork), master, seed);
     let mut client = txn2pc::Client::new(connections, seed);
     client.timeout = TIMEOUT;
@@ -103,6 +100,7 @@ fn terminate(cluster: &mut TestCluster, node: NodeId) -> usize {
     assert!(!log.contains("no other node has taken over"), "{log}");
     let (last_run, after_signal) = log.rsplit_once("signal again").unwrap();
     let last_run = last_run.rsplit_once("is listening on").unwrap().1.to_owned() + after_signal;
+    // The registry, the shardmaster and the locks all log as group 0.
     for group in ["group=0", "group=1", "group=2"] {
         let mut lines = last_run.lines().filter(|line| line.ends_with(group));
         let role = lines.rfind(|line| line.contains("leader") || line.contains("follows"));
@@ -111,35 +109,33 @@ fn terminate(cluster: &mut TestCluster, node: NodeId) -> usize {
     after_signal.matches("stepped down to transfer").count()
 }
 
-fn restart_all(
-    topology: Topology,
+/// Restarts each node twice. Each client runs `N` workloads.
+fn restart_all<const N: usize>(
+    nodes: u16,
     leader_lease: bool,
-    client: impl AsyncFn(&Load, NodeAddrs, u64) + Send + 'static,
+    client: impl AsyncFn(&[Load; N], NodeAddrs, u64) + Send + 'static,
 ) {
-    let mut cluster = TestCluster::unstarted(topology);
+    let mut cluster = TestCluster::unstarted(Topology::Start(nodes));
     cluster.leader_lease = leader_lease;
-    cluster.start_all().unwrap();
-    if let Topology::Sharded(_) = cluster.topology {
-        let groups = [1, 2].map(|gid| join_flags(&cluster, gid)).join(" ");
-        cluster.run_ok(&format!("cluster join --wait {groups}"));
-    }
-    let wait_until_healthy = |cluster: &TestCluster| {
-        wait_until("all nodes are up", || stdout(&cluster.run("status")).starts_with("healthy"));
-    };
+    cluster.variables.push(("SYNOD_LOG", "info,tarpc=off".into()));
+    let mut cluster = cluster.started();
+    let wait_until_healthy = |cluster: &TestCluster| cluster.wait_for_status("healthy");
     wait_until_healthy(&cluster);
-    let (load, endpoints) = (Arc::new(Load::default()), cluster.endpoints());
-    let shared = Arc::clone(&load);
+    let (loads, endpoints) = (Arc::new([(); N].map(|()| Load::default())), cluster.endpoints());
+    let shared = Arc::clone(&loads);
     let clients = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(join_all((0..CLIENTS).map(|id| client(&shared, endpoints.clone(), id))));
     });
     let wait_for_requests = || {
-        let target = load.requests.load(Relaxed) + REQUESTS_PER_OUTAGE;
-        let is_done = || load.requests.load(Relaxed) >= target || clients.is_finished();
-        wait_until("the clients make progress", is_done);
+        let targets = loads.each_ref().map(|it| it.requests.load(Relaxed) + REQUESTS_PER_OUTAGE);
+        for (load, target) in loads.iter().zip(targets) {
+            let is_done = || load.requests.load(Relaxed) >= target || clients.is_finished();
+            wait_until("the clients make progress", is_done);
+        }
     };
     wait_for_requests();
-    load.slowest_micros.store(0, Relaxed);
+    loads.iter().for_each(|load| load.slowest_micros.store(0, Relaxed));
     let mut handovers = 0;
     for node in cluster.running().repeat(2) {
         handovers += terminate(&mut cluster, node);
@@ -147,33 +143,31 @@ fn restart_all(
         cluster.start(node).unwrap();
         wait_until_healthy(&cluster);
     }
-    load.is_over.store(true, Relaxed);
+    loads.iter().for_each(|load| load.is_over.store(true, Relaxed));
     clients.join().unwrap();
-    assert!(handovers > 0, "no leader was stopped");
-    let slowest = Duration::from_micros(load.slowest_micros.load(Relaxed));
-    let requests = load.requests.load(Relaxed);
-    println!(
-        "leases {leader_lease}: {handovers} handovers, {requests} requests, slowest {slowest:?}"
-    );
-}
-
-#[test]
-fn no_request_to_a_group_fails() {
-    for leader_lease in [false, true] {
-        restart_all(Topology::Kv, leader_lease, write_and_read);
+    let groups = 3 + cluster.registry.sets.len();
+    assert!(handovers >= groups, "only {handovers} leaders were stopped");
+    for load in loads.iter() {
+        let slowest = Duration::from_micros(load.slowest_micros.load(Relaxed));
+        let requests = load.requests.load(Relaxed);
+        println!(
+            "leases {leader_lease}: {handovers} handovers, {requests} requests, slowest {slowest:?}"
+        );
     }
 }
 
 #[test]
-fn no_lock_is_lost() {
+fn no_request_fails_and_no_lock_is_lost() {
     for leader_lease in [false, true] {
-        restart_all(Topology::Locks, leader_lease, use_locks);
+        restart_all(3, leader_lease, async |[keys, locks], nodes, seed| {
+            tokio::join!(write_and_read(keys, nodes.clone(), seed), use_locks(locks, nodes, seed));
+        });
     }
 }
 
 #[test]
 fn no_transaction_fails() {
     for leader_lease in [false, true] {
-        restart_all(Topology::Sharded(vec![vec![1, 2]]), leader_lease, run_transactions);
+        restart_all(6, leader_lease, run_transactions);
     }
 }

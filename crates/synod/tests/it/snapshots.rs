@@ -14,10 +14,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvpaxos::{Client, Connections};
-use net::TcpNetwork;
 use paxosrsm::{consensus::Role, message::NodeStatus};
-use protocol::NodeId;
+use protocol::{Gid, NodeId};
+use synod::Client;
+use testbed::{Connections, Topology};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::harness::{NODES, TIMEOUT, TestCluster, wait_until};
@@ -27,17 +27,22 @@ const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
 /// A blocking client of a store.
 struct Operator {
     runtime: Runtime,
-    connections: Connections,
+    /// The replicas that hold the keys.
+    connections: paxosrsm::Connections<()>,
     client: Client,
 }
 
 impl Operator {
     fn new(store: &TestCluster) -> Self {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        let connections = runtime
-            .block_on(async { Connections::new(Arc::new(TcpNetwork), store.endpoints().0, 1) });
-        let mut client = Client::new(connections.clone(), 1);
-        client.timeout = TIMEOUT;
+        let _context = runtime.enter();
+        let all = testbed::cluster::connect(store, 1);
+        let connections = match all.clone() {
+            Connections::Kv(group) => group.untyped(),
+            Connections::Shard(shards) => shards.group_at(Gid(1), store.endpoints().0).untyped(),
+            Connections::Pb(_) => unreachable!(),
+        };
+        let client = Client::new(&all.into(), 1, TIMEOUT);
         Self { runtime, connections, client }
     }
 
@@ -111,9 +116,14 @@ pub(crate) fn install_snapshot(store: &mut TestCluster, node: NodeId) -> PathBuf
     snapshot_files(store, node).pop().unwrap()
 }
 
+/// Returns the directory of the replica that holds the keys.
+fn replica_dir(store: &TestCluster, node: NodeId) -> PathBuf {
+    store.data_dir(node).join(if store.topology == Topology::Kv { "" } else { "group-1" })
+}
+
 /// Returns the snapshot files of a node, oldest first, including unfinished ones.
 fn snapshot_files(store: &TestCluster, node: NodeId) -> Vec<PathBuf> {
-    let entries = fs::read_dir(store.data_dir(node)).unwrap().flatten();
+    let entries = fs::read_dir(replica_dir(store, node)).unwrap().flatten();
     let entries = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("snap-"));
     let mut files: Vec<_> = entries.map(|entry| entry.path()).collect();
     files.sort();
@@ -127,7 +137,7 @@ fn damage_newest_snapshot(store: &TestCluster, node: NodeId) {
 
 #[test]
 fn unfinished_snapshot_is_deleted_after_failure_and_on_restart() {
-    let mut store = TestCluster::kv();
+    let mut store = TestCluster::store();
     let mut operator = Operator::new(&store);
     let [leader, _, node] = operator.leader_first();
     operator.put([0], &vec![b'v'; 1 << 20].into());
@@ -148,7 +158,7 @@ fn unfinished_snapshot_is_deleted_after_failure_and_on_restart() {
     });
 
     store.kill(node).unwrap();
-    fs::write(store.data_dir(node).join(format!("snap-000-{:020}.tmp", 99)), "half").unwrap();
+    fs::write(replica_dir(&store, node).join(format!("snap-001-{:020}.tmp", 99)), "half").unwrap();
     store.start(node).unwrap();
     operator.wait_until_caught_up(node, leader);
     assert!(snapshot_files(&store, node).is_empty());
@@ -156,7 +166,7 @@ fn unfinished_snapshot_is_deleted_after_failure_and_on_restart() {
 
 #[test]
 fn damaged_snapshots_are_replaced() {
-    let mut store = TestCluster::kv();
+    let mut store = TestCluster::store();
     let mut operator = Operator::new(&store);
     let [leader, other, node] = operator.leader_first();
     store.kill(node).unwrap();

@@ -51,7 +51,7 @@ impl Machines {
         format!("start --listen {} --data data-{machine} --join {join}", self.addr(machine))
     }
 
-    fn spawn(&self, line: &str) -> BackgroundProcess {
+    pub(crate) fn spawn(&self, line: &str) -> BackgroundProcess {
         BackgroundProcess::start(command(line).current_dir(&self.dir))
     }
 
@@ -70,6 +70,15 @@ impl Machines {
 
     pub(crate) fn kill(&mut self, machines: &[u16]) {
         self.running.retain(|machine, _| !machines.contains(machine));
+    }
+
+    /// Starts machines that the cluster has gone on without, and waits until they exit.
+    #[track_caller]
+    pub(crate) fn assert_retired(&self, machines: [u16; 2]) {
+        for node in machines.map(|machine| self.spawn(&self.line(machine))) {
+            let (code, log) = node.wait_for_exit();
+            assert!(code == 0 && log.contains("was removed"), "{code}: {log}");
+        }
     }
 
     pub(crate) fn lose(&mut self, machines: &[u16]) {

@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use crate::{
     harness::{
-        EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_USAGE, assert_fails, exit_code,
-        json_lines, stderr, stdout, wait_until,
+        EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, EXIT_USAGE, assert_fails,
+        exit_code, json_lines, stderr, stdout, wait_until,
     },
     start::Machines,
 };
@@ -29,14 +29,47 @@ fn wait_until_healthy(cluster: &Machines, voters: usize) {
     });
 }
 
-/// Waits until the replicas of the shardmaster and of `gid` have committed the same slots.
-fn wait_until_caught_up(cluster: &Machines, gid: u32) {
-    for flags in [String::new(), format!("--group {gid}")] {
-        wait_until("the replicas have caught up", || {
-            let members = json_lines(&cluster.run_ok(&format!("member list -o json {flags}")));
-            members[..3].iter().all(|member| member["committed"] == members[0]["committed"])
-        });
-    }
+/// Waits until the three replicas of each group have committed the same slots.
+fn wait_until_caught_up(cluster: &Machines) {
+    let committed = |row: &Value| row["replica"]["consensus"]["committed"].as_u64();
+    wait_until("the replicas have caught up", || {
+        let rows = json_lines(&cluster.run_ok("status --wait 1m -o json"));
+        rows.chunks_exact(3).all(|group| {
+            group
+                .iter()
+                .all(|row| committed(row).is_some() && committed(row) == committed(&group[0]))
+        })
+    });
+}
+
+fn config(cluster: &Machines) -> Value {
+    json_lines(&cluster.run_ok("cluster config -o json")).remove(0)
+}
+
+fn shard_of(key: &str) -> usize {
+    shardmaster::Scheme::default().shard(key.as_bytes(), 256).0.into()
+}
+
+/// Returns two keys of a group, from those of [`write_keys`].
+fn keys_of(cluster: &Machines, gid: u32) -> [String; 2] {
+    let config = config(cluster);
+    let mut keys = (0..KEYS).map(|key| format!("k{key}"));
+    [(); 2].map(|()| keys.find(|key| config["shards"][shard_of(key)] == gid).unwrap())
+}
+
+/// Writes a key, and returns its version.
+fn put(cluster: &Machines, key: &str, value: &str) -> u64 {
+    cluster.run_ok(&format!("put {key} {value}")).parse().unwrap()
+}
+
+/// Moves the shard of a key between groups 1 and 2, and waits until the old owner has dropped it.
+fn move_for_good(cluster: &Machines, key: &str, gid: u32) {
+    cluster.run_ok(&format!("cluster move --key {key} --group {gid} --wait"));
+    let old = if gid == 1 { "data-4/group-2" } else { "data-1/group-1" };
+    let drop = format!("Drop {{ shard: ShardId({})", shard_of(key));
+    wait_until("the old owner has dropped the shard", || {
+        cluster.run_ok(&format!("wal dump {old} -o json")).contains(&drop)
+    });
 }
 
 /// Recovers a stopped machine and starts it. Returns the command's remarks.
@@ -49,7 +82,7 @@ fn recover(cluster: &mut Machines, machine: u16) -> String {
 }
 
 fn token(cluster: &Machines) -> u64 {
-    cluster.run_ok("lock with name -- sh -c 'echo $SYNOD_LOCK_TOKEN'").parse().unwrap()
+    cluster.run_ok("lock with name --wait 0s -- sh -c 'echo $SYNOD_LOCK_TOKEN'").parse().unwrap()
 }
 
 fn number(value: &Value) -> u64 {
@@ -61,7 +94,7 @@ fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
     let mut cluster = Machines::launch(6);
     wait_until_healthy(&cluster, 6);
     let keys = write_keys(&cluster);
-    wait_until_caught_up(&cluster, 1);
+    wait_until_caught_up(&cluster);
     cluster.kill(&[3]);
     // No node that is left learns of this token, nor of the node on machine 7.
     let lost_token = token(&cluster);
@@ -98,7 +131,7 @@ fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
 fn survivor_learns_of_nodes_and_a_group_that_it_has_missed() {
     let mut cluster = Machines::launch(3);
     let keys = write_keys(&cluster);
-    wait_until_caught_up(&cluster, 1);
+    wait_until_caught_up(&cluster);
     cluster.kill(&[3]);
     // One spare is kept back for the node that is down.
     cluster.start(4..=7);
@@ -116,26 +149,107 @@ fn survivor_learns_of_nodes_and_a_group_that_it_has_missed() {
     assert_eq!(cluster.run_ok("scan"), keys);
 }
 
+/// Recovers a group from `survivor`, which has missed the departure of one shard and the arrival of
+/// another.
+fn recover_behind_moves(gid: u32, lost: [u16; 2], survivor: u16) {
+    let (mut cluster, other) = (Machines::launch(6), 3 - gid);
+    wait_until_healthy(&cluster, 6);
+    let ([kept, left], [arrived, _]) = (keys_of(&cluster, gid), keys_of(&cluster, other));
+    cluster.run_ok(&format!("mset {kept} old {left} old {arrived} old"));
+    wait_until_caught_up(&cluster);
+    cluster.kill(&[survivor]);
+    move_for_good(&cluster, &left, other);
+    move_for_good(&cluster, &arrived, gid);
+    put(&cluster, &left, "new");
+    let lost_versions = [&kept, &arrived].map(|key| put(&cluster, key, "lost"));
+    let lost_config = config(&cluster);
+    let mut old_client = cluster.spawn(&format!("shell --addr {}", cluster.addr(1)));
+    old_client.send_input(&format!("get {kept}\n"));
+    old_client.wait_for_output("lost");
+    cluster.kill(&lost);
+
+    let remarks = recover(&mut cluster, survivor);
+    assert!(remarks.contains(&format!("LOSE ALL KEYS: {};", shard_of(&arrived))), "{remarks}");
+    assert_eq!(config(&cluster)["shards"], lost_config["shards"]);
+    let mut expected = [format!("{kept}\told"), format!("{left}\tnew")];
+    expected.sort();
+    assert_eq!(cluster.run_ok("scan"), expected.join("\n"));
+    for (key, lost) in [&kept, &arrived].into_iter().zip(lost_versions) {
+        assert!(put(&cluster, key, "new") > lost);
+    }
+    // A group that had kept its copy would now serve that one.
+    cluster.run_ok(&format!("cluster move --key {left} --group {gid} --wait"));
+    assert_eq!(cluster.run_ok(&format!("get {left}")), "new");
+    assert!(number(&config(&cluster)["config"]) > number(&lost_config["config"]));
+
+    cluster.run_ok(&format!("cluster move --key {kept} --group {other} --wait"));
+    if gid == 2 {
+        // The old majority returns while it can reach only the first set.
+        wait_until("the old nodes are retired", || cluster.list().0.len() == 4);
+        cluster.kill(&[survivor]);
+        cluster.assert_retired(lost);
+        cluster.start([survivor]);
+    }
+    old_client.send_input(&format!("get {kept}\n"));
+    old_client.wait_for_output("new");
+
+    cluster.lose(&lost);
+    cluster.start(lost);
+    wait_until_healthy(&cluster, 6);
+    assert_eq!(cluster.run_ok("scan --count-only"), "3");
+}
+
 #[test]
-fn shard_that_arrived_after_the_survivor_stopped_starts_empty() {
-    let mut cluster = Machines::launch(6);
-    wait_until_healthy(&cluster, 6);
-    cluster.run_ok("put k v");
-    let config = json_lines(&cluster.run_ok("cluster config -o json")).remove(0);
-    let shard = config["shards"].as_array().unwrap().iter().position(|gid| gid == 2).unwrap();
-    wait_until_caught_up(&cluster, 1);
+fn first_set_behind_finished_moves_takes_back_their_configurations() {
+    recover_behind_moves(1, [1, 2], 3);
+}
+
+#[test]
+fn later_set_behind_finished_moves_neither_serves_nor_awaits_their_shards() {
+    recover_behind_moves(2, [4, 5], 6);
+}
+
+#[test]
+fn sessions_end_versions_are_skipped_and_old_majority_is_retired() {
+    let mut cluster = Machines::launch(3);
+    let flags = format!("--addr {} --lease 30m", cluster.addr(1));
+    let mut holder =
+        cluster.spawn(&format!("lock with name {flags} -- sh -c 'echo started; read line'"));
+    holder.wait_for_output("started");
+    put(&cluster, "kept", "v");
+    wait_until_caught_up(&cluster);
     cluster.kill(&[3]);
-    cluster.run_ok(&format!("cluster move --shard {shard} --group 1 --wait"));
-    wait_until("the old owner has dropped the shard", || {
-        let drop = format!("Drop {{ shard: ShardId({shard})");
-        cluster.run_ok("wal dump data-4/group-2 -o json").contains(&drop)
+    let lost_version = put(&cluster, "lost", "v");
+    cluster.kill(&[1, 2]);
+    let slots = [1, 3].map(|machine| {
+        let output = cluster.run(&format!("member recover --data data-{machine} -o json"));
+        number(&json_lines(&stdout(&output))[0]["slots"])
     });
-    cluster.lose(&[1, 2]);
-    let remarks = recover(&mut cluster, 3);
-    assert!(remarks.contains(&format!("LOSE ALL KEYS: {shard};")), "{remarks}");
-    cluster.start([1, 2]);
-    wait_until_healthy(&cluster, 6);
-    assert_eq!(cluster.run_ok("scan"), "k\tv");
+    assert!(slots[0] > slots[1], "{slots:?}");
+
+    assert!(recover(&mut cluster, 3).contains("longest lease"));
+    assert_eq!(cluster.run_ok("scan"), "kept\tv");
+    assert!(put(&cluster, "new", "v") > lost_version);
+    assert!(token(&cluster) > 1);
+
+    cluster.assert_retired([1, 2]);
+    cluster.kill(&[3]);
+    assert_fails(&cluster.run("member recover --data data-1 --yes"), EXIT_NOT_FOUND, "was removed");
+    cluster.start([3]);
+    assert_eq!(cluster.run_ok("scan"), "kept\tv\nnew\tv");
+}
+
+#[test]
+fn write_that_the_survivor_has_only_voted_for_is_kept() {
+    let mut cluster = Machines::launch(3);
+    put(&cluster, "k", "old");
+    wait_until_caught_up(&cluster);
+    cluster.kill(&[1]);
+    // No later record tells either log that this write is chosen.
+    put(&cluster, "k", "new");
+    cluster.kill(&[2, 3]);
+    recover(&mut cluster, 3);
+    assert_eq!(cluster.run_ok("get k"), "new");
 }
 
 #[test]
@@ -143,7 +257,7 @@ fn later_set_goes_on_from_one_node_or_is_given_up() {
     let mut cluster = Machines::launch(6);
     wait_until_healthy(&cluster, 6);
     let keys = write_keys(&cluster);
-    wait_until_caught_up(&cluster, 2);
+    wait_until_caught_up(&cluster);
     cluster.lose(&[4, 5]);
     // One machine is back with an empty disk before the operator acts.
     cluster.start_unready(4);
@@ -154,13 +268,19 @@ fn later_set_goes_on_from_one_node_or_is_given_up() {
     cluster.start([7]);
     wait_until_healthy(&cluster, 6);
 
-    let config = json_lines(&cluster.run_ok("cluster config -o json")).remove(0);
-    let shard_of = |key: &str| shardmaster::Scheme::default().shard(key.as_bytes(), 256);
-    let is_kept =
-        |line: &&str| config["shards"][usize::from(shard_of(&line[..line.len() - 2]).0)] == 1;
+    let config = config(&cluster);
+    let is_kept = |line: &&str| config["shards"][shard_of(&line[..line.len() - 2])] == 1;
     let kept = Vec::from_iter(keys.lines().filter(is_kept)).join("\n");
+    let [[first, _], [second, _]] = [1, 2].map(|gid| keys_of(&cluster, gid));
+    assert_fails(&cluster.run("cluster leave --group 2 --lost"), EXIT_REFUSED, "of group 2");
     cluster.lose(&[4, 6, 7]);
+    let write = format!("txn run 'put {first} w' 'put {second} w'");
+    assert_eq!(exit_code(&cluster.run(&format!("{write} --timeout 2s"))), EXIT_UNKNOWN);
+    wait_until("group 1 lists the transaction", || {
+        stdout(&cluster.run("txn pending --timeout 500ms -o json")).contains(r#""group":1"#)
+    });
     cluster.run_ok("cluster leave --group 2 --lost");
     assert_eq!(cluster.run_ok("scan"), kept);
+    cluster.run_ok(&write);
     wait_until_healthy(&cluster, 3);
 }
