@@ -56,7 +56,7 @@ fn backup_is_restored_into_stores_of_other_kinds_and_sizes() {
 
 #[test]
 fn existing_file_or_keys_need_force() {
-    let store = TestCluster::launch(Topology::Start(3));
+    let store = TestCluster::store();
     store.run_ok("put k old");
     let saved = store.run_json("backup saved");
     assert_eq!(store.run_json("check backup saved"), saved);
@@ -72,7 +72,7 @@ fn existing_file_or_keys_need_force() {
 
 #[test]
 fn backup_is_piped_into_restore() {
-    let (old, new) = (TestCluster::launch(Topology::Start(3)), TestCluster::kv());
+    let (old, new) = (TestCluster::store(), TestCluster::store());
     fill(&old);
     let mut backup = old.command("backup -").stdout(Stdio::piped()).spawn().unwrap();
     assert_ok(&new.command("restore -").stdin(backup.stdout.take().unwrap()).output().unwrap());
@@ -96,7 +96,7 @@ fn key_that_expires_after_the_backup_is_not_restored() {
 
 #[test]
 fn cut_damaged_or_foreign_file_is_refused_before_anything_is_written() {
-    let store = TestCluster::kv();
+    let store = TestCluster::store();
     fill(&store);
     let intact = store.run("backup -").stdout;
     let end = intact.len();
@@ -117,7 +117,7 @@ fn cut_damaged_or_foreign_file_is_refused_before_anything_is_written() {
         (flipped(0), EXIT_ENVIRONMENT, "is not a backup"),
         (b"k\tv\n".to_vec(), EXIT_ENVIRONMENT, "is not a backup"),
     ];
-    let new = TestCluster::kv();
+    let new = TestCluster::store();
     let version: u64 = new.run_ok("put k v").parse().unwrap();
     for (bytes, exit, message) in cut.into_iter().chain(damaged).chain(others) {
         fs::write(new.dir.path().join("bad"), &bytes).unwrap();
@@ -153,7 +153,7 @@ fn stopped_node_is_rescued_from_its_snapshot_and_log() {
 
 #[test]
 fn load_refuses_a_backup() {
-    let store = TestCluster::kv();
+    let store = TestCluster::store();
     store.run_ok("backup saved");
     assert_fails(&store.run("load saved"), crate::harness::EXIT_USAGE, "synod restore");
 }

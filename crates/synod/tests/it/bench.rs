@@ -35,13 +35,15 @@ fn kinds(report: &Value) -> Vec<&String> {
 
 #[test]
 fn single_key_workloads_run_on_existing_store() {
-    let store = TestCluster::kv();
+    let store = TestCluster::store();
     store.run_ok("put key-00000000 mine");
     for (workload, expected) in
         [("get", &["get"][..]), ("append", &["append"]), ("mixed", &["get", "put"])]
     {
-        let report =
-            bench(&format!("{workload} --keys 20 --connections 2 --addr {}", store.peers), 20);
+        let report = bench(
+            &format!("{workload} --keys 20 --connections 2 --addr {}", store.client_addr()),
+            20,
+        );
         assert_eq!(kinds(&report), expected);
         assert_eq!(store.run_ok("scan"), "key-00000000\tmine");
     }
@@ -49,10 +51,11 @@ fn single_key_workloads_run_on_existing_store() {
 
 #[test]
 fn lease_setting_of_nodes_does_not_apply_to_bench() {
-    let (store, dir) = (TestCluster::kv(), tempdir());
+    let (store, dir) = (TestCluster::store(), tempdir());
     let config = dir.path().join("shared.toml");
     std::fs::write(&config, "leader-lease = true").expect("a writable directory");
-    let arguments = format!("put --keys 20 --config {} --addr {}", config.display(), store.peers);
+    let arguments =
+        format!("put --keys 20 --config {} --addr {}", config.display(), store.client_addr());
     assert_eq!(bench(&arguments, 1)["leader_lease"], Value::Null);
 }
 

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use testbed::Topology;
 
 use crate::harness::{
     EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_USAGE, TIMEOUT, TestCluster, assert_fails, assert_ok,
@@ -62,7 +61,7 @@ fn one_group_sets_renews_and_removes_deadlines() {
 
 #[test]
 fn cluster_sets_renews_and_removes_deadlines() {
-    let store = TestCluster::launch(Topology::Start(3));
+    let store = TestCluster::store();
     check_expiry(&store);
     store.run_ok("txn run 'put a 1' 'expire a 1h' 'expire k never'");
     assert_expires_in(&store, "a", 1);

@@ -58,7 +58,7 @@ fn busy_port_leaves_no_directory_and_changes_no_file() {
 
 #[test]
 fn mistaken_restart_of_a_cluster_node_changes_no_file() {
-    let mut store = TestCluster::launch(Topology::Start(3));
+    let mut store = TestCluster::store();
     let [_, other, node] = NODES;
     store.run_ok("put k v");
     store.kill(node).unwrap();

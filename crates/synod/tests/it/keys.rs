@@ -8,7 +8,7 @@ use crate::harness::{
 
 #[test]
 fn set_and_del_are_put_and_delete() {
-    let store = TestCluster::kv();
+    let store = TestCluster::store();
     store.run_ok("set a 1");
     assert_ok(&store.run_with_stdin("shell", "set b 2\nset c 3\ndel a\n"));
     store.run_ok("del b");
@@ -17,7 +17,7 @@ fn set_and_del_are_put_and_delete() {
 
 #[test]
 fn every_key_can_be_read_and_deleted() {
-    let store = TestCluster::kv();
+    let store = TestCluster::store();
     // The keys are the byte 255, the bytes 0 and 255, the empty key, and `-x`.
     let lines = ["/w==", "AP8=", "", "LXg="]
         .map(|key| format!(r#"{{"key": {{"b64": "{key}"}}, "value": "v"}}"#));
@@ -34,7 +34,7 @@ fn every_key_can_be_read_and_deleted() {
 
 #[test]
 fn keys_are_counted_sorted_and_deleted_by_prefix() {
-    let store = TestCluster::kv();
+    let store = TestCluster::store();
     // A soak run needs more than one batch of deletions.
     let count = if sim::is_soak() { 110_000 } else { 100 };
     let lines: String = (0..count).rev().map(|n| format!("user/{n:06}\t{n}\n")).collect();
@@ -49,14 +49,14 @@ fn keys_are_counted_sorted_and_deleted_by_prefix() {
 
 #[test]
 fn values_are_exact_in_files_and_escaped_on_terminals() {
-    let store = TestCluster::kv();
+    let store = TestCluster::store();
     let value = b"a\tb\n\x1b[2J\xFF";
     assert_ok(&store.run_with_stdin("put k -", value));
     assert_eq!(store.run("get k --to -").stdout, value);
     assert_eq!(store.run_ok("get k --to copy"), "");
     assert_eq!(fs::read(store.dir.path().join("copy")).unwrap(), value);
     for line in ["get k", "mget k -o plain", "scan -o plain"] {
-        let line = format!("{line} --addr {}", store.peers);
+        let line = format!("{line} --addr {}", store.client_addr());
         let Some(terminal) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
         let (_, output) = terminal.wait_for_exit();
         assert!(output.contains("a\tb\r\n\\u{1b}[2J"), "{output:?}");
@@ -65,7 +65,7 @@ fn values_are_exact_in_files_and_escaped_on_terminals() {
 
 #[test]
 fn unwritable_output_does_not_report_write_as_not_applied() {
-    let store = TestCluster::kv();
+    let store = TestCluster::store();
     let full = fs::File::options().write(true).open("/dev/full").unwrap();
     let output = store.command("append k v").stdout(full).output().unwrap();
     assert_fails(&output, EXIT_UNKNOWN, "cannot write to standard output");

@@ -1,7 +1,5 @@
 //! `synod scan`: order, ranges and cursors, in one group and in a sharded store.
 
-use testbed::Topology;
-
 use crate::harness::{TestCluster, assert_ok};
 
 fn check_listing(store: &TestCluster) {
@@ -49,5 +47,5 @@ fn one_group_lists_ranges_in_byte_order() {
 
 #[test]
 fn cluster_lists_ranges_in_byte_order() {
-    check_listing(&TestCluster::launch(Topology::Start(3)));
+    check_listing(&TestCluster::store());
 }

@@ -20,7 +20,7 @@ const WRITERS: [(&str, &str); 3] = [
 ];
 
 fn store_with_history() -> TestCluster {
-    let store = TestCluster::kv();
+    let store = TestCluster::store();
     store.run_ok("put k secret");
     let history = r#"{"id":1,"client":1,"call":1,"return":2,"op":"put","key":"a","value":"x","outcome":"ok"}
 {"id":2,"client":1,"call":3,"return":4,"op":"get","key":"a","outcome":"ok","result":"x"}"#;
@@ -43,21 +43,6 @@ fn output_goes_into_a_named_pipe() {
         assert!(fs::metadata(&pipe).unwrap().file_type().is_fifo(), "{line}");
         assert!(reader.wait_for_exit().1.contains(text), "{line}");
     }
-}
-
-#[test]
-fn cluster_of_start_leaves_a_named_pipe_in_place() {
-    let store = TestCluster::launch(Topology::Start(1));
-    store.run_ok("put k secret");
-    let pipe = store.dir.path().join("pipe");
-    assert_ok(&program("mkfifo").arg(&pipe).output().unwrap());
-    let reader = BackgroundProcess::start(program("cat").arg(&pipe));
-    store.run_ok("get k --to pipe");
-    assert_eq!(reader.wait_for_exit().1, "secret");
-    let reader = BackgroundProcess::start(program("cat").arg(&pipe));
-    store.run_ok("backup pipe --force");
-    assert!(reader.wait_for_exit().1.contains("secret"));
-    assert!(fs::metadata(&pipe).unwrap().file_type().is_fifo());
 }
 
 #[test]

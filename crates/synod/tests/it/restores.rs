@@ -98,7 +98,7 @@ fn writes_after_restore_of_shardmaster_are_not_taken_for_retries() {
 
 #[test]
 fn writes_after_restore_of_shardmaster_subdirectories_are_not_taken_for_retries() {
-    let mut store = TestCluster::launch(Topology::Start(3));
+    let mut store = TestCluster::store();
     take_copy(&mut store, &NODES);
     (0..5).for_each(|_| _ = store.run_ok("append k o"));
     while_stopped(&mut store, &NODES, |dir, copy| {
@@ -111,7 +111,7 @@ fn writes_after_restore_of_shardmaster_subdirectories_are_not_taken_for_retries(
 
 #[test]
 fn client_that_outlives_restore_of_all_nodes_does_not_share_a_session() {
-    assert_sessions_stay_apart(TestCluster::launch(Topology::Start(3)));
+    assert_sessions_stay_apart(TestCluster::store());
 }
 
 #[test]

@@ -55,19 +55,19 @@ fn script_stops_at_first_failure() {
 
 #[test]
 fn script_runs_client_commands_with_settings_of_shell() {
-    let (store, other) = (TestCluster::kv(), TestCluster::kv());
+    let (store, other) = (TestCluster::store(), TestCluster::store());
     fs::write(store.dir.path().join("pairs"), "a\t1\n").unwrap();
     let line = format!("shell -o json --addr {}", store.addr(NODES[0]));
     let script = format!(
-        "load pairs\nload -\nbackup copy\nsynod member list\nput a 2 --addr {}\n\
-         get a -o plain\nmember promote 9\nput a 3\n",
+        "load pairs\nload -\nbackup copy\nsynod node list\nput a 2 --addr {}\n\
+         get a -o plain\nnode remove 9\nput a 3\n",
         other.client_addr()
     );
     fs::write(store.dir.path().join("script"), script).unwrap();
     let script = fs::File::open(store.dir.path().join("script")).unwrap();
     let output = command(&line).current_dir(&store.dir).stdin(script).output().unwrap();
     let (printed, errors) = (stdout(&output), stderr(&output));
-    let code = exit_code(&store.run("member promote 9"));
+    let code = exit_code(&store.run("node remove 9"));
     assert_eq!(exit_code(&output), code, "{errors}");
     assert!(errors.ends_with(&format!("line 7: the command exited with {code}")), "{errors}");
     let json = json_lines(printed.strip_suffix("\n1").expect(&printed));
@@ -98,7 +98,7 @@ fn ctrl_c_ends_locked_command_and_shell_goes_on() {
 
 #[test]
 fn quoted_values_arrive_unchanged() {
-    let store = TestCluster::kv();
+    let store = TestCluster::store();
     let mut shell = BackgroundProcess::start(&mut store.command("shell -o json"));
     // Guards against quadratic parsing, which would take minutes for this many lines.
     let long = "\n".repeat(8000);
@@ -116,7 +116,7 @@ fn quoted_values_arrive_unchanged() {
 
 #[test]
 fn prompt_has_completion_and_history_and_survives_errors() {
-    let store = TestCluster::kv();
+    let store = TestCluster::store();
     let history = store.dir.path().join("state/history");
     // Keystrokes and the output they must produce. \x03 is Ctrl-C, and \x04 is Ctrl-D.
     let first_session = [
@@ -134,7 +134,7 @@ fn prompt_has_completion_and_history_and_survives_errors() {
     ];
     // Arrow up recalls the last saved command of the first session.
     for session in [&first_session[..], &[("\x1b[A\r", "\r\n1\r\n"), ("quit\r", "")]] {
-        let line = format!("shell --addr {} --history-file {history:?}", store.peers);
+        let line = format!("shell --addr {} --history-file {history:?}", store.client_addr());
         let Some(mut terminal) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
         for (input, output) in session {
             terminal.wait_for_output("synod> ");
@@ -157,7 +157,7 @@ fn prompt_has_completion_and_history_and_survives_errors() {
 
 #[test]
 fn ctrl_c_interrupts_command_but_not_shell() {
-    let mut store = TestCluster::kv();
+    let mut store = TestCluster::store();
     let line = format!("shell --addr {}", store.client_addr());
     let Some(mut shell) = BackgroundProcess::start_on_terminal(&line, &[]) else { return };
     shell.wait_for_output("synod> ");

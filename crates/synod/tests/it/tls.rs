@@ -229,6 +229,8 @@ fn renewed_certificate_serves_with_no_failed_request() {
             assert!(started.elapsed() < Duration::from_secs(30), "no {message:?}");
             site.run_ok("append k x --certs client");
             appended += 1;
+            // A node looks at its files only every few seconds.
+            std::thread::sleep(Duration::from_millis(50));
         }
         site.run_ok("append k x --certs client");
         appended += 1;

@@ -4,7 +4,6 @@ use std::fs;
 
 use rustix::process::Signal;
 use serde_json::json;
-use testbed::Topology;
 
 use crate::harness::{
     BackgroundProcess, EXIT_REFUSED, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok,
@@ -93,14 +92,14 @@ fn one_group_prints_each_change_and_resumes() {
 
 #[test]
 fn cluster_prints_each_change_and_resumes() {
-    let mut store = TestCluster::launch(Topology::Start(3));
+    let mut store = TestCluster::store();
     check_output(&store);
     check_resumption(&mut store);
 }
 
 #[test]
 fn initial_listing_is_not_repeated_by_changes() {
-    let store = TestCluster::kv();
+    let store = TestCluster::store();
     // The first page fills the pipe, so the second is listed only after the writes below.
     let value = "v".repeat(kvpaxos::MAX_PAGE_BYTES);
     assert_ok(&store.run_with_stdin("load -", format!("a\t{value}\nb\t1\nc\t1\n")));
@@ -119,7 +118,7 @@ fn initial_listing_is_not_repeated_by_changes() {
 
 #[test]
 fn watch_goes_on_after_an_outage() {
-    let mut store = TestCluster::kv();
+    let mut store = TestCluster::store();
     store.run_ok("watch --count 0");
     let mut watch = start_watch(&store, "--timeout 2s");
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
@@ -130,7 +129,7 @@ fn watch_goes_on_after_an_outage() {
 
 #[test]
 fn foreign_invalid_or_discarded_position_is_refused_and_kept() {
-    let (store, other) = (TestCluster::kv(), TestCluster::launch(Topology::Start(3)));
+    let (store, other) = (TestCluster::store(), TestCluster::store());
     let path = store.dir.path().join("saved");
     store.run_ok("watch --position saved --count 0");
     let saved = fs::read(&path).unwrap();
