@@ -8,7 +8,7 @@ use testbed::Topology;
 use crate::{
     harness::{
         EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_USAGE, NODES, TIMEOUT, TestCluster, assert_fails,
-        assert_not_serving, assert_ok, run,
+        assert_not_serving, assert_ok, command, run,
     },
     sharded::{join_flags, start_two_groups},
 };
@@ -71,6 +71,7 @@ fn unreachable_default_address_says_how_to_start_a_store() {
     if TcpStream::connect("127.0.0.1:7001").is_ok() {
         return sim::report_skipped("something listens at the default address");
     }
+    let run = |line: &str| command(line).env_remove("SYNOD_ADDR").output().unwrap();
     let hint = "run `synod start`, or pass --addr";
     for line in ["get k", "cluster members", "member list", "lock list", "backup never"] {
         assert_fails(&run(&format!("{line} --timeout 50ms")), EXIT_ENVIRONMENT, hint);

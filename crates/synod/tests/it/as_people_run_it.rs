@@ -9,7 +9,8 @@ use std::{
 
 use crate::{
     harness::{
-        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, command, limit_file_size, wait_until,
+        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, command, lacks_linux, limit_file_size,
+        wait_until,
     },
     load::tsv_lines,
     manual::{Manual, Node},
@@ -83,7 +84,9 @@ impl Deployment {
     fn survive_faults(&mut self) {
         let last = self.nodes.len() - 1;
         (0..=last).for_each(|index| self.survive_crash(index));
-        self.survive_full_disk(last);
+        if !lacks_linux("the step with a full disk") {
+            self.survive_full_disk(last);
+        }
         self.survive_wrong_address(last);
         // Check that `last` has recovered: crash one of its peers, so that the group needs it.
         self.survive_crash(last - 1);

@@ -16,8 +16,8 @@ use testbed::{Partition, Processes, REPLICAS, Recorder, Workload, cluster};
 
 use crate::{
     harness::{
-        BackgroundProcess, EXIT_ENVIRONMENT, SYNOD, assert_fails, assert_ok, exit_code, stderr,
-        stdout, tempdir, wait_until,
+        BackgroundProcess, EXIT_ENVIRONMENT, SYNOD, assert_fails, assert_ok, exit_code,
+        lacks_linux, stderr, stdout, tempdir, wait_until,
     },
     monitoring::get,
 };
@@ -48,14 +48,14 @@ pub(crate) fn assert_passed(output: &Output) -> Value {
     report
 }
 
-/// Returns the processes whose command line contains `dir`.
+/// Returns the processes whose command line contains `dir`. Finds none without `/proc`.
 fn processes_in(dir: &Path) -> Vec<Pid> {
     let matching = |entry: fs::DirEntry| {
         let line = fs::read_to_string(entry.path().join("cmdline")).ok()?;
         let id = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
         line.contains(dir.to_str()?).then_some(id)
     };
-    fs::read_dir("/proc").expect("procfs").flatten().filter_map(matching).collect()
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(matching).collect()
 }
 
 #[track_caller]
@@ -254,6 +254,9 @@ fn ctrl_c_stops_demo_and_nodes() {
 
 #[test]
 fn signal_leaves_no_process_and_no_file() {
+    if lacks_linux("/proc") {
+        return;
+    }
     let dir = tempdir();
     for (arguments, nodes, signal, exit) in
         [("chaos", 9, Signal::TERM, 143), ("bench --duration 60s", 3, Signal::HUP, 129)]
@@ -268,6 +271,9 @@ fn signal_leaves_no_process_and_no_file() {
 
 #[test]
 fn nodes_exit_when_demo_is_killed() {
+    if lacks_linux("/proc") {
+        return;
+    }
     let dir = tempdir();
     let mut demo = BackgroundProcess::start(&mut command(dir.path(), "demo --store kv --pause 1m"));
     wait_until("the nodes run", || processes_in(dir.path()).len() == 3);
@@ -277,6 +283,9 @@ fn nodes_exit_when_demo_is_killed() {
 
 #[test]
 fn unexpected_node_exit_fails_run_and_keeps_logs() {
+    if lacks_linux("/proc") {
+        return;
+    }
     let dir = tempdir();
     let child = command(dir.path(), "chaos --store kv --clients 1").stderr(Stdio::piped()).spawn();
     wait_until("the nodes run", || processes_in(dir.path()).len() == 3);

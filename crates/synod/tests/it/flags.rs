@@ -123,6 +123,7 @@ fn every_duration_and_size_needs_a_unit() {
                 _ => continue,
             };
             let line = format!("{path} --{long} 5");
+            // An invalid flag fails before any variable is read.
             let error = synod::command().try_get_matches_from(line.split(' ')).unwrap_err();
             let error = error.to_string();
             assert!(error.contains("with a unit") && error.contains(example), "{line}: {error}");

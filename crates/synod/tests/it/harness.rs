@@ -12,7 +12,7 @@ use std::{
 };
 
 use protocol::NodeId;
-use rustix::process::{Pid, Resource, Rlimit, Signal};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, setrlimit};
 use serde_json::Value;
 use sim::scratch_dir;
 use tempfile::{NamedTempFile, TempDir};
@@ -26,6 +26,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The number of lines that a failed test shows from the log of each node.
 const SHOWN_LOG_LINES: usize = 20;
+/// The most open files that macOS allows, although it reports no hard limit.
+const MACOS_OPEN_MAX: u64 = 10_240;
 
 // The documented exit codes. They repeat `synod::Exit`, so that a change there fails a test.
 pub(crate) const EXIT_CHECK_FAILED: i32 = 1;
@@ -36,15 +38,41 @@ pub(crate) const EXIT_UNKNOWN: i32 = 5;
 pub(crate) const EXIT_ENVIRONMENT: i32 = 6;
 pub(crate) const EXIT_STORAGE: i32 = 7;
 
+/// Returns whether the test lacks a prerequisite, and then reports it as skipped.
+pub(crate) fn lacks(is_present: bool, reason: &str) -> bool {
+    if !is_present {
+        sim::report_skipped(reason);
+    }
+    !is_present
+}
+
+/// Like [`lacks`], for a `feature` that only Linux has.
+pub(crate) fn lacks_linux(feature: &str) -> bool {
+    lacks(cfg!(target_os = "linux"), &format!("{feature} needs Linux"))
+}
+
+/// Like [`lacks`], for a test that sets the signal dispositions of a program.
+pub(crate) fn lacks_gnu_env() -> bool {
+    let output = with_default_signals("true").output();
+    lacks_linux("`env --default-signal`")
+        || lacks(output.is_ok_and(|it| it.status.success()), "`env` has no --default-signal")
+}
+
+/// Creates the directory of a test. Also raises the limit of open files, which all tests share.
 pub(crate) fn tempdir() -> TempDir {
+    let limit = getrlimit(Resource::Nofile);
+    let current = limit.maximum.or(limit.current.max(Some(MACOS_OPEN_MAX)));
+    let _ = setrlimit(Resource::Nofile, Rlimit { current, ..limit });
     TempDir::with_prefix_in("synod-test-", scratch_dir()).unwrap()
 }
 
 /// Builds a command with a long request timeout and without inherited `SYNOD_*` variables.
 pub(crate) fn program(name: &str) -> Command {
     let mut command = Command::new(name);
-    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("SYNOD_")) {
-        command.env_remove(name);
+    for (name, _) in std::env::vars_os() {
+        if name.as_encoded_bytes().starts_with(b"SYNOD_") {
+            command.env_remove(name);
+        }
     }
     if !sim::is_soak() {
         // Other tests can keep a node from running for seconds.
@@ -52,6 +80,8 @@ pub(crate) fn program(name: &str) -> Command {
     }
     // The default ports follow --listen, and could be those that another test has reserved.
     command.env("SYNOD_REDIS", "off").env("SYNOD_HTTP", "off");
+    // The default address may be that of the user's own store.
+    command.env("SYNOD_ADDR", "127.0.0.1:1");
     command.env("SYNOD_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
     command.env("TMPDIR", scratch_dir()).env("SYNOD_HISTORY_FILE", "/dev/null");
     command
@@ -144,7 +174,7 @@ pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool)
     assert!(eventually(&mut condition), "timed out waiting until {description}");
 }
 
-fn pid(id: u32) -> Pid {
+pub(crate) fn pid(id: u32) -> Pid {
     Pid::from_raw(id.try_into().unwrap()).unwrap()
 }
 
@@ -152,6 +182,12 @@ pub(crate) fn signal(id: u32, signal: Signal) {
     rustix::process::kill_process(pid(id), signal).unwrap();
 }
 
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn limit_file_size(_: u32, _: u64) {
+    unreachable!("the test must check `lacks_linux` first");
+}
+
+#[cfg(target_os = "linux")]
 pub(crate) fn limit_file_size(id: u32, bytes: u64) {
     let limit = Rlimit { current: Some(bytes), maximum: Some(bytes) };
     rustix::process::prlimit(Some(pid(id)), Resource::Fsize, limit).unwrap();
@@ -344,10 +380,15 @@ impl BackgroundProcess {
         Self { input: child.stdin.take().unwrap(), child, output, position: 0 }
     }
 
-    /// Starts `synod` on a terminal. Returns `None` if the program `script` is not installed.
+    /// Starts `synod` on a terminal. Returns `None`, and reports the test as skipped, if it cannot.
     pub(crate) fn start_on_terminal(line: &str, variables: &[(&str, &str)]) -> Option<Self> {
-        let version = Command::new("script").arg("--version").output();
-        version.inspect_err(|_| sim::report_skipped("`script` is not installed")).ok()?;
+        let has_script = || Command::new("script").arg("--version").output().is_ok();
+        if lacks_linux("`script -qefc`")
+            || lacks_gnu_env()
+            || lacks(has_script(), "`script` is not installed")
+        {
+            return None;
+        }
         let mut script = with_default_signals("script");
         script.args(["-qefc", &format!("exec '{SYNOD}' {line}"), "/dev/null"]);
         script.env("TERM", "xterm").env_remove("NO_COLOR").env("SHELL", "/bin/sh");

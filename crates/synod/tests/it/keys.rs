@@ -3,7 +3,7 @@
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt};
 
 use crate::harness::{
-    BackgroundProcess, EXIT_UNKNOWN, EXIT_USAGE, TestCluster, assert_fails, assert_ok,
+    BackgroundProcess, EXIT_UNKNOWN, EXIT_USAGE, TestCluster, assert_fails, assert_ok, lacks_linux,
 };
 
 #[test]
@@ -65,6 +65,9 @@ fn values_are_exact_in_files_and_escaped_on_terminals() {
 
 #[test]
 fn unwritable_output_does_not_report_write_as_not_applied() {
+    if lacks_linux("/dev/full") {
+        return;
+    }
     let store = TestCluster::store();
     let full = fs::File::options().write(true).open("/dev/full").unwrap();
     let output = store.command("append k v").stdout(full).output().unwrap();

@@ -6,7 +6,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use testbed::Topology;
 
 use crate::harness::{
-    BackgroundProcess, EXIT_UNKNOWN, NODES, SYNOD, TestCluster, program, signal, wait_until,
+    BackgroundProcess, EXIT_UNKNOWN, NODES, SYNOD, TestCluster, lacks_gnu_env, program, signal,
+    wait_until,
 };
 
 /// Starts a child, and an orphan in another session, and notes their ids and its own.
@@ -60,6 +61,9 @@ impl Drop for Noted {
 
 #[test]
 fn command_and_descendants_end_before_a_killed_holder_is_succeeded() {
+    if lacks_gnu_env() {
+        return;
+    }
     for topology in [Topology::Locks, Topology::Start(3)] {
         let service = TestCluster::launch(topology);
         let holder = start(&service, "--lease 4s", &format!("{FAMILY}; echo started; wait"));
@@ -73,6 +77,9 @@ fn command_and_descendants_end_before_a_killed_holder_is_succeeded() {
 
 #[test]
 fn command_and_descendants_end_with_their_supervisor() {
+    if lacks_gnu_env() {
+        return;
+    }
     let service = TestCluster::launch(Topology::Locks);
     let mut holder =
         start(&service, "", &format!("{FAMILY}; echo started; read x; kill -9 $PPID; wait"));
@@ -85,6 +92,9 @@ fn command_and_descendants_end_with_their_supervisor() {
 
 #[test]
 fn signals_reach_the_command_which_keeps_the_lock() {
+    if lacks_gnu_env() {
+        return;
+    }
     use Signal as S;
     let service = TestCluster::launch(Topology::Locks);
     let script = "for s in HUP INT QUIT TERM USR1 USR2 ALRM; do trap \"echo got $s\" $s; done
@@ -102,6 +112,9 @@ fn signals_reach_the_command_which_keeps_the_lock() {
 
 #[test]
 fn children_are_stopped_after_a_signal_but_not_after_a_normal_exit() {
+    if lacks_gnu_env() {
+        return;
+    }
     let service = TestCluster::launch(Topology::Locks);
     let holder = start(&service, "", &format!("{FAMILY}; echo started; wait"));
     let family = Noted::read(&service);
@@ -116,6 +129,9 @@ fn children_are_stopped_after_a_signal_but_not_after_a_normal_exit() {
 
 #[test]
 fn ignored_signals_stay_ignored_in_the_command() {
+    if lacks_gnu_env() {
+        return;
+    }
     let service = TestCluster::launch(Topology::Locks);
     let script = "echo started; read x; kill -HUP $$; kill -INT $$";
     let mut holder = start_with(&service, "--ignore-signal=HUP,INT", "", script);
@@ -144,6 +160,9 @@ fn command_reads_the_terminal_and_gets_ctrl_c_once() {
 
 #[test]
 fn command_gets_sigterm_and_then_sigkill_without_renewals() {
+    if lacks_gnu_env() {
+        return;
+    }
     let mut service = TestCluster::launch(Topology::Locks);
     let script =
         format!("trap '' TERM; {FAMILY}; trap 'echo got TERM' TERM; echo started; wait; wait");
@@ -158,6 +177,9 @@ fn command_gets_sigterm_and_then_sigkill_without_renewals() {
 
 #[test]
 fn command_that_was_told_to_stop_does_not_count_as_a_success() {
+    if lacks_gnu_env() {
+        return;
+    }
     let mut service = TestCluster::launch(Topology::Locks);
     let script = "trap 'echo got TERM; exit 0' TERM; echo started; read x";
     let mut holder = start(&service, "--lease 6s", script);

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_USAGE, SYNOD, TIMEOUT, TestCluster,
-    assert_fails, exit_code, json_lines, signal, wait_until, with_default_signals,
+    assert_fails, exit_code, json_lines, lacks_gnu_env, signal, wait_until, with_default_signals,
 };
 
 /// Starts `synod lock with` and waits until it holds the lock. Its command exits with the code that
@@ -72,6 +72,9 @@ fn lock_with_forwards_token_and_exit_code_and_releases() {
 
 #[test]
 fn waiter_is_listed_until_timeout_or_signal() {
+    if lacks_gnu_env() {
+        return;
+    }
     let service = TestCluster::launch(Topology::Locks);
     let holder = start_holder(&service, "k");
     assert_fails(
@@ -98,6 +101,9 @@ fn waiter_is_listed_until_timeout_or_signal() {
 
 #[test]
 fn waiter_that_hangs_up_withdraws_its_request_unless_under_nohup() {
+    if lacks_gnu_env() {
+        return;
+    }
     let service = TestCluster::launch(Topology::Locks);
     let holder = start_holder(&service, "k");
     let start_and_hang_up = |disposition: &str| {

@@ -5,12 +5,12 @@
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
-use rustix::process::Signal;
+use rustix::process::{Signal, test_kill_process};
 use tempfile::TempDir;
 use testbed::free_addresses;
 
 use crate::harness::{
-    BackgroundProcess, SYNOD, assert_ok, command, program, signal, stdout, tempdir, wait_until,
+    BackgroundProcess, SYNOD, assert_ok, command, pid, program, signal, stdout, tempdir, wait_until,
 };
 
 const PAGES: &str = concat!(
@@ -27,10 +27,10 @@ cargo() { :; }
 synod() {
     case "$1" in
     serve | start)
-        echo "$BASHPID $*" >>"$top/nodes"
+        sh -c 'echo "$PPID $*"' sh "$@" >>"$top/nodes"
         SYNOD_EXIT_WITH_PARENT=1 exec "$0" "$@" <&3 >/dev/null 2>>"$top/nodes.log" ;;
     node)
-        until [ -z "$newest" ] || "$0" node list | grep -q "$newest\s.*spare"; do sleep 0.1; done
+        until [ -z "$newest" ] || "$0" node list | grep -q "$newest[[:space:]].*spare"; do sleep 0.1; done
         "$0" "$@" ;;
     *) "$0" "$@" ;;
     esac
@@ -80,8 +80,8 @@ impl Node {
     /// Waits until the process that the session started is gone.
     #[track_caller]
     pub(crate) fn wait_for_exit(&mut self) {
-        if let Some(pid) = self.first_pid.take() {
-            wait_until("the node has exited", || !Path::new(&format!("/proc/{pid}")).exists());
+        if let Some(id) = self.first_pid.take() {
+            wait_until("the node has exited", || test_kill_process(pid(id)).is_err());
         }
     }
 }
@@ -118,7 +118,16 @@ impl Manual {
         let mut bash = self.in_session(program("bash"));
         bash.args(["-c", &format!("{PROLOGUE}{block}{EPILOGUE}"), SYNOD]).env("PATH", path);
         let mut shell = BackgroundProcess::start(&mut bash);
-        shell.wait_for_output("session ended");
+        // A node that fails would let the session's next command wait for its timeout.
+        wait_until("the session has ended", || {
+            let log = self.read("nodes.log");
+            let is_failure = |line: &str| {
+                line.starts_with("error: ")
+                    || line.starts_with("synod: ") && !line.contains("was removed")
+            };
+            assert!(!log.lines().any(is_failure), "{log}");
+            shell.has_exited() || shell.output().contains("session ended")
+        });
         let output = shell.output();
         self.shells.push(shell);
         assert!(output.contains("session ended with 0"), "{output}{}", self.read("nodes.log"));

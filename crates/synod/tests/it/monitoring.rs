@@ -21,7 +21,8 @@ use tempfile::TempDir;
 use testbed::{NodeAddrs, free_addresses};
 
 use crate::harness::{
-    BackgroundProcess, TIMEOUT, assert_ok, command, json_lines, signal, stdout, tempdir, wait_until,
+    BackgroundProcess, TIMEOUT, assert_ok, command, json_lines, lacks_linux, signal, stdout,
+    tempdir, wait_until,
 };
 
 /// The machine `n` has its HTTP port under the number `HTTP + n`.
@@ -230,6 +231,9 @@ fn metrics_follow_writes_and_a_failover() {
 
 #[test]
 fn each_metric_of_the_manual_and_the_rules_exists_and_promtool_accepts_both() {
+    if lacks_linux("/proc") {
+        return;
+    }
     let nodes = Nodes::launch();
     let leader = nodes.leader("1");
     assert_eq!(nodes.get(leader, "/v1/kv/missing").0, 404);

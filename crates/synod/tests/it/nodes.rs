@@ -16,8 +16,8 @@ use tokio::sync::oneshot;
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, EXIT_REFUSED, EXIT_STORAGE, EXIT_USAGE, NODES,
-    TestCluster, assert_fails, assert_not_serving, assert_ok, command, exit_code, program, run,
-    signal,
+    TestCluster, assert_fails, assert_not_serving, assert_ok, command, exit_code, lacks_linux,
+    program, run, signal,
 };
 
 #[test]
@@ -78,6 +78,11 @@ fn flags_override_environment_which_overrides_config_file() {
     let host = TestCluster::unstarted(Topology::Kv);
     let file = host.dir.path().join("node.toml");
     let data = host.data_dir(NODES[0]);
+    let command = |line: &str| {
+        let mut command = command(line);
+        command.env_remove("SYNOD_ADDR");
+        command
+    };
     let with_file = |line: &str| command(&format!("{line} --config {file:?}"));
     // The second start uses another address, which a replica may do.
     for (addr, bootstrap) in host.peers.0.values().zip([true, false]) {
@@ -167,6 +172,9 @@ fn node_survives_malformed_network_input() {
 
 #[test]
 fn full_disk_stops_node_without_data_loss() {
+    if lacks_linux("prlimit") {
+        return;
+    }
     let mut store = TestCluster::store();
     let value = "v".repeat(100_000);
     store.run_ok(&format!("put 0 {value}"));
@@ -222,14 +230,14 @@ async fn run_node_with_faulty_shutdown(hangs: bool) {
 #[tokio::test]
 async fn shutdown_reports_log_failure_and_second_signal_forces_exit() {
     // The test runs itself as a child process, which plays the node.
-    if let Ok(hangs) = std::env::var("SYNOD_STOP_HANGS") {
+    if let Ok(hangs) = std::env::var("TEST_NODE_STOP_HANGS") {
         return run_node_with_faulty_shutdown(hangs == "true").await;
     }
     let mut this_test = program(std::env::current_exe().unwrap().to_str().unwrap());
     this_test.args(["nodes::shutdown_reports_log_failure", "--nocapture"]);
     for (second, exit) in [(None, 7), (Some(Signal::TERM), 143), (Some(Signal::INT), 130)] {
         let hangs = second.is_some().to_string();
-        let mut node = BackgroundProcess::start(this_test.env("SYNOD_STOP_HANGS", hangs));
+        let mut node = BackgroundProcess::start(this_test.env("TEST_NODE_STOP_HANGS", hangs));
         node.wait_for_output("is listening on");
         signal(node.child.id(), Signal::TERM);
         node.wait_for_output("is stopping");

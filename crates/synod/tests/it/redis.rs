@@ -11,12 +11,12 @@ use std::{
 
 use kvpaxos::MAX_VALUE;
 use protocol::NodeId;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, getrlimit};
 use testbed::{Topology, free_addresses};
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok,
-    command, program, wait_until,
+    command, lacks_linux, program, wait_until,
 };
 use client::Redis;
 
@@ -53,6 +53,9 @@ async fn every_node_serves_the_keys_of_the_command_line() {
 
 #[test]
 fn default_ports_follow_the_node_and_only_a_given_one_must_be_free() {
+    if lacks_linux("a loopback host other than 127.0.0.1") {
+        return;
+    }
     let host = TestCluster::unstarted(Topology::Start(1));
     // The node has a loopback host of its own, so no other test can take its ports.
     let listen: SocketAddr = free_addresses([1]).unwrap().0[&NodeId(1)].as_str().parse().unwrap();
@@ -76,6 +79,9 @@ fn default_ports_follow_the_node_and_only_a_given_one_must_be_free() {
 
 #[tokio::test]
 async fn idle_deaf_and_oversized_clients_cost_little_memory() {
+    if lacks_linux("/proc") {
+        return;
+    }
     let store = TestCluster::store();
     let (gateway, addr) = start_gateway(&store.client_addr());
     let status = format!("/proc/{}/status", gateway.child.id());
@@ -89,8 +95,7 @@ async fn idle_deaf_and_oversized_clients_cost_little_memory() {
 
     let (before, mut idle) = (resident_mib(), Vec::new());
     let limit = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-    for _ in 0..1000.min(limit.maximum.unwrap_or(u64::MAX) / 20) {
+    for _ in 0..1000.min(limit.maximum.unwrap_or(u64::MAX) / 20).max(16) {
         idle.push(Redis::connect(addr).await);
         assert_eq!(idle.last_mut().unwrap().call("get a").await, "$-1");
     }

@@ -6,7 +6,7 @@ use testbed::Topology;
 use crate::{
     harness::{
         EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, EXIT_USAGE, TestCluster,
-        assert_fails, assert_ok, exit_code, stderr, wait_until,
+        assert_fails, assert_ok, exit_code, lacks_linux, stderr, wait_until,
     },
     load::{assert_store_matches, tsv_lines},
 };
@@ -147,6 +147,9 @@ fn multi_key_commands_span_groups() {
 
 #[test]
 fn full_disk_during_migration_loses_no_data() {
+    if lacks_linux("prlimit") {
+        return;
+    }
     let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1], vec![2]]));
     store.run_ok("cluster init --shards 8");
     store.run_ok(&format!("cluster join --wait {}", join_flags(&store, 1)));

@@ -20,7 +20,7 @@ use synod::Client;
 use testbed::{Connections, Topology};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::harness::{NODES, TIMEOUT, TestCluster, wait_until};
+use crate::harness::{NODES, TIMEOUT, TestCluster, lacks_linux, wait_until};
 
 const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
 
@@ -137,6 +137,9 @@ fn damage_newest_snapshot(store: &TestCluster, node: NodeId) {
 
 #[test]
 fn unfinished_snapshot_is_deleted_after_failure_and_on_restart() {
+    if lacks_linux("prlimit") {
+        return;
+    }
     let mut store = TestCluster::store();
     let mut operator = Operator::new(&store);
     let [leader, _, node] = operator.leader_first();
@@ -222,6 +225,9 @@ fn slowest_call(calls: &[Range<Instant>], stalls: &[Range<Instant>]) -> Duration
 #[test]
 #[ignore = "needs an optimized build, an idle machine, 8 GB of memory and 10 GB of disk"]
 fn large_store_takes_and_installs_snapshots_without_pause() {
+    if lacks_linux("/proc") {
+        return;
+    }
     const KEYS: u64 = 3_000_000;
     if cfg!(debug_assertions) {
         return sim::report_skipped("this measurement needs `cargo test --release`");

@@ -11,7 +11,8 @@ use testbed::{NodeAddrs, Topology, free_addresses};
 use crate::harness::{
     BackgroundProcess, EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED,
     EXIT_STORAGE, EXIT_UNKNOWN, EXIT_USAGE, TestCluster, assert_fails, assert_ok, command,
-    exit_code, json_lines, limit_file_size, signal, stderr, stdout, tempdir, wait_until,
+    exit_code, json_lines, lacks_linux, limit_file_size, signal, stderr, stdout, tempdir,
+    wait_until,
 };
 
 /// Machines that each have an address and a directory `data-N`. Their numbers are not node ids.
@@ -360,6 +361,9 @@ fn damaged_node_is_told_to_delete_its_directory_and_is_then_rebuilt() {
 
 #[test]
 fn failed_disk_stops_the_node_with_7() {
+    if lacks_linux("prlimit") {
+        return;
+    }
     let mut host = Machines::launch(1);
     limit_file_size(host.running[&1].child.id(), 4096);
     host.run(&format!("put k {} --timeout 1s", "v".repeat(8192)));
