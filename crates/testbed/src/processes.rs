@@ -25,8 +25,8 @@ pub const REPLICAS: u16 = 3;
 /// The offset between the node ids of consecutive replica sets. A replica set is the nodes that
 /// host the same groups.
 const NODE_ID_STRIDE: u16 = 10;
-/// The id of the first node that joins a running cluster, or that waits for an id from the registry.
-const FIRST_JOINER: u16 = 1001;
+/// The id of the first node that waits for an id from the registry.
+const FIRST_PROVISIONAL_ID: u16 = 1001;
 /// The environment variable that makes a child exit when its standard input, a pipe from the
 /// parent, closes.
 const EXIT_WITH_PARENT_VAR: &str = "SYNOD_EXIT_WITH_PARENT";
@@ -71,8 +71,8 @@ pub struct Processes {
     /// The registry of `synod start`, as last seen.
     pub registry: Registry,
     proxy: Option<Proxy>,
-    /// The replica set of each node that was not there at the start.
-    joiners: BTreeMap<NodeId, u16>,
+    /// The number of nodes that were not there at the start.
+    joiners: u16,
     running: BTreeMap<NodeId, Child>,
 }
 
@@ -87,7 +87,9 @@ impl Processes {
     pub fn with_topology(topology: Topology, dir: &Path, replicas: u16) -> io::Result<Self> {
         let replica_set = |set| set * NODE_ID_STRIDE + 1..=set * NODE_ID_STRIDE + replicas;
         let peers = match &topology {
-            Topology::Start(count) => free_addresses(FIRST_JOINER..FIRST_JOINER + count),
+            Topology::Start(count) => {
+                free_addresses(FIRST_PROVISIONAL_ID..FIRST_PROVISIONAL_ID + count)
+            }
             Topology::Kv | Topology::Locks => free_addresses(replica_set(0)),
             Topology::PrimaryBackup { .. } => free_addresses(SERVICE_NODE.0..=replicas),
             Topology::Sharded(sets) => {
@@ -107,7 +109,7 @@ impl Processes {
             join: None,
             registry: Registry::default(),
             proxy: None,
-            joiners: BTreeMap::new(),
+            joiners: 0,
             running: BTreeMap::new(),
         })
     }
@@ -192,7 +194,7 @@ impl Processes {
     pub fn endpoints(&self) -> NodeAddrs {
         match self.topology {
             Topology::Start(_) => self.members(FIRST_SET),
-            _ => self.advertised(&|node| self.set_of(node) == 0),
+            _ => self.advertised(&|node| set_of(node) == 0),
         }
     }
 
@@ -221,13 +223,9 @@ impl Processes {
         }
     }
 
-    fn set_of(&self, node: NodeId) -> u16 {
-        self.joiners.get(&node).copied().unwrap_or(node.0 / NODE_ID_STRIDE)
-    }
-
     /// Returns the groups that a shard node hosts. Other nodes have none.
     fn groups_of(&self, node: NodeId) -> &[u32] {
-        match (&self.topology, usize::from(self.set_of(node))) {
+        match (&self.topology, usize::from(set_of(node))) {
             (Topology::Sharded(sets), set @ 1..) => &sets[set - 1],
             _ => &[],
         }
@@ -238,7 +236,7 @@ impl Processes {
         let id = node.0;
         let listen = self.addr(node).clone();
         let endpoints = self.endpoints();
-        let peers = self.advertised(&|other| self.set_of(other) == self.set_of(node));
+        let peers = self.advertised(&|other| set_of(other) == set_of(node));
         let own = if self.proxy.is_some() { format!("--listen {listen}") } else { String::new() };
         let lease = if self.leader_lease { "--leader-lease" } else { "" };
         let replica = format!("--id {id} --peers {peers} {own} {lease}");
@@ -270,7 +268,7 @@ impl Processes {
                      --view {view} {durable}"
                 )
             }
-            Topology::Sharded(_) if self.set_of(node) == 0 => {
+            Topology::Sharded(_) if set_of(node) == 0 => {
                 format!("serve shardmaster {replica}")
             }
             Topology::Sharded(_) => {
@@ -295,7 +293,6 @@ impl Processes {
             || self.topology != (Topology::PrimaryBackup { durable: false })
         {
             command.arg("--data").arg(&data).args((!data.exists()).then_some("--bootstrap"));
-            command.args((!data.exists() && self.joiners.contains_key(&node)).then_some("--join"));
         }
         // The settings of this process do not apply to its children.
         for (name, _) in std::env::vars_os() {
@@ -310,29 +307,18 @@ impl Processes {
         Ok(())
     }
 
-    /// Starts a new node with `--join`, for the same groups as `peer` unless the registry places it.
-    /// Returns its id.
+    /// Starts one more node of `synod start`.
     ///
     /// # Panics
     ///
-    /// If the cluster has a proxy.
-    pub fn start_joiner(&mut self, peer: NodeId) -> io::Result<NodeId> {
-        let provisional = if let Topology::Start(count) = self.topology { count } else { 0 };
-        let node = NodeId(FIRST_JOINER + provisional + self.joiners.len() as u16);
-        self.joiners.insert(node, self.set_of(peer));
-        self.assign_new_address(node)?;
-        self.start(node).map(|()| node)
-    }
-
-    /// Gives a node another address, at which it listens from its next start on.
-    ///
-    /// # Panics
-    ///
-    /// If the cluster has a proxy.
-    pub fn assign_new_address(&mut self, node: NodeId) -> io::Result<()> {
+    /// If the cluster has a proxy or another topology.
+    pub fn start_joiner(&mut self) -> io::Result<()> {
+        let Topology::Start(count) = self.topology else { panic!("the members are fixed") };
         assert!(self.proxy.is_none(), "a proxy knows only the first addresses");
+        let node = NodeId(FIRST_PROVISIONAL_ID + count + self.joiners);
+        self.joiners += 1;
         self.peers.0.extend(free_addresses([node.0])?.0);
-        Ok(())
+        self.start(node)
     }
 
     /// Kills a node, deletes its data, and forgets its address. Its log file stays.
@@ -395,6 +381,11 @@ impl Processes {
     pub fn pids(&self) -> Vec<u32> {
         self.running.values().map(Child::id).collect()
     }
+}
+
+/// Returns the replica set of a node of `synod serve`.
+fn set_of(node: NodeId) -> u16 {
+    node.0 / NODE_ID_STRIDE
 }
 
 fn rename<T>(nodes: &mut BTreeMap<NodeId, T>, old: NodeId, new: NodeId) {

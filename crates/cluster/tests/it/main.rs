@@ -2,6 +2,7 @@
 #![allow(unreachable_pub, reason = "a test program exports nothing")]
 
 // Helpers, without tests
+mod health;
 mod model;
 mod simulation;
 

@@ -27,8 +27,6 @@ fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
     for (line, addr) in [
         ("lock list", lock),
         ("status --wait 1m", lock),
-        ("member list", lock),
-        ("member list --group 2", shard),
         ("bench txn --duration 500ms --warmup 0s --clients 2 --keys 10", master),
     ] {
         assert_ok(&run(&format!("{line} --addr {addr}")));
@@ -37,12 +35,10 @@ fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
         ("get k", lock, "this is a lock service"),
         ("get k", shard, "this is a shard node: give the shardmaster's address"),
         ("status", shard, "this is a shard node: give the shardmaster's address"),
-        ("member list", shard, "this is a shard node: add --group"),
         ("get k", pb, "this is a pb server: give the view service"),
-        ("member list", view, "does not support member"),
         ("lock list", kv, "give the address of a lock service"),
         ("txn run 'get k'", kv, "only a sharded store has transactions"),
-        ("cluster members", view, "only a sharded store has groups"),
+        ("shard groups", view, "only a sharded store has groups"),
     ] {
         assert_fails(&run(&format!("{line} --addr {addr}")), EXIT_USAGE, cause);
     }
@@ -51,18 +47,16 @@ fn one_address_reaches_each_kind_and_a_wrong_kind_is_named() {
 #[test]
 fn missing_group_and_wrong_group_id_are_named_at_once() {
     let store = TestCluster::launch(Topology::Sharded(vec![vec![1]]));
-    store.run_ok("cluster members");
+    store.run_ok("shard groups");
     let (start, peers) = (Instant::now(), store.members(Gid(1)));
     for line in ["put k v", "get k", "scan", "txn run 'get k'"] {
         assert_fails(&store.run(line), EXIT_ENVIRONMENT, "no group has joined");
     }
     assert_not_serving(&store.run("status"), "no group has joined");
-    for line in ["cluster join --group 2 --peers", "member list --group 2 --addr"] {
-        let output = store.run(&format!("{line} {peers}"));
-        assert_fails(&output, EXIT_NOT_FOUND, "that group has another id");
-    }
+    let output = store.run(&format!("shard join --group 2 --peers {peers}"));
+    assert_fails(&output, EXIT_NOT_FOUND, "that group has another id");
     assert!(start.elapsed() < TIMEOUT, "a command waited for its timeout");
-    store.run_ok(&format!("cluster join {}", join_flags(&store, 1)));
+    store.run_ok(&format!("shard join {}", join_flags(&store, 1)));
     store.run_ok("put k v");
 }
 
@@ -73,7 +67,7 @@ fn unreachable_default_address_says_how_to_start_a_store() {
     }
     let run = |line: &str| command(line).env_remove("SYNOD_ADDR").output().unwrap();
     let hint = "run `synod start`, or pass --addr";
-    for line in ["get k", "cluster members", "member list", "lock list", "backup never"] {
+    for line in ["get k", "shard groups", "lock list", "backup never"] {
         assert_fails(&run(&format!("{line} --timeout 50ms")), EXIT_ENVIRONMENT, hint);
     }
     assert_not_serving(&run("status"), hint);

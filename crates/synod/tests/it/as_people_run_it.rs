@@ -9,8 +9,7 @@ use std::{
 
 use crate::{
     harness::{
-        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, command, lacks_linux, limit_file_size,
-        wait_until,
+        BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, lacks_linux, limit_file_size, wait_until,
     },
     load::tsv_lines,
     manual::{Manual, Node},
@@ -72,13 +71,15 @@ impl Deployment {
         }
     }
 
-    /// Restarts a node without the session's variables, with only `--data` and `flags`.
-    fn restart(&mut self, index: usize, flags: &str) {
-        let node = &mut self.manual.nodes[index];
-        node.kill();
-        let line = format!("{} --data {} {flags}", node.role(), node.flag("--data").unwrap());
-        let process = BackgroundProcess::start(command(&line).current_dir(&self.manual.dir));
-        node.restarted.insert(process).wait_for_output("is listening on");
+    /// Restarts a node with its documented line.
+    fn restart(&mut self, index: usize) {
+        self.restart_with(index, &self.nodes[index].line.clone());
+    }
+
+    fn restart_with(&mut self, index: usize, line: &str) {
+        self.nodes[index].kill();
+        let process = BackgroundProcess::start(&mut self.command(line));
+        self.nodes[index].restarted.insert(process).wait_for_output("is listening on");
     }
 
     fn survive_faults(&mut self) {
@@ -91,7 +92,7 @@ impl Deployment {
         // Check that `last` has recovered: crash one of its peers, so that the group needs it.
         self.survive_crash(last - 1);
         self.nodes.iter_mut().for_each(Node::kill);
-        (0..=last).for_each(|index| self.restart(index, ""));
+        (0..=last).for_each(|index| self.restart(index));
         self.assert_serves();
         self.survive_lost_disk(last);
     }
@@ -103,7 +104,7 @@ impl Deployment {
         if self.nodes[index].role() != "serve viewservice" {
             self.assert_serves();
         }
-        self.restart(index, "");
+        self.restart(index);
     }
 
     fn survive_full_disk(&mut self, index: usize) {
@@ -120,9 +121,9 @@ impl Deployment {
             process.child.try_wait().unwrap().is_some()
         });
         assert_eq!(process.wait_for_exit().0, EXIT_STORAGE);
-        self.restart(index, "");
+        self.restart(index);
         if self.is_pb() {
-            self.restart(index - 1, "");
+            self.restart(index - 1);
         }
     }
 
@@ -139,10 +140,11 @@ impl Deployment {
             None => WRONG_ADDR.to_owned(),
         }));
         self.wait_until_healthy();
-        self.restart(index, &format!("{flag} {}", wrong.join(",")));
+        let line = node.line.replace(&format!("{flag} {right}"), "");
+        self.restart_with(index, &format!("{line} {flag} {}", wrong.join(",")));
         self.nodes[index].restarted.as_mut().unwrap().wait_for_output(WRONG_ADDR);
         self.assert_serves();
-        self.restart(index, &format!("{flag} {right}"));
+        self.restart(index);
     }
 
     /// Repeats a node's first start on an empty disk. A primary/backup store sends the node the

@@ -6,12 +6,9 @@ use kvpaxos::{MAX_KEY, MAX_VALUE};
 use serde_json::Value;
 use testbed::Topology;
 
-use crate::{
-    harness::{
-        EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, NODES,
-        TestCluster, assert_fails, assert_ok, exit_code, json_lines, wait_until,
-    },
-    snapshots::take_snapshot,
+use crate::harness::{
+    EXIT_CHECK_FAILED, EXIT_ENVIRONMENT, EXIT_NOT_FOUND, EXIT_REFUSED, EXIT_STORAGE, TestCluster,
+    assert_fails, assert_ok, exit_code, json_lines, wait_until,
 };
 
 /// Returns the keys, values and deadlines of a store, and apart from them the versions.
@@ -126,29 +123,6 @@ fn cut_damaged_or_foreign_file_is_refused_before_anything_is_written() {
         assert_fails(&new.run_with_stdin("check backup -", bytes), exit, message);
     }
     assert_eq!(new.run_ok("put k v"), (version + 1).to_string());
-}
-
-#[test]
-fn stopped_node_is_rescued_from_its_snapshot_and_log() {
-    let mut old = TestCluster::kv();
-    old.run_ok("put k v --ttl 1h");
-    take_snapshot(&old, NODES[0]);
-    wait_until("--from replays the log after the snapshot", || {
-        old.run_ok("put later 1");
-        old.run_json("backup saved --force --from node-1")["keys"] == 2
-    });
-    let new = TestCluster::kv();
-    new.run_ok(&format!("restore {:?}", old.dir.path().join("saved")));
-    assert_eq!(contents(&new).0, contents(&old).0);
-
-    // The snapshot is saved even if the log is unreadable.
-    old.kill(NODES[0]).unwrap();
-    for file in fs::read_dir(old.data_dir(NODES[0])).unwrap().flatten() {
-        if file.file_name().to_string_lossy().starts_with("wal-") {
-            fs::write(file.path(), "").unwrap();
-        }
-    }
-    assert_eq!(old.run_json("backup rescued --from node-1")["keys"], 1);
 }
 
 #[test]

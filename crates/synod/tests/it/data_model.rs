@@ -9,8 +9,7 @@ use testbed::{Connections, RunOptions, Testbed, Topology, cluster};
 use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 
 use crate::{
-    harness::{SYNOD, TIMEOUT, assert_ok, command, tempdir},
-    members_under_load::MAX_OUTAGE,
+    harness::{MAX_OUTAGE, SYNOD, TIMEOUT, assert_ok, command, tempdir},
     start::Machines,
 };
 

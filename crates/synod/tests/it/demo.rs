@@ -16,7 +16,7 @@ use testbed::{Partition, Processes, REPLICAS, Recorder, Workload, cluster};
 
 use crate::{
     harness::{
-        BackgroundProcess, EXIT_ENVIRONMENT, SYNOD, assert_fails, assert_ok, exit_code,
+        BackgroundProcess, EXIT_ENVIRONMENT, MAX_OUTAGE, SYNOD, assert_fails, assert_ok, exit_code,
         lacks_linux, stderr, stdout, tempdir, wait_until,
     },
     monitoring::get,
@@ -29,9 +29,18 @@ mod quickstart;
 const MIN_OPS_PER_CLIENT: u64 = 63;
 const SEED: u64 = 1;
 
+/// Lets `demo` and `chaos` tolerate [`MAX_OUTAGE`], except in a soak run.
+fn with_max_outage(line: &str) -> String {
+    let has_faults = line.starts_with("demo") || line.starts_with("chaos");
+    match has_faults && !line.contains("--max-outage") && !sim::is_soak() {
+        true => format!("{line} --max-outage {MAX_OUTAGE:?}"),
+        false => line.to_owned(),
+    }
+}
+
 /// Builds a `synod` command with `dir` as its working and temporary directory.
 fn command(dir: &Path, arguments: &str) -> Command {
-    let mut command = crate::harness::command(arguments);
+    let mut command = crate::harness::command(&with_max_outage(arguments));
     command.current_dir(dir).env("TMPDIR", dir).stdin(Stdio::null());
     command
 }
@@ -125,9 +134,12 @@ fn pb_demo_passes_and_tampered_history_fails() {
 #[test]
 fn demo_opens_shell_after_verdict() {
     let dir = tempdir();
-    let variables = [("TMPDIR", dir.path().to_str().expect("UTF-8"))];
+    let variables =
+        [("TMPDIR", dir.path().to_str().expect("UTF-8")), ("SYNOD_CONFIG", "ignored.toml")];
     let arguments = "demo --store kv --clients 2 --pause 100ms";
-    let Some(mut demo) = BackgroundProcess::start_on_terminal(arguments, &variables) else {
+    let Some(mut demo) =
+        BackgroundProcess::start_on_terminal(&with_max_outage(arguments), &variables)
+    else {
         return;
     };
     for text in ["killed node", "restarted", "cut off", "took over", "never unavailable", "synod> "]
@@ -148,7 +160,9 @@ fn timing_shard_moves_and_node_leaves_at_prompt_of_sharded_demo() {
     let dir = tempdir();
     let variables = [("TMPDIR", dir.path().to_str().expect("UTF-8"))];
     let arguments = "demo --clients 2 --pause 100ms";
-    let Some(mut demo) = BackgroundProcess::start_on_terminal(arguments, &variables) else {
+    let Some(mut demo) =
+        BackgroundProcess::start_on_terminal(&with_max_outage(arguments), &variables)
+    else {
         return;
     };
     // Each step has its own time limit.
@@ -161,7 +175,7 @@ fn timing_shard_moves_and_node_leaves_at_prompt_of_sharded_demo() {
     wait_until("the console has outlasted the faults", || {
         get(console.expect("an address").0, "/v1/status").1.contains("healthy: 6 of 6")
     });
-    let moves = [2, 1].map(|gid| format!("cluster move --shard 0 --group {gid} --wait"));
+    let moves = [2, 1].map(|gid| format!("shard move --shard 0 --group {gid} --wait"));
     for line in moves.iter().map(String::as_str).chain(["node remove 5", "node list"]) {
         demo.send_input(&format!("{line}\r"));
         demo.wait_for_output(line);
@@ -243,7 +257,9 @@ fn ctrl_c_stops_demo_and_nodes() {
     let dir = tempdir();
     let variables = [("TMPDIR", dir.path().to_str().expect("UTF-8"))];
     let arguments = "demo --store kv --pause 1m";
-    let Some(mut demo) = BackgroundProcess::start_on_terminal(arguments, &variables) else {
+    let Some(mut demo) =
+        BackgroundProcess::start_on_terminal(&with_max_outage(arguments), &variables)
+    else {
         return;
     };
     demo.wait_for_output("clients read and write");
@@ -322,7 +338,7 @@ async fn unrecorded_write_fails_checks() {
         workload.stop().await
     };
     tokio::task::LocalSet::new().run_until(load).await;
-    let mut unrecorded = Client::new(&connections.clone().into(), SEED + 1, cluster::TIMEOUT);
+    let mut unrecorded = Client::new(&connections, SEED + 1, cluster::TIMEOUT);
     for (key, expected_failures) in
         [("unused", ""), ("shared/07", "linearizable"), ("client/002/0", "linearizable durable")]
     {
@@ -344,7 +360,7 @@ async fn partition_stalls_clients_until_it_heals() {
     let mut nodes = Processes::new(dir.path(), 1).expect("a port").with_program(Path::new(SYNOD));
     nodes.use_proxy(Duration::ZERO, None).expect("a proxy");
     cluster::start(&mut nodes, 1, None).await.expect("a store");
-    let mut client = Client::new(&cluster::connect(&nodes, SEED).into(), SEED, cluster::TIMEOUT);
+    let mut client = Client::new(&cluster::connect(&nodes, SEED), SEED, cluster::TIMEOUT);
     client.get("key".into()).await.expect("connected");
     nodes.partition(Partition::FromClients(NodeId(1)));
     let mut get = std::pin::pin!(client.get("key".into()));
@@ -378,4 +394,14 @@ fn outage_beyond_limit_fails_run() {
 #[test]
 fn quickstart_example_runs() {
     quickstart::quickstart(Path::new(SYNOD)).expect("the example succeeds");
+}
+
+/// The first turn is that of the first set, which also holds the registry and the shardmaster.
+#[test]
+fn chaos_wipes_nodes_of_sharded_store() {
+    let dir = tempdir();
+    let report =
+        assert_passed(&run(dir.path(), "chaos --replace --clients 4 -o json --duration 20s"));
+    assert!(report["changes"].as_u64() >= Some(2), "{report}");
+    assert!(report["interruption_ms"]["p99"].as_f64() > Some(0.0), "{report}");
 }

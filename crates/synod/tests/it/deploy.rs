@@ -39,9 +39,12 @@ fn each_command_line_starts_a_node_that_stops_on_sigterm() {
         let flags = REPLACEMENTS.iter().fold(flags, |flags, (from, to)| flags.replace(from, to));
         assert!(flags.contains("--certs=certs") && flags.contains("--users=certs/"), "{file}");
         let dir = tempdir();
-        for line in ["cert create-ca", "cert create-node db1", "user add a --role read"] {
-            let variables = [("SYNOD_CERTS", "certs"), ("SYNOD_USERS", "certs/users.toml")];
-            assert_ok(&command(line).envs(variables).current_dir(&dir).output().unwrap());
+        for line in [
+            "cert create-ca --certs certs",
+            "cert create-node db1 --certs certs",
+            "user add a --role read --users certs/users.toml",
+        ] {
+            assert_ok(&command(line).current_dir(&dir).output().unwrap());
         }
         let mut node =
             BackgroundProcess::start(command(&format!("start {flags}")).current_dir(&dir));

@@ -13,7 +13,7 @@ use testbed::Topology;
 use crate::files::paths_below;
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, EXIT_STORAGE, EXIT_USAGE, NODES, SYNOD, TestCluster,
-    assert_fails, program, stderr,
+    assert_fails, program,
 };
 
 /// Each service, up to the address on which it listens.
@@ -50,7 +50,6 @@ fn busy_port_leaves_no_directory_and_changes_no_file() {
         let before = checksums(&parent.join("node"));
         let output = fail("");
         assert_fails(&output, EXIT_ENVIRONMENT, "cannot listen");
-        assert!(!stderr(&output).contains("comes from"), "{}", stderr(&output));
         assert_eq!(checksums(&parent.join("node")), before, "{service}");
         fs::remove_dir_all(&parent).unwrap();
     }
@@ -132,47 +131,15 @@ fn members_can_be_corrected_until_the_group_is_founded() {
 }
 
 #[test]
-fn addresses_of_another_cluster_are_not_noted() {
-    let (mut store, other) = (TestCluster::kv(), TestCluster::kv());
-    store.kill(NODES[0]).unwrap();
-    let settings = || fs::read_to_string(store.data_dir(NODES[0]).join("settings.toml")).unwrap();
-    let before = settings();
-    let mut peers = other.peers.clone();
-    peers.0.insert(NODES[0], store.addr(NODES[0]).clone());
-    let line = format!("serve kvpaxos --data node-1 --peers {peers}");
-    let (code, output) = BackgroundProcess::start(&mut store.command(&line)).wait_for_exit();
-    assert!(code == EXIT_ENVIRONMENT && output.contains("another cluster"), "{output}");
-    assert_eq!(settings(), before);
-}
-
-#[test]
-fn error_says_that_a_setting_came_from_the_directory() {
-    let host = TestCluster::unstarted(Topology::Kv);
-    let addr = host.addr(NODES[0]);
-    start_and_kill(
-        &host,
-        &format!("serve kvpaxos --id 1 --data node-1 --bootstrap --listen {addr}"),
-    );
-    let _taken = TcpListener::bind(addr.as_str()).unwrap();
-    let origin = format!("`--listen {addr}` comes from node-1/settings.toml");
-    assert_fails(&host.run("serve kvpaxos --data node-1"), EXIT_ENVIRONMENT, &origin);
-    let settings = "service = 'kvpaxos'\nid = '1'\nquota = 'much'";
-    fs::write(host.data_dir(NODES[0]).join("settings.toml"), settings).unwrap();
-    assert_fails(&host.run("serve kvpaxos --data node-1"), EXIT_USAGE, "`--quota much` comes from");
-}
-
-#[test]
 fn error_names_what_is_wrong_with_the_directory() {
     let host = TestCluster::unstarted(Topology::Kv);
     let path = |name| host.dir.path().join(name);
     fs::write(path("file"), "text").unwrap();
     symlink("unmounted", path("link")).and_then(|()| symlink("loop", path("loop"))).unwrap();
     for line in [
-        "serve kvpaxos --data",
         "serve kvpaxos --id 1 --data",
         "serve kvpaxos --id 1 --bootstrap --data",
         "wal verify",
-        "backup saved --from",
         "chaos --dir",
     ] {
         for (dir, cause) in [
@@ -184,9 +151,11 @@ fn error_names_what_is_wrong_with_the_directory() {
             assert_fails(&host.run(&format!("{line} {dir}")), EXIT_ENVIRONMENT, cause);
         }
     }
-    for line in ["serve kvpaxos --data absent/node", "serve kvpaxos --id 1 --data absent/node"] {
-        assert_fails(&host.run(line), EXIT_ENVIRONMENT, "does not exist");
-    }
+    assert_fails(
+        &host.run("serve kvpaxos --id 1 --data absent/node"),
+        EXIT_ENVIRONMENT,
+        "does not exist",
+    );
     assert_fails(&host.run("serve kvpaxos --data absent/node --bootstrap"), EXIT_USAGE, "--id");
 }
 

@@ -19,7 +19,7 @@ pub(crate) fn paths_below(dir: &Path) -> Vec<PathBuf> {
 #[test]
 fn second_start_is_refused_after_a_search_for_stale_lock_files() {
     for (topology, line) in
-        [(Topology::Kv, "serve kvpaxos"), (Topology::Start(3), "start --listen 127.0.0.1:0")]
+        [(Topology::Kv, "serve kvpaxos --id 1"), (Topology::Start(3), "start --listen 127.0.0.1:0")]
     {
         let mut store = TestCluster::launch(topology);
         store.run_ok("put k v");
@@ -59,22 +59,6 @@ fn idle_node_of_any_service_stops_when_its_directory_is_moved() {
             assert!(!log.contains("nothing acknowledged is lost"), "{log}");
         }
     }
-}
-
-#[test]
-fn replaced_settings_are_no_reason_to_stop() {
-    let mut store = TestCluster::kv();
-    let (dir, edited) = (store.data_dir(NODES[0]), store.dir.path().join("edited"));
-    fs::copy(dir.join("settings.toml"), &edited).unwrap();
-    fs::rename(&edited, dir.join("settings.toml")).unwrap();
-    // A node notices changes in the order of the files' names, so it has then checked both.
-    let is_segment = |file: &fs::DirEntry| file.file_name().to_string_lossy().starts_with("wal-");
-    for segment in fs::read_dir(&dir).unwrap().flatten().filter(is_segment) {
-        fs::remove_file(segment.path()).unwrap();
-    }
-    assert_eq!(store.wait_for_exit(NODES[0]), Some(EXIT_STORAGE));
-    let log = store.log(NODES[0]);
-    assert!(!log.contains("settings.toml was"), "{log}");
 }
 
 #[track_caller]

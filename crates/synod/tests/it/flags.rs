@@ -34,41 +34,24 @@ fn definition_passes_clap_assertions() {
     synod::command().debug_assert();
 }
 
+/// An exported variable must not change what a client command does, only where it connects.
 #[test]
-fn every_flag_has_matching_environment_variable() {
+fn only_settings_of_nodes_and_connections_have_variables() {
     for (path, command) in all_commands() {
+        let name = path.split(' ').nth(1).unwrap_or_default();
         for flag in command.get_arguments() {
             let Some(long) = flag.get_long() else { continue };
-            // `bench` writes keys, so it must not pick up a real store from `SYNOD_ADDR`.
-            // `SYNOD_GROUPS` lists group ids, while `bench --groups` is a count.
-            // `bench --shards` requires `--groups`, so it has no variable either.
-            // `SYNOD_LEADER_LEASE` may be exported for the nodes that `bench --addr` measures.
-            let is_bench_exception = path.ends_with("bench")
-                && ["addr", "groups", "shards", "leader-lease"].contains(&long);
-            // An exported variable must not change which keys or files a command affects.
-            // `SYNOD_WAIT` is the time to wait for a lock, and nothing else.
-            let is_command_line_only = match long {
-                "help" | "version" | "base64" | "to" | "yes" | "lost" => true,
-                "ttl" | "never" => true,
-                "admin" | "role" | "scripts" => true,
-                "force" => path.ends_with("restore"),
-                "prefix" => path.ends_with("delete") || path.ends_with("user add"),
-                "wait" => !path.ends_with("lock with"),
-                _ => false,
+            let has_variable = match long {
+                "help" | "version" | "output" => false,
+                // `bench` writes keys, so it must not pick up a real store.
+                "addr" => name != "bench",
+                "timeout" | "certs" | "config" | "data" | "history-file" => true,
+                _ => name == "start" || name == "serve",
             };
-            if is_command_line_only || is_bench_exception {
-                assert_eq!(flag.get_env(), None, "{path} --{long}");
-                continue;
-            }
-            // `SYNOD_JOIN` has addresses. `SYNOD_JOIN_GROUP=1` means yes, and must not select group 1.
-            let long = match long {
-                "join" if path.ends_with("shardkv") => "join-groups",
-                "join" if path.contains("serve") => "join-group",
-                _ => long,
-            };
-            let expected = format!("SYNOD_{}", long.to_uppercase().replace('-', "_"));
+            let expected =
+                has_variable.then(|| format!("SYNOD_{}", long.to_uppercase().replace('-', "_")));
             let found = flag.get_env().and_then(|name| name.to_str());
-            assert_eq!(found, Some(&expected[..]), "{path} --{long}");
+            assert_eq!(found, expected.as_deref(), "{path} --{long}");
             assert!(!flag.is_hide_env_set(), "{path} --{long} hides its variable");
         }
     }
@@ -176,12 +159,13 @@ fn wrong_words_lead_to_the_right_ones() {
         ("watch --prefix a", "`synod watch PREFIX`"),
         ("stop", "SIGTERM"),
         ("node add h:1", "`synod start --join ADDR`"),
-        ("node recover", "`synod member recover`"),
+        ("member recover", "`synod node"),
+        ("cluster members", "`synod shard"),
         ("put k two words", "quote"),
         ("scan user/", "use --prefix"),
         ("status --json", "-o json"),
         ("get k --peers h:1", "use --addr"),
-        ("cluster members --master h:1", "use --addr"),
+        ("shard groups --master h:1", "use --addr"),
         ("lock list --locks=h:1", "use --addr"),
         ("--store pb status", "the node at --addr"),
         ("serve kvpaxos --addr h:1", "--listen"),

@@ -22,6 +22,8 @@ use testbed::{Processes, REPLICAS, Topology};
 pub(crate) const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
 /// The time limit for any expected event.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit for any outage. Other tests can keep a node from running for seconds.
+pub(crate) const MAX_OUTAGE: Duration = Duration::from_secs(20);
 /// The nodes of a store with one group.
 pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The number of lines that a failed test shows from the log of each node.
@@ -73,10 +75,6 @@ pub(crate) fn program(name: &str) -> Command {
         if name.as_encoded_bytes().starts_with(b"SYNOD_") {
             command.env_remove(name);
         }
-    }
-    if !sim::is_soak() {
-        // Other tests can keep a node from running for seconds.
-        command.env("SYNOD_MAX_OUTAGE", "20s");
     }
     // The default ports follow --listen, and could be those that another test has reserved.
     command.env("SYNOD_REDIS", "off").env("SYNOD_HTTP", "off");
@@ -325,6 +323,12 @@ impl TestCluster {
             let line = format!("{role} --id {0} --data node-{0} --peers {peers}", node.0);
             BackgroundProcess::start(&mut self.command(&line))
         })
+    }
+
+    /// Kills a node of `synod serve`, and returns the line that starts it again.
+    pub(crate) fn kill_for_restart(&mut self, node: NodeId) -> String {
+        self.kill(node).unwrap();
+        format!("{} --data {:?}", self.arguments(node), self.data_dir(node))
     }
 
     /// Creates the files of a node that has never run.

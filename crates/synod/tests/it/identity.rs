@@ -1,4 +1,4 @@
-//! Lost disks, nodes of another cluster, and the settings that a data directory notes.
+//! Lost disks, older copies, and nodes of another cluster.
 
 use std::{
     fs,
@@ -40,10 +40,8 @@ fn assert_refused(store: &mut TestCluster, node: NodeId, hint: &str) {
     assert!(store.log(node).contains(hint), "{}", store.log(node));
 }
 
-/// Restarts a node with no flag but `--data`.
-fn restart(store: &mut TestCluster, service: &str, node: NodeId) -> BackgroundProcess {
-    store.kill(node).unwrap();
-    BackgroundProcess::start(&mut command(&format!("{service} --data {:?}", store.data_dir(node))))
+fn restart(store: &mut TestCluster, node: NodeId) {
+    store.kill(node).and_then(|()| store.start(node)).unwrap();
 }
 
 #[test]
@@ -56,9 +54,9 @@ fn empty_disk_does_not_take_up_an_id_that_has_voted() {
     store.kill(n1).unwrap();
     replace_disk(&mut store, n2);
     store.start(n3).unwrap();
-    assert_refused(&mut store, n2, "synod member replace");
+    assert_refused(&mut store, n2, "synod start");
     assert_ne!(exit_code(&store.run("get x --timeout 300ms")), 0);
-    let _n1 = restart(&mut store, "serve kvpaxos", n1);
+    store.start(n1).unwrap();
     assert_eq!(store.run_ok("get x"), "01");
 }
 
@@ -127,19 +125,17 @@ fn copies_of_all_stopped_nodes_take_the_store_back() {
 #[test]
 fn shardmaster_group_and_lock_service_refuse_empty_disks() {
     let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1, 2]]));
-    store.run_ok(&format!("cluster join --wait --group 1 --peers {}", store.members(Gid(1))));
+    store.run_ok(&format!("shard join --wait --group 1 --peers {}", store.members(Gid(1))));
     let mut locks = TestCluster::launch(Topology::Locks);
     locks.run_ok("lock with a -- true");
-    let lose_disk = |store: &mut TestCluster, service, id| {
+    let lose_disk = |store: &mut TestCluster, id| {
         replace_disk(store, NodeId(id));
-        assert_refused(store, NodeId(id), "synod member replace");
-        restart(store, service, NodeId(id + 1))
+        assert_refused(store, NodeId(id), "synod start");
+        restart(store, NodeId(id + 1));
     };
-    let _restarted = [
-        lose_disk(&mut store, "serve shardmaster", 1),
-        lose_disk(&mut store, "serve shardkv", 11),
-        lose_disk(&mut locks, "serve lockmgr", 1),
-    ];
+    lose_disk(&mut store, 1);
+    lose_disk(&mut store, 11);
+    lose_disk(&mut locks, 1);
     store.run_ok("put k v");
     locks.run_ok("lock with a -- true");
 }
@@ -157,11 +153,12 @@ fn pair_refuses_empty_view_service_and_refills_empty_server() {
     store.start(SERVICE_NODE).unwrap();
     assert_refused(&mut store, SERVICE_NODE, "servers of an older cluster");
     fs::remove_dir_all(&dir).and_then(|()| fs::rename(&kept, &dir)).unwrap();
-    let _view = restart(&mut store, "serve viewservice", SERVICE_NODE);
+    restart(&mut store, SERVICE_NODE);
     store.wait_for_status("either can fail");
     replace_disk(&mut store, NODES[0]);
     assert_eq!(store.run_ok("get k"), "v");
-    restart(&mut store, "serve pbservice", NODES[2]).wait_for_output(" in view");
+    let line = store.kill_for_restart(NODES[2]);
+    BackgroundProcess::start(&mut command(&line)).wait_for_output(" in view");
 }
 
 #[test]
@@ -186,7 +183,7 @@ fn node_of_another_cluster_is_refused() {
         }
     }
     // Start a node of staging with the peer addresses of production.
-    let line = format!("serve kvpaxos --data {:?}", staging.data_dir(NODES[2]));
+    let line = format!("serve kvpaxos --id 3 --data {:?}", staging.data_dir(NODES[2]));
     let (exit, log) = BackgroundProcess::start(&mut production.command(&line)).wait_for_exit();
     assert!(exit == EXIT_ENVIRONMENT && log.contains("another cluster or group"), "{log}");
     for (store, name) in [(&mut staging, "staging"), (&mut production, "production")] {
@@ -200,20 +197,20 @@ fn node_of_another_cluster_is_refused() {
 }
 
 #[test]
-fn directory_pins_id_service_and_voters_and_notes_new_addresses() {
+fn directory_pins_id_service_and_voters_but_not_addresses() {
     let mut store = TestCluster::kv();
     store.run_ok("put k v");
     NODES.iter().for_each(|node| store.kill(*node).unwrap());
     for (line, message) in [
         ("serve kvpaxos --id 2", "belongs to node n1"),
-        ("serve shardmaster", "belongs to `synod serve kvpaxos`"),
+        ("serve shardmaster --id 1", "belongs to `synod serve kvpaxos`"),
     ] {
         assert_fails(&store.run(&format!("{line} --data node-1")), EXIT_ENVIRONMENT, message);
     }
     // `--peers` does not change the voters, so the node forms no majority of its own.
     let alone = format!("1={}", store.addr(NODES[0]));
     let mut node = BackgroundProcess::start(&mut command(&format!(
-        "serve kvpaxos --data {:?} --peers {alone}",
+        "serve kvpaxos --id 1 --data {:?} --peers {alone}",
         store.data_dir(NODES[0])
     )));
     node.wait_for_output("(voters n1 n2 n3)");
@@ -222,7 +219,6 @@ fn directory_pins_id_service_and_voters_and_notes_new_addresses() {
     store.peers = free_addresses(1..=3).unwrap();
     store.start_all().unwrap();
     store.wait_for_status("3 of 3 nodes up");
-    let _nodes = NODES.map(|node| restart(&mut store, "serve kvpaxos", node));
     assert_eq!(store.run_ok("get k"), "v");
 }
 
@@ -259,29 +255,18 @@ fn client_learns_the_group_from_one_address() {
 }
 
 #[test]
-fn lock_policy_survives_restart_before_first_election() {
-    let mut locks = TestCluster::unstarted(Topology::Locks);
-    // Each node is killed before the next one starts, so no policy is logged yet.
-    for NodeId(id) in NODES {
-        let flags = format!("--id {id} --data node-{id} --peers {}", locks.peers);
-        let line = format!("serve lockmgr {flags} --bootstrap --policy wait-die");
-        BackgroundProcess::start(&mut locks.command(&line)).wait_for_output("is listening on");
-    }
-    let _nodes = NODES.map(|node| restart(&mut locks, "serve lockmgr", node));
-    locks.run_ok("lock with a -- true");
-    assert_eq!(locks.run_json("lock list")["policy"], "wait-die");
-}
+fn new_node_says_whom_it_waits_for_and_services_do_not_found_a_group_together() {
+    let mut store = TestCluster::unstarted(Topology::Kv);
+    NODES[..2].iter().for_each(|node| store.start(*node).unwrap());
+    let cause = format!("waits for {} (Connection refused", store.addr(NODES[2]));
+    wait_until("the node names the cause", || store.log(NODES[0]).contains(&cause));
+    assert_fails(&store.run("get k --timeout 500ms"), EXIT_ENVIRONMENT, &cause);
 
-#[test]
-fn quota_survives_restart_with_only_data() {
-    let mut host = TestCluster::unstarted(Topology::Kv);
-    host.peers.0.retain(|node, _| *node == NODES[0]);
-    let line = "serve kvpaxos --id 1 --data node-1 --bootstrap --quota 1000B";
-    let node = BackgroundProcess::start(&mut host.command(line));
-    let put = format!("put k {}", "v".repeat(2000));
-    let is_full = |host: &TestCluster| stderr(&host.run(&put)).contains("out of space");
-    wait_until("the quota is reached", || is_full(&host));
-    drop(node);
-    let _node = restart(&mut host, "serve kvpaxos", NODES[0]);
-    wait_until("the quota applies again", || is_full(&host));
+    let mut other = BackgroundProcess::start(
+        &mut store.command("serve shardmaster --id 3 --data m --bootstrap"),
+    );
+    other.wait_for_output("it starts as `synod serve kvpaxos");
+    drop(other);
+    store.start(NODES[2]).unwrap();
+    store.run_ok("put k v");
 }

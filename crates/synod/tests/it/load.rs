@@ -69,7 +69,10 @@ fn scan_output_round_trips_through_load() {
     store.run_ok("mset 'a\tb' 'one\ntwo' ü -");
     assert_ok(&store.run_with_stdin("put raw -", b"\0\xFF\t\x80"));
     assert!(stderr(&store.run("scan")).contains("use -o json"));
-    let dump = store.run_ok("scan -o json");
+    // An exported variable must not narrow the export.
+    let dump =
+        assert_ok(&store.command("scan -o json").env("SYNOD_PREFIX", "/opt").output().unwrap());
+    assert_eq!(dump.lines().count(), 3);
     store.run_ok("mset 'a\tb' x ü x raw x");
     assert_ok(&store.run_with_stdin("load - --format json", dump));
     assert_eq!(store.run_ok("mget 'a\tb' ü"), "a\tb\tone\ntwo\nü\t-");

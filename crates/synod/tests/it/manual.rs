@@ -209,11 +209,4 @@ impl Manual {
         self.node_on(machine).kill();
         fs::remove_dir_all(self.dir.path().join(machine)).unwrap();
     }
-
-    /// Kills a node and deletes its data directory.
-    pub(crate) fn lose_disk(&mut self, id: u16) {
-        self.node(id).kill();
-        let data = self.node(id).flag("--data").unwrap().to_owned();
-        fs::remove_dir_all(self.dir.path().join(data)).unwrap();
-    }
 }

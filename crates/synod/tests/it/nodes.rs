@@ -55,7 +55,7 @@ fn every_role_rejects_wrong_directory_and_busy_port() {
     assert_fails(
         &host.run("serve shardmaster --id 1 --data kvpaxos"),
         EXIT_ENVIRONMENT,
-        "cannot change its service",
+        "belongs to `synod serve kvpaxos`",
     );
     for data in ["shardmaster", "lockmgr", "pbservice"] {
         assert_fails(
@@ -87,13 +87,15 @@ fn flags_override_environment_which_overrides_config_file() {
     // The second start uses another address, which a replica may do.
     for (addr, bootstrap) in host.peers.0.values().zip([true, false]) {
         let node = format!("id = 1\ndata = {data:?}\nbootstrap = {bootstrap}\naddr = '{addr}'");
-        fs::write(&file, format!("{node}\noutput = 'table'\ngroups = [1]\npeers.1 = '{addr}'"))
-            .unwrap();
+        fs::write(&file, format!("{node}\ngroups = [1]\npeers.1 = '{addr}'")).unwrap();
         let node = BackgroundProcess::start(&mut with_file("serve kvpaxos"));
-        assert!(assert_ok(&with_file("append k v").output().unwrap()).starts_with("ok, version"));
-        let get = |line| assert_ok(&with_file(line).env("SYNOD_OUTPUT", "json").output().unwrap());
-        assert!(get("get k").starts_with('{'));
-        assert_eq!(get("-o plain get k"), if bootstrap { "v" } else { "vv" });
+        assert_ok(&with_file("append k v").output().unwrap());
+        let get = |line: &str| with_file(line).env("SYNOD_ADDR", "127.0.0.1:1").output().unwrap();
+        assert_fails(&get("get k --timeout 50ms"), EXIT_ENVIRONMENT, "127.0.0.1:1");
+        assert_eq!(
+            assert_ok(&get(&format!("get k --addr {addr}"))),
+            if bootstrap { "v" } else { "vv" }
+        );
         assert_ok(&command("get -- k").env("SYNOD_CONFIG", &file).output().unwrap());
         let cas = |line| command(line).env("SYNOD_CONFIG", &file).output().unwrap();
         assert_fails(&cas("cas k w --if-value"), EXIT_USAGE, "a value is required");
@@ -102,7 +104,7 @@ fn flags_override_environment_which_overrides_config_file() {
         assert_eq!(node.wait_for_exit().0, 0);
     }
     fs::write(&file, "addr = '127.0.0.1:1'").unwrap();
-    for line in ["cluster --timeout 50ms members", "txn run 'get k' --timeout 50ms"] {
+    for line in ["shard --timeout 50ms groups", "txn run 'get k' --timeout 50ms"] {
         assert_fails(&with_file(line).output().unwrap(), EXIT_ENVIRONMENT, "not applied");
     }
     for (text, message) in [("idd = 1", "`idd`"), ("id =", "line 1"), ("groups = [1, 0]", "'0'")] {

@@ -16,7 +16,7 @@ use testbed::{Topology, free_addresses};
 
 use crate::harness::{
     BackgroundProcess, EXIT_ENVIRONMENT, EXIT_USAGE, NODES, TestCluster, assert_fails, assert_ok,
-    command, lacks_linux, program, wait_until,
+    command, lacks_linux, program, unwrapped, wait_until,
 };
 use client::Redis;
 
@@ -72,9 +72,25 @@ fn default_ports_follow_the_node_and_only_a_given_one_must_be_free() {
     let command =
         command.env_remove("SYNOD_JOIN").env_remove("SYNOD_REDIS").env_remove("SYNOD_HTTP");
     let mut node = BackgroundProcess::start(command);
-    node.wait_for_output(&format!("running without --redis: cannot listen on {taken}"));
-    node.wait_for_output("the store is ready");
-    assert!(node.output().contains(&http.to_string()), "{}", node.output());
+    node.wait_for_output("the store is ready, but");
+    node.wait_for_output("runs without Redis");
+    node.wait_for_output(&taken.to_string());
+    assert!(node.output().contains(&format!("http://{http}")), "{}", node.output());
+    let assert_remark = |name: &str, addr: SocketAddr| {
+        let text = unwrapped(&host.run(&format!("status --wait 1m --addr {listen}")));
+        let remarks = Vec::from_iter(text.lines().filter(|line| line.contains("runs without")));
+        assert!(text.starts_with("healthy") && remarks.len() == 1, "{text}");
+        assert!(remarks[0].contains(&format!("runs without {name}")), "{text}");
+        assert!(remarks[0].contains(&addr.to_string()), "{text}");
+    };
+    assert_remark("Redis", taken);
+
+    drop(node);
+    let _listener = TcpListener::bind(http).unwrap();
+    let mut node = BackgroundProcess::start(command.args(["--redis", "off"]));
+    node.wait_for_output("the store is ready, but");
+    node.wait_for_output("runs without HTTP");
+    assert_remark("HTTP", http);
 }
 
 #[tokio::test]

@@ -117,13 +117,13 @@ fn client_that_outlives_restore_of_all_nodes_does_not_share_a_session() {
 #[test]
 fn shardmaster_that_lacks_a_configuration_does_not_issue_its_number_again() {
     let mut store = start_two_groups();
-    let owner = Gid(store.run_json("cluster config")["shards"][0].as_u64().unwrap() as u32);
+    let owner = Gid(store.run_json("shard config")["shards"][0].as_u64().unwrap() as u32);
     take_copy(&mut store, &NODES);
-    store.run_ok(&format!("cluster move --wait --shard 0 --group {}", 3 - owner.0));
+    store.run_ok(&format!("shard move --wait --shard 0 --group {}", 3 - owner.0));
     restore_copy(&mut store, &NODES);
     // This change is refused in any case. Its reason tells when a group has reported.
     wait_until("the shardmaster knows that it is a copy", || {
-        stderr(&store.run("cluster leave --group 9")).contains("old copy")
+        stderr(&store.run("shard leave --group 9")).contains("old copy")
     });
-    assert_fails(&store.run("cluster leave --group 1 --drain"), EXIT_REFUSED, "old copy");
+    assert_fails(&store.run("shard leave --group 1 --drain"), EXIT_REFUSED, "old copy");
 }

@@ -9,15 +9,24 @@ use ::cluster::{planner::FORM_AFTER, registry::FIRST_SET};
 use protocol::NodeId;
 use testbed::{RunOptions, Testbed, Topology, cluster};
 
-use crate::{
-    harness::{SYNOD, assert_ok, command, tempdir},
-    members_under_load::{MAX_OUTAGE, wait_for_clients},
-};
+use crate::harness::{MAX_OUTAGE, SYNOD, assert_ok, command, tempdir};
 
 const DOWN_AFTER: Duration = Duration::from_secs(5);
 /// The limit for a repair after its trigger in a soak run, where no other test takes the processors.
 const MAX_REPAIR_TIME: Duration = Duration::from_secs(10);
 const ACCOUNTS: u64 = 20;
+/// The number of operations that must succeed after each change.
+const OPS_PER_CHANGE: usize = 200;
+
+async fn wait_for_clients(testbed: &Testbed) {
+    let first = testbed.recorder.operations().len();
+    let has_progressed = async || {
+        let operations = testbed.recorder.operations();
+        let is_ok = |op: &&histcheck::Operation| matches!(op.outcome, histcheck::Completion::Ok(_));
+        (operations[first..].iter().filter(is_ok).count() >= OPS_PER_CHANGE).then_some(())
+    };
+    cluster::wait_for("the clients to make progress", has_progressed).await.unwrap();
+}
 
 /// Runs a command while the clients go on.
 async fn run_ok(testbed: &Testbed, line: &str) -> String {
@@ -46,7 +55,7 @@ async fn step(
 /// Starts more nodes, and waits for this many groups.
 async fn grow(testbed: &mut Testbed, nodes: usize, groups: usize) {
     while testbed.nodes.running().len() < nodes {
-        testbed.nodes.start_joiner(NodeId(1)).unwrap();
+        testbed.nodes.start_joiner().unwrap();
     }
     let registry =
         testbed.settle("growth", |registry| registry.sets.len() == groups).await.unwrap();

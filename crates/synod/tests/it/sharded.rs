@@ -11,30 +11,26 @@ use crate::{
     load::{assert_store_matches, tsv_lines},
 };
 
-/// Returns the flags of `cluster join` for a group.
+/// Returns the flags of `shard join` for a group.
 pub(crate) fn join_flags(store: &TestCluster, gid: u32) -> String {
     format!("--group {gid} --peers {}", store.members(Gid(gid)))
 }
 
 pub(crate) fn start_two_groups() -> TestCluster {
     let store = TestCluster::launch(Topology::Sharded(vec![vec![1, 2]]));
-    store.run_ok(&format!(
-        "cluster join --wait {} {}",
-        join_flags(&store, 1),
-        join_flags(&store, 2)
-    ));
+    store.run_ok(&format!("shard join --wait {} {}", join_flags(&store, 1), join_flags(&store, 2)));
     store
 }
 
 #[test]
 fn groups_join_exchange_shards_and_leave() {
     let store = TestCluster::launch(Topology::Sharded(vec![vec![1, 2]]));
-    let cluster = |line: &str| store.run_json(&format!("cluster {line}"));
+    let shard = |line: &str| store.run_json(&format!("shard {line}"));
     let group_1 = join_flags(&store, 1);
     let group_2 = join_flags(&store, 2);
-    assert_eq!(cluster("init --shards 8")["config"], 1);
+    assert_eq!(shard("init --shards 8")["config"], 1);
     store.wait_for_status("8 shards have no group");
-    assert_eq!(cluster(&format!("join --wait {group_1} {group_2}"))["config"], 2);
+    assert_eq!(shard(&format!("join --wait {group_1} {group_2}"))["config"], 2);
     store.run_ok("put k v");
     let mut foreign = TestCluster::unstarted(Topology::Kv);
     foreign.start_all().unwrap();
@@ -58,37 +54,37 @@ fn groups_join_exchange_shards_and_leave() {
         ("config --number 9", EXIT_NOT_FOUND, "is the latest"),
         ("rebalance --dry-run", EXIT_REFUSED, ""),
     ] {
-        assert_fails(&store.run(&format!("cluster {line}")), exit, message);
+        assert_fails(&store.run(&format!("shard {line}")), exit, message);
     }
-    let members = cluster("members");
+    let members = shard("groups");
     assert!(members["groups"] == 2 && members["shards"] == 8 && members["installed"] == true);
-    let owners = cluster("config")["shards"].clone();
+    let owners = shard("config")["shards"].clone();
     let to = if owners[3].as_u64().unwrap() == 1 { 2 } else { 1 };
-    assert_eq!(cluster(&format!("move --shard 3 --group {to} --wait"))["config"], 3);
-    assert_eq!(cluster("config")["shards"][3], to);
-    assert_eq!(cluster("config --number 2")["shards"], owners);
-    assert_eq!(cluster("rebalance --automatic on")["automatic"], true);
-    assert_eq!(cluster("members")["automatic"], true);
-    assert_eq!(cluster("leave --group 1")["config"], 4);
-    assert_eq!(cluster("leave --group 1 --drain")["config"], 4);
-    assert_eq!(store.run_ok("cluster config"), "2\t0-7");
+    assert_eq!(shard(&format!("move --shard 3 --group {to} --wait"))["config"], 3);
+    assert_eq!(shard("config")["shards"][3], to);
+    assert_eq!(shard("config --number 2")["shards"], owners);
+    assert_eq!(shard("rebalance --automatic on")["automatic"], true);
+    assert_eq!(shard("groups")["automatic"], true);
+    assert_eq!(shard("leave --group 1")["config"], 4);
+    assert_eq!(shard("leave --group 1 --drain")["config"], 4);
+    assert_eq!(store.run_ok("shard config"), "2\t0-7");
     store.wait_for_status("healthy: in each group 1 more can fail; shards moving: 0");
     assert_eq!(store.run_ok("get k"), "v");
-    assert_eq!(cluster("leave --group 2 --allow-empty")["config"], 5);
-    assert!(store.run_ok("cluster members -o json").contains(r#""left":true"#));
+    assert_eq!(shard("leave --group 2 --allow-empty")["config"], 5);
+    assert!(store.run_ok("shard groups -o json").contains(r#""left":true"#));
 }
 
 #[test]
 fn foreign_or_leaderless_group_cannot_join() {
     let mut store = start_two_groups();
     let other_master = TestCluster::launch(Topology::Sharded(Vec::new()));
-    let join = format!("cluster join {}", join_flags(&store, 1));
+    let join = format!("shard join {}", join_flags(&store, 1));
     assert_fails(&other_master.run(&join), EXIT_ENVIRONMENT, "belongs to another cluster");
     let _nodes = store.isolate("serve shardkv --groups 1,2", [11, 12, 13].map(NodeId));
     store.wait_for_status("not serving: group 1 has no leader");
     let join = || stderr(&store.run(&format!("{join} --timeout 300ms")));
     wait_until("a majority replies in time", || join().contains("cannot join: it has no leader"));
-    assert_eq!(other_master.run_json("cluster members")["groups"], 0);
+    assert_eq!(other_master.run_json("shard groups")["groups"], 0);
 }
 
 #[test]
@@ -151,8 +147,8 @@ fn full_disk_during_migration_loses_no_data() {
         return;
     }
     let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1], vec![2]]));
-    store.run_ok("cluster init --shards 8");
-    store.run_ok(&format!("cluster join --wait {}", join_flags(&store, 1)));
+    store.run_ok("shard init --shards 8");
+    store.run_ok(&format!("shard join --wait {}", join_flags(&store, 1)));
     // 40 values of 20,000 bytes each.
     let text: String = (0..40).map(|key| format!("{key}\t{key:020000}\n")).collect();
     assert_ok(&store.run_with_stdin("load -", &text));
@@ -161,7 +157,7 @@ fn full_disk_during_migration_loses_no_data() {
     let down = NodeId(22);
     store.kill(down).unwrap();
     store.limit_file_size(full, 200_000);
-    store.run_ok(&format!("cluster join {}", join_flags(&store, 2)));
+    store.run_ok(&format!("shard join {}", join_flags(&store, 2)));
     assert_eq!(store.wait_for_exit(full), Some(EXIT_STORAGE));
     store.wait_for_status("group 2 has no majority");
     let mut gets = (0..40).cycle().map(|key| store.run(&format!("get {key} --timeout 500ms")));

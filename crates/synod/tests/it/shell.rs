@@ -30,7 +30,7 @@ fn script_stops_at_first_failure() {
         ("fly\n", EXIT_USAGE, "line 1: unrecognized subcommand 'fly'"),
         ("get k\nput k \"open", EXIT_USAGE, "line 2: a quote is not closed"),
         ("stauts", EXIT_USAGE, "similar: start, status"),
-        ("member", EXIT_USAGE, "`member` needs one of: list, "),
+        ("node", EXIT_USAGE, "`node` needs one of: list, "),
         ("lock status", EXIT_USAGE, "use `synod status`"),
         ("serve kvpaxos", EXIT_USAGE, "run `synod serve` in another terminal"),
         ("-o json demo", EXIT_USAGE, "run `synod demo` in another terminal"),
@@ -181,14 +181,14 @@ fn help_offers_only_commands_of_store() {
     for (topology, expected) in [
         (Topology::PrimaryBackup { durable: false }, "put"),
         (Topology::Kv, "put cas scan"),
-        (Topology::Sharded(Vec::new()), "put cas scan txn cluster"),
+        (Topology::Sharded(Vec::new()), "put cas scan txn shard"),
     ] {
         let mut store = TestCluster::unstarted(topology);
         store.start_all().unwrap();
         let mut shell = BackgroundProcess::start(&mut store.command("shell"));
         shell.send_input("help\nquit\n");
         let (_, help) = shell.wait_for_exit();
-        let mut offered = vec!["put", "cas", "scan", "txn", "cluster", "serve", "demo"];
+        let mut offered = vec!["put", "cas", "scan", "txn", "shard", "serve", "demo"];
         offered.retain(|name| help.lines().any(|line| line.trim().starts_with(name)));
         assert_eq!(offered.join(" "), expected, "{help}");
     }

@@ -42,7 +42,7 @@ impl Operator {
             Connections::Shard(shards) => shards.group_at(Gid(1), store.endpoints().0).untyped(),
             Connections::Pb(_) => unreachable!(),
         };
-        let client = Client::new(&all.into(), 1, TIMEOUT);
+        let client = Client::new(&all, 1, TIMEOUT);
         Self { runtime, connections, client }
     }
 

@@ -156,11 +156,8 @@ fn every_client_command_works_through_a_spare() {
     assert_eq!(cluster.run_ok("scan"), "a\t1\nb\t2\nc\t3\nd\t4");
     assert_eq!(cluster.run_ok("lock with name -- echo held"), "held");
     cluster.run_ok("lock list");
-    cluster.run_ok("cluster rebalance --automatic on");
-    assert!(cluster.run_ok("cluster members").starts_with("1\t256\t"));
-    for line in ["member list", "member list --group 1"] {
-        assert_eq!(cluster.run_ok(line).lines().count(), 3, "{line}");
-    }
+    cluster.run_ok("shard rebalance --automatic on");
+    assert!(cluster.run_ok("shard groups").starts_with("1\t256\t"));
     wait_until("the list counts the keys", || cluster.node(1)["keys"] == 4);
     for workload in ["put", "bank", "lock"] {
         let flags = "--clients 2 --duration 200ms --warmup 0s";
@@ -174,25 +171,20 @@ fn commands_that_would_fight_the_planner_name_the_right_one() {
     let cluster = Machines::launch(1);
     cluster.wait_for_layout(1, 0);
     for (line, pointer) in [
-        ("member add 2=h:1", "`synod start --join`"),
-        ("member promote 2 --group 1", "`synod start --join`"),
-        ("member remove 1 --yes", "`synod node remove`"),
-        ("member replace 1 2=h:1", "`synod node remove`"),
-        ("member move 1=h:1", "--advertise"),
-        ("cluster join --group 2 --peers 2=h:1", "`synod start --join`"),
-        ("cluster leave --group 1 --allow-empty", "`synod node remove`"),
-        ("cluster leave --group 1 --lost", "`synod member recover"),
-        ("cluster init --shards 4", "are fixed"),
+        ("shard join --group 2 --peers 2=h:1", "`synod start --join`"),
+        ("shard leave --group 1 --allow-empty", "`synod node remove`"),
+        ("shard leave --group 1 --lost", "`synod node recover"),
+        ("shard init --shards 4", "are fixed"),
         ("node remove 1", "start another node with --join"),
     ] {
         assert_fails(&cluster.run(line), EXIT_REFUSED, pointer);
     }
-    for line in ["node remove 2", "node remove h:1", "cluster leave --group 2 --lost"] {
+    for line in ["node remove 2", "node remove h:1", "shard leave --group 2 --lost"] {
         assert_fails(&cluster.run(line), EXIT_NOT_FOUND, "there is no");
     }
     let layer = TestCluster::launch(Topology::Kv);
     for line in ["node list", "node remove 1"] {
-        assert_fails(&layer.run(line), EXIT_USAGE, "use `synod member`");
+        assert_fails(&layer.run(line), EXIT_USAGE, "`synod start`");
     }
 }
 
@@ -225,7 +217,7 @@ fn list_names_what_is_missing_and_removal_does_not_hang_without_a_majority() {
     wait_until("the log names the node", || {
         logs().contains(&format!("{} is down", cluster.addr(3)))
     });
-    assert!(!logs().contains("synod member") && !logs().contains("connect"), "{}", logs());
+    assert!(!logs().contains("to be added") && !logs().contains("connect"), "{}", logs());
     cluster.kill(&[2]);
     wait_until("the leader has stepped down", || cluster.list().1.to_string().contains("majority"));
     let table = cluster.run_ok("node list -o table");
@@ -313,7 +305,7 @@ fn new_node_and_its_clients_say_for_whom_it_waits() {
 fn assert_start_fails(host: &Machines, line: &str, exit: i32, pointer: &str) {
     let (code, log) = host.spawn(line).wait_for_exit();
     assert!(code == exit && log.lines().last().unwrap().contains(pointer), "{code}: {log}");
-    assert!(!log.contains("--bootstrap") && !log.contains("member replace"), "{log}");
+    assert!(!log.contains("--bootstrap") && !log.contains("are fixed"), "{log}");
 }
 
 #[test]
@@ -329,6 +321,7 @@ fn directory_serves_one_node_and_one_command() {
     }
     host.spawn(&format!("{serve} data-2")).wait_for_output("is listening on");
     assert_start_fails(&host, &host.line(2), EXIT_USAGE, "belongs to `synod serve`");
+    assert_fails(&host.run("node recover --data data-2"), EXIT_USAGE, "`synod serve");
 }
 
 #[test]
@@ -389,8 +382,4 @@ fn offline_tools_read_each_replica() {
         assert!(dump.contains("Accepted") && !dump.contains("undecodable"), "{name}: {dump}");
     }
     assert_fails(&host.run("wal dump data-1"), EXIT_USAGE, "data-1/group-1, data-1/registry");
-    for dir in ["data-1", "data-1/locks"] {
-        let output = host.run(&format!("backup file --from {dir}"));
-        assert_fails(&output, EXIT_USAGE, "a sharded store");
-    }
 }

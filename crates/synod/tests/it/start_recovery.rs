@@ -1,4 +1,4 @@
-//! `synod member recover` on a node of `synod start`.
+//! `synod node recover` on a node of `synod start`.
 
 use serde_json::Value;
 
@@ -23,7 +23,7 @@ fn write_keys(cluster: &Machines) -> String {
 fn wait_until_healthy(cluster: &Machines, voters: usize) {
     cluster.wait_for_layout(voters, 0);
     wait_until("the store is healthy and no shard moves", || {
-        let members = json_lines(&cluster.run_ok("cluster members -o json"));
+        let members = json_lines(&cluster.run_ok("shard groups -o json"));
         members.last().unwrap()["installed"] == true
             && stdout(&cluster.run("status -o json")).contains(r#""healthy""#)
     });
@@ -43,7 +43,7 @@ fn wait_until_caught_up(cluster: &Machines) {
 }
 
 fn config(cluster: &Machines) -> Value {
-    json_lines(&cluster.run_ok("cluster config -o json")).remove(0)
+    json_lines(&cluster.run_ok("shard config -o json")).remove(0)
 }
 
 fn shard_of(key: &str) -> usize {
@@ -64,7 +64,7 @@ fn put(cluster: &Machines, key: &str, value: &str) -> u64 {
 
 /// Moves the shard of a key between groups 1 and 2, and waits until the old owner has dropped it.
 fn move_for_good(cluster: &Machines, key: &str, gid: u32) {
-    cluster.run_ok(&format!("cluster move --key {key} --group {gid} --wait"));
+    cluster.run_ok(&format!("shard move --key {key} --group {gid} --wait"));
     let old = if gid == 1 { "data-4/group-2" } else { "data-1/group-1" };
     let drop = format!("Drop {{ shard: ShardId({})", shard_of(key));
     wait_until("the old owner has dropped the shard", || {
@@ -75,7 +75,7 @@ fn move_for_good(cluster: &Machines, key: &str, gid: u32) {
 /// Recovers a stopped machine and starts it. Returns the command's remarks.
 #[track_caller]
 fn recover(cluster: &mut Machines, machine: u16) -> String {
-    let output = cluster.run(&format!("member recover --data data-{machine} --yes"));
+    let output = cluster.run(&format!("node recover --data data-{machine} --yes"));
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     cluster.start([machine]);
     stderr(&output)
@@ -98,9 +98,9 @@ fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
     cluster.kill(&[3]);
     // No node that is left learns of this token, nor of the node on machine 7.
     let lost_token = token(&cluster);
-    assert_fails(&cluster.run("member recover --data data-3/locks"), EXIT_USAGE, "together");
-    assert_fails(&cluster.run("member recover --data absent"), EXIT_ENVIRONMENT, "surviving node");
-    let output = cluster.run("member recover --data data-3 --yes");
+    assert_fails(&cluster.run("node recover --data data-3/locks"), EXIT_USAGE, "together");
+    assert_fails(&cluster.run("node recover --data absent"), EXIT_ENVIRONMENT, "surviving node");
+    let output = cluster.run("node recover --data data-3 --yes");
     assert!(exit_code(&output) == EXIT_REFUSED && stderr(&output).contains("is up"));
     cluster.kill(&[4, 5, 6]);
     cluster.start_unready(7);
@@ -111,7 +111,7 @@ fn first_set_goes_on_from_one_node_and_issues_no_id_or_token_again() {
     cluster.lose(&[1, 2, 7]);
     [4, 5, 6].into_iter().for_each(|machine| cluster.start_unready(machine));
 
-    let output = cluster.run("member recover --data data-3 -o json");
+    let output = cluster.run("node recover --data data-3 -o json");
     assert!(exit_code(&output) == EXIT_REFUSED && stderr(&output).contains("--yes"));
     assert_eq!(json_lines(&stdout(&output)).len(), 4);
     recover(&mut cluster, 3);
@@ -136,12 +136,12 @@ fn survivor_learns_of_nodes_and_a_group_that_it_has_missed() {
     // One spare is kept back for the node that is down.
     cluster.start(4..=7);
     wait_until("a second group has its shards", || {
-        let summary = json_lines(&cluster.run_ok("cluster members -o json")).pop().unwrap();
+        let summary = json_lines(&cluster.run_ok("shard groups -o json")).pop().unwrap();
         summary["groups"] == 2 && summary["installed"] == true
     });
     cluster.lose(&[1, 2]);
     // Nothing in the survivor's directory leads to the other nodes, so it needs `--addr`.
-    let output = cluster.run(&format!("member recover --data data-3 --addr {}", cluster.addr(1)));
+    let output = cluster.run(&format!("node recover --data data-3 --addr {}", cluster.addr(1)));
     assert!(stderr(&output).contains("no other node answers"), "{}", stderr(&output));
     assert!(!recover(&mut cluster, 3).contains("no other node answers"));
     cluster.start([1]);
@@ -178,11 +178,11 @@ fn recover_behind_moves(gid: u32, lost: [u16; 2], survivor: u16) {
         assert!(put(&cluster, key, "new") > lost);
     }
     // A group that had kept its copy would now serve that one.
-    cluster.run_ok(&format!("cluster move --key {left} --group {gid} --wait"));
+    cluster.run_ok(&format!("shard move --key {left} --group {gid} --wait"));
     assert_eq!(cluster.run_ok(&format!("get {left}")), "new");
     assert!(number(&config(&cluster)["config"]) > number(&lost_config["config"]));
 
-    cluster.run_ok(&format!("cluster move --key {kept} --group {other} --wait"));
+    cluster.run_ok(&format!("shard move --key {kept} --group {other} --wait"));
     if gid == 2 {
         // The old majority returns while it can reach only the first set.
         wait_until("the old nodes are retired", || cluster.list().0.len() == 4);
@@ -222,7 +222,7 @@ fn sessions_end_versions_are_skipped_and_old_majority_is_retired() {
     let lost_version = put(&cluster, "lost", "v");
     cluster.kill(&[1, 2]);
     let slots = [1, 3].map(|machine| {
-        let output = cluster.run(&format!("member recover --data data-{machine} -o json"));
+        let output = cluster.run(&format!("node recover --data data-{machine} -o json"));
         number(&json_lines(&stdout(&output))[0]["slots"])
     });
     assert!(slots[0] > slots[1], "{slots:?}");
@@ -234,7 +234,7 @@ fn sessions_end_versions_are_skipped_and_old_majority_is_retired() {
 
     cluster.assert_retired([1, 2]);
     cluster.kill(&[3]);
-    assert_fails(&cluster.run("member recover --data data-1 --yes"), EXIT_NOT_FOUND, "was removed");
+    assert_fails(&cluster.run("node recover --data data-1 --yes"), EXIT_NOT_FOUND, "was removed");
     cluster.start([3]);
     assert_eq!(cluster.run_ok("scan"), "kept\tv\nnew\tv");
 }
@@ -262,7 +262,6 @@ fn later_set_goes_on_from_one_node_or_is_given_up() {
     // One machine is back with an empty disk before the operator acts.
     cluster.start_unready(4);
     cluster.kill(&[6]);
-    assert_fails(&cluster.run("member recover --data data-6 --group 1"), EXIT_NOT_FOUND, "another");
     recover(&mut cluster, 6);
     assert_eq!(cluster.run_ok("scan"), keys);
     cluster.start([7]);
@@ -272,14 +271,14 @@ fn later_set_goes_on_from_one_node_or_is_given_up() {
     let is_kept = |line: &&str| config["shards"][shard_of(&line[..line.len() - 2])] == 1;
     let kept = Vec::from_iter(keys.lines().filter(is_kept)).join("\n");
     let [[first, _], [second, _]] = [1, 2].map(|gid| keys_of(&cluster, gid));
-    assert_fails(&cluster.run("cluster leave --group 2 --lost"), EXIT_REFUSED, "of group 2");
+    assert_fails(&cluster.run("shard leave --group 2 --lost"), EXIT_REFUSED, "of group 2");
     cluster.lose(&[4, 6, 7]);
     let write = format!("txn run 'put {first} w' 'put {second} w'");
     assert_eq!(exit_code(&cluster.run(&format!("{write} --timeout 2s"))), EXIT_UNKNOWN);
     wait_until("group 1 lists the transaction", || {
         stdout(&cluster.run("txn pending --timeout 500ms -o json")).contains(r#""group":1"#)
     });
-    cluster.run_ok("cluster leave --group 2 --lost");
+    cluster.run_ok("shard leave --group 2 --lost");
     assert_eq!(cluster.run_ok("scan"), kept);
     cluster.run_ok(&write);
     wait_until_healthy(&cluster, 3);

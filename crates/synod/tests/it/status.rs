@@ -2,10 +2,7 @@
 
 use std::process::Output;
 
-use paxos::{Member, Membership, PeerHealth};
-use paxosrsm::{consensus::Role, message::NodeStatus};
-use protocol::{DiskId, Gid, NodeId};
-use synod::health::{self, GroupStatus, ShardCounts};
+use protocol::{Gid, NodeId};
 use testbed::Topology;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -17,88 +14,6 @@ use crate::{
     primary_backup::{IN_MEMORY, start_pb_store},
     sharded::start_two_groups,
 };
-
-/// Builds a group with one letter for each member. Node 1 is the leader, unless it is down, and
-/// remembers all others as caught up.
-///
-/// `u` is up, `d` is down, `?` answers only the leader, and `c` is cut off from the leader. `h` has
-/// a hung disk, `f` a full one, `w` a wiped one, and `x` a different state. `l` is a learner.
-fn group(gid: u32, letters: &str) -> GroupStatus {
-    let members = Vec::from_iter((1..).map(NodeId).zip(letters.chars()));
-    let member = |node: NodeId| Member::new(DiskId(node.0.into()), format!("host:{}", node.0));
-    let of_role = |is_learner| {
-        let nodes = members.iter().filter(move |(_, letter)| (*letter == 'l') == is_learner);
-        nodes.map(|(node, _)| (*node, member(*node))).collect()
-    };
-    let membership = Membership { learners: of_role(true), ..Membership::founded(of_role(false)) };
-    let peers = members[1..].iter().map(|&(node, letter)| {
-        let (last_contact, lag) = (Some(std::time::Duration::ZERO), (letter != 'd').then_some(0));
-        PeerHealth { node, last_contact, lag, is_disk_stalled: false, is_refused: false }
-    });
-    let nodes = members.iter().map(|&(node, letter)| {
-        let mut status = NodeStatus::default();
-        let replica = &mut status.replica;
-        replica.me = node;
-        replica.is_disk_stalled = letter == 'h';
-        replica.is_full = letter == 'f';
-        replica.applied_hash = u64::from(letter == 'x');
-        let consensus = &mut replica.consensus;
-        consensus.membership = (letter != 'w').then(|| membership.clone().into());
-        consensus.member = Some(member(if letter == 'w' { NodeId(99) } else { node }));
-        consensus.leader = (letter != 'c').then_some(NodeId(1));
-        if node.0 == 1 {
-            (consensus.role, consensus.peers) = (Role::Leader, peers.clone().collect());
-        }
-        (node, if "d?".contains(letter) { Err("refused".to_owned()) } else { Ok(status) })
-    });
-    let can_read = !letters.starts_with('d');
-    GroupStatus { gid: Gid(gid), nodes: nodes.collect(), addrs: [].into(), can_read }
-}
-
-#[test]
-fn leaders_memory_of_a_log_counts_only_if_the_member_still_has_its_disk() {
-    for (letters, behind) in [("uuu", Some(0)), ("uuw", None), ("uu?", None)] {
-        let health = group(0, letters).member_health(NodeId(3));
-        assert_eq!((health.behind, health.committed), (behind, behind), "{letters}");
-    }
-}
-
-#[test]
-fn group_is_judged_against_all_voters() {
-    for (letters, start, end) in [
-        ("uuu", "healthy: node 1 leads, 3 of 3", "1 more can fail"),
-        ("uuuud", "healthy: node 1 leads, 4 of 5", "1 more can fail"),
-        ("u", "degraded", "one more failure stops it"),
-        ("uud", "degraded", "one more failure stops it"),
-        ("uuc", "degraded", "node 3 has no contact with the leader"),
-        ("udc", "degraded", "node 3 has no contact with the leader"),
-        ("uuh", "degraded", "the disk of node 3 hangs"),
-        ("udh", "not serving: no majority", "the disk of node 3 hangs"),
-        ("fuu", "alarm: node 1 is out of space", ""),
-        ("uuf", "alarm: node 3 is out of space", ""),
-        ("uux", "alarm: nodes 1 and 3 have different states", ""),
-        ("u??", "degraded: node 1 leads, 1 of 3", "one more failure stops it"),
-        ("uuw", "degraded", "node 3 has lost its disk and needs `synod member replace`"),
-        ("udw", "not serving: no majority", "`synod member replace`"),
-        ("uudl", "degraded: node 1 leads, 2 of 3", "node 4 is a learner"),
-        ("uddll", "not serving: no majority", "node 5 is a learner"),
-        ("udd", "not serving: no majority", "1 of 3 nodes up"),
-        ("duu", "not serving: no leader", "2 of 3 nodes up"),
-    ] {
-        let sentence = group(0, letters).health().to_string();
-        assert!(sentence.starts_with(start) && sentence.ends_with(end), "{letters}: {sentence}");
-    }
-}
-
-#[test]
-fn dead_group_stops_store_only_if_shards_are_unserved() {
-    let groups = [group(0, "uuu"), group(1, "uuu"), group(2, "ddd")];
-    for (unserved, state) in [(0, "degraded"), (1, "not serving")] {
-        let counts = ShardCounts { unserved, ..ShardCounts::default() };
-        let sentence = health::of_sharded(&groups, counts).to_string();
-        assert!(sentence.starts_with(&format!("{state}: group 2 has no majority")), "{sentence}");
-    }
-}
 
 /// Asserts that `status` gives one verdict, and has no line of more than 100 columns. Returns its
 /// table.
@@ -186,11 +101,11 @@ fn nodes_are_listed_while_shardmaster_has_no_majority() {
 fn store_does_not_serve_while_its_group_cannot_learn_its_shards() {
     let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1]]));
     let _nodes = [11, 12, 13].map(|id| {
-        store.kill(NodeId(id)).unwrap();
-        let line = format!("serve shardkv --data node-{id} --master 1=127.0.0.1:1");
+        let line =
+            store.kill_for_restart(NodeId(id)).replace(&store.client_addr(), "1=127.0.0.1:1");
         BackgroundProcess::start(&mut store.command(&line))
     });
-    store.run_ok(&format!("cluster join --group 1 --peers {}", store.members(Gid(1))));
+    store.run_ok(&format!("shard join --group 1 --peers {}", store.members(Gid(1))));
     store.wait_for_status("not serving: no group serves 256 of the shards");
 }
 
@@ -228,7 +143,7 @@ fn pair_does_not_serve_while_its_primary_rejects_requests() {
     reply.server.view = status.view.clone();
     for role in [pbservice::ServerRole::Fenced, pbservice::ServerRole::Idle] {
         reply.server.role = role;
-        let sentence = health::of_pair(&status, &vec![(primary, Ok(reply.clone()))]).to_string();
+        let sentence = synod::pair_health(&status, &vec![(primary, Ok(reply.clone()))]).to_string();
         assert!(sentence.starts_with("not serving"), "{sentence}");
     }
 }

@@ -100,7 +100,7 @@ fn dead_node_is_named_once_with_the_next_step() {
     nodes.running.remove(&2);
     let output = nodes.status("");
     assert_not_serving(&output, "no majority: start nodes 2, 3");
-    assert!(!assert_fits(&output).contains("member replace"));
+    assert!(!assert_fits(&output).contains("are fixed"));
 
     [2, 3].into_iter().for_each(|id| nodes.add(id, ""));
     wait_until("the nodes are back", || nodes.verdict()[0].starts_with("healthy: 4 of 4"));
@@ -113,7 +113,7 @@ fn no_repair_is_promised_while_first_set_has_no_majority() {
     nodes.running.retain(|id, _| ![1, 2, 5].contains(id));
     let text = assert_fits(&nodes.status(""));
     assert!(text.starts_with("not serving: 4 of 7 nodes up\n"), "{text}");
-    assert!(text.contains("`synod member recover --help`") && !text.contains("replaces"), "{text}");
+    assert!(text.contains("`synod node recover --help`") && !text.contains("replaces"), "{text}");
     assert!(text.contains("\nno reply from node 5 at "), "{text}");
 }
 
@@ -124,8 +124,8 @@ fn shell_moves_a_shard_and_removes_the_node_at_its_address() {
     let line = format!("shell -o json --addr {}", nodes.addr(6));
     let mut shell = BackgroundProcess::start(&mut command(&line));
     shell.send_input(
-        "txn 'put a 1' 'put b 2'\ncluster move --shard 0 --group 2 --wait\nlock with l -- true\n\
-         lock list\nmember list --group 2\nnode remove 6\nnode list\nget b\nstatus --wait 1m\nquit\n",
+        "txn 'put a 1' 'put b 2'\nshard move --shard 0 --group 2 --wait\nlock with l -- true\n\
+         lock list\nshard groups\nnode remove 6\nnode list\nget b\nstatus --wait 1m\nquit\n",
     );
     let (code, output) = shell.wait_for_exit();
     assert!(code == 0 && output.contains(r#""value":"2""#), "{output}");

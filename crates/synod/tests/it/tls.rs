@@ -150,7 +150,7 @@ fn client_uses_keys_and_locks_and_only_admin_operates() {
 
     // Nodes that refuse the command's connection must not count as down.
     drop(site.nodes.remove(2));
-    site.assert_refused("member recover --data data-3 --yes", EXIT_ENVIRONMENT, "uses TLS");
+    site.assert_refused("node recover --data data-3 --yes", EXIT_ENVIRONMENT, "uses TLS");
 }
 
 #[tokio::test]
@@ -174,14 +174,12 @@ async fn gateway_needs_only_the_certificate_of_a_client() {
 #[test]
 fn single_group_has_roles() {
     let mut site = Site::new();
-    let (own, new) = (site.addr(1).to_owned(), site.addr(2).to_owned());
+    let own = site.addr(1).to_owned();
     let serve = "serve kvpaxos --bootstrap --certs node";
     site.spawn(&format!("{serve} --id 1 --data 1 --peers 1={own}"));
     site.run_ok("put k v --certs client");
     site.assert_needs_admin("backup store.backup");
     site.assert_needs_admin("restore store.backup --force");
-    site.spawn(&format!("{serve} --id 2 --data 2 --join --peers 1={own},2={new}"));
-    site.assert_needs_admin(&format!("member add 2={new}"));
 }
 
 #[test]
@@ -192,7 +190,7 @@ fn sharded_layers_have_roles() {
     site.spawn(&format!("serve shardmaster {flags} --id 1 --data 1 --peers {master}"));
     let group = format!("--groups 1 --peers {node} --master {master}");
     site.spawn(&format!("serve shardkv {flags} --id 2 --data 2 {group}"));
-    site.assert_needs_admin(&format!("cluster join --group 1 --peers {node}"));
+    site.assert_needs_admin(&format!("shard join --group 1 --peers {node}"));
     site.run_ok("put k v --certs client");
     site.assert_needs_admin("backup store.backup");
 }

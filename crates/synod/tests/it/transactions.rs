@@ -37,11 +37,10 @@ fn history_passes_exactly_if_all_of_it_was_checked() {
 #[test]
 fn pending_lists_reachable_groups_while_one_is_away() {
     let mut store = TestCluster::launch(Topology::Sharded(vec![vec![1], vec![2]]));
-    store.run_ok("cluster init --shards 2");
+    store.run_ok("shard init --shards 2");
     let [first, second] = [1, 2].map(|gid| store.members(Gid(gid)));
-    store.run_ok(&format!(
-        "cluster join --wait --group 1 --peers {first} --group 2 --peers {second}"
-    ));
+    store
+        .run_ok(&format!("shard join --wait --group 1 --peers {first} --group 2 --peers {second}"));
     for node in 11..=13 {
         store.kill(NodeId(node)).unwrap();
     }
@@ -63,15 +62,15 @@ fn pending_lists_reachable_groups_while_one_is_away() {
         assert_fails(&output, EXIT_UNKNOWN, "outcome unknown: a server needed");
     }
     // Group 2 cannot hand its shard over to the dead group, so it keeps the transaction.
-    store.run_ok("cluster leave --group 2");
+    store.run_ok("shard leave --group 2");
     wait_until("the draining group lists the transaction", is_listed);
 }
 
 #[test]
 fn invented_handle_is_unknown_and_resolving_it_harms_no_later_client() {
     let store = TestCluster::launch(Topology::Sharded(vec![vec![1]]));
-    store.run_ok("cluster init --shards 1");
-    store.run_ok(&format!("cluster join --wait --group 1 --peers {}", store.members(Gid(1))));
+    store.run_ok("shard init --shards 1");
+    store.run_ok(&format!("shard join --wait --group 1 --peers {}", store.members(Gid(1))));
     for handle in ["1.1", "1.1@0", "1.1@7"] {
         let output = store.run(&format!("txn status {handle}"));
         assert_eq!((exit_code(&output), &stdout(&output)[..]), (EXIT_UNKNOWN, "unknown"));

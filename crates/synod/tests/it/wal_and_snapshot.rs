@@ -36,7 +36,7 @@ fn dump_decodes_log_of_every_service() {
 fn tools_reject_missing_or_unrelated_files() {
     let host = TestCluster::unstarted(Topology::Kv);
     fs::write(host.dir.path().join("notes"), "text").unwrap();
-    for command in ["wal dump", "wal verify", "backup s --from"] {
+    for command in ["wal dump", "wal verify"] {
         assert_fails(&host.run(&format!("{command} .")), EXIT_ENVIRONMENT, "holds no node");
         assert_fails(&host.run(&format!("{command} absent")), EXIT_ENVIRONMENT, "holds no node");
     }
@@ -110,7 +110,7 @@ fn verify_finds_corrupt_foreign_and_missing_files() {
         ("cluster", Some(b"damage".to_vec()), "checksum mismatch"),
         ("cluster", Some(foreign_cluster), "another disk"),
         ("cluster", None, "cluster is missing"),
-        ("settings.toml", Some(b"damage".to_vec()), "settings.toml is corrupt"),
+        ("service", Some(b"damage".to_vec()), "service is corrupt"),
         (snapshot, Some(foreign_snapshot), "another cluster"),
         (snapshot, None, "snapshot is missing"),
     ] {

@@ -17,10 +17,7 @@ use testbed::{Connections, RunOptions, Testbed, Topology, cluster};
 use tokio::time::interval;
 
 use super::{client::Redis, start_gateway};
-use crate::{
-    harness::{SYNOD, tempdir},
-    members_under_load::MAX_OUTAGE,
-};
+use crate::harness::{MAX_OUTAGE, SYNOD, tempdir};
 
 const KILL_INTERVAL: Duration = Duration::from_secs(2);
 /// The shards that hold the lists are those of the hash tags `{0}` to `{5}`.
