@@ -45,7 +45,7 @@ pub(crate) async fn run(flags: &BenchFlags, format: Format) -> Result<(), CliErr
     let topology = topology(flags, store)?;
     supervise(None, async |dir| {
         let store = match topology {
-            Topology::Sharded(_) => StoreKind::Shard,
+            Topology::Start(_) | Topology::Sharded(_) => StoreKind::Shard,
             _ => store.unwrap_or(StoreKind::Kv),
         };
         let mut report = run_workload(flags, topology, running, dir).await?;
@@ -150,7 +150,8 @@ fn topology(flags: &BenchFlags, store: Option<StoreKind>) -> Result<Topology, Cl
         Some(StoreKind::Pb) => Topology::PrimaryBackup { durable: !flags.in_memory },
         _ if is_lock => Topology::Locks,
         _ if flags.colocated => Topology::Sharded(vec![groups.collect()]),
-        _ if is_sharded => Topology::Sharded(groups.map(|gid| vec![gid]).collect()),
+        _ if flags.shards.is_some() => Topology::Sharded(groups.map(|gid| vec![gid]).collect()),
+        _ if is_sharded => Topology::Start(REPLICAS * groups.count() as u16),
         _ => Topology::Kv,
     })
 }

@@ -105,7 +105,8 @@ fn bandwidth_is_shared_by_all_connections_of_node() {
 
 #[test]
 fn contended_transactions_commit() {
-    bench("contended --groups 2 --colocated --keys 20", 10);
+    let report = bench("contended --groups 2 --keys 20", 10);
+    assert!(report["groups"] == 2 && report["store"] == "shard", "{report}");
     // Without locks, clients that have read the same version conflict.
     let report = bench("contended --groups 1 --keys 1 --read plain", 10);
     assert!(report["attempts_per_commit"].as_f64() > Some(1.0), "{report}");

@@ -74,14 +74,14 @@ pub(crate) struct BenchFlags {
     #[arg(conflicts_with_all = ["store", "groups", "shards", "colocated"])]
     #[arg(conflicts_with_all = ["round_trip", "bandwidth"])]
     pub(super) addr: Option<Endpoints>,
-    /// Start a sharded store with this many groups of three replicas [default: 3].
+    /// Start this many groups, each on three nodes of `synod start` [default: 3].
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
     pub(super) groups: Option<u32>,
-    /// Split the keys of a sharded store into this many shards [default: 256].
+    /// Split the keys of a sharded store into this many shards, under `synod serve` [default: 256].
     #[arg(long, value_name = "N", requires = "groups")]
     #[arg(value_parser = value_parser!(u16).range(1..=i64::from(shardmaster::MAX_SHARDS)))]
     pub(super) shards: Option<u16>,
-    /// Host all groups on the same three nodes.
+    /// Host all groups on the same three nodes, under `synod serve`.
     #[arg(long)]
     pub(super) colocated: bool,
     /// Make this percentage of transactions span several groups. By default keys are picked
