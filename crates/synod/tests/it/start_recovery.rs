@@ -149,13 +149,17 @@ fn survivor_learns_of_nodes_and_a_group_that_it_has_missed() {
     assert_eq!(cluster.run_ok("scan"), keys);
 }
 
-/// Recovers a group from `survivor`, which has missed the departure of one shard and the arrival of
-/// another.
+/// Recovers a group from `survivor`, which has missed the arrival of one shard and, unless it is of
+/// the first set, the departure of another.
 fn recover_behind_moves(gid: u32, lost: [u16; 2], survivor: u16) {
     let (mut cluster, other) = (Machines::launch(6), 3 - gid);
     wait_until_healthy(&cluster, 6);
     let ([kept, left], [arrived, _]) = (keys_of(&cluster, gid), keys_of(&cluster, other));
     cluster.run_ok(&format!("mset {kept} old {left} old {arrived} old"));
+    if gid == 1 {
+        // Its shardmaster is behind too, and gets only the latest configuration back from group 2.
+        move_for_good(&cluster, &left, other);
+    }
     wait_until_caught_up(&cluster);
     cluster.kill(&[survivor]);
     move_for_good(&cluster, &left, other);
@@ -200,7 +204,7 @@ fn recover_behind_moves(gid: u32, lost: [u16; 2], survivor: u16) {
 }
 
 #[test]
-fn first_set_behind_finished_moves_takes_back_their_configurations() {
+fn first_set_behind_a_finished_move_takes_back_its_configuration() {
     recover_behind_moves(1, [1, 2], 3);
 }
 
