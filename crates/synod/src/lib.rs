@@ -1,8 +1,8 @@
 //! The `synod` binary: runs nodes, sends client requests, and tests local clusters under faults.
 //!
 //! ```text
-//! synod serve kvpaxos --id 1 --peers 1=127.0.0.1:7001 --data data/1 --bootstrap &
-//! synod put greeting hello --addr 127.0.0.1:7001
+//! synod start &
+//! synod put greeting hello
 //! ```
 //!
 //! # Guarantees
@@ -71,7 +71,6 @@ mod supervisor;
 
 pub use self::gateway::MonitorFlags;
 pub use cli::command;
-pub use cluster::overview::format_ranges;
 pub use commands::serve::NodeFlags;
 pub use dispatch::main;
 pub use endpoints::Endpoints;

@@ -93,8 +93,8 @@ fn group_without_leader_is_unhealthy() {
 
 #[test]
 fn consecutive_numbers_are_printed_as_ranges() {
-    assert_eq!(synod::format_ranges([0, 1, 2, 5, 7, 8]), "0-2,5,7-8");
-    assert_eq!(synod::format_ranges([]), "");
+    assert_eq!(cluster::overview::format_ranges([0, 1, 2, 5, 7, 8]), "0-2,5,7-8");
+    assert_eq!(cluster::overview::format_ranges([]), "");
 }
 
 #[test]

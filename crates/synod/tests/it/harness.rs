@@ -12,7 +12,7 @@ use std::{
 };
 
 use protocol::NodeId;
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, setrlimit};
+use rustix::process::{Pid, Signal};
 use serde_json::Value;
 use sim::scratch_dir;
 use tempfile::{NamedTempFile, TempDir};
@@ -28,8 +28,6 @@ pub(crate) const MAX_OUTAGE: Duration = Duration::from_secs(20);
 pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The number of lines that a failed test shows from the log of each node.
 const SHOWN_LOG_LINES: usize = 20;
-/// The most open files that macOS allows, although it reports no hard limit.
-const MACOS_OPEN_MAX: u64 = 10_240;
 
 // The documented exit codes. They repeat `synod::Exit`, so that a change there fails a test.
 pub(crate) const EXIT_CHECK_FAILED: i32 = 1;
@@ -62,9 +60,7 @@ pub(crate) fn lacks_gnu_env() -> bool {
 
 /// Creates the directory of a test. Also raises the limit of open files, which all tests share.
 pub(crate) fn tempdir() -> TempDir {
-    let limit = getrlimit(Resource::Nofile);
-    let current = limit.maximum.or(limit.current.max(Some(MACOS_OPEN_MAX)));
-    let _ = setrlimit(Resource::Nofile, Rlimit { current, ..limit });
+    net::raise_open_file_limit();
     TempDir::with_prefix_in("synod-test-", scratch_dir()).unwrap()
 }
 
@@ -187,6 +183,7 @@ pub(crate) fn limit_file_size(_: u32, _: u64) {
 
 #[cfg(target_os = "linux")]
 pub(crate) fn limit_file_size(id: u32, bytes: u64) {
+    use rustix::process::{Resource, Rlimit};
     let limit = Rlimit { current: Some(bytes), maximum: Some(bytes) };
     rustix::process::prlimit(Some(pid(id)), Resource::Fsize, limit).unwrap();
 }

@@ -17,6 +17,8 @@ use super::Server;
 
 /// The number of shards in a sharded store.
 pub const SHARDS: u16 = 16;
+/// The default of [`Parts::snapshot_bytes`], which is that of the servers.
+const SNAPSHOT_BYTES: u64 = 64 << 20;
 
 /// What a node of a [`TestCluster`](super::TestCluster) runs.
 #[derive(Clone)]
@@ -78,7 +80,7 @@ impl Default for Parts {
         Self {
             network: Arc::new(MemoryNetwork::new()),
             replicas: 3,
-            snapshot_bytes: 64 << 20,
+            snapshot_bytes: SNAPSHOT_BYTES,
             #[cfg(feature = "paxosrsm")]
             open_replica: replica::opener(|me, members| paxos::Config::new(me, members.to_vec())),
             open_storage: wal_opener(wal::Config::small()),

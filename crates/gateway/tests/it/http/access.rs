@@ -77,7 +77,7 @@ async fn public_port_takes_any_host_name_except_from_a_page() {
     // Connecting a UDP socket sends nothing, but selects this machine's address for the route.
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
     if socket.connect("198.51.100.1:9").is_err() {
-        return eprintln!("skipped: this machine has only loopback");
+        return sim::report_skipped("this machine has only loopback");
     }
     let (_gateway, mut http) = monitor_at((socket.local_addr().unwrap().ip(), 0).into()).await;
     http.headers = "Host: db1:8080\r\n".into();
