@@ -77,6 +77,8 @@ pub(crate) fn program(name: &str) -> Command {
     // The default address may be that of the user's own store.
     command.env("SYNOD_ADDR", "127.0.0.1:1");
     command.env("SYNOD_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
+    // The source tree may be read-only.
+    command.current_dir(scratch_dir());
     command.env("TMPDIR", scratch_dir()).env("SYNOD_HISTORY_FILE", "/dev/null");
     command
 }
