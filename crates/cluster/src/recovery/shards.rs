@@ -156,7 +156,7 @@ pub(super) async fn catch_up(
         owned.phase.is_serving() && elsewhere.contains(&shard)
     };
     if group.map().num < installed || group.owned().any(is_duplicate) {
-        return Err(RecoveryError::refused(format!("this directory is too far behind: {GIVE_UP}")));
+        return Err(too_far_behind(gid, "this directory is too far behind"));
     }
     group.skip_versions();
     let mut remark = format!("{gid} goes on from {}", group.map().num);
@@ -167,7 +167,14 @@ pub(super) async fn catch_up(
     Ok(remark + "; its latest transactions may stay half applied")
 }
 
-const GIVE_UP: &str = "use another one, or give the group up with `synod shard leave --lost`";
+/// Refuses a survivor of `gid` that cannot catch up.
+fn too_far_behind(gid: Gid, cause: &str) -> RecoveryError {
+    let last_resort = match gid {
+        FIRST_SET => "restore a backup into a new cluster",
+        _ => "give the group up with `synod shard leave --lost`",
+    };
+    RecoveryError::Refused(format!("{cause}: use another directory, or {last_resort}"))
+}
 
 /// Returns the configurations that the group may have adopted in its lost entries. It reports each
 /// one as installed when it goes on to the next.
@@ -183,9 +190,7 @@ async fn missed_maps(
         Master::Recovered(..) => overview.map.num,
     };
     if first < overview.oldest {
-        return Err(RecoveryError::refused(format!(
-            "the shardmaster has discarded {first}: {GIVE_UP}"
-        )));
+        return Err(too_far_behind(group.gid(), &format!("the shardmaster has discarded {first}")));
     }
     let mut maps = Vec::new();
     for num in first.0..=last.0 {
