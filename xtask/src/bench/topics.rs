@@ -96,7 +96,9 @@ pub(super) const TOPICS: &[Topic] = &[
     Topic {
         name: "scale",
         program: None,
-        sides: &[("real", "txn"), ("simulated", SIMULATION)],
+        // With `--shards` the nodes run `synod serve`, so the narrow links carry only the groups' traffic,
+        // as in the simulation.
+        sides: &[("real", "txn --shards 256"), ("simulated", SIMULATION)],
         grids: &[
             "--zipf 0,0.99 --cross 0 --groups 1,2,4,8 --bandwidth 128KiB --clients-per-group 16 \
              --keys 1000000 --warmup 1s --duration 5s --rounds 3",
