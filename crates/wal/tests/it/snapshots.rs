@@ -150,7 +150,7 @@ fn snapshot_of_any_size_passes_through_a_pipe() {
         let mut payload = io::repeat(7).take(len);
         header.write(&mut output, Box::new(|output| io::copy(&mut payload, output).map(drop)))
     });
-    let header_and_trailer = 49;
+    let header_and_trailer = 44;
     let read =
         SnapshotHeader::read(&mut input, len + header_and_trailer, |_, payload| payload.limit());
     assert_eq!(read.unwrap(), (header, len));
