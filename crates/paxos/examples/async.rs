@@ -119,6 +119,10 @@ pub(crate) async fn main() -> Result<(), Error> {
         replicas.insert(id, start(id, &addrs, dir.path()).await?);
     }
     println!("added 5: the total is {}", add(&replicas, 5).await?);
+    // The leader keeps its log for a node that is catching up, and then no snapshot would be needed.
+    for replica in replicas.values_mut() {
+        replica.total.wait_for(|it| *it == 5).await?;
+    }
 
     let (id, replica) = replicas.pop_last().expect("three nodes run");
     stop(replica).await?;
