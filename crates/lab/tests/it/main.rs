@@ -12,3 +12,6 @@ mod runs;
 // The program
 mod browser;
 mod server;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
