@@ -38,7 +38,9 @@ impl Row {
         // The harness takes a test for passed that calls `sim::report_skipped` and returns.
         let reports = output.stderr.lines().filter_map(|line| line.strip_prefix("skipped: "));
         let reasons = BTreeMap::from_iter(reports.filter_map(|line| line.split_once(": ")));
-        let results = output.stdout.lines().filter_map(|line| line.strip_prefix("test "));
+        // Two such lines enclose the output of the failed tests, which may have run others.
+        let lines = output.stdout.split("\nfailures:\n").step_by(2).flat_map(str::lines);
+        let results = lines.filter_map(|line| line.strip_prefix("test "));
         let earlier_failures = self.failed.len();
         for (test, result) in results.filter_map(|line| line.split_once(" ... ")) {
             match (result, reasons.get(test)) {
@@ -99,7 +101,7 @@ mod tests {
         let low = "test a ... ok\ntest m::b ... ok\ntest c ... ignored, long\ntest result: ok.";
         let rows = [
             row("low", Some(0), low, "skipped: m::b: no curl\n"),
-            row("tool", Some(101), "test d ... FAILED\ntest result: FAILED.", ""),
+            row("tool", Some(101), "test d ... FAILED\nfailures:\ntest e ... ok\nfailures:\n", ""),
         ];
         let expected = "              passed  failed  skipped  seconds
 low                1       0        2      2.0  1 skipped: long
