@@ -23,12 +23,7 @@ mod message;
 mod queue;
 mod store;
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    fmt, mem,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::VecDeque, fmt, mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use net::ConnectionClass;
