@@ -81,8 +81,8 @@ pub enum RecoveryError {
     /// The node has no replicas.
     #[error("node {} is a spare: use another directory", .0.0)]
     Spare(NodeId),
-    /// The set has gone on without the node.
-    #[error("node {} was removed: use another directory", .0.0)]
+    /// The set has gone on without the node, or has never added it.
+    #[error("node {} was removed, refused or never added: use another directory", .0.0)]
     Removed(NodeId),
     /// This other node of the set is running.
     #[error(

@@ -27,7 +27,7 @@ use net::{
     handshake::{INFO_SERVICE, fetch_info},
 };
 use paxos::Membership;
-use paxosrsm::{Sessions, Slot, StateMachine, Survivor};
+use paxosrsm::{Sessions, Slot, StateMachine, Survivor, SurvivorError};
 use protocol::{Gid, NodeId};
 use shardkv::Group;
 use shardmaster::ShardMaster;
@@ -284,7 +284,11 @@ impl Files {
         if storage.cluster.is_removed(storage.group) {
             return Err(RecoveryError::Removed(self.file.id));
         }
-        let survivor = Survivor::read(self.file.id, storage, initial)?;
+        let survivor = match Survivor::read(self.file.id, storage, initial) {
+            // A node may stop with its removal in the log, but not yet in the cluster file.
+            Err(SurvivorError::NoMember) => return Err(RecoveryError::Removed(self.file.id)),
+            result => result?,
+        };
         let (applied, membership) = (survivor.applied(), Arc::clone(survivor.membership()));
         self.replicas.push(ReplicaSummary { group, applied, membership });
         self.others.extend(survivor.others().map(|(node, addr)| (node, addr.into())));
