@@ -580,6 +580,8 @@ Examples:
   synod shard leave --group 1 --drain
   synod shard leave --group 1 --lost
 
+A cluster of `synod start` accepts only --lost: to shrink it, use `synod node remove`.
+
 Without --drain the command returns immediately, and the group's nodes must keep running until
 its shards have migrated. An interrupted --drain can be repeated. If it then reports that the
 group does not exist, the nodes are no longer needed.
