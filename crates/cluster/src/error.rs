@@ -17,6 +17,9 @@ pub enum NodeError {
     /// The listen address, the data directory or a replica's log cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
+    /// The data directory at this location is that of a server of one layer.
+    #[error("{0} belongs to `synod serve`: use that command, or another --data")]
+    OtherService(String),
     /// The addresses of `join` lead to two clusters.
     #[error("{0} and {1} belong to different clusters: list the nodes of only one in --join")]
     TwoClusters(String, String),

@@ -132,9 +132,7 @@ impl DataDir {
             |problem: &str| NodeError::Damaged(format!("{} {problem}", dir.root.location()));
         let (files, present) = (dir.root.list().map_err(failed)?, dir.groups()?);
         if files.iter().any(|name| name == wal::IDENTITY_FILE) {
-            let hint = "use that command, or another --data";
-            let location = dir.root.location();
-            return Err(NodeError::Config(format!("{location} belongs to `synod serve`: {hint}")));
+            return Err(NodeError::OtherService(dir.root.location()));
         }
         if !files.iter().any(|name| name == NODE_FILE) {
             return match present.is_empty() {

@@ -139,6 +139,11 @@ fn repair_hint(dir: &Path, hint: &str) -> String {
 
 /// Prints the keys and values of a primary/backup server's log as JSON Lines.
 fn export(dir: &Path) -> Result<(), CliError> {
+    let is_paxos = Service::of(dir).unwrap_or_default().is_some_and(Service::uses_paxos);
+    if is_paxos || data_dir::is_of_start(dir) {
+        let message = "holds no primary/backup server: to copy a running store, use `synod backup`";
+        return Err(CliError::new(Exit::Environment, format!("{} {message}", dir.display())));
+    }
     let streams = wal::read_records(&RealDisk::read_only(dir));
     let server = streams.map_err(|error| inspect_error(dir, error))?.pop().and_then(|stream| {
         let config = pbservice::Config::new(protocol::NodeId(1), "").durable();

@@ -320,8 +320,11 @@ fn directory_serves_one_node_and_one_command() {
         assert_fails(&host.run(&format!("{serve} {dir}")), EXIT_ENVIRONMENT, "`synod start`");
     }
     host.spawn(&format!("{serve} data-2")).wait_for_output("is listening on");
-    assert_start_fails(&host, &host.line(2), EXIT_USAGE, "belongs to `synod serve`");
-    assert_fails(&host.run("node recover --data data-2"), EXIT_USAGE, "`synod serve");
+    assert_start_fails(&host, &host.line(2), EXIT_ENVIRONMENT, "belongs to `synod serve`");
+    assert_fails(&host.run("node recover --data data-2"), EXIT_ENVIRONMENT, "`synod serve");
+    for dir in ["data-1", "data-1/locks", "data-2"] {
+        assert_fails(&host.run(&format!("wal export {dir}")), EXIT_ENVIRONMENT, "`synod backup`");
+    }
 }
 
 #[test]

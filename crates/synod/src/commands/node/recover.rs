@@ -25,7 +25,7 @@ pub(crate) struct RecoverFlags {
     /// Use this directory of a stopped node.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
     data: PathBuf,
-    /// Change the directory, and accept the loss. Without this flag, only show what it has.
+    /// Change the directory, and accept the loss. Otherwise show what it has, and exit with 4.
     #[arg(long)]
     yes: bool,
 }
@@ -75,7 +75,10 @@ impl RecoverFlags {
             Err(CliError::usage(format!("a node's replicas are recovered together: {hint}")))
         } else if self.data.join(wal::IDENTITY_FILE).exists() {
             let hint = "only a node of `synod start` can be recovered";
-            Err(CliError::usage(format!("{data} belongs to `synod serve`: {hint}")))
+            Err(CliError::new(
+                Exit::Environment,
+                format!("{data} belongs to `synod serve`: {hint}"),
+            ))
         } else {
             let hint = "run this on a surviving node, with its --data";
             Err(CliError::new(Exit::Environment, format!("{data} holds no node: {hint}")))
