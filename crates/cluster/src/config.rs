@@ -1,6 +1,10 @@
 //! The options of a node.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    path::Path,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use net::{Addr, Network, TcpNetwork};
 
@@ -50,6 +54,8 @@ pub struct Config {
     pub storage: Arc<dyn Storage>,
     /// The network. Default: TCP.
     pub network: Arc<dyn Network>,
+    /// The wall clock, which helps to decide when keys expire. Default: the machine's.
+    pub clock: Arc<dyn Fn() -> SystemTime + Send + Sync>,
 }
 
 impl Config {
@@ -69,6 +75,7 @@ impl Config {
             remarks: Vec::new(),
             storage: Arc::new(Directory(data.as_ref().to_owned())),
             network: Arc::new(TcpNetwork),
+            clock: Arc::new(SystemTime::now),
         }
     }
 

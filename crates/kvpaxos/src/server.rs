@@ -1,5 +1,7 @@
 //! Starts a replica of the store and validates the requests of its clients.
 
+use std::{sync::Arc, time::SystemTime};
+
 use bytes::Bytes;
 use net::Role;
 use paxosrsm::{
@@ -32,7 +34,7 @@ pub async fn open<E: ConsensusEngine>(
     let mount = |server, handles: &_| client_service::mount::<E, Store>(server, handles, log);
     let mut node =
         paxosrsm::server::open(engine, config, storage, network_config, initial, mount).await?;
-    node.tasks.spawn(run_clock::<E>(node.handle.clone()));
+    node.tasks.spawn(run_clock::<E>(node.handle.clone(), Arc::new(SystemTime::now)));
     Ok(node)
 }
 

@@ -27,7 +27,7 @@ use crate::{
     snapshot_worker::SnapshotWorker,
     state_machine::StateMachine,
 };
-pub use clock::run_clock;
+pub use clock::{WallClock, run_clock};
 use engine::{ConsensusEngine, NetworkConfig};
 pub use members::MembershipWatch;
 use members::{AddressBook, StartingReplica, Startup};

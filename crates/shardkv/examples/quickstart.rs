@@ -47,6 +47,7 @@ pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
             master,
             snapshot_bytes: 1 << 20,
             resolver: Arc::new(shardkv::server::NoResolver),
+            clock: Arc::new(std::time::SystemTime::now),
         };
         nodes.insert(
             gid,

@@ -19,7 +19,8 @@ use paxosrsm::{
     client_service::{self, RequestValidator},
     message::{Reply, Request},
     server::{
-        OpenError, ReplicaHandle, ReplicaHandles, RunningReplica, into_result, open_all, run_clock,
+        OpenError, ReplicaHandle, ReplicaHandles, RunningReplica, WallClock, into_result, open_all,
+        run_clock,
     },
     storage::NodeStorage,
 };
@@ -52,6 +53,8 @@ pub struct NodeOptions {
     pub snapshot_bytes: u64,
     /// The resolver for stuck transactions.
     pub resolver: Arc<dyn IntentResolver>,
+    /// The node's wall clock. The clocks of a group's voters decide when its keys expire.
+    pub clock: WallClock,
 }
 
 /// Starts this node's replica of each group. The replicas share one log and one address.
@@ -66,7 +69,7 @@ pub async fn open<E: ConsensusEngine>(
     options: NodeOptions,
     groups: Vec<(E, NodeStorage)>,
 ) -> Result<RunningNode<watch::Receiver<Members>>, OpenError> {
-    let NodeOptions { mut network_config, master, snapshot_bytes, resolver } = options;
+    let NodeOptions { mut network_config, master, snapshot_bytes, resolver, clock } = options;
     let log = groups.first().and_then(|(_, storage)| storage.wal.clone());
     let (me, seed) = (network_config.me, network_config.seed);
     let with_state = |(engine, storage): (E, NodeStorage)| {
@@ -97,7 +100,7 @@ pub async fn open<E: ConsensusEngine>(
     for RunningReplica { group: gid, handle, notifications, .. } in replicas {
         let seed = seed ^ u64::from(gid.0);
         let is_leader = Arc::new(AtomicBool::new(false));
-        node.tasks.spawn(run_clock::<E>(handle.clone()));
+        node.tasks.spawn(run_clock::<E>(handle.clone(), Arc::clone(&clock)));
         let transport = MigratorTransport {
             me,
             gid,

@@ -41,7 +41,13 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
             NodeStorage { group: Gid(u32::from(gid)), ..NodeStorage::in_memory(u64::from(gid)) };
         let (network_config, master) = (network_config(10 * gid), address(1));
         let resolver = Arc::new(RecoveryRunner);
-        let options = NodeOptions { network_config, master, snapshot_bytes: 1 << 20, resolver };
+        let options = NodeOptions {
+            network_config,
+            master,
+            snapshot_bytes: 1 << 20,
+            resolver,
+            clock: Arc::new(std::time::SystemTime::now),
+        };
         nodes.push(shardkv::server::open(options, vec![(single_node(10 * gid), storage)]).await?);
         let group = connections.identify(Gid(u32::from(gid)), address(10 * gid), TIMEOUT).await?;
         groups.insert(Gid(u32::from(gid)), group);

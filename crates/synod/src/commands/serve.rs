@@ -421,6 +421,7 @@ async fn run_shard(flags: &ShardFlags, format: Format) -> Result<(), CliError> {
         master: master.0.clone(),
         snapshot_bytes: replica.snapshot_size,
         resolver: Arc::new(txn2pc::RecoveryRunner),
+        clock: Arc::new(std::time::SystemTime::now),
     };
     let groups = storages.into_iter().map(|storage| (paxos_config.clone(), storage)).collect();
     let server = shardkv::server::open(options, groups).await?;

@@ -65,8 +65,13 @@ async fn open<E: ConsensusEngine>(
         Service::Shards(_, resolver) => {
             let groups = storages.into_iter().map(|storage| (engine(), storage)).collect();
             let master = directory;
-            let options =
-                shardkv::server::NodeOptions { network_config, master, snapshot_bytes, resolver };
+            let options = shardkv::server::NodeOptions {
+                network_config,
+                master,
+                snapshot_bytes,
+                resolver,
+                clock: Arc::new(std::time::SystemTime::now),
+            };
             erase(shardkv::server::open(options, groups).await?)
         }
         _ => unreachable!("this service has no consensus"),
