@@ -36,6 +36,13 @@ groups:
           severity: warning
         annotations:
           summary: "group {{ $labels.group }} on {{ $labels.instance }} is short of space"
+      - alert: SynodWrongClock
+        expr: abs(synod_clock_offset_seconds) > 0.5 or synod_server_has_time == 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the clock of {{ $labels.instance }} disagrees with group {{ $labels.group }}"
       - alert: SynodCertificateExpires
         expr: synod_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels:

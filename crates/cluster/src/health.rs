@@ -4,6 +4,7 @@
 
 #![deny(clippy::disallowed_methods)]
 
+mod clocks;
 mod whole_store;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};

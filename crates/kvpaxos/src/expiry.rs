@@ -71,7 +71,7 @@ impl Expiry {
 #[derive(Clone, Debug, Default)]
 pub struct ExpiryTimer {
     now: Time,
-    /// The Unix time at [`Time::ZERO`], once it is known.
+    /// The Unix time at [`Time::ZERO`], if it is known.
     epoch: Option<Duration>,
     /// The earliest deadline of a key.
     next_due: Option<Timestamp>,
@@ -89,12 +89,12 @@ impl ExpiryTimer {
         self.time()
     }
 
-    /// Sets the Unix time at [`Time::ZERO`].
-    pub fn set_clock(&mut self, epoch: Duration) {
-        self.epoch = Some(epoch);
+    /// Sets the Unix time at [`Time::ZERO`]. Without one, no key expires.
+    pub fn set_clock(&mut self, epoch: Option<Duration>) {
+        self.epoch = epoch;
     }
 
-    /// Returns the group's time, or `None` until a majority has reported its clocks.
+    /// Returns the group's time, or `None` while too few of its clocks agree.
     #[must_use]
     pub fn time(&self) -> Option<Timestamp> {
         Some(Timestamp(0).plus(self.epoch?.saturating_add(self.now.since(Time::ZERO))))

@@ -148,6 +148,12 @@ pub enum ClientError<R = Infallible> {
         "not applied: node {} is out of space; delete data, or enlarge its disk or quota", .0.0
     )]
     NoSpace(NodeId),
+    /// Not applied: the request needs the time, and too few clocks of the servers agree.
+    #[error(
+        "not applied: the group has no time, because too few of its clocks agree; set the \
+         clocks right"
+    )]
+    NoTime,
     /// The values that a read asked for do not fit into one reply.
     #[error("the values do not fit in one reply: read fewer keys at a time")]
     ReplyTooLarge,
@@ -172,6 +178,7 @@ impl<R> ClientError<R> {
             Self::Unreachable(reason) => ClientError::Unreachable(reason),
             Self::TooLarge => ClientError::TooLarge,
             Self::NoSpace(node) => ClientError::NoSpace(node),
+            Self::NoTime => ClientError::NoTime,
             Self::ReplyTooLarge => ClientError::ReplyTooLarge,
             Self::Denied(denied) => ClientError::Denied(denied),
             Self::Malformed | Self::Refused(_) => ClientError::Malformed,

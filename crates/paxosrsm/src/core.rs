@@ -35,7 +35,7 @@ use reads::ReadQueue;
 use snapshots::SnapshotState;
 
 pub(crate) use application::{Application, TypedApplication};
-pub use clock::GroupClock;
+pub use clock::{GroupClock, MAX_CLOCK_OFFSET};
 
 /// The maximum number of forwarded requests that wait for the leader's reply.
 const MAX_FORWARDED: usize = 4096;
@@ -338,6 +338,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             is_disk_stalled: self.is_disk_stalled,
             is_full: self.space.is_full(),
             leader_changes: self.leaders_seen.1,
+            clocks: self.clock.status(self.config.me),
         }
     }
 

@@ -88,7 +88,7 @@ mod survivor;
 pub use clerk::Clerk;
 pub use client::{Connections, RetryingClient, ServiceReply, ServiceRequest};
 pub use consensus::{Consensus, RequestError, Slot};
-pub use core::{Config, GroupClock, Replica, ReplicaCore};
+pub use core::{Config, GroupClock, MAX_CLOCK_OFFSET, Replica, ReplicaCore};
 pub use members::Members;
 pub use message::ClientRequest;
 pub use paxos::{self, GroupIdentity};

@@ -50,7 +50,7 @@ pub enum Request<Q> {
         /// The change.
         change: MembershipChange,
     },
-    /// Tells a voter the sender's time.
+    /// Tells a member the sender's time.
     PeerClock(PeerClock),
     /// Local: the node is about to stop, so the replica should hand over its leadership.
     #[serde(skip)]
@@ -195,6 +195,18 @@ pub struct ReplicaStatus {
     pub is_full: bool,
     /// The number of times since the process started that this replica took up another leader.
     pub leader_changes: u64,
+    /// The members' clocks, if the servers [run the clock](crate::server::run_clock).
+    pub clocks: Option<ClockStatus>,
+}
+
+/// What one replica knows of its group's clocks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockStatus {
+    /// Whether enough clocks have agreed on the [group's time](crate::GroupClock).
+    pub has_time: bool,
+    /// How far each recently heard clock is ahead of the group's time or, without one, of this
+    /// replica's clock. A peer's figure is too low by the delay of its message.
+    pub offset_millis: BTreeMap<NodeId, i64>,
 }
 
 impl ReplicaStatus {

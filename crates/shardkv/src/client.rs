@@ -272,6 +272,7 @@ impl Client {
                 written_version(results.into_iter().next().ok_or(Error::OutcomeUnknown)?).map(Ok)
             }
             Err(AbortReason::CompareFailed(_, current)) => Ok(Err(current)),
+            Err(AbortReason::NoTime) => Err(Error::NoTime),
             Err(_) => Err(Error::TooLarge),
         }
     }
@@ -486,6 +487,7 @@ impl Client {
         match self.exec(MiniTransaction::single(key, op)).await? {
             Ok(mut results) if results.len() == 1 => Ok(results.remove(0)),
             Ok(_) => Err(Error::OutcomeUnknown),
+            Err(AbortReason::NoTime) => Err(Error::NoTime),
             Err(_) => Err(Error::TooLarge),
         }
     }

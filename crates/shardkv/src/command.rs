@@ -350,6 +350,8 @@ pub enum Query {
     Backup(BackupQuery),
     /// Returns figures of the replica that is asked, which needs no leader.
     LocalStats,
+    /// Returns the time of the group that serves this shard.
+    Time(ShardId),
 }
 
 /// The result of a [`Query`].
@@ -400,6 +402,8 @@ pub enum QueryResult {
     Backup(BackupReply),
     /// The replica's figures.
     Stats(GroupStats),
+    /// The group's time, if it has one. The leader fills it in.
+    Time(Option<Timestamp>),
 }
 
 /// The figures of one replica, for monitoring.

@@ -17,6 +17,9 @@ use crate::{
 
 /// The time after which the leader proposes the end of a backup again.
 const END_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a leader without the group's time answers `Busy` to a command that sets a deadline. After
+/// a start or a change of the members, the clocks need a moment to agree.
+const MAX_TIME_WAIT: Duration = Duration::from_secs(2);
 
 /// The [`Scheduler`] of a [`Group`].
 #[derive(Debug, Default)]
@@ -25,6 +28,8 @@ pub struct GroupScheduler {
     is_leader: bool,
     txns: TxnScheduler,
     timer: ExpiryTimer,
+    /// The end of [`MAX_TIME_WAIT`].
+    time_wait_end: Time,
     watchers: Watchers,
     /// The backup in progress, and when to end it.
     backup: Option<(BackupId, BackupPhase, Time)>,
@@ -39,6 +44,10 @@ impl GroupScheduler {
     fn reject<T>(&mut self, responder: Responder) -> Option<T> {
         self.ready.push_back(Scheduled::Reject(responder));
         None
+    }
+
+    fn is_waiting_for_time(&self) -> bool {
+        self.timer.time().is_none() && self.now < self.time_wait_end
     }
 
     /// Starts the time limit of a backup that has entered another phase.
@@ -77,13 +86,16 @@ impl Scheduler<Group> for GroupScheduler {
         own.into_iter().flatten().chain(self.txns.deadline()).min()
     }
 
-    fn set_clock(&mut self, epoch: Duration) {
+    fn set_clock(&mut self, epoch: Option<Duration>) {
+        if epoch.is_some() {
+            self.time_wait_end = self.now.plus(MAX_TIME_WAIT);
+        }
         self.timer.set_clock(epoch);
         self.txns.set_clock(epoch);
     }
 
     fn on_leader_start(&mut self, group: &Group) {
-        self.is_leader = true;
+        (self.is_leader, self.time_wait_end) = (true, self.now.plus(MAX_TIME_WAIT));
         self.txns.on_leader_start(group);
         self.on_batch_applied(group);
     }
@@ -105,7 +117,11 @@ impl Scheduler<Group> for GroupScheduler {
             return self.reject(responder);
         }
         if let Some(without_time) = Command::decode_if_needs_time(&command) {
-            let Some(time) = self.timer.time() else { return self.reject(responder) };
+            if self.is_waiting_for_time() {
+                return self.reject(responder);
+            }
+            // Without a time the command is logged and aborts, unless an earlier attempt was applied.
+            let time = self.timer.time().unwrap_or_default();
             command = without_time.with_leader_time(time).to_bytes();
         }
         self.txns.on_command(group, responder, command)
@@ -146,7 +162,7 @@ impl Scheduler<Group> for GroupScheduler {
         group: &Group,
         responder: Responder,
         query: &Bytes,
-        result: QueryResult,
+        mut result: QueryResult,
     ) -> Option<(Responder, QueryResult)> {
         match &result {
             QueryResult::Changes(changes) if changes.is_idle() => {
@@ -162,6 +178,8 @@ impl Scheduler<Group> for GroupScheduler {
                     *end = self.now.plus(IMAGE_IDLE_TIMEOUT);
                 }
             }
+            QueryResult::Time(_) if self.is_waiting_for_time() => return self.reject(responder),
+            QueryResult::Time(_) => result = QueryResult::Time(self.timer.time()),
             _ => {}
         }
         self.txns.on_query_result(group, responder, query, result)

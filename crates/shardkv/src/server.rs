@@ -186,6 +186,7 @@ impl RequestValidator for Group {
             | Query::Overview
             | Query::LocalMap
             | Query::LocalStats
+            | Query::Time(_)
             | Query::ReadForUpdate(..)
             | Query::Validate(_)
             | Query::Participants(_)

@@ -113,6 +113,9 @@ impl StateMachine for Group {
             Query::Overview => QueryResult::Overview(self.overview()),
             Query::LocalMap => QueryResult::Map(Box::new(self.map.clone())),
             Query::LocalStats => QueryResult::Stats(self.stats()),
+            Query::Time(shard) => {
+                self.wrong_group(&[shard]).map_or(QueryResult::Time(None), QueryResult::WrongGroup)
+            }
         }
     }
 

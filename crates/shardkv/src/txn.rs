@@ -247,6 +247,9 @@ pub enum AbortReason {
     /// A group refused its part because the given node is out of space.
     #[error("{0} is out of space")]
     NoSpace(protocol::NodeId),
+    /// The transaction sets a deadline, and too few clocks of its group agree.
+    #[error("the group has no time, because too few of its clocks agree; set the clocks right")]
+    NoTime,
 }
 
 /// The writes and results that a transaction produces if it commits.
@@ -270,7 +273,7 @@ pub struct StoredValue<'a> {
 }
 
 /// Evaluates `body` against the values that `lookup` returns, without writing anything. Deadlines
-/// count from `now`.
+/// count from `now`, which is 0 if the group has no time.
 ///
 /// # Errors
 ///
@@ -446,6 +449,9 @@ impl PlanBuilder {
         stored: Option<&Bytes>,
     ) -> Result<bool, AbortReason> {
         let Some(value) = self.value(key, stored) else { return Ok(false) };
+        if expiry != Expiry::Never && self.now == Timestamp(0) {
+            return Err(AbortReason::NoTime);
+        }
         let deadline = expiry.deadline(self.now);
         let write = match self.pending_write(key) {
             _ if deadline.is_some_and(|deadline| deadline <= self.now) => Write::Delete,

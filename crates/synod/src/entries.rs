@@ -76,15 +76,18 @@ pub(crate) fn entry_to_json(key: &[u8], value: Option<&Bytes>, version: Option<V
     object
 }
 
-/// Returns the whole seconds until `deadline` by this machine's clock, rounded up.
-pub(crate) fn seconds_until(deadline: Timestamp) -> u64 {
-    let now = Timestamp::from(SystemTime::now());
+/// Returns the whole seconds from `now` until `deadline`, rounded up.
+pub(crate) fn seconds_until(deadline: Timestamp, now: Timestamp) -> u64 {
     deadline.0.saturating_sub(now.0).div_ceil(1_000_000)
 }
 
-/// Describes a deadline for people, as in `expires in 29s`.
+/// Describes a deadline for people, by this machine's clock.
 pub(crate) fn describe_deadline(deadline: Option<Timestamp>) -> String {
-    let Some(deadline) = deadline else { return "does not expire".to_owned() };
-    let remaining = Duration::from_secs(seconds_until(deadline));
-    format!("expires in {}", humantime::format_duration(remaining))
+    describe_remaining(deadline.map(|it| seconds_until(it, SystemTime::now().into())))
+}
+
+/// Describes the seconds that a key has left, as in `expires in 29s`.
+pub(crate) fn describe_remaining(seconds: Option<u64>) -> String {
+    let Some(seconds) = seconds else { return "does not expire".to_owned() };
+    format!("expires in {}", humantime::format_duration(Duration::from_secs(seconds)))
 }

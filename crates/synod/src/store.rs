@@ -422,6 +422,14 @@ impl Client {
         })
     }
 
+    /// Returns the time by which `key` expires. Only a sharded store tells its own.
+    pub(crate) async fn time(&mut self, key: &[u8]) -> Result<kvpaxos::Timestamp, CliError> {
+        Ok(match self {
+            Self::Shard(client) => client.store().time(key).await?,
+            Self::Kv(_) | Self::Pb(_) => std::time::SystemTime::now().into(),
+        })
+    }
+
     /// Sets or removes the deadline of a key. Returns whether the key existed.
     pub(crate) async fn expire(&mut self, key: Bytes, expiry: Expiry) -> Result<bool, CliError> {
         Ok(match self {

@@ -10,15 +10,14 @@ mod locking;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard},
-    time::SystemTime,
 };
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use shardkv::{
-    AbortReason, Compare, Expiry, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, Query,
-    QueryResult, ReadResult, ShardId, ShardReply, ShardRequest, StoredValue, Token, TxnId,
-    TxnStart, deadline_after, plan,
+    AbortReason, Compare, Expiry, Gid, MAX_BYTES_PER_GROUP, MiniTransaction, Op, OpResult, Query,
+    QueryResult, ReadResult, ShardId, ShardReply, ShardRequest, StoredValue, Timestamp, Token,
+    TxnId, TxnStart, deadline_after, plan,
 };
 use tokio::time::Instant;
 
@@ -68,6 +67,8 @@ struct TxnState {
     /// Keys whose version the caller has seen. They are validated by version even if missing.
     version_seen_keys: BTreeSet<Bytes>,
     ops: Vec<(Bytes, Op)>,
+    /// The time of each group that was asked for it.
+    times: BTreeMap<Gid, Timestamp>,
     /// Whether it has waited for a lock while it held others, which older transactions may have
     /// taken meanwhile.
     has_waited_with_locks: bool,
@@ -255,15 +256,33 @@ impl Txn {
         if own_ops.is_empty() {
             return Ok(read.value);
         }
+        // Whether any other deadline has passed does not depend on the time.
+        let is_absolute = own_ops.iter().any(|(_, op)| matches!(op, Op::Expire(Expiry::At(_))));
+        let now = if is_absolute { self.time(&key).await? } else { Timestamp(1) };
         let mut ops = own_ops;
         ops.push((key, Op::Get));
         let body = MiniTransaction { compares: Vec::new(), ops };
         let stored = StoredValue { value: read.value.as_ref(), ..StoredValue::default() };
-        let planned = plan(&body, SystemTime::now().into(), |_| stored).map_err(Error::Aborted)?;
+        let planned = plan(&body, now, |_| stored).map_err(Error::Aborted)?;
         Ok(match planned.results.last() {
             Some(OpResult::Read(read)) => read.value.clone(),
             _ => None,
         })
+    }
+
+    /// Returns the time of the group that serves `key`. It stands still during the transaction.
+    ///
+    /// # Errors
+    ///
+    /// If the group has no time, or does not answer in time.
+    pub async fn time(&self, key: &[u8]) -> Result<Timestamp, Error> {
+        let map = self.inner.client.map().await?;
+        let gid = map.owner(map.shard_of(key));
+        if let Some(time) = self.state().times.get(&gid) {
+            return Ok(*time);
+        }
+        let time = self.inner.client.store.time(key).await?;
+        Ok(*self.state().times.entry(gid).or_insert(time))
     }
 
     fn state(&self) -> MutexGuard<'_, TxnState> {

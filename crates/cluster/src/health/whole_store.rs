@@ -85,6 +85,7 @@ fn judge(
     findings.retain(|(severity, _)| can_repair || *severity != Severity::Waiting);
     findings.extend(replica_findings(view, groups));
     findings.extend(remarks(view));
+    findings.extend(super::clocks::findings(groups));
     findings.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
 
     let level = if store_level >= HealthLevel::NotServing {

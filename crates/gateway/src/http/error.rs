@@ -50,7 +50,10 @@ impl Error {
                 (error.status, error.body["key"]) = (status, json!(Data(key)));
             }
             AbortReason::TooLarge => error.status = StatusCode::PAYLOAD_TOO_LARGE,
-            AbortReason::Conflict(_) | AbortReason::Preempted | AbortReason::NoSpace(_) => {}
+            AbortReason::Conflict(_)
+            | AbortReason::Preempted
+            | AbortReason::NoSpace(_)
+            | AbortReason::NoTime => {}
         }
         error
     }

@@ -116,6 +116,13 @@ fn add_replica(samples: &mut Samples, labels: Labels, status: &NodeStatus) {
     }
     let help = "Durations of the commands that clients sent here.";
     samples.histogram("synod_server_write_duration_seconds", help, labels, &requests.command_times);
+    if let Some(clocks) = &replica.clocks {
+        let help = "1 if enough clocks agree for keys to expire.";
+        samples.gauge("synod_server_has_time", help, labels, clocks.has_time.into());
+        let seconds = clocks.offset_millis.get(&replica.me).map_or(0.0, |it| *it as f64 / 1e3);
+        let help = "How far this node's clock is ahead of the group's time.";
+        samples.gauge("synod_clock_offset_seconds", help, labels, seconds);
+    }
     add_storage(samples, labels, replica.state_bytes, replica.is_full, log.as_ref());
 }
 

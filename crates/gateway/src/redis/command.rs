@@ -21,6 +21,8 @@ use super::{
 pub(super) enum Command {
     /// A command whose reply depends on no key: `PING`, or one with a wrong argument.
     Constant(Reply),
+    /// `TIME`, from which clients and scripts compute deadlines.
+    Time,
     Read(Bytes, Read),
     MGet(Vec<Bytes>),
     Exists(Vec<Bytes>),
@@ -120,7 +122,7 @@ impl Command {
     /// Returns the keys on which the reply or the writes depend.
     pub(super) fn reads(&self) -> Vec<Bytes> {
         match self {
-            Self::Constant(_) | Self::MSet { if_absent: false, .. } => Vec::new(),
+            Self::Constant(_) | Self::Time | Self::MSet { if_absent: false, .. } => Vec::new(),
             Self::Set(
                 _,
                 _,
@@ -226,11 +228,7 @@ fn parse_other(name: &str, keys: Vec<Bytes>, args: &[Bytes]) -> Result<Command, 
         ("copy", [_, to, options @ ..]) => parse_copy(&keys, to, options)?,
         ("ping", []) => Command::Constant(Reply::status("PONG")),
         ("ping" | "echo", [text]) => Command::Constant(Reply::Bulk(text.clone())),
-        ("time", _) => {
-            let Timestamp(micros) = SystemTime::now().into();
-            let parts = [micros / 1_000_000, micros % 1_000_000];
-            Command::Constant(Reply::Array(parts.map(|it| Reply::bulk(it.to_string())).into()))
-        }
+        ("time", _) => Command::Time,
         _ => return Err(wrong_arity(name)),
     })
 }

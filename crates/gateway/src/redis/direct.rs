@@ -8,7 +8,7 @@ use kvpaxos::{Expiry, Timestamp};
 use shardkv::{Compare, MiniTransaction, Op, OpResult};
 
 use super::{
-    command::{Command, ExpireIf, Set, SetReply},
+    command::{Command, ExpireIf, Read, Set, SetReply},
     keyspace::Keyspace,
     reply::Reply,
 };
@@ -19,6 +19,8 @@ pub(super) struct Batch {
     pub(super) body: MiniTransaction,
     /// The number of operations of each command.
     op_counts: Vec<usize>,
+    /// The indexes of the operations of commands such as `TTL`.
+    deadline_reads: Vec<usize>,
 }
 
 impl Batch {
@@ -35,18 +37,31 @@ impl Batch {
         if count > shardkv::MAX_OPERATIONS || keys.any(is_written) {
             return false;
         }
+        if matches!(command, Command::Read(_, Read::Deadline(_))) {
+            self.deadline_reads.push(self.body.ops.len());
+        }
         self.op_counts.push(ops.len());
         self.body.compares.extend(compares);
         self.body.ops.extend(ops);
         true
     }
 
-    /// Returns the replies of the added `commands`, given the results of the committed body.
+    /// Returns a key for whose `TTL` the replies need the time, given the results of the body.
+    pub(super) fn time_needed(&self, results: &[OpResult]) -> Option<&Bytes> {
+        let has_deadline = |index: usize| matches!(results.get(index), Some(OpResult::Read(it)) if it.deadline.is_some());
+        self.deadline_reads
+            .iter()
+            .find(|index| has_deadline(**index))
+            .map(|it| &self.body.ops[*it].0)
+    }
+
+    /// Returns the replies of the added `commands`, given the results of the committed body. If `now`
+    /// is an error, only the commands that read a deadline get it.
     pub(super) fn replies<'a>(
         &self,
         commands: impl Iterator<Item = &'a Command>,
         results: Vec<OpResult>,
-        now: Timestamp,
+        now: &Result<Timestamp, Reply>,
     ) -> Vec<Reply> {
         let mut results = self.body.ops.iter().map(|(key, _)| key.clone()).zip(results);
         let reply = |(command, count): (_, &usize)| {
@@ -89,7 +104,11 @@ fn direct_form(command: &Command) -> Option<MiniTransaction> {
     Some(MiniTransaction { compares, ops })
 }
 
-fn reply(command: &Command, results: Vec<(Bytes, OpResult)>, now: Timestamp) -> Reply {
+fn reply(
+    command: &Command,
+    results: Vec<(Bytes, OpResult)>,
+    now: &Result<Timestamp, Reply>,
+) -> Reply {
     let count = |result| Reply::count(results.iter().filter(|(_, it)| *it == result).count());
     match (command, &results[..]) {
         (Command::Set(_, _, Set { reply: SetReply::OkOrNil, .. }), _) => Reply::OK,
@@ -106,16 +125,22 @@ fn reply(command: &Command, results: Vec<(Bytes, OpResult)>, now: Timestamp) -> 
         (Command::Expire(..), _) => count(OpResult::DeadlineSet(true)),
         // The others read their keys first, and the reply follows from that.
         _ => {
-            let mut keyspace = Keyspace::new(now);
+            let mut keyspace = Keyspace::default();
             for (key, result) in results {
                 if let OpResult::Read(read) = result {
                     keyspace.load(key, read);
                 }
             }
-            match command.reads().iter().all(|key| keyspace.knows(key)) {
-                true => keyspace.apply(command),
-                false => Reply::Error("UNKNOWN applied, but a failover has lost the reply".into()),
+            if !command.reads().iter().all(|key| keyspace.knows(key)) {
+                return Reply::Error("UNKNOWN applied, but a failover has lost the reply".into());
             }
+            match (command, now) {
+                (Command::Read(..), Err(error)) if keyspace.time_needed(command).is_some() => {
+                    return error.clone();
+                }
+                (_, now) => keyspace.now = now.clone().unwrap_or_default(),
+            }
+            keyspace.apply(command)
         }
     }
 }

@@ -3,10 +3,10 @@
 //! After a timeout, a write may still take effect. It is therefore resolved before the connection's
 //! next command, which it could otherwise overtake.
 
-use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use kvpaxos::Version;
+use kvpaxos::{Timestamp, Version};
 use shardkv::{AbortReason, Compare, MAX_OPERATIONS, MiniTransaction, OpResult};
 use txn2pc::{Client, Error, Txn, TxnHandle};
 
@@ -58,7 +58,8 @@ impl Executor {
         if direct.len() == steps.len()
             && let Some(results) = self.run_direct(&batch.body).await?
         {
-            return Ok(Some(batch.replies(direct.into_iter(), results, SystemTime::now().into())));
+            let now = self.time_for(&batch, &results).await;
+            return Ok(Some(batch.replies(direct.into_iter(), results, &now)));
         }
         let client = self.client().await?;
         let result = Box::pin(client.run(|txn| attempt(txn, steps, watched))).await;
@@ -91,6 +92,16 @@ impl Executor {
             Err(error) if is_read => Err(not_applied(error)),
             Err(error) => Err(self.write_failure(error)),
         }
+    }
+
+    /// Returns the group's time if the replies of `batch` depend on it, and otherwise 0.
+    pub(super) async fn time_for(
+        &mut self,
+        batch: &Batch,
+        results: &[OpResult],
+    ) -> Result<Timestamp, Reply> {
+        let Some(key) = batch.time_needed(results) else { return Ok(Timestamp(0)) };
+        self.client().await?.store().time(key).await.map_err(|error| not_applied(error.into()))
     }
 
     /// Returns the client, once no earlier write of the connection can take effect any more.

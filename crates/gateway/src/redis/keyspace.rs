@@ -1,7 +1,8 @@
 //! The meaning of each command, as a function over the keys that a transaction has read.
 //!
-//! The caller [loads](Keyspace::load) the keys that a command [reads](Command::reads), applies the
-//! command, and commits the [changes](Keyspace::changes). A command that fails changes nothing.
+//! The caller [loads](Keyspace::load) the keys that a command [reads](Command::reads), sets the time
+//! if the command [needs it](Keyspace::time_needed), applies the command, and commits the
+//! [changes](Keyspace::changes). A command that fails changes nothing.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -22,12 +23,13 @@ const MAX_DIGITS: u64 = 1024;
 const FRACTION_DIGITS: i64 = 17;
 
 /// The keys that a transaction has read or written.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Keyspace {
     entries: BTreeMap<Bytes, Entry>,
     /// The total size of the values, in bytes.
     bytes: usize,
-    now: Timestamp,
+    /// The time of a key's group. The gateway's own clock may be wrong, and is never used.
+    pub(super) now: Timestamp,
 }
 
 /// A key as the transaction sees it.
@@ -47,8 +49,18 @@ pub(super) enum Change {
 }
 
 impl Keyspace {
-    pub(super) fn new(now: Timestamp) -> Self {
-        Self { entries: BTreeMap::new(), bytes: 0, now }
+    /// Returns the key whose group's time `command` depends on, if any. Its keys must be loaded.
+    pub(super) fn time_needed<'a>(&self, command: &'a Command) -> Option<&'a [u8]> {
+        let has_deadline = |key| self.entries[key].expiry != Expiry::Never;
+        match command {
+            Command::Time => Some(&[]),
+            Command::Set(key, _, Set { expiry: Some(Expiry::At(_)), .. })
+            | Command::GetEx(key, Expiry::At(_))
+            | Command::Expire(key, Expiry::At(_), _) => Some(key),
+            Command::Expire(key, _, it) if (it.gt || it.lt) && has_deadline(key) => Some(key),
+            Command::Read(key, Read::Deadline(_)) if has_deadline(key) => Some(key),
+            _ => None,
+        }
     }
 
     /// Executes `command`, whose keys must be loaded.
@@ -59,6 +71,10 @@ impl Keyspace {
     fn try_apply(&mut self, command: &Command) -> Result<Reply, Reply> {
         Ok(match command {
             Command::Constant(reply) => reply.clone(),
+            Command::Time => {
+                let parts = [self.now.0 / 1_000_000, self.now.0 % 1_000_000];
+                Reply::Array(parts.map(|it| Reply::bulk(it.to_string())).into())
+            }
             Command::Read(key, read) => self.read(key, read),
             Command::MGet(keys) => {
                 Reply::Array(keys.iter().map(|key| self.get(key).into()).collect())

@@ -1,11 +1,6 @@
 //! One connection's commands: who may run them, `MULTI` and `WATCH`, and pipelines.
 
-use std::{
-    collections::VecDeque,
-    mem::take,
-    sync::Arc,
-    time::{Instant, SystemTime},
-};
+use std::{collections::VecDeque, mem::take, sync::Arc, time::Instant};
 
 use bytes::{Bytes, BytesMut};
 use shardkv::{MAX_OPERATIONS, MiniTransaction, Op};
@@ -113,7 +108,8 @@ impl Session {
         }
         let replies = match self.executor.run_direct(&batch.body).await {
             Ok(Some(results)) => {
-                batch.replies(commands.iter().map(|(_, it)| it), results, SystemTime::now().into())
+                let now = self.executor.time_for(&batch, &results).await;
+                batch.replies(commands.iter().map(|(_, it)| it), results, &now)
             }
             Ok(None) => {
                 self.unbatched = commands.len();

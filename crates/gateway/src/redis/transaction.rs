@@ -1,6 +1,6 @@
 //! The general form of every command: read its keys, compute, and write at the commit.
 
-use std::{collections::BTreeSet, time::SystemTime};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -25,12 +25,15 @@ pub(super) struct Transaction {
 
 impl Transaction {
     pub(super) fn new(txn: Txn) -> Self {
-        Self { txn, keyspace: Keyspace::new(SystemTime::now().into()) }
+        Self { txn, keyspace: Keyspace::default() }
     }
 
     /// Executes `command`.
     pub(super) async fn call(&mut self, command: &Command) -> Result<Reply, Error> {
         self.load(command.reads()).await?;
+        if let Some(key) = self.keyspace.time_needed(command) {
+            self.keyspace.now = self.txn.time(key).await?;
+        }
         let reply = self.keyspace.apply(command);
         self.check_size().map(|()| reply)
     }

@@ -37,7 +37,7 @@ impl Scheduler<Store> for StoreScheduler {
         deadlines.into_iter().flatten().min()
     }
 
-    fn set_clock(&mut self, epoch: Duration) {
+    fn set_clock(&mut self, epoch: Option<Duration>) {
         self.timer.set_clock(epoch);
     }
 

@@ -56,7 +56,7 @@ fn timer_ticks_at_the_deadline_and_then_waits_for_the_log() {
     let (mut timer, at) = (ExpiryTimer::default(), |count| Time::ZERO.plus(millis(count)));
     timer.set_next_due(Some(Timestamp(1_050_000)));
     assert_eq!(timer.deadline(), None, "the time is not known yet");
-    timer.set_clock(millis(1000));
+    timer.set_clock(Some(millis(1000)));
     assert_eq!((timer.deadline(), timer.advance(at(49))), (Some(at(50)), None));
     assert_eq!(timer.advance(at(50)), Some(Timestamp(1_050_000)));
     assert_eq!(timer.deadline(), Some(at(150)));

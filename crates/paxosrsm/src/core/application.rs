@@ -47,7 +47,7 @@ pub trait Application {
     fn set_machine(&mut self, machine: AnyMachine);
     fn tick(&mut self, now: Time);
     fn deadline(&self) -> Option<Time>;
-    fn set_clock(&mut self, epoch: Duration);
+    fn set_clock(&mut self, epoch: Option<Duration>);
     fn on_batch_applied(&mut self);
     fn on_leader_start(&mut self);
     fn on_leader_stop(&mut self) -> Vec<Responder>;
@@ -158,7 +158,7 @@ impl<M: StateMachine> Application for TypedApplication<M> {
         self.machine.as_ref().and(self.scheduler.deadline())
     }
 
-    fn set_clock(&mut self, epoch: Duration) {
+    fn set_clock(&mut self, epoch: Option<Duration>) {
         self.scheduler.set_clock(epoch);
     }
 

@@ -1,70 +1,107 @@
-//! The group's wall-clock time: the lower median of the voters' clocks.
+//! The group's wall-clock time: the lower median of its members' clocks.
 //!
 //! A core may not read a clock, so each node tells its replica the time, and the replicas tell each
-//! other. A minority of wrong clocks then changes nothing. Safety never depends on this time: only
-//! a [`Scheduler`](crate::Scheduler) sees it, which can write it into commands.
+//! other. One wrong clock then changes nothing, or in doubt leaves the group without a time. Safety
+//! never depends on this time: only a [`Scheduler`](crate::Scheduler) sees it, which can write it
+//! into commands.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use protocol::{Effects, NodeId, Time};
 
 use super::{Application, ReplicaCore};
-use crate::{consensus::Consensus, message::PeerClock};
+use crate::{
+    consensus::{Consensus, Membership},
+    message::{ClockStatus, PeerClock},
+};
 
-/// A reading that was delayed looks like a slow clock. The time is therefore set back only by more
-/// than this, and only after [`SET_BACK_AFTER`].
+/// How far two clocks may differ, and both count as right.
+pub const MAX_CLOCK_OFFSET: Duration = Duration::from_millis(500);
+/// A reading that was delayed looks like a slow clock, so the time is set back only by more than this.
 const MAX_READING_DELAY: Duration = Duration::from_millis(100);
-/// How far the two middle ones of an even number of readings may differ.
-const MAX_DISAGREEMENT: Duration = Duration::from_secs(5);
-/// The time for which the readings must agree before the time is set back.
-const SET_BACK_AFTER: Duration = Duration::from_secs(2);
+/// How long a reading counts. An older one may be of a wrong clock that has since been set right.
+const MAX_READING_AGE: Duration = Duration::from_secs(1);
+/// How long the readings must agree before the time is set back, or ahead by more than
+/// [`MAX_CLOCK_OFFSET`]. No single reading counts for that long.
+const STEP_AFTER: Duration = MAX_READING_AGE.saturating_mul(2);
 
-/// The readings of a group's clocks. Each is kept as the Unix time that it implies for
-/// [`Time::ZERO`], so it does not age, and that of a voter which is down still counts.
+/// The readings of a group's clocks, and the time that follows from them.
 #[derive(Debug, Default)]
 pub struct GroupClock {
-    readings: BTreeMap<NodeId, Duration>,
-    /// The group's Unix time at [`Time::ZERO`], or `None` until a majority has reported.
+    /// The Unix time that each reading implies for [`Time::ZERO`], and when it arrived.
+    readings: BTreeMap<NodeId, (Duration, Time)>,
+    /// The group's Unix time at [`Time::ZERO`]. It stays while the readings have no median.
     epoch: Option<Duration>,
-    /// Since when the median has been too far below `epoch`.
-    slow_since: Option<Time>,
+    /// The voter whose clock alone has set `epoch`.
+    lone_voter: Option<NodeId>,
+    /// Since when the median has been too far from `epoch`.
+    differs_since: Option<Time>,
 }
 
 impl GroupClock {
     /// Notes that the clock of `node` shows `unix`. Returns the group's Unix time at [`Time::ZERO`],
-    /// once a majority of `voters` has reported and the readings have a median.
+    /// once enough clocks have agreed.
+    ///
+    /// That takes as many as are a majority of the voters, and at least two. Only a lone voter with at
+    /// most one learner uses its own clock, because no third clock could settle a difference.
     pub fn on_reading(
         &mut self,
         now: Time,
         (node, unix): (NodeId, Duration),
-        voters: &[NodeId],
+        membership: &Membership,
     ) -> Option<Duration> {
-        let old = self.readings.insert(node, unix.saturating_sub(now.since(Time::ZERO)));
-        self.readings.retain(|node, _| voters.contains(node));
-        if self.readings.len() <= voters.len() / 2 {
-            return self.epoch;
+        self.readings.insert(node, (unix.saturating_sub(now.since(Time::ZERO)), now));
+        self.readings.retain(|node, (_, arrival)| {
+            membership.member(*node).is_some() && now.since(*arrival) <= MAX_READING_AGE
+        });
+        let Membership { voters, learners, .. } = membership;
+        let is_alone = voters.len() == 1 && learners.len() <= 1;
+        let lone_voter = voters.keys().next().copied().filter(|_| is_alone);
+        // A group that grows must not keep the time of its first voter.
+        if std::mem::replace(&mut self.lone_voter, lone_voter).is_some_and(|_| !is_alone) {
+            self.epoch = None;
         }
-        let mut ascending = Vec::from_iter(self.readings.values().copied());
-        ascending.sort_unstable();
-        let median = ascending[(ascending.len() - 1) / 2];
-        if ascending[ascending.len() / 2] - median > MAX_DISAGREEMENT {
-            // Half of the clocks are wrong, and nothing says which half.
+        let median = match lone_voter {
+            Some(voter) => self.readings.get(&voter).map(|(epoch, _)| *epoch),
+            None => self.median((voters.len() / 2 + 1).max(2)),
+        };
+        let (Some(epoch), Some(median)) = (self.epoch, median) else {
+            (self.epoch, self.differs_since) = (self.epoch.or(median), None);
             return self.epoch;
-        }
-        let is_slow = self.epoch.is_some_and(|it| it.saturating_sub(median) > MAX_READING_DELAY);
-        self.slow_since = is_slow.then(|| self.slow_since.unwrap_or(now));
-        // A group that grows from one voter must not keep the time of that one.
-        let is_new_voter = old.is_none() && voters.contains(&node);
-        let is_confirmed = |since| is_new_voter || now.since(since) >= SET_BACK_AFTER;
-        if self.epoch < Some(median) || self.slow_since.is_some_and(is_confirmed) {
-            (self.epoch, self.slow_since) = (Some(median), None);
+        };
+        let is_far = epoch.saturating_sub(median) > MAX_READING_DELAY
+            || median.saturating_sub(epoch) > MAX_CLOCK_OFFSET;
+        self.differs_since = is_far.then(|| self.differs_since.unwrap_or(now));
+        if self.differs_since.map_or(epoch < median, |since| now.since(since) >= STEP_AFTER) {
+            (self.epoch, self.differs_since) = (Some(median), None);
         }
         self.epoch
+    }
+
+    /// Returns the lower median, unless there are too few readings or two halves of them disagree.
+    fn median(&self, min_readings: usize) -> Option<Duration> {
+        if self.readings.len() < min_readings {
+            return None;
+        }
+        let mut ascending = Vec::from_iter(self.readings.values().map(|(epoch, _)| *epoch));
+        ascending.sort_unstable();
+        let median = ascending[(ascending.len() - 1) / 2];
+        let is_agreed = ascending[ascending.len() / 2] - median <= MAX_CLOCK_OFFSET;
+        is_agreed.then_some(median)
+    }
+
+    /// Returns what the replica `me` knows of the clocks, or `None` if it has not read its own.
+    pub(super) fn status(&self, me: NodeId) -> Option<ClockStatus> {
+        let (own, _) = self.readings.get(&me)?;
+        let base = self.epoch.unwrap_or(*own).as_millis() as i64;
+        let offset = |epoch: Duration| (epoch.as_millis() as i64).saturating_sub(base);
+        let offsets = self.readings.iter().map(|(node, (epoch, _))| (*node, offset(*epoch)));
+        Some(ClockStatus { has_time: self.epoch.is_some(), offset_millis: offsets.collect() })
     }
 }
 
 impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
-    /// Handles a reading of the clock of `node`. Passes this node's own on to the other voters.
+    /// Handles a reading of the clock of `node`. Passes this node's own on to the other members.
     pub(super) fn on_clock(
         &mut self,
         now: Time,
@@ -72,14 +109,12 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         fx: &mut Effects<Self>,
     ) {
         let Some(membership) = self.consensus.membership() else { return };
-        let voters = Vec::from_iter(membership.voters.keys().copied());
         if node == self.config.me {
-            for peer in voters.iter().filter(|peer| **peer != node) {
+            let members = membership.voters.keys().chain(membership.learners.keys());
+            for peer in members.filter(|peer| **peer != node) {
                 fx.send_immediately(*peer, PeerClock(unix));
             }
         }
-        if let Some(epoch) = self.clock.on_reading(now, (node, unix), &voters) {
-            self.application.set_clock(epoch);
-        }
+        self.application.set_clock(self.clock.on_reading(now, (node, unix), membership));
     }
 }

@@ -59,7 +59,7 @@ impl<M: StateMachine> Scheduler<Sessions<M>> for SessionScheduler<M::Scheduler> 
         self.0.deadline()
     }
 
-    fn set_clock(&mut self, epoch: Duration) {
+    fn set_clock(&mut self, epoch: Option<Duration>) {
         self.0.set_clock(epoch);
     }
 

@@ -56,10 +56,10 @@ pub trait Scheduler<M: StateMachine>: fmt::Debug + Default + Send + 'static {
         None
     }
 
-    /// Tells the Unix time at [`Time::ZERO`], by the clocks of a majority. Called on every replica,
-    /// several times a second once that time is known, if the servers
+    /// Tells the Unix time at [`Time::ZERO`], or `None` while the group [has no time](crate::GroupClock).
+    /// Called on every replica, several times a second, if the servers
     /// [run the clock](crate::server::run_clock).
-    fn set_clock(&mut self, epoch: Duration) {
+    fn set_clock(&mut self, epoch: Option<Duration>) {
         let _ = epoch;
     }
 

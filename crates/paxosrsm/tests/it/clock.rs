@@ -2,35 +2,46 @@
 
 use std::time::Duration;
 
-use paxosrsm::GroupClock;
+use paxosrsm::{GroupClock, consensus::Membership};
 use protocol::{NodeId, Time};
 
-const VOTERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const EPOCH_SECONDS: i64 = 1_000_000;
 const HOUR: i64 = 3600;
+
+/// The numbers of voters and of learners, whose ids count from 1.
+type Size = (u16, u16);
+const THREE: Size = (3, 0);
 
 /// Reports, in the given second, a clock that is `error` seconds ahead. Returns the group's error.
 fn read(
     clock: &mut GroupClock,
     second: u64,
     (node, error): (u16, i64),
-    voters: usize,
+    (voters, learners): Size,
 ) -> Option<i64> {
+    let member = |id| (NodeId(id), <_>::default());
+    let membership = Membership {
+        group: <_>::default(),
+        number: 0,
+        voters: (1..=voters).map(member).collect(),
+        learners: (voters + 1..=voters + learners).map(member).collect(),
+        retired: <_>::default(),
+    };
     let now = Time::ZERO.plus(Duration::from_secs(second));
     let unix = Duration::from_secs((EPOCH_SECONDS + error) as u64 + second);
-    let epoch = clock.on_reading(now, (NodeId(node), unix), &VOTERS[..voters])?;
+    let epoch = clock.on_reading(now, (NodeId(node), unix), &membership)?;
     Some(epoch.as_secs() as i64 - EPOCH_SECONDS)
 }
 
 #[test]
 fn time_needs_a_majority_and_ignores_one_wrong_clock() {
-    for error in [HOUR, -HOUR] {
+    for error in [HOUR, -HOUR, 2, -2] {
         let clock = &mut GroupClock::default();
-        assert_eq!(read(clock, 0, (1, error), 3), None);
-        assert_eq!(read(clock, 0, (9, error), 3), None, "only voters count");
-        assert_eq!(read(clock, 0, (2, 0), 3), None, "either clock may be the wrong one");
-        assert_eq!(read(clock, 0, (3, 0), 3), Some(0));
-        assert_eq!(read(clock, 60, (1, error), 3), Some(0), "the others may be down");
+        assert_eq!(read(clock, 0, (1, error), THREE), None);
+        assert_eq!(read(clock, 0, (9, error), THREE), None, "only members count");
+        assert_eq!(read(clock, 0, (2, 0), THREE), None, "either clock may be the wrong one");
+        assert_eq!(read(clock, 0, (3, 0), THREE), Some(0));
+        assert_eq!(read(clock, 60, (1, error), THREE), Some(0), "the others may be down");
     }
 }
 
@@ -38,17 +49,32 @@ fn time_needs_a_majority_and_ignores_one_wrong_clock() {
 fn time_is_set_back_by_slow_clocks_but_not_by_delayed_readings() {
     let clock = &mut GroupClock::default();
     let mut read_all =
-        |second, error| (1..=3).map(|node| read(clock, second, (node, error), 3)).last();
-    for (second, error, expected) in [(0, 0, 0), (10, -9, 0), (11, 0, 0), (12, -9, 0), (14, -9, -9)]
-    {
+        |second, error| (1..=3).map(|node| read(clock, second, (node, error), THREE)).last();
+    let steps = [(0, 0, 0), (10, -9, 0), (11, 0, 0), (12, -9, 0), (13, -9, 0), (14, -9, -9)];
+    for (second, error, expected) in steps {
         assert_eq!(read_all(second, error), Some(Some(expected)), "in second {second}");
     }
 }
 
 #[test]
 fn growing_group_drops_the_time_of_its_first_voter_at_once() {
+    for size in [(1, 2), (2, 0), (2, 1), THREE, (3, 1), (4, 0)] {
+        let clock = &mut GroupClock::default();
+        assert_eq!(read(clock, 0, (1, HOUR), (1, 0)), Some(HOUR));
+        assert_eq!(read(clock, 0, (2, 0), (1, 1)), Some(HOUR), "a lone voter uses its own clock");
+        assert_eq!(read(clock, 0, (2, 0), size), None, "{size:?}");
+        assert_eq!(read(clock, 0, (3, 0), size), (size != (2, 0)).then_some(0), "{size:?}");
+    }
+}
+
+#[test]
+fn last_reading_of_a_silent_node_does_not_second_the_next_wrong_clock() {
     let clock = &mut GroupClock::default();
-    assert_eq!(read(clock, 0, (1, HOUR), 1), Some(HOUR));
-    read(clock, 0, (2, 0), 3);
-    assert_eq!(read(clock, 0, (3, 0), 3), Some(0));
+    for reading in [(1, 0), (2, 0), (3, HOUR)] {
+        read(clock, 0, reading, THREE);
+    }
+    for second in 0..10 {
+        assert_eq!(read(clock, second, (1, 0), THREE), Some(0));
+        assert_eq!(read(clock, second, (2, HOUR), THREE), Some(0));
+    }
 }

@@ -118,6 +118,10 @@ fn status() -> NodeStatus {
         is_disk_stalled: false,
         is_full: true,
         leader_changes: 2,
+        clocks: Some(paxosrsm::message::ClockStatus {
+            has_time: true,
+            offset_millis: [(NodeId(1), -3)].into(),
+        }),
     };
     let mut times = protocol::Histogram::default();
     times.record(Duration::from_micros(300));

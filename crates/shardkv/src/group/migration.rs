@@ -160,7 +160,8 @@ impl Group {
             self.received_shards.increment();
             owned.phase = Phase::Serving;
             if owned.shard.has_deadlines() {
-                self.now.get_or_insert_default();
+                // The last time that this group has logged may be from a wrong clock, long ago.
+                self.now = Some(<_>::default());
             }
             if let Some(history) = owned.shard.table.history() {
                 self.history_budget.get_or_insert_default().growth += history.bytes();

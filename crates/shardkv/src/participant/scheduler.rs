@@ -238,8 +238,8 @@ impl Scheduler<Group> for TxnScheduler {
         deadlines.chain(self.table.deadline()).chain(self.next_sweep).min()
     }
 
-    fn set_clock(&mut self, epoch: Duration) {
-        self.epoch = epoch;
+    fn set_clock(&mut self, epoch: Option<Duration>) {
+        self.epoch = epoch.unwrap_or_default();
     }
 
     fn on_leader_start(&mut self, group: &Group) {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use paxosrsm::{Codec, Scheduled, Scheduler, StateMachine};
 use protocol::{Responder, Time};
 use shardkv::{
-    Command, Decision, Expiry, Gid, Group, GroupScheduler, Op, OpResult, ParticipantCommand,
-    Response, ShardId, Timestamp, TxnId,
+    AbortReason, Command, Decision, Expiry, Gid, Group, GroupScheduler, Op, OpResult,
+    ParticipantCommand, RequestOutcome, Response, ShardId, Timestamp, TxnId,
 };
 use testkit::{b, direct::Harness};
 
@@ -118,7 +118,7 @@ fn deadlines_and_expiries_move_with_their_shard() {
 
     // The new owner has never had a deadline of its own.
     let mut scheduler = GroupScheduler::default();
-    scheduler.set_clock(Duration::from_micros(2000));
+    scheduler.set_clock(Some(Duration::from_micros(2000)));
     scheduler.on_leader_start(group);
     scheduler.tick(Time::ZERO.plus(Duration::from_millis(1)), group);
     let Some(Scheduled::Propose(_, command)) = scheduler.next_scheduled() else { panic!("a tick") };
@@ -129,11 +129,38 @@ fn deadlines_and_expiries_move_with_their_shard() {
 fn leader_admits_a_deadline_only_once_it_knows_the_time() {
     let mut harness = Harness::new(1, &[1]);
     let (group, mut scheduler) = (harness.group(1), GroupScheduler::default());
+    scheduler.on_leader_start(group);
     let sent =
         exec_command(id(1, 1), 1, body(&[("a", expire_in(5))])).with_leader_time(Timestamp(1));
     assert!(scheduler.on_command(group, Responder::detached(), sent.to_bytes()).is_none());
     assert!(matches!(scheduler.next_scheduled(), Some(Scheduled::Reject(_))));
-    scheduler.set_clock(Duration::from_micros(700));
+    scheduler.set_clock(Some(Duration::from_micros(700)));
     let proposed = scheduler.on_command(group, Responder::detached(), sent.to_bytes());
     assert_eq!(proposed.map(|(_, it)| it), Some(sent.with_leader_time(Timestamp(700)).to_bytes()));
+}
+
+#[test]
+fn leader_that_stays_without_a_time_lets_a_deadline_abort() {
+    let mut harness = Harness::new(1, &[1]);
+    let (group, mut scheduler) = (harness.group(1), GroupScheduler::default());
+    scheduler.on_leader_start(group);
+    scheduler.tick(Time::ZERO.plus(Duration::from_secs(2)), group);
+    let ops = [("a", Op::Put(b("1"))), ("a", expire_in(5))];
+    let sent = exec_command(id(1, 1), 1, body(&ops)).with_leader_time(Timestamp(1));
+    let (_, proposed) =
+        scheduler.on_command(group, Responder::detached(), sent.to_bytes()).unwrap();
+    let response = group.apply(Command::decode(&proposed).unwrap());
+    assert_eq!(response, Response::Outcome(RequestOutcome::Aborted(AbortReason::NoTime)));
+    assert_eq!(value(group, "a"), None);
+}
+
+#[test]
+fn arriving_shard_does_not_expire_by_an_earlier_time_of_its_new_group() {
+    let mut harness = Harness::new(2, &[1, 2]);
+    put_expiring(harness.group(1), (1, 100), "0a", 30);
+    tick(harness.group(2), 9000);
+    harness.begin_migration(0);
+    harness.finish_migrations();
+    run(harness.group(2), (2, 0), &[("0a", Op::Append(b("2")))]);
+    assert_eq!(value(harness.group(2), "0a"), Some(b("12")));
 }

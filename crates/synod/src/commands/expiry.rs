@@ -8,7 +8,7 @@ use kvpaxos::{Expiry, KeyRange};
 use serde_json::json;
 
 use crate::{
-    entries::{describe_deadline, entry_to_json, not_found, raw_bytes, seconds_until},
+    entries::{describe_remaining, entry_to_json, not_found, raw_bytes, seconds_until},
     error::CliError,
     flags::{Format, parse_duration},
     output,
@@ -67,12 +67,15 @@ pub(crate) async fn ttl(client: &mut Client, key: Bytes, format: Format) -> Resu
     let Some(entry) = client.first_entry(KeyRange::single(key.clone())).await? else {
         return Err(not_found(&[key]));
     };
-    let seconds = entry.deadline.map(seconds_until);
+    let seconds = match entry.deadline {
+        Some(deadline) => Some(seconds_until(deadline, client.time(&key).await?)),
+        None => None,
+    };
     let mut object = entry_to_json(&key, None, Some(entry.version));
     object["expires_at"] = json!(entry.deadline.map(output::format_time));
     object["seconds"] = json!(seconds);
     let plain = seconds.map_or("never".to_owned(), |seconds| seconds.to_string());
-    output::print_result(format, &object, &plain, &describe_deadline(entry.deadline))
+    output::print_result(format, &object, &plain, &describe_remaining(seconds))
 }
 
 pub(crate) const EXPIRE_HELP: &str = "\

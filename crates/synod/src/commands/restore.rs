@@ -69,7 +69,10 @@ pub(crate) async fn run(flags: &RestoreFlags, format: Format) -> Result<(), CliE
         }
         drop(progress);
         if expired > 0 {
-            eprintln!("keys that have expired since the backup, and are left out: {expired}");
+            // All keys are sent, and the time of each group decides which it keeps.
+            eprintln!(
+                "keys that have expired since the backup, by this machine's clock: {expired}"
+            );
         }
         Ok(())
     };

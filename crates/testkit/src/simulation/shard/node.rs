@@ -197,7 +197,7 @@ impl Scheduler<Machine> for MachineScheduler {
         self.0.deadline()
     }
 
-    fn set_clock(&mut self, epoch: Duration) {
+    fn set_clock(&mut self, epoch: Option<Duration>) {
         self.0.set_clock(epoch);
     }
 
