@@ -29,8 +29,9 @@ use crate::users::Role;
 
 /// The maximum number of watches of one gateway. Each asks every group twice a second.
 pub(super) const MAX_WATCHES: usize = 256;
-/// The silence after which the position is sent. That keeps it within the history of a busy store,
-/// and keeps proxies from closing the connection.
+/// The silence after which the watch checks that it is current, and the time limit of that check.
+/// Either result carries the position. That keeps it within the history of a busy store, and keeps
+/// proxies from closing the connection.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a group has not answered.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -50,11 +51,12 @@ pub(super) async fn start(
     let slot = slots.try_acquire_owned().map_err(|_| {
         Error::unavailable(format!("this server has {MAX_WATCHES} watches already: use another"))
     })?;
+    let is_resuming = saved.is_some();
     let range = KeyRange::prefix(prefix.clone());
     let watch = caller.client().await?.store().watch(range, saved).await?;
     let shutdown = caller.shared.shutdown.clone().cancelled_owned();
-    let watcher = Watcher { caller, prefix, watch, _slot: slot };
-    let first = watcher.event("progress", &json!({}));
+    let watcher = Watcher { caller, prefix, watch, is_resuming, _slot: slot };
+    let first = (!is_resuming).then(|| watcher.event("progress", &json!({})));
     let rest = stream::unfold(Some(watcher), |watcher| async {
         let mut watcher = watcher?;
         Some(match watcher.next_event().await {
@@ -62,7 +64,7 @@ pub(super) async fn start(
             Err(error) => (format!("event: end\ndata: {}\n\n", error.body), None),
         })
     });
-    let events = stream::iter([first]).chain(rest).take_until(shutdown);
+    let events = stream::iter(first).chain(rest).take_until(shutdown);
     let body = Body::from_stream(events.map(Ok::<_, Infallible>));
     Ok(([(header::CONTENT_TYPE, "text/event-stream")], body).into_response())
 }
@@ -71,29 +73,39 @@ struct Watcher {
     caller: Caller,
     prefix: Bytes,
     watch: Watch,
+    /// Whether the watch has a saved position, and has sent no event yet.
+    is_resuming: bool,
     _slot: OwnedSemaphorePermit,
 }
 
 impl Watcher {
     /// Waits for the next event. An error ends the watch.
     async fn next_event(&mut self) -> Result<String, Error> {
-        let change = timeout(PROGRESS_INTERVAL, self.next_change()).await;
+        let result = self.next_change().await;
         // The user may have been removed or restricted since the last event.
         self.caller.check(Role::Read, &self.prefix)?;
-        Ok(match change {
-            Ok(change) => self.event("message", &describe(change?)),
-            Err(_) => self.event("progress", &json!({})),
+        Ok(match result {
+            Ok(Some(change)) => self.event("message", &describe(change)),
+            Ok(None) => self.event("progress", &json!({})),
+            Err(error @ WatchError::Refused(_)) => return Err(error.into()),
+            Err(_) => {
+                sleep(RETRY_DELAY).await;
+                let cause =
+                    "a group does not answer, so changes may be late; wait, or use another node";
+                self.event("stalled", &json!({"error": cause}))
+            }
         })
     }
 
-    /// Waits for the next change, through any outage. Dropping the future loses none.
-    async fn next_change(&mut self) -> Result<Change, WatchError> {
-        loop {
-            match self.watch.next().await {
-                result @ (Ok(_) | Err(WatchError::Refused(_))) => return result,
-                Err(_) => sleep(RETRY_DELAY).await,
-            }
+    /// Waits for the next change. Returns `None` if there is none, and the watch is current.
+    async fn next_change(&mut self) -> Result<Option<Change>, WatchError> {
+        if !std::mem::take(&mut self.is_resuming)
+            && let Ok(result) = timeout(PROGRESS_INTERVAL, self.watch.next()).await
+        {
+            return result.map(Some);
         }
+        let result = timeout(PROGRESS_INTERVAL, self.watch.catch_up()).await;
+        result.unwrap_or(Err(WatchError::Unreachable(String::new())))
     }
 
     fn event(&self, name: &str, data: &Value) -> String {

@@ -227,6 +227,25 @@ async fn watch_resumes_at_another_gateway_without_a_gap_or_a_repeat() {
 }
 
 #[tokio::test]
+async fn watch_reports_progress_only_while_it_is_current() {
+    let (mut cluster, served, mut http) = start().await;
+    http.call("GET /v1/watch?prefix=w", "").await;
+    let beginning = format!("Last-Event-ID: {}", http.event().await.unwrap().id);
+    let mut resumed = Http::connect(served.http).await;
+    resumed.call_with("GET /v1/watch?prefix=w", &beginning, "").await;
+    assert_eq!(resumed.event().await.unwrap().name, "progress");
+    cluster.client.put("w", "1").await.unwrap();
+    let mut behind = Http::connect(served.http).await;
+    behind.call_with("GET /v1/watch?prefix=w", &beginning, "").await;
+    assert_eq!(behind.event().await.unwrap().name, "message");
+    for node in cluster.nodes.split_off(1) {
+        node.shutdown().await.unwrap();
+    }
+    assert_eq!(behind.change().await.name, "stalled");
+    assert_eq!(behind.event().await.unwrap().name, "stalled");
+}
+
+#[tokio::test]
 async fn without_a_majority_reads_fail_and_a_transaction_is_resolved_later() {
     let (mut cluster, served, mut http) = start().await;
     let add = json!({"then": [{"add": "a", "by": 1}, {"add": "b", "by": 1}]});

@@ -59,6 +59,8 @@ pub struct WatchProgress {
     /// A query begins after this shard, so that a busy shard cannot fill every reply.
     last_read: u16,
     is_compacted: bool,
+    /// The shards that no reply has read to their end since [`begin_catch_up`](Self::begin_catch_up).
+    unconfirmed: BTreeSet<u16>,
 }
 
 impl WatchProgress {
@@ -76,9 +78,9 @@ impl WatchProgress {
         if saved.as_ref().is_some_and(|saved| scope(saved) != scope(&current)) {
             return Err(WatchEnded::ForeignPosition);
         }
-        let (pending, examined, moved, last_read, is_compacted) = Default::default();
+        let (pending, examined, moved, last_read, is_compacted, unconfirmed) = Default::default();
         let position = saved.unwrap_or(current);
-        Ok(Self { range, position, pending, examined, moved, last_read, is_compacted })
+        Ok(Self { range, position, pending, examined, moved, last_read, is_compacted, unconfirmed })
     }
 
     /// Hands out the next change, or `None` if a reply is needed first.
@@ -127,9 +129,24 @@ impl WatchProgress {
             self.moved.insert(reply.moved.into_iter().sorted().collect());
         }
         self.last_read = reply.examined.last().map_or(self.last_read, |(shard, _)| *shard);
+        if !reply.is_partial {
+            reply.examined.iter().for_each(|(shard, _)| _ = self.unconfirmed.remove(shard));
+        }
         self.pending.extend(reply.changes);
         self.examined.extend(reply.examined);
         self.is_compacted |= reply.is_compacted;
+    }
+
+    /// Begins to wait for a complete reply for each shard. The caller drops its open queries, whose
+    /// replies may be of any age.
+    pub fn begin_catch_up(&mut self) {
+        self.unconfirmed = self.position.shards().collect();
+    }
+
+    /// Returns whether all changes from before [`begin_catch_up`](Self::begin_catch_up) have arrived.
+    #[must_use]
+    pub fn has_caught_up(&self) -> bool {
+        self.unconfirmed.is_empty()
     }
 
     /// Returns the position after the last change that was handed out.

@@ -58,6 +58,27 @@ impl Watch {
         }
     }
 
+    /// Like [`next`](Self::next), but returns `None` once every change that was committed before this
+    /// call has been returned. That takes up to [`MAX_HOLD`](super::MAX_HOLD) and a round trip.
+    ///
+    /// Silence alone does not tell a quiet range from a group that cannot be reached.
+    ///
+    /// # Errors
+    ///
+    /// As for [`next`](Self::next).
+    pub async fn catch_up(&mut self) -> Result<Option<Change>, WatchError> {
+        self.open.clear();
+        self.progress.begin_catch_up();
+        loop {
+            let change = self.progress.next_change()?;
+            if change.is_some() || self.progress.has_caught_up() {
+                return Ok(change);
+            }
+            self.open_queries();
+            self.receive().await.map_err(ClientError::widen)?;
+        }
+    }
+
     /// Returns the position after the last change that [`next`](Self::next) has returned.
     ///
     /// It also advances while `next` waits. Save it now and then even without a change, so that it
