@@ -45,6 +45,8 @@ pub enum Command {
     StartWatch,
     /// Leaves the versions up to this one unused.
     SkipVersions(Version),
+    /// Shrinks the change history to this many bytes. Only the leader proposes it.
+    Shrink(u64),
 }
 
 /// A write that sets or removes a deadline.
@@ -124,7 +126,7 @@ impl Command {
                 is_valid && 10 + protocol::codec::size(command) <= MAX_COMMAND as u64
             }
             Self::SkipVersions(clock) => *clock < Version::SKIP_LIMIT,
-            Self::Tick(_) | Self::StartWatch => true,
+            Self::Tick(_) | Self::Shrink(_) | Self::StartWatch => true,
         }
     }
 
@@ -207,6 +209,7 @@ const EXPIRING: u8 = 5;
 const TICK: u8 = 6;
 const START_WATCH: u8 = 7;
 const SKIP_VERSIONS: u8 = 8;
+const SHRINK: u8 = 9;
 
 impl Codec for Command {
     fn encode(&self, buf: &mut Vec<u8>) {
@@ -237,6 +240,7 @@ impl Codec for Command {
             Self::Tick(now) => encode(&(TICK, now), buf),
             Self::StartWatch => buf.push(START_WATCH),
             Self::SkipVersions(clock) => encode(&(SKIP_VERSIONS, clock), buf),
+            Self::Shrink(bytes) => encode(&(SHRINK, bytes), buf),
         }
     }
 
@@ -263,6 +267,7 @@ impl Codec for Command {
             TICK => return decode(&bytes[1..]).map(Self::Tick),
             START_WATCH => Self::StartWatch,
             SKIP_VERSIONS => return decode(&bytes[1..]).map(Self::SkipVersions),
+            SHRINK => return decode(&bytes[1..]).map(Self::Shrink),
             _ => return None,
         };
         reader.finish(command)

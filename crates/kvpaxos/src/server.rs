@@ -38,16 +38,17 @@ pub async fn open<E: ConsensusEngine>(
     Ok(node)
 }
 
-/// Rejects oversized and malformed requests, ticks, and writes without a session.
+/// Rejects oversized and malformed requests, the leader's own commands, and writes without a session.
 impl RequestValidator for Store {
     const SERVICE: &'static str = "kv";
 
     fn validate_command(_: Option<NodeId>, bytes: &Bytes) -> Result<(), RequestError> {
         match sessions::Command::<Command>::decode(bytes) {
             Some(sessions::Command::Register { .. }) => Ok(()),
-            Some(sessions::Command::Execute { command: Command::Tick(_), .. }) => {
-                Err(RequestError::Malformed)
-            }
+            Some(sessions::Command::Execute {
+                command: Command::Tick(_) | Command::Shrink(_),
+                ..
+            }) => Err(RequestError::Malformed),
             Some(sessions::Command::Execute { command, .. }) if command.is_within_limits() => {
                 Ok(())
             }

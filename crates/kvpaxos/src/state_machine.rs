@@ -54,6 +54,10 @@ impl StateMachine for Store {
             }
             Command::Expiring(now, command) => self.apply_expiring(now, command),
             Command::Tick(now) => self.delete_due_keys(now),
+            Command::Shrink(max_bytes) => {
+                self.freed_bytes += self.table.trim_history(max_bytes as usize) as u64;
+                Response::Written(self.table.clock())
+            }
             Command::StartWatch => Response::Written(self.table.start_history()),
             Command::SkipVersions(clock) => {
                 self.table.skip_to(clock);
@@ -66,9 +70,13 @@ impl StateMachine for Store {
         match command {
             Command::Put(..) | Command::Append(..) | Command::Cas(..) | Command::PutMany(_) => true,
             Command::Expiring(_, command) => command.needs_space(),
-            Command::Delete(_) | Command::Tick(_) => false,
+            Command::Delete(_) | Command::Tick(_) | Command::Shrink(_) => false,
             Command::StartWatch | Command::SkipVersions(_) => false,
         }
+    }
+
+    fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
+        (self.table.history()?.bytes() as u64 > max_bytes).then_some(Command::Shrink(max_bytes))
     }
 
     fn take_freed_bytes(&mut self) -> u64 {

@@ -419,7 +419,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
                 self.step_consensus(now, Input::Request { responder, request }, fx)
             }
             Request::Headroom(bytes) => {
-                self.on_headroom(bytes, fx);
+                self.on_headroom(now, bytes, fx);
                 fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
             }
             Request::PeerHeadroom(headroom) => {

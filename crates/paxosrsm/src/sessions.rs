@@ -242,6 +242,10 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         self.machine.take_freed_bytes()
     }
 
+    fn shrink_command(&self, max_bytes: u64) -> Option<Self::Command> {
+        self.machine.shrink_command(max_bytes).map(Command::Idempotent)
+    }
+
     /// Writes the next client id, the table's capacity, the number of sessions, each session in
     /// eviction order, and finally the wrapped state machine.
     fn snapshot(&self) -> LazySnapshot {

@@ -131,6 +131,15 @@ pub trait StateMachine: Sized + Send + 'static {
         0
     }
 
+    /// Returns a command that shrinks the data which the machine keeps of its own accord, such as a
+    /// cache, if that exceeds `max_bytes`. The leader asks ten times a second, and proposes it.
+    ///
+    /// Clients cannot delete such data, so it must not use up the space.
+    fn shrink_command(&self, max_bytes: u64) -> Option<Self::Command> {
+        let _ = max_bytes;
+        None
+    }
+
     /// Reads what [`snapshot`](Self::snapshot) wrote. Returns `None` if the input is invalid.
     fn read_snapshot(input: &mut SnapshotReader<'_>) -> Option<Self>;
 

@@ -59,6 +59,9 @@ pub enum Command {
     SkipVersions(Vec<ShardId>, Version),
     /// A step of a backup.
     Backup(BackupCommand),
+    /// Shrinks the change histories to this many bytes, and also the values that are kept for retried
+    /// requests. Only the leader proposes it.
+    Shrink(u64),
 }
 
 /// A step of two-phase commit, sent by a coordinator or a resolver.
@@ -246,6 +249,7 @@ impl Command {
             Self::SkipVersions(shards, to) => is_shard_list(shards) && *to < Version::SKIP_LIMIT,
             // These create no record from a client's input. `Install` checks its own chunk.
             Self::Forget(_) | Self::Migrator(_) | Self::Tick(_) | Self::Backup(_) => true,
+            Self::Shrink(_) => true,
         }
     }
 }

@@ -13,6 +13,7 @@ mod lost;
 mod migration;
 mod queries;
 mod scan;
+mod shrink;
 mod watch;
 
 use std::collections::BTreeMap;

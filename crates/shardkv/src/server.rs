@@ -134,7 +134,7 @@ impl RequestValidator for Group {
             Command::Exec { .. } | Command::Participant(_) | Command::Forget(_) => true,
             Command::StartWatch(_) | Command::SkipVersions(..) | Command::Backup(_) => true,
             Command::Migrator(MigratorCommand::Freeze { .. }) => node.is_some(),
-            Command::Migrator(_) | Command::Tick(_) => false,
+            Command::Migrator(_) | Command::Tick(_) | Command::Shrink(_) => false,
         };
         match (is_allowed, command.is_within_limits()) {
             (true, true) => Ok(()),
@@ -148,7 +148,7 @@ impl RequestValidator for Group {
         match Command::peek(bytes) {
             None | Some(Kind::Exec | Kind::Participant | Kind::StartWatch) => Role::Client,
             Some(Kind::SkipVersions | Kind::Backup) => Role::Admin,
-            Some(Kind::Forget | Kind::Migrator | Kind::Tick) => Role::Node,
+            Some(Kind::Forget | Kind::Migrator | Kind::Tick | Kind::Shrink) => Role::Node,
         }
     }
 

@@ -194,13 +194,19 @@ impl ShardSessions {
             }
             Err(index) => session.records.insert(index, (id.seq, record)),
         }
-        self.discard_oldest_reads();
+        self.trim_reads(MAX_KEPT_READ_BYTES);
     }
 
-    /// Discards the oldest stored results of `Get`s until the rest fit into
-    /// [`MAX_KEPT_READ_BYTES`]. The records stay.
-    fn discard_oldest_reads(&mut self) {
-        while self.kept_reads.bytes > MAX_KEPT_READ_BYTES
+    /// Returns the total size of the stored results of `Get`s.
+    pub(crate) fn read_bytes(&self) -> usize {
+        self.kept_reads.bytes
+    }
+
+    /// Discards the oldest stored results of `Get`s until the rest fit into `max_bytes`. The records
+    /// stay. Returns the bytes freed.
+    pub(crate) fn trim_reads(&mut self, max_bytes: usize) -> usize {
+        let before = self.kept_reads.bytes;
+        while self.kept_reads.bytes > max_bytes
             && let Some(&(_, id)) = self.kept_reads.by_order.first()
         {
             let session = self.clients.get_mut(&id.client).expect("an indexed session exists");
@@ -214,6 +220,7 @@ impl ShardSessions {
                 reads.for_each(|result| *result = OpResult::Discarded);
             }
         }
+        before - self.kept_reads.bytes
     }
 
     /// Discards the record of a request.

@@ -41,6 +41,7 @@ impl StateMachine for Group {
             }
             Command::Migrator(command) => self.apply_migrator(command),
             Command::Tick(now) => self.tick(now),
+            Command::Shrink(max_bytes) => self.shrink(max_bytes),
             Command::StartWatch(shards) => self.start_watch(&shards),
             Command::SkipVersions(shards, to) => self.update_tables(&shards, |it| it.skip_to(to)),
         };
@@ -88,6 +89,7 @@ impl StateMachine for Group {
             )
             | Command::Forget(_)
             | Command::Tick(_)
+            | Command::Shrink(_)
             | Command::StartWatch(_)
             | Command::SkipVersions(..)
             | Command::Backup(_) => false,
@@ -121,6 +123,10 @@ impl StateMachine for Group {
 
     fn allows_stale_read(query: &Bytes) -> bool {
         matches!(Query::peek(query), Some(QueryKind::LocalMap | QueryKind::LocalStats))
+    }
+
+    fn shrink_command(&self, max_bytes: u64) -> Option<Command> {
+        self.can_shrink(max_bytes).then_some(Command::Shrink(max_bytes))
     }
 
     fn take_freed_bytes(&mut self) -> u64 {

@@ -94,6 +94,17 @@ async fn full_disks_refuse_puts_until_keys_are_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn change_history_fills_neither_disk_nor_quota() {
+    for (disk_bytes, quota) in [(SMALL_DISK_BYTES, UNLIMITED_BYTES), (UNLIMITED_BYTES, 100_000)] {
+        let (_nodes, mut client) = start(&new_disks([disk_bytes; 3]), quota).await;
+        client.watch(kvpaxos::KeyRange::prefix("other"), None).await.unwrap();
+        for _ in 0..200 {
+            client.put(key(0), VALUE).await.expect("the store has one key");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn smallest_of_nearly_full_disks_limits_group_until_its_node_stops() {
     for small in 0..3 {
         let mut disk_bytes = [SMALL_DISK_BYTES + 50_000; 3];

@@ -14,6 +14,7 @@ mod registry;
 
 // Real nodes in virtual time
 mod nodes;
+mod quota;
 mod recovery;
 mod whole_store;
 

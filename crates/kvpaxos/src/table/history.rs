@@ -155,11 +155,12 @@ impl Table {
         (history.start..=self.clock).contains(&version).then(|| changes.into_iter().flatten())
     }
 
-    /// Discards the oldest changes until the rest fit into `max_bytes`.
-    pub fn trim_history(&mut self, max_bytes: usize) {
-        if let Some(history) = &mut self.history {
-            history.discard_while(|history| history.bytes > max_bytes);
-        }
+    /// Discards the oldest changes until the rest fit into `max_bytes`. Returns the bytes freed.
+    pub fn trim_history(&mut self, max_bytes: usize) -> usize {
+        let Some(history) = &mut self.history else { return 0 };
+        let before = history.bytes;
+        history.discard_while(|history| history.bytes > max_bytes);
+        before - history.bytes
     }
 
     /// Discards the changes up to and including `version`.

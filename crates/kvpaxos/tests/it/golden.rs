@@ -32,6 +32,7 @@ fn commands() -> Vec<Command> {
         expiring(ExpiringCommand::Cas(b("c"), Expect::Version(Version(3)), b("v"), late)),
         expiring(ExpiringCommand::Expire(b("c"), Expiry::Never)),
         Command::Tick(Timestamp(305)),
+        Command::Shrink(1 << 20),
     ]
 }
 
@@ -144,6 +145,7 @@ fn encodings_match_golden_bytes() {
         "expiring cas" => Command::Expiring(_, ExpiringCommand::Cas(..)),
         "expire" => Command::Expiring(_, ExpiringCommand::Expire(..)),
         "tick" => Command::Tick(_),
+        "shrink" => Command::Shrink(_),
     );
     golden.add_all(&commands(), variants, encode, decode);
     golden.section("responses, as cached in the session table of a snapshot");

@@ -40,6 +40,7 @@ pub trait Application {
     fn query(&mut self, responder: Responder, query: &Bytes) -> Option<Completion>;
     fn snapshot(&self) -> LazySnapshot;
     fn take_freed_bytes(&mut self) -> u64;
+    fn shrink_command(&self, max_bytes: u64) -> Option<Bytes>;
     fn decoder(&self) -> Decoder;
     /// Removes the state machine. No request may be passed in until `set_machine` is called.
     fn take_machine(&mut self) -> AnyMachine;
@@ -134,6 +135,10 @@ impl<M: StateMachine> Application for TypedApplication<M> {
 
     fn take_freed_bytes(&mut self) -> u64 {
         self.machine.as_mut().map_or(0, M::take_freed_bytes)
+    }
+
+    fn shrink_command(&self, max_bytes: u64) -> Option<Bytes> {
+        Some(self.machine.as_ref()?.shrink_command(max_bytes)?.to_bytes())
     }
 
     fn decoder(&self) -> Decoder {

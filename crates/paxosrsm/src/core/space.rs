@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use protocol::{Effects, NodeId, Responder};
+use protocol::{Effects, NodeId, Responder, Time};
 use wal::space::{GRACE_INTERVALS, WriteBudget};
 
 use super::{Application, ReplicaCore};
@@ -30,6 +30,9 @@ const MAX_WRITE_AMPLIFICATION: u64 = 32;
 /// Without headroom, any change triggers a snapshot after this many measurements, plus one for each
 /// MiB of state.
 const FULL_SNAPSHOT_INTERVALS: u64 = 100;
+/// Data that clients cannot delete may take as much as the headroom, or the state's size divided by
+/// this. So a full store keeps some, and an empty one does not stay full.
+const SHRINKABLE_DIVISOR: u64 = 16;
 
 /// The space that a replica uses and has left.
 #[derive(Debug, Default)]
@@ -96,7 +99,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 
     /// Handles a measurement of this replica's headroom.
-    pub(super) fn on_headroom(&mut self, headroom: u64, fx: &mut Effects<Self>) {
+    pub(super) fn on_headroom(&mut self, now: Time, headroom: u64, fx: &mut Effects<Self>) {
         let SpaceState { peers, full_intervals, .. } = &mut self.space;
         *full_intervals = if headroom > 0 { 0 } else { full_intervals.saturating_add(1) };
         peers.retain(|_, (_, intervals)| {
@@ -108,6 +111,12 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         // A follower's budget never counts as full. If elected, the replica then delays writes
         // until the reports of the others arrive, instead of refusing them.
         self.space.budget.refill(if self.is_leader() { bytes } else { bytes.max(1) });
+        let max_bytes = bytes.max(self.state_bytes() / SHRINKABLE_DIVISOR);
+        if self.is_leader()
+            && let Some(command) = self.application.shrink_command(max_bytes)
+        {
+            self.propose(now, command, Responder::detached(), fx);
+        }
         // A replica with a hung disk must not count toward the majority.
         if let Some(leader) = self.consensus.leader().filter(|leader| *leader != self.config.me)
             && !self.is_disk_stalled

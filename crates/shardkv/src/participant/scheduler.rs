@@ -412,6 +412,7 @@ impl TxnScheduler {
                 CommandKind::Forget
                 | CommandKind::Migrator
                 | CommandKind::Tick
+                | CommandKind::Shrink
                 | CommandKind::StartWatch
                 | CommandKind::SkipVersions
                 | CommandKind::Backup,
@@ -451,7 +452,7 @@ impl TxnScheduler {
             )) => Some((responder, command)),
             Some(Command::Exec { .. } | Command::Forget(_) | Command::Migrator(_))
             | Some(Command::Tick(_) | Command::StartWatch(_) | Command::SkipVersions(..))
-            | Some(Command::Backup(_))
+            | Some(Command::Backup(_) | Command::Shrink(_))
             | None => Some((responder, command)),
         }
     }
