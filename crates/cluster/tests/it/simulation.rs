@@ -7,7 +7,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use cluster::{
@@ -103,6 +103,9 @@ pub struct Simulation {
     pub is_on_wildcard: bool,
     pub storages: BTreeMap<u16, Arc<SimStorage>>,
     pub nodes: BTreeMap<u16, Node>,
+    /// How far the clock of a machine is ahead, from its next start on.
+    pub clock_errors: BTreeMap<u16, Duration>,
+    started: Instant,
     network: Arc<dyn Network>,
 }
 
@@ -121,6 +124,8 @@ impl Simulation {
             is_on_wildcard: false,
             storages: BTreeMap::new(),
             nodes: BTreeMap::new(),
+            clock_errors: BTreeMap::new(),
+            started: Instant::now(),
             network: Arc::new(MemoryNetwork::new()),
         }
     }
@@ -140,7 +145,10 @@ impl Simulation {
     }
 
     pub fn config(&mut self, machine: u16) -> Config {
+        let error = self.clock_errors.get(&machine).copied().unwrap_or_default();
+        let (started, epoch) = (self.started, UNIX_EPOCH + Duration::from_secs(1_000_000) + error);
         Config {
+            clock: Arc::new(move || epoch + started.elapsed()),
             listen: if self.is_on_wildcard { WILDCARD.into() } else { addr(machine) },
             join: self.join.clone(),
             down_after: DOWN_AFTER,

@@ -1,0 +1,62 @@
+//! A set of three with one wrong clock. The test's own clock, which its client has, is decades ahead.
+
+use std::time::Duration;
+
+use cluster::{Expiry, inspect};
+use tokio::time::sleep;
+
+use crate::simulation::{Simulation, addr};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+async fn start() -> Simulation {
+    let mut simulation = Simulation::new(0).await;
+    simulation.clock_errors.insert(1, 60 * MINUTE);
+    for machine in 1..=3 {
+        simulation.start(machine).await;
+    }
+    simulation.wait_for_layout(3, 1).await;
+    simulation
+}
+
+async fn status(simulation: &Simulation) -> String {
+    inspect::cluster(&simulation.network("admin"), &[addr(1)], MINUTE / 20).await.summary()
+}
+
+#[tokio::test(start_paused = true)]
+async fn transaction_compares_a_deadline_with_the_time_of_the_group() {
+    let simulation = start().await;
+    let txn = simulation.client().await.transactions().begin();
+    let now = txn.time(b"k").await.unwrap();
+    for (deadline, expected) in [(now.plus(MINUTE), Some("v".into())), (now, None)] {
+        txn.put("k", "v");
+        txn.expire("k", Expiry::At(deadline));
+        assert_eq!(txn.get("k").await.unwrap(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_clocks_that_differ_expire_nothing_and_are_named() {
+    let mut simulation = start().await;
+    let client = simulation.client().await;
+    client.put_expiring("k", "v", Expiry::In(MINUTE)).await.unwrap();
+    let (id, report) = (simulation.id(1).await.0, status(&simulation).await);
+    assert!(report.contains(&format!("the clock of node {id} is 3600.0 s ahead")), "{report}");
+
+    for machine in 1..=3 {
+        simulation.kill(machine).await;
+    }
+    for machine in 1..=2 {
+        simulation.start(machine).await;
+    }
+    sleep(MINUTE).await;
+    assert!(client.get("k").await.unwrap().is_some());
+    let error = client.put_expiring("l", "v", Expiry::In(MINUTE)).await.unwrap_err().to_string();
+    assert!(error.starts_with("not applied: the group has no time"), "{error}");
+    let report = status(&simulation).await;
+    assert!(report.contains("has no time") && report.contains("3600.0 s"), "{report}");
+
+    simulation.start(3).await;
+    sleep(MINUTE / 6).await;
+    assert_eq!(client.get("k").await.unwrap(), None);
+}
