@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, fs, io, path::PathBuf, sync::Arc};
 
 use protocol::{DiskId, Gid, NodeId, record};
 use serde::{Deserialize, Serialize};
-use wal::{Disk, NodeStorage, OpenError, RealDisk, storage::SnapshotExecutor};
+use wal::{Disk, NodeStorage, OpenError, RealDisk};
 
 use crate::{
     NodeError,
@@ -38,13 +38,19 @@ pub trait Storage: Send + Sync + 'static {
     /// Deletes a subdirectory. A crash may leave any part of it.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Returns the options of a replica's log, and who does its snapshot I/O.
-    fn options(&self, group: GroupId) -> (wal::Config, SnapshotExecutor) {
+    /// Returns the options of a replica's log. With [`inline`](wal::Config::inline), the node's other
+    /// file operations use no thread either.
+    fn log_config(&self, group: GroupId) -> wal::Config {
         let mut config = wal::Config::default();
         if !group.gid().is_some() {
             config.segment_bytes = SMALL_SEGMENT_BYTES;
         }
-        (config, SnapshotExecutor::Thread)
+        config
+    }
+
+    /// Adapts the storage of a replica that was just opened. A simulation adds its latency here.
+    fn adapt(&self, replica: NodeStorage) -> NodeStorage {
+        replica
     }
 }
 
@@ -113,7 +119,7 @@ impl NodeFile {
     }
 }
 
-/// A data directory, locked against other processes. All its methods block.
+/// A data directory, locked against other processes. Its methods block.
 #[derive(Clone)]
 pub(crate) struct DataDir {
     storage: Arc<dyn Storage>,
@@ -163,9 +169,8 @@ impl DataDir {
 
     /// Creates an empty replica, and saves `file` with it.
     pub(crate) fn create(&self, file: &mut NodeFile, group: GroupId) -> Result<(), NodeError> {
-        let (disk, (config, _)) =
-            (self.storage.disk(&directory_name(group))?, self.storage.options(group));
-        wal::init(&*disk, wal::random_disk_id(), file.id, &config)?;
+        let disk = self.storage.disk(&directory_name(group))?;
+        wal::init(&*disk, wal::random_disk_id(), file.id, &self.storage.log_config(group))?;
         file.replicas.insert(group);
         self.save(file)
     }
@@ -176,7 +181,7 @@ impl DataDir {
         file: &NodeFile,
         group: GroupId,
     ) -> Result<NodeStorage, NodeError> {
-        let (config, snapshot_executor) = self.storage.options(group);
+        let config = self.storage.log_config(group);
         let disk = self.storage.disk(&directory_name(group))?;
         let storage = NodeStorage::open_on(disk, file.id, config).map_err(|error| match error {
             OpenError::Empty { dir } => NodeError::Damaged(format!("{dir} has lost its files")),
@@ -189,7 +194,20 @@ impl DataDir {
             )));
         }
         // The replica has the log to itself, so its group id need not be a stream id.
-        Ok(NodeStorage { group: group.gid(), snapshot_executor, ..storage })
+        Ok(self.storage.adapt(NodeStorage { group: group.gid(), ..storage }))
+    }
+
+    /// Runs `work` on another thread, so that the node's replicas go on meanwhile.
+    pub(crate) async fn spawn_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(Self) -> T + Send + 'static,
+    ) -> T {
+        let dir = self.clone();
+        if self.storage.log_config(GroupId::Registry).inline {
+            return work(dir);
+        }
+        let result = tokio::task::spawn_blocking(|| work(dir)).await;
+        result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     }
 
     fn groups(&self) -> Result<BTreeSet<GroupId>, NodeError> {

@@ -17,7 +17,10 @@ use net::{
 use protocol::{Core, Gid, NodeId, record};
 use tokio::sync::{mpsc, watch};
 pub use wal::OpenError;
-use wal::{ClusterFile, NodeStorage, SnapshotStore, StreamId, storage::discard_if_removed};
+use wal::{
+    ClusterFile, NodeStorage, SnapshotStore, StreamId,
+    storage::{SnapshotExecutor, discard_if_removed},
+};
 
 use crate::{
     Restored,
@@ -294,6 +297,7 @@ impl<E: ConsensusEngine> Host<E> {
             engine.recover(seed, restored.applied, records).map_err(OpenError::Recovery)?;
         let is_member = consensus.membership().is_some();
         let (decoder, executor) = (restored.machine.decoder(), storage.snapshot_executor);
+        let has_threads = matches!(executor, SnapshotExecutor::Thread);
         let core = ReplicaCore::with_application(self.config.clone(), consensus, restored);
         let (handle, inbox_rx) = inbox(limits::INBOX_CAPACITY);
         let (stream, store) = (StreamId(group.0), Arc::clone(&snapshots));
@@ -331,7 +335,7 @@ impl<E: ConsensusEngine> Host<E> {
             worker.await?;
             let Some(wal) = wal.filter(|_| cluster.is_removed(group)) else { return Ok(()) };
             let discard = move || discard_if_removed(group, &cluster, &wal, &store);
-            tokio::task::spawn_blocking(discard).await?
+            if has_threads { tokio::task::spawn_blocking(discard).await? } else { discard() }
         });
         let identity = self.book.identity.clone();
         let replica = RunningReplica { group, handle, notifications, membership, identity };

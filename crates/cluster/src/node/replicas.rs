@@ -103,12 +103,12 @@ impl Replicas {
                 tracing::info!("deletes its replica of {group}, which holds no shards");
             }
         }
-        let (dir, mut file) = (self.dir.clone(), NodeFile { registry, ..self.file.clone() });
-        self.file = blocking(move || {
+        let mut file = NodeFile { registry, ..self.file.clone() };
+        let save = move |dir: DataDir| {
             dir.save(&file)?;
             missing.into_iter().try_for_each(|group| dir.create(&mut file, group)).map(|()| file)
-        })
-        .await?;
+        };
+        self.file = self.dir.spawn_blocking(save).await?;
         Ok(())
     }
 
@@ -117,8 +117,9 @@ impl Replicas {
         // All logs are read first, so that no replica takes part while the node is busy with the next.
         for &group in self.file.replicas.difference(&self.removed) {
             if !self.running.contains_key(&group) {
-                let (dir, file) = (self.dir.clone(), self.file.clone());
-                storages.push((group, blocking(move || dir.open_replica(&file, group)).await?));
+                let file = self.file.clone();
+                let storage = self.dir.spawn_blocking(move |dir| dir.open_replica(&file, group));
+                storages.push((group, storage.await?));
             }
         }
         for (group, storage) in storages {
@@ -253,12 +254,6 @@ async fn open(host: &Host, group: GroupId, storage: NodeStorage) -> Result<Repli
         }
     };
     Ok(Replica { server: server.with_handle(None), book })
-}
-
-/// Runs file operations on another thread, so that the node's other replicas go on.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let result = tokio::task::spawn_blocking(work).await;
-    result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 fn failure(group: GroupId, error: io::Error) -> NodeError {

@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 use net::{Addr, Connection, FaultInjector, Listener, MemoryNetwork, Network};
 use protocol::{NodeId, Rng};
 use tokio::time::{Instant, sleep, timeout};
-use wal::{Disk, OpenError, SimDisk, storage::SnapshotExecutor};
+use wal::{Disk, NodeStorage, OpenError, SimDisk, storage::SnapshotExecutor};
 
 pub const DOWN_AFTER: Duration = Duration::from_secs(5);
 /// The time limit for any expected event.
@@ -63,9 +63,13 @@ impl Storage for SimStorage {
         Ok(())
     }
 
-    fn options(&self, _: GroupId) -> (wal::Config, SnapshotExecutor) {
+    fn log_config(&self, _: GroupId) -> wal::Config {
+        wal::Config { inline: true, ..wal::Config::small() }
+    }
+
+    fn adapt(&self, replica: NodeStorage) -> NodeStorage {
         let executor = SnapshotExecutor::Task(Arc::new(|| Box::pin(std::future::ready(()))));
-        (wal::Config { inline: true, ..wal::Config::small() }, executor)
+        NodeStorage { snapshot_executor: executor, ..replica }
     }
 }
 
