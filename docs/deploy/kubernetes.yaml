@@ -98,7 +98,7 @@ spec:
               containerPort: 6379
             - name: https
               containerPort: 8080
-          # Ready means that the node's replicas have caught up, so updates and evictions wait for that.
+          # Ready means that the node's replicas have caught up and vote, so updates and evictions wait for that.
           readinessProbe:
             httpGet: { scheme: HTTPS, port: https, path: /ready }
             timeoutSeconds: 5

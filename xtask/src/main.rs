@@ -78,7 +78,7 @@ enum Command {
     Lab(Arguments),
     /// Check that a test catches each mutant (a deliberate bug), or show one mutant.
     Mutants(mutants::Options),
-    /// Run servers and clients in virtual time: `--seeds A..B`, or `--seed N --trace`.
+    /// Run the whole store in virtual time: `--seeds A..B`, or `--seed N --trace`.
     Virtual(Arguments),
     /// Measure tables of docs/performance.md, such as `peers` or `all`, or run `synod bench`.
     Bench(Arguments),

@@ -103,7 +103,7 @@ async fn ask_until(
                 )
             }
             Err(Failure::Denied(cause)) => return Err(format!("{addr} ({cause})")),
-            Err(Failure::Other(cause)) => cause,
+            Err(cause) => cause.to_string(),
         };
         if Instant::now() + RETRY_INTERVAL >= deadline {
             return Err(format!("{addr} ({cause})"));
@@ -171,7 +171,21 @@ impl Admin {
     ///
     /// If the removal could not finish, the registry has no leader, or the caller is no admin.
     pub async fn remove(&mut self, node: NodeId) -> Result<(), AdminError> {
-        match self.ask_leader(|| Request::Remove(node), self.timeout).await? {
+        self.change_removal(|| Request::Remove(node)).await
+    }
+
+    /// Cancels the removal of `node`, unless it is not leaving. A group that drains for its sake gets
+    /// shards again.
+    ///
+    /// # Errors
+    ///
+    /// If its replacement has gone too far, the registry has no leader, or the caller is no admin.
+    pub async fn cancel_removal(&mut self, node: NodeId) -> Result<(), AdminError> {
+        self.change_removal(|| Request::CancelRemoval(node)).await
+    }
+
+    async fn change_removal(&mut self, request: impl Fn() -> Request) -> Result<(), AdminError> {
+        match self.ask_leader(request, self.timeout).await? {
             Reply::Removal(result) => Ok(result?),
             _ => Err(AdminError::NoLeader),
         }

@@ -38,7 +38,7 @@ pub struct Config {
     /// The number of nodes in a replica set: 1, 3 or 5. It is fixed when the cluster is founded, by
     /// default at 3.
     pub replicas: Option<usize>,
-    /// The silence after which a spare replaces a node, while this node leads the registry.
+    /// The downtime after which a spare replaces a node, while this node leads the registry.
     /// Default: 5 minutes.
     pub down_after: Duration,
     /// See [`paxos::Config::leader_lease`]. Default: false.

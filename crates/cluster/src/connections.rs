@@ -7,14 +7,19 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
-use net::{Addr, CallError, Identity, Network, PeerTransport, Peers};
-use paxosrsm::{Codec, RetryingClient, consensus::Role, message::ReplicaStatus};
+use net::{Addr, CallError, Identity, Network, PeerTransport, Peers, limits::CONNECT_TIMEOUT};
+use paxosrsm::{
+    Codec, RetryingClient,
+    consensus::Role,
+    message::{NodeStatus, ReplicaStatus},
+};
 use protocol::{Gid, NodeId, Time};
 use shardmaster::{Query, QueryResult};
 use tokio::time::Instant;
 
 use crate::{
-    message::{self, CALL_TIMEOUT, Reply, Request},
+    health::GroupStatus,
+    message::{self, CALL_TIMEOUT, Failure, Reply, Request},
     overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
     registry::{Command, FIRST_SET, GroupId, Refusal, Registry, Response},
 };
@@ -22,6 +27,7 @@ use crate::{
 /// One connection to each service of each node, opened on first use. Each call takes the addresses
 /// from a registry.
 pub(crate) struct Connections {
+    network: Arc<dyn Network>,
     nodes: Peers<Request, Reply>,
     groups: paxosrsm::Connections<shardkv::Group>,
     registry: paxosrsm::Connections<Registry>,
@@ -48,6 +54,7 @@ impl Connections {
             paxosrsm::Connections::with_identity(network, identity.clone(), BTreeMap::new(), seed)
         }
         Self {
+            network: Arc::clone(network),
             nodes: message::connect(network, identity.clone(), BTreeMap::new()),
             groups: connect(network, identity),
             registry: connect(network, identity),
@@ -135,49 +142,56 @@ impl Connections {
     ) -> Overview {
         let groups = Vec::from_iter(registry.sets.keys().copied().flat_map(GroupId::of_set));
         let polls = join_all(registry.nodes.keys().map(|node| self.poll(registry, book, *node)));
-        let reports = join_all(groups.iter().map(|group| self.report(book, *group)));
-        let (polls, reports) = join(polls, reports).await;
-        let now = Time::ZERO.plus(self.created_at.elapsed());
-        let contacts = contacts.update(now, &polls.into_iter().collect());
-        let groups = groups.into_iter().zip(reports).collect();
-        let mut view =
-            Overview { registry: registry.clone(), contacts, groups, ..Overview::default() };
+        let surveys = join_all(groups.iter().map(|group| self.survey(book, *group)));
+        let (polls, surveys) = join(polls, surveys).await;
+        let polls = BTreeMap::from_iter(registry.nodes.keys().copied().zip(polls));
+        let groups = BTreeMap::from_iter(groups.into_iter().zip(surveys));
+        // A node in a crash loop answers while it reads its logs, and one with a hung disk always does.
+        let has_worked = |node: NodeId| match registry.set_of(node) {
+            Some(gid) if registry.is_staying(node) => {
+                GroupId::of_set(gid).all(|group| groups[&group].is_working(node))
+            }
+            _ => polls[&node] == Poll::Answered,
+        };
+        let round = polls.keys().map(|node| (*node, has_worked(*node))).collect();
+        let mut view = Overview {
+            registry: registry.clone(),
+            contacts: contacts.update(Time::ZERO.plus(self.created_at.elapsed()), &round),
+            emptied: polls.keys().copied().filter(|node| polls[node] == Poll::Emptied).collect(),
+            groups: groups.iter().map(|(id, group)| (*id, report(group))).collect(),
+            ..Overview::default()
+        };
         view.shards = self.shards(&view, book).await;
         view
     }
 
-    async fn poll(&self, registry: &Registry, book: &Registry, node: NodeId) -> (NodeId, bool) {
+    async fn poll(&self, registry: &Registry, book: &Registry, node: NodeId) -> Poll {
         let versions = || self.versions.lock().unwrap_or_else(PoisonError::into_inner);
+        let me = self.nodes.identity().node();
         let is_behind = versions().get(&node).is_none_or(|version| *version < registry.version);
-        let news = (is_behind && self.nodes.identity().node().is_some()).then(|| registry.clone());
-        let Ok(Reply::Version(version)) = self.call(book, node, Request::Poll(news)).await else {
-            return (node, false);
-        };
-        versions().insert(node, version);
-        (node, true)
+        let news = (is_behind && me.is_some()).then(|| registry.clone());
+        match self.call(book, node, Request::Poll(news)).await {
+            Ok(Reply::Version(version)) => {
+                versions().insert(node, version);
+                return Poll::Answered;
+            }
+            Err(error @ CallError::NotConnected(_)) if !error.is_connect_timeout() => {}
+            _ => return Poll::Silent,
+        }
+        let address = |node| Some(book.nodes.get(&node)?.address.as_str());
+        let Some(addr) = address(node) else { return Poll::Silent };
+        // This call also keeps an empty node from founding a second cluster.
+        match message::describe(&self.network, addr, me.and_then(address), CONNECT_TIMEOUT).await {
+            Ok(other) if other.member.as_ref().is_none_or(|(id, _)| *id > node) => Poll::Emptied,
+            Err(Failure::Empty) => Poll::Emptied,
+            _ => Poll::Silent,
+        }
     }
 
-    async fn report(&self, registry: &Registry, group: GroupId) -> GroupReport {
-        let nodes = Vec::from_iter(registry.nodes_of(group.set()));
-        let statuses = join_all(nodes.iter().map(|node| self.status(registry, group, *node))).await;
-        let statuses = || statuses.iter().flatten();
-        let replica = |ReplicaStatus { me, consensus, state_bytes, .. }: &ReplicaStatus| {
-            let disk = consensus.member.as_ref().map(|member| member.disk);
-            let has_membership = consensus.membership.is_some();
-            (*me, ReplicaReport { disk, has_membership, bytes: *state_bytes })
-        };
-        // A deposed leader may not know yet of the changes that others have seen.
-        let number =
-            |status: &ReplicaStatus| status.consensus.membership.as_ref().map(|it| it.number);
-        let newest = statuses().map(number).max().flatten();
-        let leaders =
-            statuses().filter(|it| it.consensus.role == Role::Leader && number(it) == newest);
-        let leader = leaders.max_by_key(|status| status.consensus.term).and_then(|status| {
-            let (membership, peers) =
-                (status.consensus.membership.clone()?, status.consensus.peers.clone());
-            Some(LeaderReport { node: status.me, membership, peers })
-        });
-        GroupReport { replicas: statuses().map(replica).collect(), leader }
+    async fn survey(&self, registry: &Registry, group: GroupId) -> GroupStatus {
+        let connections = self.group(registry, group);
+        let ask = async |node| (node, connections.status(node).await.map_err(|it| it.to_string()));
+        GroupStatus::of_replies(join_all(registry.nodes_of(group.set()).map(ask)).await)
     }
 
     async fn shards(&self, view: &Overview, book: &Registry) -> Option<ShardsReport> {
@@ -193,4 +207,38 @@ impl Connections {
             lost: map.removed.keys().copied().filter(|gid| map.is_lost(*gid)).collect(),
         })
     }
+}
+
+/// The result of polling a node.
+#[derive(PartialEq)]
+enum Poll {
+    Answered,
+    /// A node with a newer or empty data directory has answered at its address.
+    Emptied,
+    Silent,
+}
+
+/// Returns what the planner needs to know of a group.
+fn report(group: &GroupStatus) -> GroupReport {
+    let statuses = || group.nodes.iter().flat_map(|(_, status)| status);
+    let replica = |NodeStatus { replica, log, .. }: &NodeStatus| {
+        let report = ReplicaReport {
+            state: group.state(replica.me),
+            disk: replica.consensus.member.as_ref().map(|member| member.disk),
+            membership: replica.consensus.membership.clone(),
+            bytes: replica.state_bytes,
+            available_bytes: log.as_ref().map_or(u64::MAX, |log| log.available_bytes),
+        };
+        (replica.me, report)
+    };
+    // A deposed leader may not know yet of the changes that others have seen.
+    let newest = group.membership();
+    let leaders = statuses().map(|status| &status.replica).filter(|it| {
+        it.consensus.role == Role::Leader && it.consensus.membership.as_ref() == newest
+    });
+    let leader = leaders.max_by_key(|it| it.consensus.term).and_then(|it| {
+        let (membership, peers) = (it.consensus.membership.clone()?, it.consensus.peers.clone());
+        Some(LeaderReport { node: it.me, membership, peers })
+    });
+    GroupReport { replicas: statuses().map(replica).collect(), leader }
 }

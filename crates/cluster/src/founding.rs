@@ -3,6 +3,9 @@
 //! An empty node cannot tell a new cluster from one whose other nodes are down. So it founds a
 //! cluster only if every address answers, and each of these nodes is empty and has the same list. Of
 //! those nodes, the one at the first address does. The others then register with it like any later node.
+//!
+//! All nodes of the list may be empty by mistake, as when their volumes are not mounted yet. The other
+//! nodes of their cluster then keep calling them, and nothing is founded as long as one does.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -28,6 +31,8 @@ pub struct Description {
     pub member: Option<(NodeId, Registry)>,
     /// The nodes that it has found at other addresses than the registry's, and its own address.
     pub addresses: BTreeMap<NodeId, String>,
+    /// The address of a node of some cluster that has recently called this empty node.
+    pub caller: Option<String>,
 }
 
 /// The answer from each address of `--join`, or the reason why there was none.
@@ -64,6 +69,14 @@ pub fn decide(me: &Description, answers: &Answers) -> Decision {
     let differs = |node: &Description| (&node.join, node.replicas) != (&me.join, me.replicas);
     if let Some((addr, _)) = nodes().find(|(_, node)| is_listed && differs(node)) {
         return Decision::OtherSettings(addr.clone());
+    }
+    if let Some(caller) =
+        nodes().map(|(_, node)| node).chain([me]).find_map(|it| it.caller.as_ref())
+    {
+        return Decision::Wait(format!(
+            "its cluster ({caller} still calls these addresses, so no new one is founded: restart \
+             with the original --data, or add that node to --join, or stop all nodes of that cluster)"
+        ));
     }
     let silent = answers
         .iter()

@@ -1,6 +1,8 @@
 //! Judges the health of a store from the replies of its nodes. Does no I/O.
 //!
-//! [`inspect`](crate::inspect) collects the replies, and returns a [`Report`].
+//! [`GroupStatus::state`] judges one replica. Everything else builds on it: the [`Report`] that
+//! [`inspect`](crate::inspect) returns for `synod status` and the console, the [probes](crate::probe), the
+//! metrics, and the [planner](crate::planner).
 
 #![deny(clippy::disallowed_methods)]
 
@@ -16,10 +18,18 @@ use paxosrsm::{
     message::{NodeStatus, ReplicaStatus},
 };
 use protocol::{Gid, NodeId};
+use serde::{Deserialize, Serialize};
 use shardkv::ShardId;
 
 use crate::registry::GroupId;
 pub(crate) use whole_store::of_cluster;
+
+/// The number of slots that a replica may lack and still be up. Under load it always lacks some.
+const MAX_LAG_SLOTS: u64 = 256;
+
+/// How recently a replica must have answered its leader, if nothing else shows that it works. The leader
+/// calls it every 100 ms.
+const MAX_CONTACT_AGE: Duration = Duration::from_millis(300);
 
 /// Nodes, each with its status or the error from requesting it.
 pub type Replies<T> = Vec<(NodeId, Result<T, String>)>;
@@ -130,17 +140,19 @@ impl fmt::Display for Health {
 }
 
 /// The condition of one node of a Paxos group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberState {
-    /// It leads, or follows the leader.
+    /// It leads, or follows the leader closely. In a group without a leader, it could vote.
     Up,
+    /// It follows the leader, but has yet to catch up.
+    Behind,
     /// It did not reply.
     Unreachable,
     /// It has lost its disk or its votes, so it can never vote again.
     Refused,
     /// Its disk does not finish writes.
     DiskHangs,
-    /// It replied, but does not follow the leader.
+    /// It replied, but does not follow the leader, or the leader does not reach it.
     CutOff,
     /// It replied, but has been removed or has not been added yet.
     NoMember,
@@ -152,12 +164,29 @@ impl MemberState {
     pub fn name(self) -> &'static str {
         match self {
             Self::Up => "up",
+            Self::Behind => "behind",
             Self::Unreachable => "unreachable",
             Self::Refused => "refused",
             Self::DiskHangs => "disk-hangs",
             Self::CutOff => "cut-off",
             Self::NoMember => "no-member",
         }
+    }
+
+    /// Returns what is wrong with a replica of `node` that runs but does not work, and the next step.
+    #[must_use]
+    pub fn fault(self, NodeId(id): NodeId) -> Option<(String, &'static str)> {
+        Some(match self {
+            Self::DiskHangs => (format!("the disk of node {id} hangs"), "repair it"),
+            Self::CutOff => {
+                (format!("node {id} has no contact with the leader"), "check its network")
+            }
+            Self::Refused => (
+                format!("node {id} has lost its disk, and cannot vote again"),
+                "delete its data directory and start it again",
+            ),
+            Self::Up | Self::Behind | Self::Unreachable | Self::NoMember => return None,
+        })
     }
 }
 
@@ -187,6 +216,12 @@ pub struct GroupStatus {
 }
 
 impl GroupStatus {
+    /// Returns what these replies show of a group, which no read has tested.
+    #[must_use]
+    pub fn of_replies(nodes: Replies<NodeStatus>) -> Self {
+        Self { gid: Gid::NONE, nodes, addrs: BTreeMap::new(), can_read: false }
+    }
+
     fn replicas(&self) -> impl Iterator<Item = &ReplicaStatus> {
         self.nodes.iter().flat_map(|(_, status)| status).map(|status| &status.replica)
     }
@@ -223,7 +258,7 @@ impl GroupStatus {
     }
 
     /// Returns the status of the leader, if it has replied.
-    fn leader_status(&self) -> Option<&ReplicaStatus> {
+    pub(crate) fn leader_status(&self) -> Option<&ReplicaStatus> {
         self.replica(self.leader()?)
     }
 
@@ -232,22 +267,66 @@ impl GroupStatus {
         self.leader_status()?.consensus.peers.iter().find(|peer| peer.node == node)
     }
 
-    fn state(&self, node: NodeId) -> MemberState {
-        let is_refused = self.peer(node).is_some_and(|peer| peer.is_refused);
+    /// Judges the replica of `node` by its own reply and that of its leader.
+    #[must_use]
+    pub fn state(&self, node: NodeId) -> MemberState {
+        let peer = self.peer(node);
+        let is_refused = peer.is_some_and(|peer| peer.is_refused);
         let Some(replica) = self.replica(node) else {
             return if is_refused { MemberState::Refused } else { MemberState::Unreachable };
         };
         let own = replica.consensus.member.as_ref().map(|member| member.disk);
         let listed = self.membership().map(|all| all.member(node).map(|member| member.disk));
         let is_other = |leader| node != leader && replica.consensus.leader != Some(leader);
+        let unapplied = replica.consensus.committed.0.saturating_sub(replica.applied.0);
+        let lag = peer.map_or(Some(0), |peer| peer.lag);
         match listed {
             Some(None) => MemberState::NoMember,
             // The leader's `is_refused` may date from before the original disk was put back.
             Some(disk) if disk != own => MemberState::Refused,
             _ if replica.is_disk_stalled => MemberState::DiskHangs,
-            _ if self.leader().is_some_and(is_other) => MemberState::CutOff,
+            _ if self.leader().is_some_and(is_other) || lag.is_none() => MemberState::CutOff,
+            _ if lag.max(Some(unapplied)) > Some(MAX_LAG_SLOTS) => MemberState::Behind,
             _ => MemberState::Up,
         }
+    }
+
+    /// Returns whether the replica of `node` takes part in its group, or is ready to be added.
+    #[must_use]
+    pub fn is_working(&self, node: NodeId) -> bool {
+        match self.state(node) {
+            MemberState::Up | MemberState::Behind => true,
+            MemberState::NoMember => {
+                self.replica(node).is_some_and(|it| it.consensus.member.is_some())
+            }
+            // The leader may reach a node that this program does not.
+            MemberState::Unreachable => {
+                let peer = self.peer(node).filter(|it| it.lag.is_some() && !it.is_disk_stalled);
+                peer.and_then(|it| it.last_contact).is_some_and(|time| time <= MAX_CONTACT_AGE)
+            }
+            MemberState::Refused | MemberState::DiskHangs | MemberState::CutOff => false,
+        }
+    }
+
+    /// Returns why the replica of `node` is not ready. A ready one has caught up with a leader that has
+    /// replied, and votes, so the group survives the loss of another node. If `may_learn`, it need not vote.
+    #[must_use]
+    pub fn obstacle(&self, node: NodeId, may_learn: bool) -> Option<&'static str> {
+        let is_voter =
+            |it: &ReplicaStatus| it.consensus.membership.iter().any(|all| all.is_voter(node));
+        let has_leader = self.leader_status().is_some();
+        Some(match self.state(node) {
+            MemberState::Unreachable => "the replica does not run",
+            MemberState::Refused => "the replica has lost its disk",
+            MemberState::DiskHangs => "the disk hangs",
+            MemberState::NoMember => "the replica is not a member",
+            MemberState::Behind => "the replica has not caught up",
+            MemberState::Up if has_leader && (may_learn || self.replicas().all(is_voter)) => {
+                return None;
+            }
+            MemberState::Up if has_leader => "the replica does not vote yet",
+            MemberState::Up | MemberState::CutOff => "the replica reaches no leader",
+        })
     }
 
     /// Judges one node. What the leader remembers of its log counts only while the node confirms
@@ -275,15 +354,11 @@ impl GroupStatus {
         let is_learner = self.is_learner(node);
         let id = node.0;
         Some(match self.state(node) {
-            MemberState::Refused => {
-                format!("node {id} has lost its disk, and cannot vote again")
-            }
-            MemberState::DiskHangs => format!("the disk of node {id} hangs"),
-            MemberState::CutOff => format!("node {id} has no contact with the leader"),
+            MemberState::Behind => format!("node {id} is catching up"),
             MemberState::NoMember => format!("node {id} is not a member"),
             MemberState::Up if is_learner => format!("node {id} is a learner"),
             MemberState::Unreachable if is_learner => format!("learner {id} is unreachable"),
-            MemberState::Up | MemberState::Unreachable => return None,
+            state => state.fault(node)?.0,
         })
     }
 
@@ -305,6 +380,7 @@ impl GroupStatus {
         self.replicas().any(|replica| replica.is_full)
     }
 
+    /// Counts the voters that are up.
     fn count_up(&self) -> usize {
         self.voters().into_iter().filter(|node| self.state(*node) == MemberState::Up).count()
     }
@@ -313,7 +389,7 @@ impl GroupStatus {
     /// that cannot connect to it, or that this program cannot reach.
     fn may_vote(&self, node: NodeId) -> bool {
         match self.state(node) {
-            MemberState::Up | MemberState::CutOff => true,
+            MemberState::Up | MemberState::Behind | MemberState::CutOff => true,
             MemberState::Unreachable => {
                 self.leader_status().is_none()
                     || self.peer(node).is_some_and(|peer| peer.lag.is_some())

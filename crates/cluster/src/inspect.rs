@@ -142,7 +142,7 @@ async fn survey(
     let addrs =
         Vec::from_iter(given.iter().filter_map(|node| Some((*node, connections.addr(*node)?))));
     let nodes = ask_replicas(connections, given, time_limit).await;
-    let mut group = GroupStatus { gid: Gid::NONE, nodes, addrs: BTreeMap::new(), can_read: false };
+    let mut group = GroupStatus::of_replies(nodes);
     for _ in 0..MAX_SURVEY_ROUNDS {
         let Some(membership) = group.membership().cloned() else { break };
         // A given address that works wins: the node may have moved without telling the group yet.

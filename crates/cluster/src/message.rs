@@ -36,7 +36,7 @@ pub(crate) const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// Asks who the node is. This is the only request that an empty node serves. A node that searches
-    /// for the others gives its own address, so that it is found in turn.
+    /// for others gives its own address, so that it is found in turn, and no second cluster is founded.
     Describe(Option<String>),
     /// Asks the node to enter an empty one into the registry.
     Register(NodeEntry),
@@ -48,6 +48,8 @@ pub(crate) enum Request {
     Remove(NodeId),
     /// Asks for the node's [`Config::remarks`](crate::Config::remarks).
     Remarks,
+    /// Asks the registry's leader to let a leaving node stay.
+    CancelRemoval(NodeId),
 }
 
 impl Request {
@@ -57,7 +59,7 @@ impl Request {
             Self::Describe(None) | Self::Poll(None) | Self::Overview | Self::Remarks => {
                 Role::Client
             }
-            Self::Remove(_) => Role::Admin,
+            Self::Remove(_) | Self::CancelRemoval(_) => Role::Admin,
             Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) => Role::Node,
         }
     }
@@ -86,7 +88,7 @@ pub(crate) fn connect(
     addrs: BTreeMap<NodeId, Addr>,
 ) -> Peers<Request, Reply> {
     let call_timeout = |request: &Request| match request {
-        Request::Register(_) | Request::Remove(_) => CHANGE_TIMEOUT,
+        Request::Register(_) | Request::Remove(_) | Request::CancelRemoval(_) => CHANGE_TIMEOUT,
         _ => CALL_TIMEOUT,
     };
     let (service, limits, seed) =
@@ -103,6 +105,9 @@ pub(crate) enum Failure {
     /// The certificates do not allow the request, so a retry cannot help.
     #[error("{0}")]
     Denied(String),
+    /// The node is empty, and the caller may not ask it.
+    #[error("it is new, and waits for the nodes of its --join")]
+    Empty,
     #[error("{0}")]
     Other(String),
 }
@@ -129,9 +134,7 @@ pub(crate) async fn ask(
         Ok(Reply::Unavailable(reason)) => Err(Failure::Other(reason)),
         Err(CallError::Denied(denied)) => Err(Failure::Denied(denied.to_string())),
         // A client may not name a node, and so has to wait.
-        Err(CallError::NotConnected(Some(error))) if error.cause.is_denied() => {
-            Err(Failure::Other("it is new, and waits for the nodes of its --join".to_owned()))
-        }
+        Err(CallError::NotConnected(Some(error))) if error.cause.is_denied() => Err(Failure::Empty),
         result => result.map_err(|error| Failure::Other(error.to_string())),
     }
 }

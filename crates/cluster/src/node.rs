@@ -82,7 +82,7 @@ async fn run(
     let (router, bound) = (Arc::new(Router::new(Arc::clone(&config.network))), listener.addr());
     let live = async {
         let instance = net::random_nonce();
-        let enter = entry::enter(&config, &router, &bound, instance, file);
+        let enter = entry::enter(&config, &router, &bound, instance, &dir, file);
         let Some(file) = shutdown.run_until_cancelled(enter).await.transpose()? else {
             return Ok(());
         };

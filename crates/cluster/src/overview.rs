@@ -13,33 +13,43 @@ use protocol::{DiskId, Gid, NodeId, Time};
 use serde::{Deserialize, Serialize};
 use shardmaster::ConfigNum;
 
-use crate::registry::{GroupId, Phase, Registry};
+use crate::{
+    health::MemberState,
+    registry::{GroupId, Phase, Registry},
+};
 
-/// A node that has not answered for this long is silent. A shorter gap may be a busy machine.
+/// A node that has not worked for this long is down. A shorter gap may be a busy machine.
 pub const MAX_SILENCE: Duration = Duration::from_secs(2);
+/// The longest time that one round counts for. A longer gap means that the observer was paused.
+const MAX_ROUND: Duration = Duration::from_secs(4);
 
 /// The input of the [planner](crate::planner), and of `synod node list`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Overview {
     /// The registry. It had this version both before and after [`shards`](Self::shards) was read.
     pub registry: Registry,
-    /// Whether each node answers.
+    /// Whether each node works.
     pub contacts: BTreeMap<NodeId, Contact>,
+    /// The nodes at whose address a node with a newer or empty data directory answers.
+    pub emptied: BTreeSet<NodeId>,
     /// What the replicas of each group report.
     pub groups: BTreeMap<GroupId, GroupReport>,
     /// What the shardmaster's leader reports, if it has answered.
     pub shards: Option<ShardsReport>,
-    /// The silence after which a spare replaces a node.
+    /// The downtime after which a spare replaces a node.
     pub down_after: Duration,
+    /// The size of a group's data beyond which it refuses writes.
+    pub quota_bytes: u64,
 }
 
-/// Whether a node answers, and for how long that has been so.
+/// Whether a node works. A node of a set works if all its replicas do, and a spare if it answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Contact {
-    /// It answers.
+    /// It has worked for this long.
     Up(Duration),
-    /// It does not answer.
-    Silent(Duration),
+    /// It does not work. This is its *downtime*: the time for which it has not worked, less half the time
+    /// for which it has worked since.
+    Down(Duration),
 }
 
 /// What the replicas of one group report.
@@ -52,14 +62,18 @@ pub struct GroupReport {
 }
 
 /// What one replica reports.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReplicaReport {
+    /// Its condition.
+    pub state: MemberState,
     /// The id of the replica's log, once that is durable.
     pub disk: Option<DiskId>,
-    /// Whether the group has ever added the replica, as far as it knows.
-    pub has_membership: bool,
+    /// The newest membership that it knows. `None` until the group has added it.
+    pub membership: Option<Arc<Membership>>,
     /// The estimated size of its state.
     pub bytes: u64,
+    /// The free bytes of its disk, beyond the reserve.
+    pub available_bytes: u64,
 }
 
 /// What a leader reports of its group.
@@ -86,14 +100,22 @@ pub struct ShardsReport {
     pub lost: BTreeSet<Gid>,
 }
 
+impl ShardsReport {
+    /// Returns whether a group owns shards, or has yet to hand some over.
+    #[must_use]
+    pub fn has_keys(&self, gid: Gid) -> bool {
+        self.joined.contains_key(&gid) || self.draining.contains(&gid)
+    }
+}
+
 impl Overview {
-    /// Returns whether `node` answers, and since when.
+    /// Returns whether `node` works, and since when.
     #[must_use]
     pub fn contact(&self, node: NodeId) -> Contact {
-        self.contacts.get(&node).copied().unwrap_or(Contact::Silent(Duration::ZERO))
+        self.contacts.get(&node).copied().unwrap_or(Contact::Down(Duration::ZERO))
     }
 
-    /// Returns whether `node` answers.
+    /// Returns whether `node` works.
     #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
         matches!(self.contact(node), Contact::Up(_))
@@ -111,6 +133,12 @@ impl Overview {
         self.groups.get(&group)?.replicas.get(&node)
     }
 
+    /// Returns whether `node` runs a replica that `group` has ever added.
+    #[must_use]
+    pub fn has_data(&self, group: GroupId, node: NodeId) -> bool {
+        self.replica(group, node).is_some_and(|replica| replica.membership.is_some())
+    }
+
     /// Returns the memberships of all groups of a set, if each of them has a leader.
     #[must_use]
     pub fn memberships(&self, gid: Gid) -> Option<Vec<&Membership>> {
@@ -121,6 +149,14 @@ impl Overview {
     pub fn spares(&self) -> impl Iterator<Item = NodeId> {
         let nodes = self.registry.nodes.keys().copied();
         nodes.filter(|node| self.registry.is_spare(*node) && self.is_up(*node))
+    }
+
+    /// Returns the spare that runs on the machine of `node`, which has therefore lost its disk.
+    #[must_use]
+    pub fn spare_in_place_of(&self, node: NodeId) -> Option<NodeId> {
+        let mut others = self.registry.sharing_address(node);
+        let spare = others.find(|other| self.registry.is_spare(*other) && self.is_up(*other));
+        spare.filter(|_| self.emptied.contains(&node))
     }
 
     /// Counts the nodes that answer, and become spares once their sets have drained.
@@ -134,38 +170,50 @@ impl Overview {
 
 /// What one leader of the registry has seen of the nodes.
 ///
-/// Each leader starts with none. It cannot know how long a node was silent before, and must not
+/// Each leader starts with none. It cannot know how long a node was down before, and must not
 /// replace nodes only because the whole cluster was down.
 #[derive(Debug, Default)]
-pub struct Contacts(BTreeMap<NodeId, History>);
+pub struct Contacts {
+    nodes: BTreeMap<NodeId, History>,
+    /// The end of the last round.
+    updated_at: Option<Time>,
+    /// The highest downtime that is kept.
+    limit: Duration,
+}
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct History {
-    /// The first of the replies without a silence between them. `None` while the node is silent.
+    /// Since when the node has been up. `None` while it is down.
     up_since: Option<Time>,
-    /// The last reply, or the first time that the node was asked.
-    heard_at: Time,
+    downtime: Duration,
 }
 
 impl Contacts {
-    /// Notes for each node whether it has answered in the round that ends `now`.
+    /// Returns the contacts of a new leader that replaces a node after a downtime of `down_after`.
+    #[must_use]
+    pub fn new(down_after: Duration) -> Self {
+        Self { limit: down_after, ..Self::default() }
+    }
+
+    /// Notes for each node whether it has worked in the round that ends `now`.
     pub fn update(
         &mut self,
         now: Time,
         round: &BTreeMap<NodeId, bool>,
     ) -> BTreeMap<NodeId, Contact> {
-        self.0.retain(|node, _| round.contains_key(node));
-        let contact = |(&node, &has_answered): (&NodeId, &bool)| {
-            let history = self.0.entry(node).or_insert(History { up_since: None, heard_at: now });
-            if has_answered {
-                *history = History { up_since: history.up_since.or(Some(now)), heard_at: now };
+        self.nodes.retain(|node, _| round.contains_key(node));
+        let elapsed = now.since(self.updated_at.replace(now).unwrap_or(now)).min(MAX_ROUND);
+        let contact = |(&node, &has_worked): (&NodeId, &bool)| {
+            let History { up_since, downtime } = self.nodes.entry(node).or_default();
+            if has_worked {
+                // A node in a crash loop works now and then, so that must not clear its downtime.
+                *downtime = downtime.saturating_sub(elapsed / 2);
+                up_since.get_or_insert(now);
+            } else {
+                *downtime = (*downtime + elapsed).min(self.limit);
+                up_since.take_if(|_| *downtime >= MAX_SILENCE);
             }
-            let silence = now.since(history.heard_at);
-            history.up_since.take_if(|_| silence >= MAX_SILENCE);
-            (
-                node,
-                history.up_since.map_or(Contact::Silent(silence), |at| Contact::Up(now.since(at))),
-            )
+            (node, up_since.map_or(Contact::Down(*downtime), |at| Contact::Up(now.since(at))))
         };
         round.iter().map(contact).collect()
     }

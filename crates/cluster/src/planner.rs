@@ -20,11 +20,11 @@ use protocol::{Gid, NodeId};
 use shardmaster::{ConfigNum, JoiningGroup};
 
 pub use findings::{Finding, Severity, findings};
-pub use removal::{RemovalRefusal, plan_removal};
+pub use removal::{RemovalRefusal, plan_cancellation, plan_removal};
 
 use crate::{
-    overview::{Contact, Overview},
-    registry::{Change, Command, FIRST_SET, GroupId, Phase},
+    overview::{Contact, MAX_SILENCE, Overview},
+    registry::{Change, Command, FIRST_SET, GroupId, Phase, voters_among},
 };
 
 /// How long spares must be up before they form a set. Nodes that are started together then get the
@@ -56,11 +56,16 @@ pub enum Step {
 #[must_use]
 pub fn plan(view: &Overview) -> Vec<Step> {
     let sets = || view.registry.sets.keys().copied();
+    let repair = |phase| {
+        let sets = || sets().filter(|gid| view.registry.sets[gid].phase == phase);
+        let sets = || sets().filter(|gid| needs_repair(view, *gid));
+        sets().find_map(|gid| fill(view, gid)).or_else(|| sets().find_map(|gid| replace(view, gid)))
+    };
     let change = sets()
         .find_map(|gid| next_phase(view, gid))
+        .or_else(|| take_back(view))
         .or_else(|| retire(view))
-        .or_else(|| sets().find_map(|gid| fill(view, gid)))
-        .or_else(|| sets().find_map(|gid| replace(view, gid)))
+        .or_else(|| [Phase::Serving, Phase::Founding, Phase::Draining].into_iter().find_map(repair))
         .or_else(|| form(view));
     let registry = change.map(|change| Step::Registry(Command(view.registry.version, change)));
     let shardmaster = sets().find_map(|gid| join_or_leave(view, gid));
@@ -77,20 +82,30 @@ pub fn plan(view: &Overview) -> Vec<Step> {
     registry.into_iter().chain(shardmaster).chain(members).collect()
 }
 
+/// Returns whether a set has keys, or is the first. Any other is dissolved instead of repaired.
+fn needs_repair(view: &Overview, gid: Gid) -> bool {
+    match view.registry.sets[&gid].phase {
+        Phase::Founding => gid == FIRST_SET,
+        Phase::Serving => true,
+        Phase::Draining => {
+            view.shards.as_ref().is_some_and(|it| it.has_keys(gid) && !it.lost.contains(&gid))
+        }
+    }
+}
+
 /// Gives a spare to a set that has too few nodes.
 fn fill(view: &Overview, gid: Gid) -> Option<Change> {
     let registry = &view.registry;
     let has_room = registry.staying(gid).count() < registry.replicas;
     // The choice of zones needs all founders.
-    if !has_room || registry.sets[&gid].phase == Phase::Draining || registry.missing_founders() > 0
-    {
+    if !has_room || registry.missing_founders() > 0 {
         return None;
     }
     Some(Change::Assign(choose_spare(view, gid, None)?, gid))
 }
 
-/// Lets a node leave that has been silent for too long, if a spare can take its place. Without one
-/// it stays, since it may return.
+/// Lets a node leave that has lost its disk or has been down for too long, if a spare can take its place.
+/// Without a spare, or without a majority that could make the change, it stays, since it may return.
 fn replace(view: &Overview, gid: Gid) -> Option<Change> {
     let memberships = view.memberships(gid)?;
     let mut nodes = view.registry.staying(gid);
@@ -99,17 +114,46 @@ fn replace(view: &Overview, gid: Gid) -> Option<Change> {
     {
         return Some(Change::Leave { node, successor: None, drain: None });
     }
-    let is_down =
-        |node| matches!(view.contact(node), Contact::Silent(time) if time >= view.down_after);
-    let is_needed = view.registry.sets[&gid].phase != Phase::Draining;
-    let node = nodes.find(|node| is_needed && is_down(*node))?;
-    Some(Change::Leave { node, successor: Some(choose_spare(view, gid, Some(node))?), drain: None })
+    nodes.find_map(|node| {
+        let Contact::Down(time) = view.contact(node) else { return None };
+        let spare = choose_spare(view, gid, Some(node)).filter(|_| time >= view.down_after);
+        let successor = view.spare_in_place_of(node).or(spare)?;
+        Some(Change::Leave { node, successor: Some(successor), drain: None })
+    })
+}
+
+/// Handles a machine that has run with an empty directory, and then has got its own back. The node of
+/// the empty directory leaves, unless it has already replaced the other.
+fn take_back(view: &Overview) -> Option<Change> {
+    let registry = &view.registry;
+    let mut down =
+        registry.nodes.keys().copied().filter(|it| registry.is_staying(*it) && !view.is_up(*it));
+    down.find_map(|gone| {
+        let node = registry.sharing_address(gone).find(|other| view.is_up(*other))?;
+        let Some(gid) = registry.set_of(gone) else {
+            // A spare that has just registered is not up yet.
+            let is_gone = matches!(view.contact(gone), Contact::Down(time) if time >= MAX_SILENCE);
+            return is_gone.then_some(Change::Leave { node: gone, successor: None, drain: None });
+        };
+        let can_stay = !registry.is_staying(node)
+            && registry.set_of(node) == Some(gid)
+            && view.memberships(gid)?.iter().all(|it| it.member(node).is_some());
+        can_stay.then_some(Change::Stay { node, successor: Some(gone), resume: None })
+    })
 }
 
 /// Returns the spare whose zone is rarest among the nodes of a set, not counting `leaving`.
 fn choose_spare(view: &Overview, gid: Gid, leaving: Option<NodeId>) -> Option<NodeId> {
     let others = view.registry.staying(gid).filter(|node| Some(*node) != leaving);
-    view.spares().min_by_key(|spare| count_in_zone(view, others.clone(), *spare))
+    let rank = |spare: &NodeId| {
+        (count_in_zone(view, others.clone(), *spare), Reverse(uptime(view, *spare)))
+    };
+    view.spares().min_by_key(rank)
+}
+
+/// Returns how long a node has been up. One that fails whenever it is given a replica has the least.
+fn uptime(view: &Overview, node: NodeId) -> Duration {
+    if let Contact::Up(time) = view.contact(node) { time } else { Duration::ZERO }
 }
 
 fn count_in_zone(view: &Overview, nodes: impl Iterator<Item = NodeId>, like: NodeId) -> usize {
@@ -123,7 +167,7 @@ fn retire(view: &Overview) -> Option<Change> {
         let is_removed =
             |all: Vec<&paxos::Membership>| all.iter().all(|it| it.member(node).is_none());
         // A removed replica stops by itself, once a majority of the new voters has saved the change.
-        let is_running = |group| view.replica(group, node).is_some_and(|it| it.has_membership);
+        let is_running = |group| view.has_data(group, node);
         view.memberships(gid).is_some_and(is_removed) && !GroupId::of_set(gid).any(is_running)
     };
     let mut nodes = view.registry.nodes.iter();
@@ -135,12 +179,12 @@ fn retire(view: &Overview) -> Option<Change> {
 /// Makes a new set of spares, keeping one back for each node that may need a successor.
 fn form(view: &Overview) -> Option<Change> {
     let registry = &view.registry;
-    let is_ready = |node| matches!(view.contact(node), Contact::Up(time) if time >= FORM_AFTER);
-    let mut spares = BTreeSet::from_iter(view.spares().filter(|node| is_ready(*node)));
+    let mut spares =
+        BTreeSet::from_iter(view.spares().filter(|it| uptime(view, *it) >= FORM_AFTER));
     let in_sets = registry.sets.keys().flat_map(|gid| registry.staying(*gid));
-    let silent = in_sets.filter(|node| !view.is_up(*node)).count();
-    let is_settled = registry.sets.values().all(|set| set.phase == Phase::Serving);
-    if !is_settled || spares.len() < registry.replicas + silent {
+    let down = in_sets.filter(|node| !view.is_up(*node)).count();
+    let is_settled = registry.sets.values().all(|set| set.phase != Phase::Founding);
+    if !is_settled || spares.len() < registry.replicas + down {
         return None;
     }
     let mut nodes = BTreeSet::new();
@@ -149,7 +193,7 @@ fn form(view: &Overview) -> Option<Change> {
         let rank = |spare: &NodeId| {
             let count =
                 |nodes: &BTreeSet<NodeId>| count_in_zone(view, nodes.iter().copied(), *spare);
-            (count(&nodes), Reverse(count(&spares)))
+            (count(&nodes), Reverse((count(&spares), uptime(view, *spare))))
         };
         let best = spares.iter().copied().min_by_key(rank)?;
         spares.remove(&best);
@@ -166,30 +210,40 @@ fn next_phase(view: &Overview, gid: Gid) -> Option<Change> {
             has_voters(view, gid, registry.founders.min(registry.replicas))
                 .then_some(Change::Admit(gid))
         }
-        Phase::Founding
-            if registry.nodes_of(gid).all(|it| registry.is_staying(it) && view.is_up(it)) =>
-        {
-            has_voters(view, gid, registry.replicas).then_some(Change::Admit(gid))
+        Phase::Founding if should_abandon(view, gid) => Some(Change::Drain(gid)),
+        Phase::Founding => {
+            let is_up = registry.nodes_of(gid).all(|node| view.is_up(node));
+            (is_up && has_voters(view, gid, registry.replicas)).then_some(Change::Admit(gid))
         }
-        Phase::Founding => Some(Change::Drain(gid)),
         Phase::Serving => {
             let is_lost = view.shards.as_ref()?.lost.contains(&gid) && gid != FIRST_SET;
             is_lost.then_some(Change::Drain(gid))
         }
         Phase::Draining => {
             let shards = view.shards.as_ref()?;
-            let is_needed = shards.joined.contains_key(&gid) || shards.draining.contains(&gid);
             let change = shards.lost.contains(&gid).then(|| give_up_node(view, gid)).flatten();
-            change.or((!is_needed).then_some(Change::Drop(gid)))
+            change.or((!shards.has_keys(gid)).then_some(Change::Drop(gid)))
         }
     }
+}
+
+/// Returns whether a founding set lacks a node, and its others are of more use as spares. Forming it anew
+/// from the same nodes would use up a group id for each failed start of one of them.
+fn should_abandon(view: &Overview, gid: Gid) -> bool {
+    let registry = &view.registry;
+    let is_short = |gid: &Gid| {
+        registry.staying(*gid).filter(|node| view.is_up(*node)).count() < registry.replicas
+    };
+    let has_other_use = view.spares().next().is_some()
+        || registry.sets.keys().any(|other| *other != gid && is_short(other));
+    registry.staying(gid).count() < registry.replicas || is_short(&gid) && has_other_use
 }
 
 /// Retires the nodes that may have data of a lost group. They keep their files, which a drop of the
 /// group would delete.
 fn give_up_node(view: &Overview, gid: Gid) -> Option<Change> {
     let is_empty =
-        |node| view.replica(GroupId::Shards(gid), node).is_some_and(|it| !it.has_membership);
+        |node| view.replica(GroupId::Shards(gid), node).is_some_and(|it| it.membership.is_none());
     let node = view.registry.nodes_of(gid).find(|node| !is_empty(*node))?;
     Some(match view.registry.is_staying(node) {
         true => Change::Leave { node, successor: None, drain: None },
@@ -199,7 +253,7 @@ fn give_up_node(view: &Overview, gid: Gid) -> Option<Change> {
 
 /// Returns whether each group of a set has as many voters as `nodes` nodes allow: an odd number.
 fn has_voters(view: &Overview, gid: Gid, nodes: usize) -> bool {
-    let voters = if nodes.is_multiple_of(2) { nodes.saturating_sub(1) } else { nodes };
+    let voters = voters_among(nodes);
     view.memberships(gid).is_some_and(|all| all.iter().all(|it| it.voters.len() >= voters))
 }
 
@@ -244,6 +298,7 @@ impl fmt::Display for Step {
                     write!(f, "chose node {new} to replace node {id}")
                 }
                 Change::Leave { node: NodeId(id), .. } => write!(f, "began to remove node {id}"),
+                Change::Stay { node: NodeId(id), .. } => write!(f, "took node {id} back"),
                 Change::Retire(NodeId(id)) => write!(f, "retired node {id}"),
                 Change::Form(nodes) => {
                     write!(f, "formed a group of {}", name_nodes(nodes.iter().copied()))

@@ -1,4 +1,7 @@
 //! Asks one node about itself, and judges whether it is healthy and ready.
+//!
+//! A process is ready if [its client](client_obstacle) reaches some group, and [its replicas](Probe::obstacles)
+//! have caught up, reach their leaders and vote. Nothing in the cluster waits for readiness.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -9,19 +12,18 @@ use net::{
 };
 use paxosrsm::{client_service::RequestValidator, message::NodeStatus};
 use protocol::{Gid, NodeId};
-use tokio::time::timeout;
 
 use crate::{
-    Admin,
+    Admin, Client,
+    health::GroupStatus,
+    inspect::ask_node,
     registry::{GroupId, Registry},
 };
 
 /// The time limit for the first answer of a node. Kubernetes gives a probe one second by default.
 pub const CALL_TIMEOUT: Duration = Duration::from_millis(900);
-/// The time limit for a leader's answer. Without it, a replica is judged by what it knows itself.
-const LEADER_TIMEOUT: Duration = Duration::from_millis(300);
-/// The number of slots that a ready replica may lack. Under load it always lacks some.
-const MAX_LAG_SLOTS: u64 = 256;
+/// The time limit for a leader's answer. It covers a new connection with round trips of 300 ms.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The fault of a node whose log makes no progress.
 pub const DISK_HANGS: &str = "the log takes no writes: the disk hangs";
@@ -44,6 +46,10 @@ pub struct Probe {
     pub id: NodeId,
     /// The replicas that it should run.
     pub replicas: Vec<Replica>,
+    /// The number of voters that each group could have with the nodes of the cluster, if it is one.
+    pub possible_voters: Option<usize>,
+    /// Whether the planner keeps a node of this set a learner, because the set has an even size.
+    may_learn: bool,
     /// Why the node does not serve yet, apart from the state of its replicas.
     waits: Vec<String>,
 }
@@ -94,8 +100,20 @@ impl Probe {
         match Admin::connect(network, std::slice::from_ref(addr), CALL_TIMEOUT).await {
             Ok(admin) => {
                 let registry = admin.registry();
-                let groups = registry.set_of(self.id).into_iter().flat_map(GroupId::of_set);
+                let set = registry.set_of(self.id);
+                let groups = set.into_iter().flat_map(GroupId::of_set);
                 groups.for_each(|group| self.add_group(network, addr, group));
+                self.possible_voters = Some(registry.possible_voters());
+                self.may_learn = set.is_some_and(|gid| {
+                    let (nodes, staying) = (registry.nodes_of(gid), registry.staying(gid).count());
+                    nodes.count() == staying && staying.is_multiple_of(2)
+                });
+                // Its machine has lost a disk, and the group does not survive the loss of another.
+                let earlier =
+                    registry.sharing_address(self.id).find(|it| registry.set_of(*it).is_some());
+                if let (None, Some(NodeId(id))) = (set, earlier) {
+                    self.waits.push(format!("it waits to replace node {id}"));
+                }
                 if registry.missing_founders() > 0 {
                     self.waits.push("it waits for the other nodes of --join".to_owned());
                 }
@@ -140,7 +158,8 @@ impl Probe {
 
     /// Returns the reasons why the node is not ready.
     pub async fn obstacles(&self) -> Vec<String> {
-        let of_replicas = join_all(self.replicas.iter().map(Replica::obstacle)).await;
+        let of_replicas =
+            join_all(self.replicas.iter().map(|it| it.obstacle(self.id, self.may_learn))).await;
         [self.faults(), self.waits.clone(), of_replicas.into_iter().flatten().collect()].concat()
     }
 }
@@ -157,18 +176,26 @@ impl Replica {
         }
     }
 
-    async fn obstacle(&self) -> Option<String> {
-        let group = &self.group;
-        let Some(NodeStatus { replica, .. }) = &self.status else {
-            return Some(format!("group {group}: the replica does not run"));
-        };
-        let Some(leader) = replica.consensus.leader else {
-            return Some(format!("group {group}: the replica knows no leader"));
-        };
-        // Only the leader knows of the slots that this replica has not received.
-        let of_leader = timeout(LEADER_TIMEOUT, self.connections.status(leader)).await;
-        let newest = of_leader.ok().and_then(Result::ok).map(|it| it.replica.consensus.committed);
-        let lag = newest.unwrap_or(replica.consensus.committed).0.saturating_sub(replica.applied.0);
-        (lag > MAX_LAG_SLOTS).then(|| format!("group {group}: the replica is {lag} slots behind"))
+    /// Returns the replica's status together with that of the leader that it names.
+    async fn with_leader(&self, me: NodeId) -> GroupStatus {
+        let mut replies = Vec::from_iter(self.status.clone().map(|status| (me, Ok(status))));
+        let leader = self.status.as_ref().and_then(|status| status.replica.consensus.leader);
+        if let Some(leader) = leader.filter(|leader| *leader != me) {
+            let is_needed = true;
+            let reply = ask_node(LEADER_TIMEOUT, is_needed, || self.connections.status(leader));
+            replies.push((leader, reply.await));
+        }
+        GroupStatus::of_replies(replies)
     }
+
+    async fn obstacle(&self, me: NodeId, may_learn: bool) -> Option<String> {
+        let obstacle = self.with_leader(me).await.obstacle(me, may_learn)?;
+        Some(format!("group {}: {obstacle}", self.group))
+    }
+}
+
+/// Returns why `client`, with what it knows of the cluster, reaches no group.
+pub async fn client_obstacle(client: &Client) -> Option<String> {
+    let error = client.reaches_a_group(LEADER_TIMEOUT).await.err()?;
+    Some(format!("it reaches no group: {}", error.to_string().trim_start_matches("not applied: ")))
 }

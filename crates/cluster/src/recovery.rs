@@ -151,10 +151,8 @@ impl StoppedNode {
         if view.registry.set_of(self.id()) != Some(self.set) {
             return Err(RecoveryError::Removed(self.id()));
         }
-        let is_member = |node: &NodeId| {
-            GroupId::of_set(self.set)
-                .any(|group| view.replica(group, *node).is_some_and(|it| it.has_membership))
-        };
+        let is_member =
+            |node: &NodeId| GroupId::of_set(self.set).any(|group| view.has_data(group, *node));
         let running = view.registry.nodes_of(self.set).find(is_member);
         running.map_or(Ok(view), |node| Err(RecoveryError::MemberIsUp(node)))
     }

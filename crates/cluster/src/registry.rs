@@ -7,6 +7,8 @@
 //! node:  Register ─▶ spare ─▶ Assign or Form ─▶ in a set ─▶ Leave ─▶ Retire
 //! set:   Form ─▶ founding ─▶ Admit ─▶ serving ─▶ Drain ─▶ draining ─▶ Drop
 //! ```
+//!
+//! `Stay` undoes `Leave` and `Drain`. Only `Retire` and `Drop` are final.
 
 #![deny(clippy::disallowed_methods)]
 
@@ -69,7 +71,7 @@ pub struct NodeEntry {
     pub address: String,
     /// The node's failure domain. Empty if it has none.
     pub zone: String,
-    /// Whether the node is to be taken out of its groups and retired. This is never undone.
+    /// Whether the node is to be taken out of its groups and retired.
     pub is_leaving: bool,
 }
 
@@ -113,8 +115,7 @@ pub enum GroupId {
 pub enum Change {
     /// Sets the state of a new cluster; see [`Registry::founded`].
     Found(Box<Registry>),
-    /// Gives a new disk the next node id. If another node has its address, that node's disk is gone:
-    /// it leaves, and the new node takes its place.
+    /// Makes a new disk a spare, with the next node id.
     Register(NodeEntry),
     /// Sets the address and the zone of a node.
     Move(NodeId, String, String),
@@ -128,6 +129,15 @@ pub enum Change {
         successor: Option<NodeId>,
         /// A set that drains, so that the node is no longer needed or gets a successor.
         drain: Option<Gid>,
+    },
+    /// Lets a leaving node stay.
+    Stay {
+        /// The node.
+        node: NodeId,
+        /// The node of its set that was to take its place, and leaves instead.
+        successor: Option<NodeId>,
+        /// A draining set that serves again.
+        resume: Option<Gid>,
     },
     /// Forgets a leaving node that no group has as a member.
     Retire(NodeId),
@@ -215,6 +225,7 @@ impl Registry {
                 }
                 drain.map_or(Ok(()), |gid| self.change(Change::Drain(gid)))?;
             }
+            Change::Stay { node, successor, resume } => self.stay(node, successor, resume)?,
             Change::Retire(node) => {
                 require(self.nodes.remove(&node).is_some_and(|entry| entry.is_leaving))?;
                 self.sets.values_mut().for_each(|set| _ = set.nodes.remove(&node));
@@ -251,18 +262,26 @@ impl Registry {
         }
         let id = self.last_node.0.checked_add(1).filter(|_| self.nodes.len() < MAX_NODES);
         self.last_node = NodeId(id.ok_or(Refusal::Full)?);
-        let earlier =
-            self.nodes.iter().find(|(_, it)| it.address == entry.address && !it.is_leaving);
-        let earlier = earlier.map(|(node, _)| *node);
         self.nodes.insert(self.last_node, entry);
-        let Some(node) = earlier else { return Ok(()) };
-        let is_needed =
-            self.set_of(node).is_some_and(|gid| self.sets[&gid].phase != Phase::Draining);
-        self.change(Change::Leave {
-            node,
-            successor: is_needed.then_some(self.last_node),
-            drain: None,
-        })
+        Ok(())
+    }
+
+    fn stay(
+        &mut self,
+        node: NodeId,
+        successor: Option<NodeId>,
+        resume: Option<Gid>,
+    ) -> Result<(), Refusal> {
+        let entry = self.nodes.get_mut(&node).filter(|entry| entry.is_leaving);
+        entry.ok_or(Refusal::Invalid)?.is_leaving = false;
+        if let Some(node) = successor {
+            self.change(Change::Leave { node, successor: None, drain: None })?;
+        }
+        if let Some(gid) = resume {
+            let set = self.sets.get_mut(&gid).filter(|set| set.phase == Phase::Draining);
+            set.ok_or(Refusal::Invalid)?.phase = Phase::Serving;
+        }
+        require(self.set_of(node).is_none_or(|gid| self.staying(gid).count() <= self.replicas))
     }
 
     fn assign(&mut self, node: NodeId, gid: Gid) -> Result<(), Refusal> {
@@ -316,6 +335,14 @@ impl Registry {
         self.nodes.iter().find(|(_, entry)| entry.disk == disk).map(|(node, _)| *node)
     }
 
+    /// Iterates over the other nodes that have the address of `node`. They are earlier or later disks
+    /// of its machine, unless one of them has yet to register a move.
+    pub fn sharing_address(&self, node: NodeId) -> impl Iterator<Item = NodeId> {
+        let address = self.nodes.get(&node).map(|entry| &entry.address);
+        let same = self.nodes.iter().filter(move |(_, entry)| Some(&entry.address) == address);
+        same.map(|(other, _)| *other).filter(move |other| *other != node)
+    }
+
     /// Returns the set that `node` is in.
     #[must_use]
     pub fn set_of(&self, node: NodeId) -> Option<Gid> {
@@ -350,11 +377,23 @@ impl Registry {
         self.nodes.get(&node).map_or("", |entry| &entry.zone)
     }
 
+    /// Returns the number of voters that each group could have with the nodes that stay.
+    #[must_use]
+    pub fn possible_voters(&self) -> usize {
+        let nodes = self.nodes.values().filter(|entry| !entry.is_leaving).count();
+        voters_among(nodes.min(self.replicas))
+    }
+
     /// Returns how many of the [`founders`](Self::founders) have yet to register.
     #[must_use]
     pub fn missing_founders(&self) -> usize {
         self.founders.saturating_sub(self.last_node.0.into())
     }
+}
+
+/// Returns how many of `nodes` nodes vote. It is odd, because one more would tolerate no more failures.
+pub(crate) fn voters_among(nodes: usize) -> usize {
+    if nodes.is_multiple_of(2) { nodes.saturating_sub(1) } else { nodes }
 }
 
 fn require(condition: bool) -> Result<(), Refusal> {

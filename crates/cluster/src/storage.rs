@@ -22,7 +22,9 @@ use crate::{
 
 /// The name of a node's own file.
 pub const NODE_FILE: &str = "node";
-/// The start of that file, with the version of its format. A CRC32C of the rest follows.
+/// The name of the file that holds the id of the directory, until the node's own file does.
+const DISK_ID_FILE: &str = "disk-id";
+/// The start of a node's file, with the version of its format. A CRC32C of the rest follows.
 const MAGIC: &[u8] = b"SYNODNOD\x01";
 /// The size of a log segment of the groups that hold no keys. It keeps the first start short.
 const SMALL_SEGMENT_BYTES: u64 = 2 << 20;
@@ -153,6 +155,22 @@ impl DataDir {
         Ok((dir, Some(file)))
     }
 
+    /// Returns the id of a directory that has no node yet: the saved one, or else a new one.
+    pub(crate) fn disk_id(&self) -> DiskId {
+        let saved =
+            wal::read_file(&*self.root, DISK_ID_FILE).ok().and_then(|it| it.try_into().ok());
+        saved.map_or_else(wal::random_disk_id, |bytes| DiskId(u64::from_le_bytes(bytes)))
+    }
+
+    /// Saves the id before the registry learns it. Otherwise each start that fails to save the node's
+    /// file would use up a node id.
+    pub(crate) fn save_disk_id(&self, disk: DiskId) -> Result<(), NodeError> {
+        if self.disk_id() == disk {
+            return Ok(());
+        }
+        wal::write_atomically(&*self.root, DISK_ID_FILE, &disk.0.to_le_bytes()).map_err(failed)
+    }
+
     /// Replaces the file durably, and then deletes the subdirectories that it does not list.
     pub(crate) fn save(&self, file: &NodeFile) -> Result<(), NodeError> {
         let mut body = Vec::new();
@@ -163,6 +181,8 @@ impl DataDir {
             true => self.root.sync_dir().map_err(failed)?,
             false => wal::write_atomically(&*self.root, NODE_FILE, &bytes).map_err(failed)?,
         }
+        // The file has the id now, so it does not matter whether this succeeds.
+        drop(self.root.remove(DISK_ID_FILE));
         let remove = |group: &GroupId| self.storage.remove(&directory_name(*group));
         self.groups()?.difference(&file.replicas).try_for_each(remove).map_err(failed)
     }

@@ -19,9 +19,11 @@ use axum::{
     routing::get,
 };
 use bytes::Bytes;
+use cluster::probe::{CALL_TIMEOUT, client_obstacle};
 use futures_util::future::BoxFuture;
 use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use serde_json::json;
+use tokio::time::timeout;
 
 pub use crate::metrics::{Labels, Samples};
 use crate::shared::Shared;
@@ -54,7 +56,7 @@ pub trait Monitor: Send + Sync + 'static {
     /// Returns the faults that call for a restart of this process. Those of other nodes do not.
     fn health(&self) -> BoxFuture<'_, Vec<String>>;
 
-    /// Returns the reasons why clients should use another node for now.
+    /// Returns the reasons why clients should use another node for now. The gateway also tests its own client.
     fn readiness(&self) -> BoxFuture<'_, Vec<String>>;
 
     /// Returns the metrics of this process, except those of the gateway itself.
@@ -98,8 +100,21 @@ async fn health(State(routes): State<Arc<Routes>>) -> Response {
 }
 
 async fn ready(State(routes): State<Arc<Routes>>) -> Response {
-    let monitor = Arc::clone(&routes.monitor);
-    verdict(&routes.readiness.get(async move { monitor.readiness().await }).await)
+    let (monitor, shared) = (Arc::clone(&routes.monitor), Arc::clone(&routes.shared));
+    let obstacles = async move {
+        let (of_node, of_client) = tokio::join!(monitor.readiness(), own_client_obstacle(&shared));
+        // A client cannot work if its node does not, so the node's reasons say more.
+        if of_node.is_empty() { Vec::from_iter(of_client) } else { of_node }
+    };
+    verdict(&routes.readiness.get(obstacles).await)
+}
+
+/// Returns why the client that serves this gateway's requests reaches no group.
+async fn own_client_obstacle(shared: &Shared) -> Option<String> {
+    match timeout(CALL_TIMEOUT, shared.store.as_ref()?.client()).await {
+        Ok(Ok(client)) => client_obstacle(client).await,
+        _ => Some("its client has not found the cluster yet".to_owned()),
+    }
 }
 
 fn verdict(reasons: &[String]) -> Response {

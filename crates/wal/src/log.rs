@@ -106,7 +106,7 @@ impl Wal {
             .streams
             .iter()
             .map(|shared_stream| shared_stream.live_bytes.load(Ordering::Relaxed));
-        shared.counters.read(live_bytes.sum())
+        shared.counters.read(live_bytes.sum(), lock(&shared.space).available_bytes)
     }
 
     /// Returns the latest measurement of the disk, without waiting for the writer thread.

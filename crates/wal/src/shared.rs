@@ -130,6 +130,8 @@ pub struct Stats {
     pub segments: u64,
     /// Total payload bytes of the records that are not truncated.
     pub live_bytes: u64,
+    /// Free bytes of the disk beyond the log's reserve, or `u64::MAX` if it cannot be measured.
+    pub available_bytes: u64,
     /// Time to write and sync the last batch, in microseconds.
     pub last_sync_us: u64,
     /// Time to write and sync the slowest batch, in microseconds.
@@ -158,7 +160,7 @@ impl Counters {
         lock(&self.sync_times).record(elapsed);
     }
 
-    pub(crate) fn read(&self, live_bytes: u64) -> Stats {
+    pub(crate) fn read(&self, live_bytes: u64, available_bytes: u64) -> Stats {
         Stats {
             syncs: self.syncs.load(Ordering::Relaxed),
             records: self.records.load(Ordering::Relaxed),
@@ -167,6 +169,7 @@ impl Counters {
             max_sync_us: self.max_sync_us.load(Ordering::Relaxed),
             sync_times: *lock(&self.sync_times),
             live_bytes,
+            available_bytes,
         }
     }
 }

@@ -1,29 +1,51 @@
-//! A running hash of all events. Two runs of the same seed must produce the same hash.
+//! The story of a run, and a running hash of all its events. Two runs of one seed have the same hash.
 //!
 //! Each line of a trace ends with the hash so far, so `diff` finds where two runs diverge.
 
 use std::{
-    fmt,
+    cell::RefCell,
     hash::{DefaultHasher, Hash, Hasher},
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
+/// The simulated time of day at which a run begins. A slow clock must not show a time before 1970.
+pub const START: Duration = Duration::from_secs(2 * 3600);
+
 pub static HASH: AtomicU64 = AtomicU64::new(0);
 /// Whether each event is printed.
 pub static IS_TRACING: AtomicBool = AtomicBool::new(false);
 
-/// Returns the virtual time on the calling host, or zero outside of a host.
-pub fn now() -> Duration {
-    turmoil::sim_elapsed().unwrap_or_default()
+thread_local! {
+    static STORY: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// Records an event and the bytes that it carries.
-pub fn record(at: Duration, event: fmt::Arguments<'_>, bytes: &[u8]) {
-    let (event, mut hasher) = (event.to_string(), DefaultHasher::new());
-    (HASH.load(Relaxed), at, &event, bytes).hash(&mut hasher);
+/// Returns the time since the start of the run.
+pub fn now() -> Duration {
+    turmoil::sim_elapsed().unwrap_or_default().saturating_sub(START)
+}
+
+/// Adds an event to the hash.
+pub fn hash(event: impl Hash) {
+    let mut hasher = DefaultHasher::new();
+    (HASH.load(Relaxed), now(), event).hash(&mut hasher);
     HASH.store(hasher.finish(), Relaxed);
+}
+
+/// Adds an event to the hash and the trace.
+pub fn trace(event: &str) {
+    hash(event);
     if IS_TRACING.load(Relaxed) {
-        println!("{:>12.6} {event} ={:016x}", at.as_secs_f64(), hasher.finish());
+        println!("{:>8.3} {event} ={:016x}", now().as_secs_f64(), HASH.load(Relaxed));
     }
+}
+
+/// Adds a fault, an act or a verdict to the story, which is printed if the run fails.
+pub fn tell(event: &str) {
+    trace(event);
+    STORY.with_borrow_mut(|story| *story += &format!("{:>8.3} {event}\n", now().as_secs_f64()));
+}
+
+pub fn story() -> String {
+    STORY.take()
 }

@@ -1,18 +1,24 @@
-//! Runs the real servers and clients in virtual time, on simulated hosts, links and disks.
+//! Runs the whole store in virtual time: real nodes and clients on simulated links, disks and clocks.
 //!
 //! Each seed needs its own process, because a run overrides the process's clock and randomness.
 //! Start reading at `run`.
 #![allow(unreachable_pub, reason = "a binary exports nothing")]
 
-mod client;
+// What happens, and what is required
+mod acts;
+mod checks;
+mod faults;
+mod operator;
+mod run;
+mod workload;
+
+// The simulated hardware
 mod disk;
 mod event_log;
-mod fault_plan;
-mod kv_client;
 mod log;
+mod machine;
 mod network;
-mod run;
-mod server;
+mod world;
 
 use std::{
     env,
@@ -27,7 +33,7 @@ const USAGE: &str = "usage: synod-virtual --seed N [--trace] | --seeds A..B";
 fn main() -> Result<(), Box<dyn Error>> {
     // The runtime would otherwise catch the panic of a task.
     panic::set_hook(Box::new(|panic| {
-        eprintln!("{panic}");
+        eprintln!("{}at {:.3} s: {panic}", event_log::story(), event_log::now().as_secs_f64());
         process::exit(1);
     }));
     let arguments: Vec<String> = env::args().skip(1).collect();

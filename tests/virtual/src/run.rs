@@ -1,65 +1,131 @@
-//! Runs one seed: builds the hosts, injects the faults and checks the history.
+//! Runs one seed: founds a store, and takes it through several *episodes*.
+//!
+//! An episode is one [act](crate::acts) with random [faults](crate::faults). When it is over, the
+//! [operator](crate::operator) must get the store healthy, and the [checks](crate::checks) must pass. The
+//! [workload](crate::workload) runs throughout, on each node and on one remote client.
 
 use std::{
-    collections::BTreeSet,
     error::Error,
+    fmt,
     hash::BuildHasher,
-    rc::Rc,
     sync::atomic::Ordering::Relaxed,
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
+use cluster::Config;
+use futures_util::future::join_all;
 use mad_turmoil::time::SimClocksGuard;
-use protocol::{NodeId, Rng};
+use protocol::Rng;
 use rand::{SeedableRng, rngs::StdRng};
-use testkit::simulation::history::{assert_linearizable, count_acknowledged};
-use turmoil::{Builder, Sim};
+use tokio::time::sleep;
+use tracing_subscriber::fmt::format::Writer;
 
 use crate::{
-    client::{self, Clients},
-    disk::VirtualDisk,
-    event_log::{HASH, now, record},
-    fault_plan::{self, FAULTS_END, Fault},
-    server::{self, ServerHost},
+    acts::{ACTS, Act},
+    checks::CONSTANT_KEYS,
+    disk::INTERRUPTED_SYNCS,
+    event_log::{HASH, IS_TRACING, START, hash, now, tell},
+    world::{DOWN_AFTER, World},
 };
 
-/// The simulation step. It must be a whole number of milliseconds, or the hosts' clocks drift from
-/// the simulation's.
-const TICK: Duration = Duration::from_millis(1);
-/// The range of network latency.
-const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(5));
-/// After the fault phase, clients must finish and replicas must converge within this time.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
-/// The maximum number of TCP segments in flight on one connection.
-const TCP_CAPACITY: usize = 4096;
+/// The number of episodes in a run.
+const EPISODES: usize = 4;
+/// The `--quota` of all nodes.
+const QUOTA_BYTES: usize = 4 << 20;
+/// The longest fault during an act that loses a disk. After [`DOWN_AFTER`] the group would remove a second
+/// voter, and the lost disk could be half of those that remain.
+const MAX_SHORT_FAULT: Duration = Duration::from_secs(3);
+/// The longest other fault.
+const MAX_FAULT: Duration = Duration::from_secs(14);
 
 /// Runs and checks one seed, and prints a summary. It seeds the randomness of the whole process.
-pub(crate) fn run(seed: u64) -> Result<(), Box<dyn Error>> {
+pub fn run(seed: u64) -> Result<(), Box<dyn Error>> {
     mad_turmoil::rand::set_rng(StdRng::seed_from_u64(seed));
     let _clocks = SimClocksGuard::init();
-    let mut world = World::new(seed)?;
-    world.run_to_completion().map_err(|error| format!("at {:?}: {error}", world.sim.elapsed()))?;
-    let operations = world.clients.history.borrow().operations();
-    assert_linearizable(&operations);
-    let acknowledged = count_acknowledged(&operations);
-    assert!(acknowledged >= 200, "only {acknowledged} operations were acknowledged");
-    println!(
-        "seed {seed} hash {:016x} acknowledged {acknowledged} unknown {} \
-         interrupted_syncs {} snapshots {}",
-        HASH.load(Relaxed),
-        operations.iter().filter(|op| op.return_time.is_none()).count(),
-        world.servers.iter().map(|server| server.disk.interrupted_syncs()).sum::<u64>(),
-        world.clients.snapshots.get()
-    );
-    Ok(())
+    if IS_TRACING.load(Relaxed) {
+        let time: fn(&mut Writer<'_>) -> fmt::Result =
+            |out| write!(out, "{:>8.3}", now().as_secs_f64());
+        tracing_subscriber::fmt().with_ansi(false).with_timer(time).init();
+    }
+    // One host runs everything, so time jumps from event to event. It only provides the time of day.
+    let mut sim = turmoil::Builder::new()
+        .epoch(UNIX_EPOCH)
+        .rng_seed(seed)
+        .tick_duration(Duration::from_secs(1))
+        .simulation_duration(START * 2)
+        .build();
+    sim.client("world", async move {
+        sleep(START).await;
+        check_overrides().await?;
+        run_episodes(seed).await;
+        // The nodes are still running, and the runtime would drop them outside of the simulation.
+        std::process::exit(0)
+    });
+    sim.run()
 }
 
-struct World {
-    sim: Sim<'static>,
-    clients: Rc<Clients>,
-    servers: Vec<ServerHost>,
-    down: BTreeSet<NodeId>,
-    plan: std::vec::IntoIter<(Duration, Fault)>,
+async fn run_episodes(seed: u64) {
+    let mut rng = Rng::new(seed).fork(0x51_0D);
+    let nodes = [3, 4, 4, 6, 6, 7][rng.below(6) as usize];
+    // The keys of a large store do not fit into one group.
+    let is_large = nodes >= 6 && rng.chance(300);
+    let options = Config {
+        down_after: DOWN_AFTER,
+        leader_lease: rng.chance(250),
+        quota_bytes: QUOTA_BYTES as u64,
+        snapshot_bytes: if is_large { 256 << 10 } else { 16 << 10 },
+        ..Config::new("")
+    };
+    let world = World::new(options, rng);
+    let machines = Vec::from_iter((0..nodes).map(|_| world.add_machine(world.empty_volume())));
+    world.update_join();
+    machines.iter().for_each(|machine| world.start(machine));
+    world.converge().await;
+    let value_bytes = if is_large { QUOTA_BYTES * 11 / 10 / CONSTANT_KEYS } else { 10 };
+    world.write_constant_keys(&world.operator_client().await, value_bytes).await;
+    let mut remote = world.remote_client().await;
+
+    for episode in 0..EPISODES {
+        // Successive seeds begin with different acts, so that few seeds have them all.
+        let first = ACTS[seed as usize % ACTS.len()];
+        let act = if episode == 0 { first } else { world.pick(&ACTS) };
+        tell(&format!("episode {episode}: {act:?}"));
+        // A lone voter, as after a recovery, uses its own clock.
+        match act != Act::LoseMajority && world.chance(250) {
+            true => world.wrong_clock(disturb(&world, act)).await,
+            false => disturb(&world, act).await,
+        }
+        world.converge().await;
+        world.update_join();
+        world.workload.resume_history();
+        world.check_clients_work(&mut remote).await;
+        world.check_survives_one_loss().await;
+        world.converge().await;
+    }
+    world.workload.end_history();
+    let (acknowledged, unknown) = world.workload.counts.get();
+    println!(
+        "seed {seed} hash {:016x} seconds {} acknowledged {acknowledged} unknown {unknown} interrupted_syncs {}",
+        HASH.load(Relaxed),
+        now().as_secs(),
+        INTERRUPTED_SYNCS.load(Relaxed),
+    );
+}
+
+/// Performs `act`, with up to three faults.
+async fn disturb(world: &World, act: Act) {
+    let count = match act {
+        Act::Wait => 3,
+        _ if act.allows_faults() => world.pick(&[0, 0, 1, 2]),
+        _ => 0,
+    };
+    let loses_disk = matches!(act, Act::Remove | Act::Wipe | Act::ReplaceDisks | Act::MountLate);
+    let fault = async |_| {
+        world.wait_up_to(if act == Act::Add { 14_000 } else { 4000 }).await;
+        let longest = if loses_disk { MAX_SHORT_FAULT } else { MAX_FAULT };
+        world.random_fault(world.rng().between(Duration::ZERO, longest)).await;
+    };
+    tokio::join!(world.act(act, count > 0), join_all((0..count).map(fault)));
 }
 
 /// Checks that the simulation overrides the C library's clock. Also adds a random number to the
@@ -68,116 +134,11 @@ struct World {
 /// A dependency update could break either override and make runs nondeterministic.
 async fn check_overrides() -> Result<(), Box<dyn Error>> {
     let start = (Instant::now(), tokio::time::Instant::now().into_std());
-    tokio::time::sleep(Duration::from_millis(7)).await;
+    sleep(Duration::from_millis(7)).await;
     let elapsed = (start.0.elapsed(), start.1.elapsed());
     if start.0 != start.1 || elapsed.0 != elapsed.1 || elapsed.0 != Duration::from_millis(7) {
         return Err(format!("the clock is not simulated: {start:?}, {elapsed:?}").into());
     }
-    let hash = std::hash::RandomState::new().hash_one(0_u64);
-    record(now(), format_args!("first random hash is {hash:016x}"), &[]);
+    hash(std::hash::RandomState::new().hash_one(0_u64));
     Ok(())
-}
-
-impl World {
-    fn new(seed: u64) -> Result<Self, Box<dyn Error>> {
-        let rng = Rng::new(seed).fork(0x51_0D);
-        let mut sim = Builder::new()
-            .epoch(UNIX_EPOCH)
-            .rng_seed(seed)
-            .tick_duration(TICK)
-            // Longer than the limit in `run_to_completion`, which has the clearer error.
-            .simulation_duration(FAULTS_END + RECOVERY_TIMEOUT + RECOVERY_TIMEOUT)
-            .min_message_latency(LATENCY.0)
-            .max_message_latency(LATENCY.1)
-            .tcp_capacity(TCP_CAPACITY)
-            .build();
-        sim.client("check", check_overrides());
-        let mut disk_ids = rng.fork(1);
-        let mut servers = Vec::new();
-        for me in server::nodes() {
-            let host = server::host_name(me);
-            let disk = VirtualDisk::new(&host, rng.fork(0x100 + u64::from(me.0)));
-            let server = ServerHost { me, disk_id: protocol::DiskId(disk_ids.next_u64()), disk };
-            server.init()?;
-            servers.push(server.clone());
-            sim.host(host, move || server.clone().run());
-        }
-        let clients = Rc::<Clients>::default();
-        for number in 0..client::HOSTS {
-            let rng = rng.fork(0x200 + number);
-            sim.client(client::host_name(number), Rc::clone(&clients).run_host(number, rng));
-        }
-        let plan = fault_plan::random_plan(&mut rng.fork(2)).into_iter();
-        Ok(Self { sim, clients, servers, down: BTreeSet::new(), plan })
-    }
-
-    /// Steps the simulation until all clients have finished.
-    fn run_to_completion(&mut self) -> Result<(), Box<dyn Error>> {
-        loop {
-            let at = self.sim.elapsed();
-            while self.plan.as_slice().first().is_some_and(|(due, _)| *due <= at) {
-                if let Some((_, fault)) = self.plan.next() {
-                    self.inject(at, fault);
-                }
-            }
-            if self.sim.step()? {
-                return Ok(());
-            }
-            if at > FAULTS_END + RECOVERY_TIMEOUT {
-                return Err(format!(
-                    "clients still wait {RECOVERY_TIMEOUT:?} after the faults ended"
-                )
-                .into());
-            }
-        }
-    }
-
-    fn inject(&mut self, at: Duration, fault: Fault) {
-        record(at, format_args!("{fault:?}"), &[]);
-        match fault {
-            Fault::Partition(a, b) => self.for_each_link(&a, &b, |sim, a, b| sim.partition(a, b)),
-            Fault::PartitionOneWay(a, b) => {
-                self.for_each_link(&a, &b, |sim, a, b| sim.partition_oneway(a, b));
-            }
-            Fault::Hold(a, b) => self.for_each_link(&a, &b, |sim, a, b| sim.hold(a, b)),
-            // In turmoil, `release` also repairs partitions.
-            Fault::Heal(a, b) => self.for_each_link(&a, &b, |sim, a, b| sim.release(a, b)),
-            Fault::StallDisk(node, pause) => {
-                self.server(node).disk.stall(at, pause);
-            }
-            Fault::Crash(nodes) => {
-                for node in nodes {
-                    if self.down.insert(node) {
-                        // Cut the disk's power first, so that destructors cannot write to it.
-                        self.server(node).disk.cut_power(at);
-                        self.sim.crash(server::host_name(node));
-                    }
-                }
-            }
-            Fault::Restart(nodes) => {
-                for node in nodes {
-                    if self.down.remove(&node) {
-                        self.sim.bounce(server::host_name(node));
-                    }
-                }
-            }
-        }
-    }
-
-    fn server(&self, node: NodeId) -> &ServerHost {
-        &self.servers[usize::from(node.0) - 1]
-    }
-
-    fn for_each_link(
-        &mut self,
-        a: &[String],
-        b: &[String],
-        apply: impl Fn(&Sim<'static>, &str, &str),
-    ) {
-        for from in a {
-            for to in b {
-                apply(&self.sim, from, to);
-            }
-        }
-    }
 }

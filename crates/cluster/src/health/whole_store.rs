@@ -23,11 +23,10 @@ pub(crate) fn of_cluster(
     counts: ShardCounts,
     store_level: HealthLevel,
 ) -> Report {
-    // A node that has just registered counts as silent until the leader asks it again.
-    let is_new =
-        |contact: &Contact| matches!(contact, Contact::Silent(time) if *time < MAX_SILENCE);
+    // A node that has just registered counts as down until the leader asks it again.
+    let is_new = |contact: &Contact| matches!(contact, Contact::Down(time) if *time < MAX_SILENCE);
     let has_new_node = view.contacts.values().any(is_new);
-    add_recent_failures(&mut view, &groups);
+    add_recent_changes(&mut view, &groups);
     let mut report = judge(&view, &groups, counts, store_level);
     report.is_changing |= has_new_node;
     report.down = Some(view.registry.nodes.keys().copied().filter(|it| !view.is_up(*it)).collect());
@@ -52,16 +51,21 @@ fn replies_of(groups: &Groups, node: NodeId) -> impl Iterator<Item = bool> {
     replies.filter(move |(other, _)| *other == node).map(|(_, reply)| reply.is_ok())
 }
 
-/// Adds to `view` the failures that the registry's leader has not noticed yet. It needs two seconds
-/// for that, in which a script that waits for *healthy* would stop the next node.
-fn add_recent_failures(view: &mut Overview, groups: &Groups) {
+/// Adds to `view` what the registry's leader has not noticed yet. It needs two seconds to notice a
+/// failure, in which a script that waits for *healthy* would stop the next node.
+fn add_recent_changes(view: &mut Overview, groups: &Groups) {
     for (node, contact) in &mut view.contacts {
         // The nodes of a new set answer before their replicas do.
         let set = view.registry.set_of(*node).and_then(|gid| view.registry.sets.get(&gid));
         let has_failed = replies_of(groups, *node).max() == Some(false)
             && set.is_none_or(|set| set.phase != Phase::Founding);
         if matches!(contact, Contact::Up(_)) && has_failed {
-            *contact = Contact::Silent(Duration::ZERO);
+            *contact = Contact::Down(Duration::ZERO);
+        }
+        let asked = groups.values().filter(|it| it.nodes.iter().any(|(other, _)| other == node));
+        let is_back = asked.map(|group| group.state(*node) == MemberState::Up).min() == Some(true);
+        if matches!(contact, Contact::Down(_)) && is_back {
+            *contact = Contact::Up(Duration::ZERO);
         }
     }
     for (id, report) in &mut view.groups {
@@ -84,6 +88,12 @@ fn judge(
     let can_repair = view.leader(GroupId::Registry).is_some();
     findings.retain(|(severity, _)| can_repair || *severity != Severity::Waiting);
     findings.extend(replica_findings(view, groups));
+    // The planner's view is older than the replies, and may lack a change that has just begun.
+    if findings.iter().all(|(severity, _)| *severity == Severity::Remark)
+        && tolerated(view, groups) < view.registry.possible_voters().min(3) / 2
+    {
+        findings.push((Severity::InProgress, "a group is changing its members".to_owned()));
+    }
     findings.extend(remarks(view));
     findings.extend(super::clocks::findings(groups));
     findings.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
@@ -118,10 +128,7 @@ fn headline(view: &Overview, groups: &Groups, shards: ShardCounts, level: Health
     if level >= HealthLevel::NotServing {
         return count;
     }
-    // A group that has not joined yet holds no data.
-    let has_joined = |gid| view.shards.as_ref().is_none_or(|it| it.joined.contains_key(&gid));
-    let needed = groups.values().filter(|group| !group.gid.is_some() || has_joined(group.gid));
-    let margin = match needed.map(GroupStatus::tolerated).min().unwrap_or_default() {
+    let margin = match tolerated(view, groups) {
         0 if up == nodes.len() => "one failure stops it".to_owned(),
         0 => "one more failure stops it".to_owned(),
         tolerated if view.registry.sets.len() == 1 => format!("{tolerated} more can fail"),
@@ -132,7 +139,14 @@ fn headline(view: &Overview, groups: &Groups, shards: ShardCounts, level: Health
     format!("{count}, {margin}{moving}")
 }
 
-/// Returns the faults of single replicas, which the planner does not see while their node is up.
+/// Returns how many nodes can fail, whichever they are. A group without keys does not count.
+fn tolerated(view: &Overview, groups: &Groups) -> usize {
+    let has_keys = |gid| view.shards.as_ref().is_none_or(|it| it.has_keys(gid));
+    let needed = groups.values().filter(|group| !group.gid.is_some() || has_keys(group.gid));
+    needed.map(GroupStatus::tolerated).min().unwrap_or_default()
+}
+
+/// Returns the faults of single replicas, that are too recent for the planner to count their node as down.
 fn replica_findings(view: &Overview, groups: &Groups) -> Vec<(Severity, String)> {
     let members =
         groups.values().flat_map(|group| group.nodes.iter().map(move |(node, _)| (group, *node)));
@@ -141,18 +155,15 @@ fn replica_findings(view: &Overview, groups: &Groups) -> Vec<(Severity, String)>
         Some(match group.state(node) {
             _ if !view.is_up(node) || !view.registry.is_staying(node) => return None,
             MemberState::Up | MemberState::NoMember => return None,
-            MemberState::DiskHangs => (Severity::Blocked, format!("the disk of node {id} hangs")),
-            MemberState::Refused => {
-                let hint = "stop it, delete its data directory, and start it again";
-                (Severity::Blocked, format!("node {id} has lost data: {hint}"))
-            }
-            // These two are normal for a moment after a node has started.
-            MemberState::CutOff => {
-                (Severity::InProgress, format!("node {id} has no contact with a leader"))
-            }
+            // These three are normal for a moment after a node has started.
+            MemberState::Behind => (Severity::InProgress, format!("node {id} is catching up")),
             MemberState::Unreachable => {
                 (Severity::InProgress, format!("node {id} does not run all its replicas yet"))
             }
+            state @ MemberState::CutOff => (Severity::InProgress, state.fault(node)?.0),
+            state => state
+                .fault(node)
+                .map(|(fault, step)| (Severity::Blocked, format!("{fault}: {step}")))?,
         })
     };
     members.filter_map(finding).collect()

@@ -4,23 +4,40 @@ use std::time::Duration;
 
 use net::{Addr, ConnectionLimits, Identity, RpcService, Server, limits::CONNECT_TIMEOUT};
 use protocol::{ClusterId, NodeId};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 use crate::{
     Config, NodeError, SERVICE,
     config::{DEFAULT_REPLICAS, is_loopback, is_wildcard},
     founding::{Answers, Decision, Description, decide},
     message::{Failure, NO_ID, Reply, Request, SLOW_CONNECT_TIMEOUT, ask, describe, describe_all},
-    registry::{NodeEntry, Registry},
+    registry::{MAX_NAME_BYTES, NodeEntry, Registry},
     router::Router,
-    storage::NodeFile,
+    storage::{DataDir, NodeFile},
 };
 
 /// The range of the delay between two rounds of an empty node. It grows with the time waited.
 const RETRY_INTERVAL: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(500));
 /// The time until a waiting node first says for whom, and between two such lines.
-const REPORT_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+const REPORT_INTERVAL: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(10));
+
+/// How long the first of several nodes listens for a call from an existing cluster before it founds one.
+/// A node that has lost its leader calls within a second, and a connection may take another.
+const FOUNDING_DELAY: Duration = Duration::from_secs(2);
+/// How long such a call keeps the nodes from founding.
+const CALLER_LIFETIME: Duration = Duration::from_secs(5);
+
+/// The last call from a node of a cluster: its time, and the caller's address.
+type LastCall = watch::Sender<Option<(Instant, String)>>;
+
+fn with_caller(me: &Description, last_call: &LastCall) -> Description {
+    let call = last_call.borrow().clone().filter(|(at, _)| at.elapsed() < CALLER_LIFETIME);
+    Description { caller: call.map(|(_, caller)| caller), ..me.clone() }
+}
 
 fn alone_error(bound: &Addr) -> NodeError {
     NodeError::Config(format!(
@@ -69,20 +86,27 @@ pub(super) async fn enter(
     router: &Router,
     bound: &Addr,
     instance: u64,
+    dir: &DataDir,
     file: Option<NodeFile>,
 ) -> Result<NodeFile, NodeError> {
     let me = Description {
         instance,
-        disk: file.as_ref().map_or_else(wal::random_disk_id, |file| file.disk),
+        disk: file.as_ref().map_or_else(|| dir.disk_id(), |file| file.disk),
         join: config.join.iter().map(Addr::to_string).collect(),
         replicas: config.replicas,
         member: file.as_ref().map(|file| (file.id, file.registry.clone())),
-        addresses: <_>::default(),
+        ..Description::default()
     };
-    let description = me.clone();
+    let last_call = LastCall::default();
+    let (description, calls) = (me.clone(), last_call.clone());
     let service = RpcService::from_fn(ConnectionLimits::CLIENT, move |_, request| {
         std::future::ready(Ok(match request {
-            Request::Describe(_) => Reply::Description(description.clone()),
+            Request::Describe(from) => {
+                if let Some(caller) = from.filter(|addr| addr.len() <= MAX_NAME_BYTES) {
+                    calls.send_replace(Some((Instant::now(), caller)));
+                }
+                Reply::Description(with_caller(&description, &calls))
+            }
             _ => Reply::Unavailable("it is starting".to_owned()),
         }))
     });
@@ -93,7 +117,7 @@ pub(super) async fn enter(
     let _server = Server::new(identity).mount(SERVICE, service).start(router.listener(SERVICE));
     match file {
         Some(file) => reenter(config, bound, &me, file).await,
-        None => get_id(config, bound, &me).await,
+        None => get_id(config, bound, dir, &me, &last_call).await,
     }
 }
 
@@ -163,7 +187,13 @@ fn check_not_denied(me: &Description, answers: &Answers<Failure>) -> Result<(), 
 }
 
 /// Founds or joins a cluster.
-async fn get_id(config: &Config, bound: &Addr, me: &Description) -> Result<NodeFile, NodeError> {
+async fn get_id(
+    config: &Config,
+    bound: &Addr,
+    dir: &DataDir,
+    me: &Description,
+    last_call: &LastCall,
+) -> Result<NodeFile, NodeError> {
     let started = Instant::now();
     let mut report_at = started + REPORT_INTERVAL.0;
     loop {
@@ -178,7 +208,7 @@ async fn get_id(config: &Config, bound: &Addr, me: &Description) -> Result<NodeF
         let zone = config.zone.clone();
         let entry =
             address.map(|address| NodeEntry { disk: me.disk, address, zone, is_leaving: false });
-        let missing = match (decide(me, &answers), entry) {
+        let missing = match (decide(&with_caller(me, last_call), &answers), entry) {
             (Decision::TwoClusters(first, second), _) => {
                 return Err(NodeError::TwoClusters(first, second));
             }
@@ -190,6 +220,10 @@ async fn get_id(config: &Config, bound: &Addr, me: &Description) -> Result<NodeF
             (Decision::Found(1), _) if !config.is_single_node && !is_loopback(bound) => {
                 return Err(alone_error(bound));
             }
+            (Decision::Found(2..), _) if started.elapsed() < FOUNDING_DELAY => {
+                sleep(FOUNDING_DELAY.saturating_sub(started.elapsed())).await;
+                continue;
+            }
             (Decision::Found(founders), Some(entry)) => {
                 let replicas = config.replicas.unwrap_or(DEFAULT_REPLICAS);
                 let cluster = ClusterId(net::random_nonce());
@@ -199,6 +233,7 @@ async fn get_id(config: &Config, bound: &Addr, me: &Description) -> Result<NodeF
             (Decision::Register(addrs), Some(entry)) => {
                 let members = answers.values().flatten().filter_map(|node| node.member.as_ref());
                 members.take(1).try_for_each(|(_, registry)| check_settings(config, registry))?;
+                dir.save_disk_id(me.disk)?;
                 match register(config, &addrs, entry).await? {
                     Ok(file) => return Ok(file),
                     Err(causes) => causes,

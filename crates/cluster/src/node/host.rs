@@ -113,6 +113,7 @@ impl Host {
             replicas: self.config.replicas,
             addresses,
             member: Some((self.id, self.registry.borrow().clone())),
+            caller: None,
         }
     }
 

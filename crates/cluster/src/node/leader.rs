@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use super::host::Host;
 use crate::{
+    Config,
     message::CALL_TIMEOUT,
     overview::{Contact, Contacts, MAX_SILENCE, Overview},
     planner::{Severity, Step, findings, plan},
@@ -31,7 +32,7 @@ pub(super) async fn run(host: &Host) -> Infallible {
         let leading =
             status.map(|it| it.consensus).filter(|it| it.role == Role::Leader).map(|it| it.term);
         if std::mem::replace(&mut term, leading) != leading {
-            (host.state().overview, contacts) = (None, Contacts::default());
+            (host.state().overview, contacts) = (None, Contacts::new(host.config.down_after));
         }
         let is_busy = match term {
             Some(_) => round(host, &mut contacts).await.unwrap_or(true),
@@ -57,19 +58,20 @@ async fn round(host: &Host, contacts: &mut Contacts) -> Option<bool> {
     if connections.read(&book, me).await?.version != registry.version {
         return None;
     }
-    let view = Overview { down_after: host.config.down_after, ..seen };
+    let Config { down_after, quota_bytes, .. } = host.config;
+    let view = Overview { down_after, quota_bytes, ..seen };
     let steps = plan(&view);
     let is_busy = findings(&view).iter().any(|finding| finding.severity == Severity::InProgress);
     let previous = host.state().overview.replace(view.clone());
-    log_silences(previous.as_ref(), &view);
+    log_outages(previous.as_ref(), &view);
     let results = join_all(steps.iter().map(|step| execute(host, &book, step))).await;
     Some(is_busy || results.contains(&Some(())))
 }
 
-/// Logs each node that has fallen silent or is back. The leader does so once for all replicas.
-fn log_silences(previous: Option<&Overview>, view: &Overview) {
+/// Logs each node that has gone down or is back. The leader does so once for all replicas.
+fn log_outages(previous: Option<&Overview>, view: &Overview) {
     for (&node, entry) in &view.registry.nodes {
-        let is_down = |view: &Overview| matches!(view.contact(node), Contact::Silent(time) if time >= MAX_SILENCE);
+        let is_down = |view: &Overview| matches!(view.contact(node), Contact::Down(time) if time >= MAX_SILENCE);
         match (previous.is_some_and(is_down), is_down(view)) {
             (false, true) => tracing::warn!("node {} at {} is down", node.0, entry.address),
             (true, false) => tracing::info!("node {} is back", node.0),

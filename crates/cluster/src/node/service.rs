@@ -9,7 +9,8 @@ use super::host::Host;
 use crate::{
     SERVICE,
     message::{Reply, Request, describe},
-    planner::plan_removal,
+    overview::Overview,
+    planner::{RemovalRefusal, Step, plan_cancellation, plan_removal},
     registry::{Change, Command, NodeEntry, Refusal},
 };
 
@@ -46,23 +47,41 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
         Request::Remarks => Reply::Remarks(host.config.remarks.clone()),
         Request::Remove(node) => {
             let view = overview()?;
-            let planned = plan_removal(&view, node);
-            if let Ok(Some(change)) = &planned {
-                let (book, command) =
-                    (host.address_book(), Command(view.registry.version, change.clone()));
-                let result = host.connections.submit(&book, Some(host.id), &command).await;
-                result.ok_or(NO_MAJORITY)?.map_err(|refusal| refusal.to_string())?;
-                tracing::info!("began to remove node {}, as the operator has asked", node.0);
-            }
-            Reply::Removal(planned.map(drop))
+            change_removal(host, &view, plan_removal(&view, node)).await?
+        }
+        Request::CancelRemoval(node) => {
+            let view = overview()?;
+            change_removal(host, &view, plan_cancellation(&view, node)).await?
         }
     })
 }
 
+/// Submits the change that was planned from `view` for a request of the operator.
+async fn change_removal(
+    host: &Host,
+    view: &Overview,
+    planned: Result<Option<Change>, RemovalRefusal>,
+) -> Result<Reply, String> {
+    let book = host.address_book();
+    let Ok(Some(change)) = planned else {
+        // The view may lack the effect of the operator's previous request.
+        let registry = host.connections.read(&book, Some(host.id)).await.ok_or(NO_MAJORITY)?;
+        return match registry.version == view.registry.version {
+            true => Ok(Reply::Removal(planned.map(drop))),
+            false => Err(Refusal::Outdated.to_string()),
+        };
+    };
+    let command = Command(view.registry.version, change);
+    let result = host.connections.submit(&book, Some(host.id), &command).await;
+    result.ok_or(NO_MAJORITY)?.map_err(|refusal| refusal.to_string())?;
+    tracing::info!("{}, as the operator has asked", Step::Registry(command));
+    Ok(Reply::Removal(Ok(())))
+}
+
 const NO_MAJORITY: &str = "its registry has no majority: see `synod node list`";
 
-/// Enters an empty node into the registry, once it has answered at its address. Only that shows that
-/// an earlier node at the address is gone. The version is read first, so the proof cannot be old.
+/// Enters an empty node into the registry, once it has answered at its address. The version is read
+/// first, so that answer cannot be old.
 async fn register(host: &Host, entry: NodeEntry) -> Result<Reply, String> {
     if host.config.is_single_node {
         let reason = "it runs with --single-node; restart it with --join in place of that flag";

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use protocol::{Gid, NodeId};
 
-use super::{members, name_nodes};
+use super::{members, name_nodes, needs_repair};
 use crate::{
+    health::MemberState,
     overview::{Contact, Overview},
-    registry::{GroupId, Phase},
+    registry::{FIRST_SET, GroupId, Phase, voters_among},
 };
 
 /// One sentence about a replica set.
@@ -26,11 +27,11 @@ pub struct Finding {
 pub enum Severity {
     /// The layout is final, but could be better.
     Remark,
-    /// A node is silent, and a spare will replace it unless it returns.
+    /// A node is down, and a spare will replace it unless it returns.
     Waiting,
     /// The planner is at work.
     InProgress,
-    /// Nothing happens until a node is started.
+    /// Nothing happens until the operator acts.
     Blocked,
 }
 
@@ -38,51 +39,101 @@ pub enum Severity {
 #[must_use]
 pub fn findings(view: &Overview) -> Vec<Finding> {
     let of_set = |&set: &Gid| {
-        let silent = view.registry.staying(set).filter_map(move |node| silence(view, set, node));
-        let found = match no_leader(view, set) {
+        let down = view.registry.staying(set).filter_map(move |node| down(view, set, node));
+        let step = progress(view, set).or_else(|| too_few_nodes(view, set));
+        let found = match stalled_founding(view, set).or_else(|| no_leader(view, set)) {
             Some(finding) => vec![finding],
-            None => silent.chain(progress(view, set)).chain(shared_zone(view, set)).collect(),
+            None => down.chain(step).chain(shared_zone(view, set)).collect(),
         };
         found.into_iter().map(move |(severity, text)| Finding { set, severity, text })
     };
     view.registry.sets.keys().flat_map(of_set).collect()
 }
 
+/// Explains a new set that waits for a node. It holds no keys, so the store does not depend on it.
+fn stalled_founding(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
+    let is_new = gid != FIRST_SET && view.registry.sets[&gid].phase == Phase::Founding;
+    let NodeId(id) = view.registry.staying(gid).find(|node| is_new && !view.is_up(*node))?;
+    let hint = format!("start it again, or run `synod node remove {id}`");
+    Some((Severity::Remark, format!("the new {gid} waits for node {id}, which is down: {hint}")))
+}
+
 fn no_leader(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
     if view.memberships(gid).is_some() {
         return None;
     }
-    // A node that waits to be added cannot vote, however healthy it is.
-    let nodes = view.registry.nodes_of(gid);
-    let is_new =
-        |node| view.replica(GroupId::Shards(gid), node).is_some_and(|it| !it.has_membership);
-    let silent = nodes.clone().filter(|node| !view.is_up(*node));
-    Some(if 2 * silent.clone().count() < nodes.filter(|node| !is_new(*node)).count().max(1) {
-        (Severity::InProgress, format!("{gid} is electing a leader"))
-    } else {
-        let hint = "or, if the disks are lost, see `synod node recover --help`";
-        (Severity::Blocked, format!("{gid} has no majority: start {} {hint}", name_nodes(silent)))
-    })
+    if view.shards.is_some() && !needs_repair(view, gid) {
+        return progress(view, gid);
+    }
+    let leaderless = GroupId::of_set(gid).filter(|group| view.leader(*group).is_none());
+    let missing = BTreeSet::from_iter(leaderless.flat_map(|group| missing_voters(view, group)));
+    if missing.is_empty() {
+        let text = format!(
+            "{gid} is electing a leader: if that lasts, check the network between its nodes"
+        );
+        return Some((Severity::InProgress, text));
+    }
+    let (emptied, stopped): (Vec<NodeId>, Vec<NodeId>) =
+        missing.into_iter().partition(|node| view.emptied.contains(node));
+    let mut steps = Vec::new();
+    if !stopped.is_empty() {
+        steps.push(format!("start {}", name_nodes(stopped.into_iter())));
+    }
+    if !emptied.is_empty() {
+        let nodes = name_nodes(emptied.into_iter());
+        steps.push(format!("restart {nodes} with the original --data in place of an empty one"));
+    }
+    let hint = "or, if the disks are lost, see `synod node recover --help`";
+    Some((Severity::Blocked, format!("{gid} has no majority: {} {hint}", steps.join(", and "))))
 }
 
-fn silence(view: &Overview, gid: Gid, node: NodeId) -> Option<(Severity, String)> {
-    let Contact::Silent(time) = view.contact(node) else { return None };
-    let (id, wait) = (node.0, view.down_after.saturating_sub(time));
-    if view.registry.sets[&gid].phase == Phase::Draining {
+/// Returns the voters of a group that cannot vote, unless the others are a majority.
+fn missing_voters(view: &Overview, group: GroupId) -> Vec<NodeId> {
+    let can_vote = |node| {
+        let replica = view.replica(group, node).filter(|_| view.has_data(group, node));
+        replica.is_some_and(|it| !matches!(it.state, MemberState::DiskHangs | MemberState::Refused))
+    };
+    let replicas = view.groups.get(&group).into_iter().flat_map(|it| it.replicas.values());
+    let newest = replicas.filter_map(|it| it.membership.as_ref()).max_by_key(|it| it.number);
+    let voters = match newest {
+        Some(membership) if membership.is_quorum(can_vote) => Vec::new(),
+        Some(membership) => membership.voters.keys().copied().collect(),
+        // A node that waits to be added is of no help.
+        None => view
+            .registry
+            .nodes_of(group.set())
+            .filter(|it| view.replica(group, *it).is_none())
+            .collect(),
+    };
+    voters.into_iter().filter(|node| !can_vote(*node)).collect()
+}
+
+/// Explains a node that does not work.
+fn down(view: &Overview, gid: Gid, node: NodeId) -> Option<(Severity, String)> {
+    let Contact::Down(time) = view.contact(node) else { return None };
+    let id = node.0;
+    if !needs_repair(view, gid) {
         return None;
     }
-    Some(match view.spares().next() {
-        _ if view.leader(GroupId::Registry).is_none() => {
-            (Severity::Blocked, format!("node {id} is down"))
-        }
-        Some(_) => {
-            let seconds = wait.as_secs();
-            (Severity::Waiting, format!("node {id} is down, and a spare replaces it in {seconds}s"))
-        }
-        None => (
-            Severity::Blocked,
-            format!("node {id} is down: start it again, or add a node to replace it"),
+    let mut replicas = GroupId::of_set(gid).filter_map(|group| view.replica(group, node));
+    let (fault, step) = replicas.find_map(|it| it.state.fault(node)).unwrap_or_else(|| match view
+        .emptied
+        .contains(&node)
+    {
+        true => (
+            format!("node {id} has lost its data directory"),
+            "restart it with the original --data",
         ),
+        false => (format!("node {id} is down"), "start it again"),
+    });
+    let seconds = view.down_after.saturating_sub(time).as_secs();
+    Some(match (view.spare_in_place_of(node), view.spares().next()) {
+        _ if view.leader(GroupId::Registry).is_none() => (Severity::Blocked, fault),
+        (Some(NodeId(new)), _) => (Severity::InProgress, format!("node {new} replaces node {id}")),
+        (_, Some(_)) => {
+            (Severity::Waiting, format!("{fault}, and a spare replaces it in {seconds}s"))
+        }
+        _ => (Severity::Blocked, format!("{fault}: {step}, or add a node to replace it")),
     })
 }
 
@@ -114,7 +165,9 @@ fn progress(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
             if view.spares().next().is_none() && view.future_spares() == 0 {
                 return Some((
                     Severity::Blocked,
-                    format!("node {id} waits for a successor: add a node"),
+                    format!(
+                        "node {id} waits for a successor: add a node, or run `synod node remove {id} --cancel`"
+                    ),
                 ));
             }
             format!("node {id} waits for its successor")
@@ -130,6 +183,13 @@ fn progress(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
         _ => return None,
     };
     Some((Severity::InProgress, text))
+}
+
+/// Explains a set that could have more voters with the cluster's number of nodes, but gets no spare.
+fn too_few_nodes(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
+    let (nodes, replicas) = (view.registry.staying(gid).count(), view.registry.replicas);
+    let text = format!("{gid} has only {nodes} of its {replicas} nodes: add a node");
+    (voters_among(nodes) < view.registry.possible_voters()).then_some((Severity::Blocked, text))
 }
 
 fn shared_zone(view: &Overview, gid: Gid) -> Option<(Severity, String)> {

@@ -65,7 +65,7 @@ fn add(
     leader: &LeaderReport,
     node: NodeId,
 ) -> Option<MembershipChange> {
-    let replica = view.replica(group, node).filter(|replica| !replica.has_membership)?;
+    let replica = view.replica(group, node).filter(|replica| replica.membership.is_none())?;
     let member = Member::new(replica.disk?, &view.registry.nodes.get(&node)?.address);
     claim_address(view, group, leader, MembershipChange::AddLearner(node, member))
 }
@@ -91,7 +91,9 @@ fn correct_address(
 
 fn has_moved(view: &Overview, leader: &LeaderReport, node: NodeId) -> bool {
     let addresses = view.registry.nodes.get(&node).zip(leader.membership.member(node));
-    view.is_up(node) && addresses.is_some_and(|(entry, member)| entry.address != member.address)
+    // The node counts as down for as long as the leader calls its old address.
+    view.groups.values().any(|group| group.replicas.contains_key(&node))
+        && addresses.is_some_and(|(entry, member)| entry.address != member.address)
 }
 
 /// Returns `change` if it is valid. If a dead member that leaves has its address, that one goes first.

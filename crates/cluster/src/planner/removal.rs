@@ -1,18 +1,23 @@
-//! The operator's request to remove a node.
+//! The operator's request to remove a node, and to cancel that.
 //!
-//! It is accepted only together with the means to carry it out: a spare, or a set that drains. So a
-//! removal never waits for a node that nobody has started, nor for another removal.
+//! A removal is accepted only together with the means to carry it out: a spare, or a set whose keys fit
+//! into the others. So it never waits for a node that nobody has started, nor for another removal.
 
 use protocol::{Gid, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::choose_spare;
 use crate::{
-    overview::Overview,
-    registry::{Change, FIRST_SET, Phase, Registry},
+    overview::{Overview, ReplicaReport},
+    registry::{Change, FIRST_SET, GroupId, Phase, Registry},
 };
 
-/// The reason why a node cannot be removed now. Nothing was changed.
+/// The bytes of disk that one byte of data needs: it is in the log and in three snapshots.
+const DISK_BYTES_PER_BYTE: u64 = 4;
+/// A drain may fill a group to this percentage of its space. Shards differ in size, and writes go on.
+const MAX_FILL_PERCENT: u64 = 90;
+
+/// The reason why a node cannot be removed now, or its removal cannot be cancelled. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RemovalRefusal {
     /// The cluster has never had this node.
@@ -29,6 +34,19 @@ pub enum RemovalRefusal {
     /// This group is joining, or the shardmaster cannot say whether it is.
     #[error("{0} is joining the store: repeat the command once `synod status` is healthy")]
     Joining(Gid),
+    /// Without a spare the first group would drain, and its keys would overfill the second.
+    #[error(
+        "there is no spare, and the keys of {0} would not fit into {1}: start another node with --join first"
+    )]
+    NoRoom(Gid, Gid),
+    /// The node's groups have removed it, or are being copied to its successor.
+    #[error(
+        "node {} is already being replaced: once it has stopped, start it with an empty directory", .0.0
+    )]
+    TooLate(NodeId),
+    /// The shardmaster has not begun to drain this group, or does not answer.
+    #[error("the shardmaster has yet to let {0} go: see `synod status`, and repeat the command")]
+    Leaving(Gid),
 }
 
 /// Returns the change that begins to remove `node`, or `None` if that has begun before.
@@ -45,9 +63,13 @@ pub fn plan_removal(view: &Overview, node: NodeId) -> Result<Option<Change>, Rem
     }
     let Some(gid) = registry.set_of(node) else { return leave(None, None) };
     let has_future_spare = view.future_spares() > owed_spares(registry);
-    if registry.sets[&gid].phase == Phase::Draining {
-        let is_needed = view.is_up(node) && !has_future_spare;
-        return if is_needed { Err(RemovalRefusal::NoSpare(node)) } else { leave(None, None) };
+    match registry.sets[&gid].phase {
+        Phase::Draining if view.is_up(node) && !has_future_spare => {
+            return Err(RemovalRefusal::NoSpare(node));
+        }
+        Phase::Draining => return leave(None, None),
+        Phase::Founding if gid != FIRST_SET => return leave(None, None),
+        _ => {}
     }
     view.memberships(gid).ok_or(RemovalRefusal::NoMajority(gid))?;
     if let Some(spare) = choose_spare(view, gid, Some(node)) {
@@ -71,7 +93,77 @@ pub fn plan_removal(view: &Overview, node: NodeId) -> Result<Option<Change>, Rem
     if registry.sets[&drain].phase == Phase::Serving && !has_joined {
         return Err(RemovalRefusal::Joining(drain));
     }
+    check_room(view, drain)?;
     leave(None, Some(drain))
+}
+
+/// Fails unless the groups that stay have room for equal shares of the keys of all others.
+fn check_room(view: &Overview, drain: Gid) -> Result<(), RemovalRefusal> {
+    let replicas = |gid: Gid| {
+        view.groups.get(&GroupId::Shards(gid)).into_iter().flat_map(|it| it.replicas.values())
+    };
+    let bytes = |gid: Gid| replicas(gid).map(|replica| replica.bytes).max().unwrap_or_default();
+    let capacity = |it: &ReplicaReport| {
+        view.quota_bytes.min(it.available_bytes.saturating_add(it.bytes) / DISK_BYTES_PER_BYTE)
+    };
+    let sets = &view.registry.sets;
+    let (staying, leaving): (Vec<Gid>, Vec<Gid>) =
+        sets.keys().partition(|gid| **gid != drain && sets[gid].phase == Phase::Serving);
+    let share = leaving.into_iter().map(bytes).sum::<u64>() / staying.len().max(1) as u64;
+    for gid in staying {
+        view.memberships(gid).ok_or(RemovalRefusal::NoMajority(gid))?;
+        let limit = replicas(gid).map(capacity).min().unwrap_or_default() / 100 * MAX_FILL_PERCENT;
+        if share > 0 && bytes(gid) + share > limit {
+            return Err(RemovalRefusal::NoRoom(drain, gid));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the change that lets a leaving `node` stay, or `None` if it is not leaving. A set that drains
+/// for its sake serves again.
+///
+/// # Errors
+///
+/// If the node is unknown, or its replacement has gone too far.
+pub fn plan_cancellation(view: &Overview, node: NodeId) -> Result<Option<Change>, RemovalRefusal> {
+    let (registry, too_late) = (&view.registry, RemovalRefusal::TooLate(node));
+    match registry.nodes.get(&node) {
+        Some(entry) if entry.is_leaving => {}
+        Some(_) => return Ok(None),
+        None if registry.retired.contains(&node) => return Err(too_late),
+        None => return Err(RemovalRefusal::NoSuchNode(node)),
+    }
+    let Some(gid) = registry.set_of(node) else {
+        return Ok(Some(Change::Stay { node, successor: None, resume: None }));
+    };
+    let memberships = view.memberships(gid).ok_or(RemovalRefusal::NoMajority(gid))?;
+    if memberships.iter().any(|it| it.member(node).is_none()) {
+        return Err(too_late);
+    }
+    if registry.staying(gid).count() == registry.replicas {
+        // A successor cannot become a spare again, so only one that is down gives way.
+        let is_voter = |other| memberships.iter().any(|it| it.is_voter(other));
+        let successor = registry.staying(gid).find(|it| !view.is_up(*it) && !is_voter(*it));
+        return Ok(Some(Change::Stay {
+            node,
+            successor: Some(successor.ok_or(too_late)?),
+            resume: None,
+        }));
+    }
+    // A set drains on as long as another removal needs that.
+    let is_only = registry.nodes.iter().all(|(other, entry)| *other == node || !entry.is_leaving);
+    let mut draining =
+        registry.sets.iter().filter(|(_, set)| is_only && set.phase == Phase::Draining);
+    let mut resume = None;
+    if let Some((&gid, _)) = draining.next_back() {
+        // A request to leave that is still under way could take effect after the group has resumed.
+        let shards = view.shards.as_ref().filter(|it| !it.joined.contains_key(&gid));
+        let shards = shards.ok_or(RemovalRefusal::Leaving(gid))?;
+        resume =
+            Some(gid).filter(|gid| shards.draining.contains(gid) && !shards.lost.contains(gid));
+    }
+    Ok(Some(Change::Stay { node, successor: None, resume }))
 }
 
 /// Counts the spares that the sets lack, which the planner gives out before any other.

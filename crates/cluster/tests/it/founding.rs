@@ -52,6 +52,13 @@ fn one_survivor_keeps_empty_nodes_from_founding() {
 }
 
 #[test]
+fn nobody_founds_while_a_member_calls_one_of_them() {
+    let called = Description { caller: Some("d".into()), ..empty(3) };
+    let decision = decide_for(&empty(1), [Some(empty(1)), Some(empty(2)), Some(called)]);
+    assert!(matches!(decision, Decision::Wait(text) if text.contains("d still calls")));
+}
+
+#[test]
 fn two_clusters_or_two_lists_are_named() {
     let decision = decide_for(&empty(1), [Some(empty(1)), Some(member(7)), Some(member(8))]);
     assert_eq!(decision, Decision::TwoClusters("b".into(), "c".into()));

@@ -9,7 +9,8 @@ use protocol::{DiskId, Gid, NodeId};
 /// remembers all others as caught up.
 ///
 /// `u` is up, `d` is down, `?` answers only the leader, and `c` is cut off from the leader. `h` has
-/// a hung disk, `f` a full one, `w` a wiped one, and `x` a different state. `l` is a learner.
+/// a hung disk, `f` a full one, `w` a wiped one, and `x` a different state. `l` is a learner,
+/// and `b` is far behind.
 fn group(gid: u32, letters: &str) -> GroupStatus {
     let members = Vec::from_iter((1..).map(NodeId).zip(letters.chars()));
     let member = |node: NodeId| Member::new(DiskId(node.0.into()), format!("host:{}", node.0));
@@ -19,7 +20,10 @@ fn group(gid: u32, letters: &str) -> GroupStatus {
     };
     let membership = Membership { learners: of_role(true), ..Membership::founded(of_role(false)) };
     let peers = members[1..].iter().map(|&(node, letter)| {
-        let (last_contact, lag) = (Some(std::time::Duration::ZERO), (letter != 'd').then_some(0));
+        let (last_contact, lag) = (
+            Some(std::time::Duration::ZERO),
+            (letter != 'd').then_some(if letter == 'b' { 1000 } else { 0 }),
+        );
         PeerHealth { node, last_contact, lag, is_disk_stalled: false, is_refused: false }
     });
     let nodes = members.iter().map(|&(node, letter)| {
@@ -59,6 +63,7 @@ fn group_is_judged_against_all_voters() {
         ("uud", "degraded", "one more failure stops it"),
         ("uuc", "degraded", "node 3 has no contact with the leader"),
         ("udc", "degraded", "node 3 has no contact with the leader"),
+        ("uub", "degraded", "node 3 is catching up"),
         ("uuh", "degraded", "the disk of node 3 hangs"),
         ("udh", "not serving: no majority", "the disk of node 3 hangs"),
         ("fuu", "alarm: node 1 is out of space", ""),
@@ -74,6 +79,21 @@ fn group_is_judged_against_all_voters() {
     ] {
         let sentence = group(0, letters).health().to_string();
         assert!(sentence.starts_with(start) && sentence.ends_with(end), "{letters}: {sentence}");
+    }
+}
+
+#[test]
+fn replica_is_ready_only_if_it_votes_under_a_leader_that_has_replied() {
+    for (letters, may_learn, obstacle) in [
+        ("uuu", false, None),
+        ("uul", true, None),
+        ("uul", false, Some("the replica does not vote yet")),
+        ("uub", false, Some("the replica has not caught up")),
+        ("uuc", false, Some("the replica reaches no leader")),
+        ("duu", false, Some("the replica reaches no leader")),
+        ("uuh", false, Some("the disk hangs")),
+    ] {
+        assert_eq!(group(0, letters).obstacle(NodeId(3), may_learn), obstacle, "{letters}");
     }
 }
 

@@ -17,7 +17,6 @@ mod clocks;
 mod nodes;
 mod quota;
 mod recovery;
-mod whole_store;
 
 // A node on a real disk and port
 mod embedded;

@@ -8,8 +8,9 @@ use std::{
 };
 
 use cluster::{
+    health::MemberState,
     overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
-    planner::{RemovalRefusal, Step, plan, plan_removal},
+    planner::{RemovalRefusal, Step, plan, plan_cancellation, plan_removal},
     registry::{Change, Command, GroupId, NodeEntry, Registry},
 };
 use paxos::{Member, Membership, MembershipChange, PeerHealth};
@@ -17,6 +18,7 @@ use paxosrsm::StateMachine;
 use protocol::{ClusterId, DiskId, NodeId, Time};
 
 pub const DOWN_AFTER: Duration = Duration::from_secs(30);
+pub const QUOTA_BYTES: u64 = 1000;
 /// The time of one round.
 pub const ROUND: Duration = Duration::from_secs(1);
 
@@ -28,6 +30,9 @@ pub struct Model {
     pub down: BTreeSet<NodeId>,
     /// The learners that have not caught up.
     pub lagging: BTreeSet<NodeId>,
+    /// The size of each group's data, and the free space of each disk.
+    pub group_bytes: u64,
+    pub available_bytes: u64,
     pub contacts: Contacts,
     pub now: Time,
     last_disk: u64,
@@ -50,7 +55,12 @@ impl Model {
         let zone = |index: usize| zones[index..=index].replace('-', "");
         let registry =
             Registry::founded(ClusterId(1), replicas, zones.len(), entry(0, "0", &zone(0)));
-        let mut model = Self { registry, ..Self::default() };
+        let mut model = Self {
+            registry,
+            contacts: Contacts::new(DOWN_AFTER),
+            available_bytes: u64::MAX,
+            ..Self::default()
+        };
         (1..zones.len()).for_each(|index| _ = model.join(&zone(index)));
         model
     }
@@ -81,6 +91,13 @@ impl Model {
         Ok(())
     }
 
+    pub fn cancel_removal(&mut self, node: NodeId) -> Result<(), RemovalRefusal> {
+        plan_cancellation(&self.observe(), node)?
+            .into_iter()
+            .for_each(|change| self.change(change));
+        Ok(())
+    }
+
     pub fn is_up(&self, node: NodeId) -> bool {
         !self.down.contains(&node) && self.registry.nodes.contains_key(&node)
     }
@@ -106,12 +123,17 @@ impl Model {
         let groups = self.registry.sets.keys().copied().flat_map(GroupId::of_set);
         let groups: BTreeMap<_, _> = groups.map(|group| (group, self.report(group))).collect();
         let shards = groups[&GroupId::Shardmaster].leader.as_ref().map(|_| self.shards.clone());
+        let is_emptied = |node: &NodeId| {
+            self.registry.sharing_address(*node).any(|other| other > *node && self.is_up(other))
+        };
         Overview {
             registry: self.registry.clone(),
             contacts,
+            emptied: self.down.iter().copied().filter(is_emptied).collect(),
             groups,
             shards,
             down_after: DOWN_AFTER,
+            quota_bytes: QUOTA_BYTES,
         }
     }
 
@@ -119,9 +141,19 @@ impl Model {
         let Some(membership) = self.groups.get(&group) else { return GroupReport::default() };
         let running = self.registry.nodes_of(group.set()).filter(|node| self.is_up(*node));
         let replica = |node| {
-            let (disk, has_membership) =
-                (self.registry.nodes[&node].disk, membership.member(node).is_some());
-            (node, ReplicaReport { disk: Some(disk), has_membership, bytes: 0 })
+            let membership = membership.member(node).map(|_| Arc::clone(membership));
+            let state = if membership.is_some() { MemberState::Up } else { MemberState::NoMember };
+            let (disk, bytes) = (Some(self.registry.nodes[&node].disk), self.group_bytes);
+            (
+                node,
+                ReplicaReport {
+                    state,
+                    disk,
+                    membership,
+                    bytes,
+                    available_bytes: self.available_bytes,
+                },
+            )
         };
         let health = |node| {
             let lag =
@@ -160,7 +192,8 @@ impl Model {
             Step::Shardmaster(_, change) => {
                 match change {
                     shardmaster::Change::Join(groups) => {
-                        self.shards.joined.extend(groups.keys().map(|gid| (*gid, 1)))
+                        self.shards.joined.extend(groups.keys().map(|gid| (*gid, 1)));
+                        self.shards.draining.retain(|gid| !groups.contains_key(gid));
                     }
                     shardmaster::Change::Leave { gids, .. } => {
                         self.shards.joined.retain(|gid, _| !gids.contains(gid));
@@ -174,10 +207,12 @@ impl Model {
         }
     }
 
-    /// Lets all learners catch up, and all shards arrive.
+    /// Lets all learners catch up, and all shards arrive that have room.
     pub fn finish_copies(&mut self) {
         self.lagging.clear();
-        self.shards.draining.clear();
+        if 2 * self.group_bytes <= QUOTA_BYTES {
+            self.shards.draining.clear();
+        }
     }
 
     /// Runs rounds for `time`, and returns the steps that took effect.

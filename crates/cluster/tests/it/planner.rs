@@ -1,15 +1,13 @@
 //! The planner's rules, one situation at a time.
 
-use std::time::Duration;
-
 use cluster::{
-    overview::Contacts,
+    overview::{Contacts, MAX_SILENCE},
     planner::{FORM_AFTER, RemovalRefusal, Severity, findings},
     registry::{Change, FIRST_SET, GroupId},
 };
 use protocol::{Gid, NodeId};
 
-use crate::model::{DOWN_AFTER, Model, ROUND, entry};
+use crate::model::{DOWN_AFTER, Model, QUOTA_BYTES, ROUND, entry};
 
 const GROUP_1: GroupId = GroupId::Shards(FIRST_SET);
 const GROUP_2: GroupId = GroupId::Shards(Gid(2));
@@ -76,17 +74,50 @@ fn spare_is_kept_back_for_a_silent_node() {
 }
 
 #[test]
-fn group_is_abandoned_if_a_node_falls_silent_before_the_join() {
+fn new_set_waits_for_its_node_until_there_is_another() {
     let mut model = Model::settled(3, "---");
     let spares = [(); 3].map(|()| model.join(""));
     model.run(FORM_AFTER + ROUND);
-    assert_eq!(model.registry.set_of(spares[2]), Some(Gid(2)));
     model.down.insert(spares[2]);
     model.settle();
-    assert!(model.registry.dropped.contains(&Gid(2)) && model.shards.joined.len() == 1);
-    model.down.clear();
+    assert!(model.registry.dropped.is_empty() && model.shards.joined.len() == 1);
+    assert_finding(&mut model, Severity::Remark, "the new group 2 waits for node 6");
+    model.join("");
     model.settle();
-    assert_eq!(model.registry.set_of(spares[2]), Some(Gid(3)));
+    assert_eq!(model.voters(GroupId::Shards(Gid(3))), [4, 5, 7]);
+}
+
+#[test]
+fn new_set_that_waits_gives_its_nodes_to_a_repair() {
+    let mut model = Model::settled(3, "---");
+    let spares = [(); 3].map(|()| model.join(""));
+    model.run(FORM_AFTER + ROUND);
+    model.down.extend([spares[2], NodeId(3)]);
+    model.settle();
+    assert_eq!(model.voters(GROUP_1), [1, 2, 4]);
+}
+
+#[test]
+fn node_that_works_now_and_then_is_replaced() {
+    let mut model = Model::settled(3, "----");
+    for _ in 0..DOWN_AFTER.as_secs() {
+        model.down.insert(NodeId(2));
+        model.run(3 * ROUND);
+        model.down.clear();
+        model.run(ROUND);
+    }
+    assert_eq!(model.voters(GROUP_1), [1, 3, 4]);
+}
+
+#[test]
+fn outages_far_apart_do_not_add_up() {
+    let mut model = Model::settled(3, "----");
+    for _ in 0..3 {
+        model.down.insert(NodeId(2));
+        assert_eq!(model.run(DOWN_AFTER - ROUND), []);
+        model.down.clear();
+        assert_eq!(model.run(2 * DOWN_AFTER), []);
+    }
 }
 
 #[test]
@@ -118,7 +149,7 @@ fn new_leader_counts_silence_from_its_election() {
     let mut model = Model::settled(3, "----");
     model.down.insert(NodeId(2));
     assert_eq!(model.run(DOWN_AFTER - ROUND), []);
-    model.contacts = Contacts::default();
+    model.contacts = Contacts::new(DOWN_AFTER);
     assert_eq!(model.run(DOWN_AFTER), []);
     assert_ne!(model.run(ROUND), []);
 }
@@ -127,7 +158,7 @@ fn new_leader_counts_silence_from_its_election() {
 fn empty_disk_replaces_its_predecessor_at_once() {
     let mut model = Model::settled(3, "---");
     model.wipe(NodeId(2));
-    model.run(Duration::from_secs(4));
+    model.run(MAX_SILENCE + 4 * ROUND);
     assert_eq!(model.voters(GROUP_1), [1, 3, 4]);
 }
 
@@ -267,4 +298,92 @@ fn group_does_not_shrink_while_its_next_node_is_draining() {
     model.remove(NodeId(2)).unwrap();
     model.run(2 * ROUND);
     assert_eq!(model.voters(GROUP_1), [1, 2]);
+}
+
+#[test]
+fn nodes_whose_volumes_are_mounted_late_stay() {
+    let mut model = Model::settled(3, "------");
+    let empty = [4, 5].map(|node| model.wipe(NodeId(node)));
+    assert_eq!(model.settle(), []);
+    assert_finding(
+        &mut model,
+        Severity::Blocked,
+        "no majority: restart nodes 4, 5 with the original --data",
+    );
+    model.down = empty.into();
+    model.settle();
+    assert_eq!((model.voters(GROUP_2), &model.registry.retired), (vec![4, 5, 6], &empty.into()));
+}
+
+#[test]
+fn node_is_taken_back_if_its_empty_successor_has_replaced_nothing() {
+    let mut model = Model::settled(3, "---");
+    let empty = model.wipe(NodeId(2));
+    while model.registry.is_staying(NodeId(2)) {
+        model.run(ROUND);
+    }
+    model.down = [empty].into();
+    model.settle();
+    assert_eq!((model.voters(GROUP_1), findings(&model.observe())), (vec![1, 2, 3], vec![]));
+}
+
+#[test]
+fn set_with_too_few_nodes_asks_for_one() {
+    let mut model = Model::settled(3, "-------");
+    model.down.extend([NodeId(4), NodeId(5)]);
+    model.groups.insert(GROUP_2, model.groups[&GROUP_2].forced(NodeId(6)).into());
+    model.settle();
+    assert_finding(&mut model, Severity::Blocked, "group 2 has only 2 of its 3 nodes: add a node");
+}
+
+#[test]
+fn drain_that_would_not_fit_is_refused() {
+    let refusal = Err(RemovalRefusal::NoRoom(Gid(2), FIRST_SET));
+    for (percent, available_bytes, expected) in
+        [(40, u64::MAX, Ok(())), (60, u64::MAX, refusal), (40, QUOTA_BYTES, refusal)]
+    {
+        let mut model = Model::settled(3, "------");
+        (model.group_bytes, model.available_bytes) = (QUOTA_BYTES * percent / 100, available_bytes);
+        assert_eq!(model.remove(NodeId(6)), expected, "{percent} % with {available_bytes} free");
+    }
+}
+
+/// Returns six nodes whose data has outgrown one group since node 6 began to leave.
+fn stuck_drain() -> Model {
+    let mut model = Model::settled(3, "------");
+    model.remove(NodeId(6)).unwrap();
+    model.group_bytes = QUOTA_BYTES;
+    model.settle();
+    assert!(model.shards.draining.contains(&Gid(2)));
+    model
+}
+
+#[test]
+fn draining_set_is_repaired_and_further_nodes_form_a_set() {
+    let mut model = stuck_drain();
+    model.down.insert(NodeId(5));
+    (0..5).for_each(|_| _ = model.join(""));
+    model.settle();
+    assert_eq!(model.voters(GROUP_2), [4, 7, 8]);
+    assert!(model.shards.joined.contains_key(&Gid(3)));
+}
+
+#[test]
+fn cancelled_removal_lets_the_draining_set_serve_again() {
+    let mut model = stuck_drain();
+    model.cancel_removal(NodeId(6)).unwrap();
+    assert_eq!(story(&mut model, GROUP_2), ["group 2 joined the sharded store"]);
+    assert_eq!((model.voters(GROUP_2), findings(&model.observe())), (vec![4, 5, 6], vec![]));
+}
+
+#[test]
+fn removal_is_cancelled_only_if_its_successor_is_down() {
+    let mut model = Model::settled(3, "----");
+    model.remove(NodeId(1)).unwrap();
+    assert_eq!(model.cancel_removal(NodeId(1)), Err(RemovalRefusal::TooLate(NodeId(1))));
+    model.down.insert(NodeId(4));
+    model.run(MAX_SILENCE);
+    assert_eq!(model.cancel_removal(NodeId(1)), Ok(()));
+    model.settle();
+    assert_eq!((model.voters(GROUP_1), model.registry.nodes.len()), (vec![1, 2, 3], 3));
 }

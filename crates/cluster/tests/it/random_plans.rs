@@ -1,5 +1,5 @@
-//! The planner under random joins, deaths, returns, lost disks, removals and changes of its own leader.
-//! Steps also arrive late, twice or never, as those of an old leader would.
+//! The planner under random joins, deaths, returns, lost disks, removals, cancellations and changes
+//! of its own leader. Steps also arrive late, twice or never, as those of an old leader would.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use cluster::{
 use paxos::MembershipChange;
 use protocol::{NodeId, Rng};
 
-use crate::model::Model;
+use crate::model::{DOWN_AFTER, Model};
 
 const MAX_NODES: usize = 100;
 const ROUNDS: usize = 300;
@@ -61,7 +61,8 @@ impl Run {
                 self.model.wipe(node);
             }
             10..13 => _ = self.model.remove(node),
-            13 => self.model.contacts = Contacts::default(),
+            13 => self.model.contacts = Contacts::new(DOWN_AFTER),
+            24..27 => _ = self.model.cancel_removal(node),
             14..24 => self.model.finish_copies(),
             _ => {}
         }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use cluster::{
-    health::is_leader,
+    health::{GroupStatus, is_leader},
     probe::{CALL_TIMEOUT, Probe, Replica},
 };
 use futures_util::future::{join, join_all};
@@ -43,6 +43,10 @@ pub(super) async fn add_node(
         let has_leader = replica.status.iter().any(|it| it.replica.consensus.leader.is_some());
         let help = "1 if the replica is in contact with a leader.";
         samples.gauge("synod_server_has_leader", help, labels, has_leader.into());
+        if let Some(count) = node.possible_voters {
+            let help = "Voters that the group could have with the nodes of the cluster.";
+            samples.gauge("synod_server_voters_possible", help, labels, count as f64);
+        }
         replica.status.iter().for_each(|status| add_replica(samples, labels, status));
         stats.into_iter().for_each(|stats| add_shards(samples, &replica.group, stats));
     }
@@ -99,10 +103,9 @@ fn add_replica(samples: &mut Samples, labels: Labels, status: &NodeStatus) {
     }
     // Only a leader is in contact with all members.
     if is_leader(status) {
-        let in_contact = consensus.peers.iter().filter(|peer| peer.lag.is_some());
-        let up = in_contact.map(|peer| peer.node).chain([replica.me]);
-        let up = up.filter(|node| voters.contains(&node)).count();
-        let help = "Voters that answer this leader, including itself.";
+        let group = GroupStatus::of_replies(vec![(replica.me, Ok(status.clone()))]);
+        let up = voters.iter().filter(|node| group.is_working(***node)).count();
+        let help = "Voters that work, as far as this leader knows, including itself.";
         samples.gauge("synod_server_voters_up", help, labels, up as f64);
     }
     for (name, help, value) in [

@@ -63,6 +63,9 @@ pub(crate) enum NodeCommand {
         #[arg(long, default_value = "10m", value_parser = parse_duration)]
         #[arg(value_name = "DURATION")]
         wait: Duration,
+        /// Let a node stay whose removal has begun.
+        #[arg(long, conflicts_with = "wait")]
+        cancel: bool,
     },
     /// Continue with one stopped node after a majority is lost for good. This can lose writes.
     #[command(after_help = recover::HELP)]
@@ -91,7 +94,10 @@ pub(crate) async fn run(flags: &NodeArgs, format: Format) -> Result<(), CliError
     let NodeArgs { command, client } = flags;
     match command {
         NodeCommand::List => list(&connect(client).await?.overview().await, format).await,
-        NodeCommand::Remove { node, wait } => {
+        NodeCommand::Remove { node, cancel: true, .. } => {
+            cancel_removal(&mut connect(client).await?, node, format).await
+        }
+        NodeCommand::Remove { node, wait, .. } => {
             remove(&mut connect(client).await?, node, *wait, format).await
         }
         NodeCommand::Recover(flags) => recover::run(flags, client, format).await,
@@ -120,9 +126,7 @@ async fn list(view: &Overview, format: Format) -> Result<(), CliError> {
         let is_leader = |group| view.leader(group).is_some_and(|leader| leader.node == node);
         let reports = groups.iter().filter_map(|group| view.replica(*group, node));
         let bytes = reports.map(|report| report.bytes).reduce(|sum, bytes| sum + bytes);
-        let has_keys = |gid: &Gid| {
-            view.replica(GroupId::Shards(*gid), node).is_some_and(|it| it.has_membership)
-        };
+        let has_keys = |gid: &Gid| view.has_data(GroupId::Shards(*gid), node);
         let keys = set.filter(has_keys).and_then(|gid| key_counts.get(&gid));
         let (state, names) = (state(view, node), groups.iter().map(ToString::to_string));
         let leads = groups.iter().filter(|group| is_leader(**group)).map(ToString::to_string);
@@ -228,10 +232,7 @@ async fn remove(
     format: Format,
 ) -> Result<(), CliError> {
     let view = admin.overview().await;
-    let node = match name {
-        NodeName::Id(node) => *node,
-        NodeName::Address(addr) => find_by_address(&view, addr)?,
-    };
+    let node = find(&view, name)?;
     if !view.registry.retired.contains(&node) {
         if findings(&view).iter().any(|it| it.set == FIRST_SET && has_no_majority(&view, it)) {
             return Err(AdminError::from(RemovalRefusal::NoMajority(FIRST_SET)).into());
@@ -243,9 +244,25 @@ async fn remove(
     output::print_result(format, &json!({"node": node.0, "removed": true}), "", &text)
 }
 
-/// Returns the newest node at `addr`. An earlier one there has lost its disk, and is leaving.
-fn find_by_address(view: &Overview, addr: &Addr) -> Result<NodeId, CliError> {
-    let found = view.registry.nodes.iter().rfind(|(_, entry)| entry.address == addr.as_str());
+async fn cancel_removal(
+    admin: &mut Admin,
+    name: &NodeName,
+    format: Format,
+) -> Result<(), CliError> {
+    let node = find(&admin.overview().await, name)?;
+    admin.cancel_removal(node).await?;
+    let text = format!("node {} stays", node.0);
+    output::print_result(format, &json!({"node": node.0, "removed": false}), "", &text)
+}
+
+/// Returns the id of a node. Of several with one address, it is the one that is up, or else the newest.
+fn find(view: &Overview, name: &NodeName) -> Result<NodeId, CliError> {
+    let addr = match name {
+        NodeName::Id(node) => return Ok(*node),
+        NodeName::Address(addr) => addr,
+    };
+    let nodes = view.registry.nodes.iter().filter(|(_, entry)| entry.address == addr.as_str());
+    let found = nodes.max_by_key(|(node, _)| view.is_up(**node));
     let message = || format!("not applied: there is no node at {addr}: see `synod node list`");
     found.map(|(node, _)| *node).ok_or_else(|| CliError::new(Exit::NotFound, message()))
 }
@@ -261,12 +278,17 @@ async fn wait_until_retired(
     wait: Duration,
 ) -> Result<(), CliError> {
     let start = Instant::now();
-    let (mut unblocked_at, mut shown) = (start, Vec::new());
+    let (mut unblocked_at, mut shown, mut has_left) = (start, Vec::new(), false);
     loop {
         let view = admin.overview().await;
         if view.registry.retired.contains(&node) {
             return Ok(());
         }
+        if view.registry.is_staying(node) && has_left {
+            let message = format!("the removal of node {} was cancelled", node.0);
+            return Err(CliError::new(Exit::Refused, message));
+        }
+        has_left = !view.registry.is_staying(node);
         let found = findings(&view);
         let steps = found.iter().filter(|finding| finding.severity == Severity::InProgress);
         let steps = Vec::from_iter(steps.map(|finding| finding.text.clone()));
@@ -312,9 +334,12 @@ const REMOVE_HELP: &str = "\
 Examples:
   synod node remove 2
   synod node remove db2:7001 --addr db1:7001
+  synod node remove 2 --cancel
 
-A spare takes the node's place. Without one, a group hands its shards to the others. If that is not
-possible either, the command is refused. The node exits with 0, and its id is never used again.
+A spare takes the node's place. Without one, a group hands its shards to the others. If they have no
+room for them, the command is refused. The node exits with 0, and its id is never used again.
+
+--cancel lets the node stay and the group keep its shards, unless a spare is already taking over.
 
 Exit codes: 0 removed, 3 no such node, 4 refused, 5 unfinished. An unfinished or interrupted removal
 goes on by itself; repeat the command to wait for it.";

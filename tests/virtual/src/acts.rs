@@ -1,0 +1,244 @@
+//! What a careless operator does to a healthy store, and what happens to it by bad luck.
+
+use std::{rc::Rc, time::Duration};
+
+use cluster::registry::{FIRST_SET, GroupId};
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use crate::{
+    event_log::tell,
+    faults::{OUTAGES, within},
+    machine::Machine,
+    world::{DOWN_AFTER, World, names},
+};
+
+/// The operator adds no machines beyond this number of their own accord.
+const MAX_MACHINES: usize = 7;
+/// The time in which a spare must take over from a node that does not work. One in a crash loop works for
+/// a part of it.
+const REPLACEMENT_TIME: Duration = DOWN_AFTER.saturating_mul(4);
+/// The time in which a node must become ready with a new disk.
+const REBUILD_TIME: Duration = Duration::from_secs(40);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Act {
+    /// Only faults happen.
+    Wait,
+    Add,
+    Remove,
+    MoveAddresses,
+    Wipe,
+    ReplaceDisks,
+    MountLate,
+    BreakNode,
+    CutLinks,
+    LoseMajority,
+}
+
+pub const ACTS: [Act; 10] = [
+    Act::Wait,
+    Act::Add,
+    Act::Remove,
+    Act::MoveAddresses,
+    Act::Wipe,
+    Act::ReplaceDisks,
+    Act::MountLate,
+    Act::BreakNode,
+    Act::CutLinks,
+    Act::LoseMajority,
+];
+
+impl Act {
+    /// Returns whether faults may happen at the same time. The other acts have a check that needs the rest
+    /// of the store to work.
+    pub fn allows_faults(self) -> bool {
+        !matches!(self, Self::BreakNode | Self::CutLinks | Self::LoseMajority)
+    }
+}
+
+impl World {
+    /// Performs `act`. `has_faults` says whether faults happen meanwhile.
+    pub async fn act(&self, act: Act, has_faults: bool) {
+        match act {
+            Act::Wait => {}
+            Act::Add => self.add().await,
+            Act::Remove => self.remove().await,
+            Act::MoveAddresses => self.move_addresses().await,
+            Act::Wipe => self.wipe(&self.pick(&self.machines())).await,
+            Act::ReplaceDisks => self.replace_disks().await,
+            Act::MountLate => self.mount_late(has_faults).await,
+            Act::BreakNode => self.break_node().await,
+            Act::CutLinks => self.cut_links().await,
+            Act::LoseMajority => self.lose_majority().await,
+        }
+    }
+
+    pub fn add_node(&self) {
+        let machine = self.add_machine(self.empty_volume());
+        tell(&format!("the operator adds {machine}"));
+        self.start(&machine);
+    }
+
+    async fn add(&self) {
+        for _ in 0..self.pick(&[1, 3]).min(MAX_MACHINES.saturating_sub(self.machines().len())) {
+            self.add_node();
+            self.wait_up_to(1000).await;
+        }
+        // Three spares form a set after this time, which the faults should meet.
+        self.wait_up_to(if self.machines_of(None).len() >= 3 { 12_000 } else { 0 }).await;
+    }
+
+    /// Removes up to three nodes without waiting, dead or alive, and may have second thoughts.
+    async fn remove(&self) {
+        for (index, machine) in self.some_of(self.machines(), 1, 3).iter().enumerate() {
+            let (Some(node), Some(mut admin)) = (machine.node(), self.admin().await) else {
+                return;
+            };
+            if index == 0 && self.chance(300) {
+                tell(&format!("{machine} is gone for good"));
+                self.discard(machine).await;
+                self.wait_up_to(3000).await;
+            }
+            tell(&format!("the operator removes {machine}: {:?}", admin.remove(node).await));
+            self.wait_up_to(500).await;
+            if self.chance(300) {
+                tell(&format!("the operator cancels that: {:?}", admin.cancel_removal(node).await));
+            }
+        }
+    }
+
+    /// Restarts one machine or all of them at new addresses, with their directories.
+    async fn move_addresses(&self) {
+        let count = self.pick(&[1, usize::MAX]).min(self.machines().len());
+        let old = self.some_of(self.machines(), count, count);
+        join_all(old.iter().map(|machine| self.discard(machine))).await;
+        let new =
+            Vec::from_iter(old.iter().map(|it| self.add_machine(it.volume.borrow().cut_power())));
+        tell(&format!("the operator moves {} to {}", names(&old), names(&new)));
+        self.update_join();
+        for machine in &new {
+            self.start(machine);
+            self.wait_up_to(2000).await;
+        }
+    }
+
+    async fn wipe(&self, machine: &Rc<Machine>) {
+        tell(&format!("the operator wipes {machine}"));
+        machine.crash().await;
+        machine.volume.replace(self.empty_volume());
+        self.start(machine);
+    }
+
+    /// Gives the machines of a set new disks, each as soon as all nodes are ready.
+    async fn replace_disks(&self) {
+        for machine in self.machines_of(Some(self.random_set())) {
+            self.wipe(&machine).await;
+            let are_ready = async || {
+                // The new node is asked last, so that the operator goes on the moment that it is ready.
+                let others = self.machines().into_iter().filter(|it| !Rc::ptr_eq(it, &machine));
+                let others = join_all(others.map(async |it| it.obstacles().await)).await;
+                others.concat().is_empty() && machine.obstacles().await.is_empty()
+            };
+            if !within(REBUILD_TIME, are_ready).await {
+                return tell(&format!("the operator gives up: {:?}", machine.obstacles().await));
+            }
+        }
+    }
+
+    /// Starts some machines without their volumes, and then with them.
+    async fn mount_late(&self, has_faults: bool) {
+        let join = self.options.borrow().join.clone();
+        let (listed, others): (Vec<_>, Vec<_>) =
+            self.machines().into_iter().partition(|machine| join.contains(&machine.addr));
+        // The nodes of `--join` must found a second cluster if no other node reaches them.
+        let late = match !has_faults && !others.is_empty() && self.chance(600) {
+            true => listed,
+            false => self.some_of(self.machines_of(Some(self.random_set())), 1, 2),
+        };
+        tell(&format!("{} start without their volumes", names(&late)));
+        join_all(late.iter().map(|machine| machine.crash())).await;
+        let volumes = Vec::from_iter(late.iter().map(|it| it.volume.replace(self.empty_volume())));
+        late.iter().for_each(|machine| self.start(machine));
+        sleep(Duration::from_secs(3)).await;
+        self.wait_up_to(3000).await;
+        tell(&format!("the operator mounts the volumes of {}", names(&late)));
+        join_all(late.iter().map(|machine| machine.crash())).await;
+        for (machine, volume) in late.iter().zip(volumes) {
+            machine.volume.replace(volume);
+            machine.is_removed.set(false);
+            self.start(machine);
+            self.wait_up_to(1000).await;
+        }
+    }
+
+    /// Lets one node fail until a spare has replaced it.
+    async fn break_node(&self) {
+        if self.machines_of(None).is_empty() {
+            self.add_node();
+        }
+        let machine = self.pick(&self.machines_of(Some(self.random_set())));
+        let node = machine.node().expect("a node of a set has an id");
+        let is_replaced = async || {
+            sleep(Duration::from_secs(1)).await;
+            let Some(mut admin) = self.admin().await else { return false };
+            !admin.overview().await.registry.is_staying(node)
+        };
+        let check = async {
+            assert!(
+                within(REPLACEMENT_TIME, is_replaced).await,
+                "repair: no spare replaces {machine}"
+            );
+        };
+        self.outage(&machine, self.pick(&OUTAGES), check).await;
+    }
+
+    /// Cuts a leader off from some other machines, and checks what the ready nodes serve meanwhile.
+    async fn cut_links(&self) {
+        let (set, view) = (self.random_set(), self.admin().await.expect("a node").overview().await);
+        let leader = view.leader(GroupId::Shards(set)).and_then(|it| self.machine_of(it.node));
+        let machine = leader.unwrap_or_else(|| self.pick(&self.machines()));
+        let mut others = self.machines();
+        others.retain(|other| !Rc::ptr_eq(other, &machine));
+        others = match others.iter().any(|other| other.set().is_some_and(|it| it != set))
+            && self.chance(700)
+        {
+            true => others.into_iter().filter(|other| other.set() != Some(set)).collect(),
+            false => self.some_of(others, 1, 6),
+        };
+        let check = self.check_ready_nodes_serve(&machine, &others);
+        self.partition(&machine, &others, (true, true), check).await;
+    }
+
+    /// Destroys two disks of a set, or all of a later set. The survivor may have been down for a while.
+    async fn lose_majority(&self) {
+        let set = self.random_set();
+        let mut lost = self.some_of(self.machines_of(Some(set)), 3, 3);
+        let survivor = lost.pop().expect("a set has nodes");
+        if set != FIRST_SET && self.chance(250) {
+            lost.push(survivor);
+        } else if self.chance(500) {
+            tell(&format!("{survivor} is down"));
+            survivor.crash().await;
+            // The repair of another set makes configurations that the survivor misses.
+            let others =
+                self.machines().into_iter().filter(|it| it.set().is_some_and(|it| it != set));
+            for machine in self.some_of(others.collect(), 1, 1) {
+                self.wipe(&machine).await;
+                sleep(DOWN_AFTER * 2 / 3).await;
+            }
+        }
+        self.workload.end_history();
+        tell(&format!("{} lose their disks", names(&lost)));
+        self.lost_set.set(Some(set));
+        if self.chance(500) {
+            join_all(lost.iter().map(|machine| self.discard(machine))).await;
+            self.update_join();
+        } else {
+            join_all(lost.iter().map(|machine| machine.crash())).await;
+            // If these are all nodes of `--join`, the list must name another that has data.
+            self.options.borrow_mut().join = self.addrs();
+            join_all(lost.iter().map(|machine| self.wipe(machine))).await;
+        }
+    }
+}

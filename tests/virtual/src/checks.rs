@@ -1,0 +1,151 @@
+//! What the store must do beside keeping its history: keep its word, and serve each client again.
+
+use std::{rc::Rc, sync::Arc, time::Duration};
+
+use cluster::{Bytes, Client, Error};
+use futures_util::future::join_all;
+use net::Addr;
+use tokio::{
+    task::{JoinHandle, spawn_local},
+    time::{Instant, sleep},
+};
+
+use crate::{event_log::tell, machine::Machine, world::World};
+
+/// The number of keys that are written once, and must outlive everything but the loss of their group.
+pub const CONSTANT_KEYS: usize = 96;
+/// The time in which a client must work again once the store can serve it.
+const CLIENT_TIME: Duration = Duration::from_secs(15);
+/// The time that the store gets to adapt to a partition.
+const SETTLE_TIME: Duration = Duration::from_secs(4);
+
+/// A client on a machine of its own, which works as long as it knows one present address.
+pub struct RemoteClient {
+    addrs: Vec<Addr>,
+    client: Client,
+    task: JoinHandle<()>,
+}
+
+fn constant_keys() -> impl Iterator<Item = Bytes> {
+    (0..CONSTANT_KEYS).map(|number| format!("constant {number}").into())
+}
+
+/// Repeats `attempt` until it succeeds. Returns its last error after [`CLIENT_TIME`].
+async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
+    let start = Instant::now();
+    loop {
+        match attempt().await {
+            Err(_) if start.elapsed() < CLIENT_TIME => sleep(Duration::from_millis(200)).await,
+            result => return result,
+        }
+    }
+}
+
+impl World {
+    /// Starts a client that is given one or two addresses.
+    pub async fn remote_client(&self) -> RemoteClient {
+        let addrs =
+            Vec::from_iter(self.some_of(self.machines(), 1, 2).iter().map(|it| it.addr.clone()));
+        let list = Vec::from_iter(addrs.iter().map(Addr::as_str)).join(",");
+        let network = self.add_host(&format!("client{}", self.hosts().len()));
+        let client = retry(async || Client::connect_over(Arc::clone(&network), &list).await).await;
+        let client = client.expect("a healthy store admits a client");
+        let (workload, clone) = (Rc::clone(&self.workload), client.clone());
+        RemoteClient { addrs, client, task: spawn_local(async move { workload.run(clone).await }) }
+    }
+
+    pub async fn write_constant_keys(&self, client: &Client, value_bytes: usize) {
+        let (value, client) =
+            (Bytes::from(vec![7; value_bytes]), client.clone().with_timeout(CLIENT_TIME));
+        for result in join_all(constant_keys().map(|key| client.put(key, value.clone()))).await {
+            result.expect("a healthy store takes writes");
+        }
+    }
+
+    /// Requires each node to be ready, and each client to work that knows a present address.
+    pub async fn check_clients_work(&self, remote: &mut RemoteClient) {
+        if !remote.addrs.iter().any(|addr| self.addrs().contains(addr)) {
+            remote.task.abort();
+            *remote = self.remote_client().await;
+        }
+        let check = async |name: String, client: Client| {
+            if let Err(error) = retry(async || self.workload.try_client(&client).await).await {
+                panic!("convergence: the client of {name} does not work: {error}");
+            }
+        };
+        let check_node = async |machine: Rc<Machine>| {
+            let start = Instant::now();
+            while let [obstacle, ..] = &machine.obstacles().await[..] {
+                assert!(
+                    start.elapsed() < CLIENT_TIME,
+                    "convergence: {machine} is not ready: {obstacle}"
+                );
+                sleep(Duration::from_millis(200)).await;
+            }
+            let client = machine.client.borrow().clone().expect("a ready node has a client");
+            check(machine.to_string(), client).await;
+        };
+        join_all(self.machines().into_iter().map(check_node)).await;
+        check(format!("a program that knows {:?}", remote.addrs), remote.client.clone()).await;
+    }
+
+    /// Requires a healthy store to survive the loss of a node, and to have lost no key.
+    pub async fn check_survives_one_loss(&self) {
+        // If any loss is fatal, it is one in the smallest set.
+        let mut machines =
+            self.some_of(self.machines(), usize::from(u8::MAX), usize::from(u8::MAX));
+        machines.retain(|machine| machine.set().is_some());
+        let victim =
+            machines.iter().min_by_key(|it| self.machines_of(it.set()).len()).expect("a set");
+        let client = self.operator_client().await;
+        tell(&format!("{victim} crashes, which the store must survive"));
+        victim.crash().await;
+        let read = async || {
+            self.workload.check(&client).await?;
+            join_all(constant_keys().map(|key| client.get(key))).await.into_iter().collect()
+        };
+        let values: Vec<_> = retry(read).await.unwrap_or_else(|error| {
+            panic!("truth: the store was healthy, but fails without {victim}: {error}")
+        });
+        let lost = values.iter().filter(|value| value.is_none()).count();
+        assert!(lost == 0 || self.has_lost_keys.get(), "{lost} constant keys are lost");
+        self.start(victim);
+    }
+
+    pub async fn operator_client(&self) -> Client {
+        let list = Vec::from_iter(self.addrs().iter().map(Addr::to_string)).join(",");
+        Client::connect_over(Arc::clone(&self.network), &list).await.expect("a node answers")
+    }
+
+    /// Requires each node that stays ready to serve the keys of each working group that it reaches, while
+    /// `machine` is cut off from `others`. The keys are the accounts, which transactions lock.
+    pub async fn check_ready_nodes_serve(&self, machine: &Rc<Machine>, others: &[Rc<Machine>]) {
+        let has = |all: &[Rc<Machine>], one: &Rc<Machine>| all.iter().any(|it| Rc::ptr_eq(it, one));
+        let is_cut = |a: &Rc<Machine>, b: &Rc<Machine>| {
+            Rc::ptr_eq(a, machine) && has(others, b) || Rc::ptr_eq(b, machine) && has(others, a)
+        };
+        sleep(SETTLE_TIME).await;
+        let map = &self.shardmaster().await.map(None).await.expect("the first set has a majority");
+        let check = async |node: Rc<Machine>| {
+            let Some(client) = node.client.borrow().clone() else { return };
+            let is_reached = |key: &Bytes| {
+                let group = self.machines_of(Some(map.owner(map.shard_of(key))));
+                !group.iter().any(|member| is_cut(&node, member))
+            };
+            if !node.obstacles().await.is_empty() {
+                return;
+            }
+            let keys = self.workload.accounts().into_iter().filter(is_reached);
+            let reads =
+                join_all(keys.map(async |key| retry(async || client.get(key.clone()).await).await));
+            if let Some(error) = reads.await.into_iter().find_map(Result::err) {
+                let is_ready = node.obstacles().await.is_empty();
+                assert!(
+                    !is_ready,
+                    "truth: {node} is ready, but does not serve a group that it reaches: {error}"
+                );
+            }
+        };
+        join_all(self.machines().into_iter().map(check)).await;
+    }
+}

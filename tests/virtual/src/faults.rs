@@ -1,0 +1,158 @@
+//! Faults of links, processes, disks and clocks. Each lasts for a given time, and loses no disk.
+
+use std::{rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
+
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    disk::Condition,
+    event_log::tell,
+    machine::Machine,
+    world::{World, names},
+};
+
+/// A fault of one machine that keeps its replicas from working.
+#[derive(Clone, Copy, Debug)]
+pub enum Outage {
+    PowerCut,
+    /// The process is killed soon after each start.
+    CrashLoop,
+    /// Nothing reaches the process or leaves it, and its disk stands still.
+    Pause,
+    Isolation,
+    Disk(Condition),
+}
+
+pub const OUTAGES: [Outage; 6] = [
+    Outage::PowerCut,
+    Outage::CrashLoop,
+    Outage::Pause,
+    Outage::Isolation,
+    Outage::Disk(Condition::Hung),
+    Outage::Disk(Condition::Unwritable),
+];
+
+impl World {
+    /// Lets one random fault last for `time`.
+    pub async fn random_fault(&self, time: Duration) {
+        let (machine, end) = (self.pick(&self.machines()), sleep(time));
+        match self.rng().below(10) {
+            0..4 => self.outage(&machine, self.pick(&OUTAGES), end).await,
+            4 => self.outage(&machine, Outage::Disk(Condition::Full), end).await,
+            5..7 => {
+                let victims = self.some_of(self.machines(), 2, 12);
+                // A second cut may hit a node that is still recovering.
+                for time in [time / 2, time / 4] {
+                    let cut = |machine| self.outage(machine, Outage::PowerCut, sleep(time));
+                    join_all(victims.iter().map(cut)).await;
+                    self.wait_up_to(30).await;
+                }
+            }
+            _ => {
+                let others = self.some_of(self.machines(), 1, 6);
+                let (outward, inward) = self.pick(&[(true, true), (true, false), (false, true)]);
+                self.partition(&machine, &others, (outward, inward), end).await;
+            }
+        }
+    }
+
+    /// Lets `outage` last until `end` returns.
+    pub async fn outage(
+        &self,
+        machine: &Rc<Machine>,
+        outage: Outage,
+        end: impl Future<Output = ()>,
+    ) {
+        tell(&format!("fault: {outage:?} of {machine}"));
+        let set_disk = |condition| machine.volume.borrow().set(condition);
+        let is_cut = matches!(outage, Outage::Pause | Outage::Isolation);
+        let hosts = if is_cut { self.hosts() } else { Vec::new() };
+        self.set_links(machine, &hosts, (true, true), true);
+        // An act of the operator may have stopped the process, and then also starts it.
+        let must_restart =
+            matches!(outage, Outage::PowerCut | Outage::CrashLoop) && machine.is_running();
+        match outage {
+            Outage::PowerCut | Outage::CrashLoop if must_restart => machine.crash().await,
+            Outage::Pause => set_disk(Condition::Hung),
+            Outage::Disk(condition) => set_disk(condition),
+            _ => {}
+        }
+        tokio::select! {
+            () = end => {}
+            () = self.crash_loop(machine), if must_restart && matches!(outage, Outage::CrashLoop) => {}
+        }
+        tell(&format!("end of {outage:?} of {machine}"));
+        self.set_links(machine, &hosts, (true, true), false);
+        set_disk(Condition::Sound);
+        if must_restart {
+            sleep(Duration::from_millis(1)).await;
+            self.start(machine);
+        }
+    }
+
+    async fn crash_loop(&self, machine: &Rc<Machine>) {
+        loop {
+            sleep(Duration::from_millis(1500)).await;
+            self.start(machine);
+            self.wait_up_to(800).await;
+            machine.crash().await;
+        }
+    }
+
+    /// Cuts the links between `machine` and `others` in the given directions, until `end` returns.
+    pub async fn partition(
+        &self,
+        machine: &Machine,
+        others: &[Rc<Machine>],
+        directions: (bool, bool),
+        end: impl Future<Output = ()>,
+    ) {
+        let verb = match directions {
+            (true, true) => "is cut off from",
+            (true, false) => "cannot send to",
+            _ => "hears nothing from",
+        };
+        tell(&format!("fault: {machine} {verb} {}", names(others)));
+        let hosts = Vec::from_iter(others.iter().map(|other| other.addr.to_string()));
+        self.set_links(machine, &hosts, directions, true);
+        end.await;
+        tell(&format!("end of the partition of {machine}"));
+        self.set_links(machine, &hosts, directions, false);
+    }
+
+    fn set_links(
+        &self,
+        machine: &Machine,
+        hosts: &[String],
+        (outward, inward): (bool, bool),
+        is_cut: bool,
+    ) {
+        let me = machine.addr.as_str();
+        for host in hosts.iter().filter(|host| *host != me) {
+            let links = [outward.then_some((me, &**host)), inward.then_some((&**host, me))];
+            for (from, to) in links.into_iter().flatten() {
+                if is_cut { self.links.cut(from, to) } else { self.links.heal(from, to) }
+            }
+        }
+    }
+
+    /// Lets the clock of one machine be wrong until `end` returns.
+    pub async fn wrong_clock(&self, end: impl Future<Output = ()>) {
+        let (machine, seconds) = (self.pick(&self.machines()), self.pick(&[-3600, -30, 30, 3600]));
+        tell(&format!("fault: the clock of {machine} is {seconds} s ahead"));
+        machine.clock_error.store(seconds, Relaxed);
+        end.await;
+        machine.clock_error.store(0, Relaxed);
+    }
+}
+
+/// Repeats `is_done` until it holds, and returns whether it has within `limit`.
+pub async fn within(limit: Duration, mut is_done: impl AsyncFnMut() -> bool) -> bool {
+    let wait = async {
+        while !is_done().await {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(limit, wait).await.is_ok()
+}

@@ -1,0 +1,181 @@
+//! A machine: its process of `synod start`, and the service manager that restarts it after an error.
+
+use std::{
+    cell::{Cell, RefCell},
+    fmt,
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering::Relaxed},
+    },
+    time::{Duration, SystemTime},
+};
+
+use cluster::{
+    Client, Config, Node, NodeError,
+    probe::{Hosted, Probe, client_obstacle},
+};
+use net::{Addr, Network};
+use protocol::{Gid, NodeId};
+use tokio::{
+    sync::oneshot,
+    task::{JoinHandle, spawn_local},
+    time::sleep,
+};
+
+use crate::{
+    disk::Volume,
+    event_log::{tell, trace},
+    workload::Workload,
+};
+
+/// The time after which a process is started again that has exited with an error.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+pub struct Machine {
+    pub addr: Addr,
+    pub network: Arc<dyn Network>,
+    pub volume: RefCell<Arc<Volume>>,
+    /// How many seconds the clock is ahead.
+    pub clock_error: Arc<AtomicI64>,
+    /// The client through which the process serves Redis and HTTP, once it has connected.
+    pub client: RefCell<Option<Client>>,
+    /// Whether the process has exited because its cluster has removed it.
+    pub is_removed: Cell<bool>,
+    /// The process, and the sender of its SIGTERM.
+    process: RefCell<Option<(JoinHandle<()>, oneshot::Sender<()>)>>,
+}
+
+impl Machine {
+    pub fn new(addr: Addr, network: Arc<dyn Network>, volume: Arc<Volume>) -> Rc<Self> {
+        let (clock_error, client, is_removed, process) = <_>::default();
+        Rc::new(Self {
+            addr,
+            network,
+            volume: volume.into(),
+            clock_error,
+            client,
+            is_removed,
+            process,
+        })
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.process.borrow().as_ref().is_some_and(|(task, _)| !task.is_finished())
+    }
+
+    /// Returns the id of the node in the directory.
+    pub fn node(&self) -> Option<NodeId> {
+        Some(self.volume.borrow().node_file()?.id)
+    }
+
+    /// Returns the set of which the directory has replicas.
+    pub fn set(&self) -> Option<Gid> {
+        Some(self.volume.borrow().node_file()?.replicas.first()?.set())
+    }
+
+    /// Starts the process with `options`, unless it runs.
+    pub fn start(self: &Rc<Self>, options: Config, workload: Rc<Workload>) {
+        if self.is_running() {
+            return;
+        }
+        let error = Arc::clone(&self.clock_error);
+        let clock = move || match error.load(Relaxed) {
+            ahead @ 0.. => SystemTime::now() + Duration::from_secs(ahead.unsigned_abs()),
+            behind => SystemTime::now() - Duration::from_secs(behind.unsigned_abs()),
+        };
+        let config = Config {
+            listen: self.addr.clone(),
+            storage: self.volume.borrow().clone(),
+            network: Arc::clone(&self.network),
+            clock: Arc::new(clock),
+            ..options
+        };
+        self.is_removed.set(false);
+        let (terminate, signal) = oneshot::channel();
+        let task = spawn_local(Rc::clone(self).manage(config, workload, signal));
+        self.process.replace(Some((task, terminate)));
+    }
+
+    async fn manage(
+        self: Rc<Self>,
+        config: Config,
+        workload: Rc<Workload>,
+        mut signal: oneshot::Receiver<()>,
+    ) {
+        loop {
+            let result = match Node::start(config.clone()).await {
+                Ok(mut node) => tokio::select! {
+                    result = node.wait() => result,
+                    () = self.serve(&workload) => unreachable!("a client works until it is stopped"),
+                    _ = &mut signal => return drop(node.shutdown().await),
+                },
+                Err(error) => Err(error),
+            };
+            self.client.take();
+            match result {
+                Ok(()) | Err(NodeError::Retired(_)) => {
+                    self.is_removed.set(true);
+                    return tell(&format!("{self} exits, because it was removed"));
+                }
+                Err(error @ (NodeError::Disk(..) | NodeError::Open(_))) => {
+                    trace(&format!("{self} exits: {error}"));
+                }
+                Err(error) => panic!("{self} exits: {error}"),
+            }
+            tokio::select! {
+                () = sleep(RESTART_DELAY) => {}
+                _ = &mut signal => return,
+            }
+        }
+    }
+
+    /// Connects the process's own client as a gateway does, and lets it work.
+    async fn serve(&self, workload: &Workload) {
+        let client = loop {
+            match Client::connect_over(Arc::clone(&self.network), self.addr.as_str()).await {
+                Ok(client) => break client,
+                Err(_) => sleep(RESTART_DELAY).await,
+            }
+        };
+        self.client.replace(Some(client.clone()));
+        workload.run(client).await;
+    }
+
+    /// Stops the process with SIGTERM.
+    pub async fn stop(&self) {
+        let Some((task, terminate)) = self.process.take() else { return };
+        drop(terminate);
+        drop(task.await);
+        self.client.take();
+    }
+
+    /// Cuts the power, and returns once the node's tasks have ended.
+    pub async fn crash(&self) {
+        self.volume.replace_with(|volume| volume.cut_power());
+        self.client.take();
+        let process = self.process.take();
+        process.iter().for_each(|(task, _)| task.abort());
+        sleep(Duration::from_millis(1)).await;
+    }
+
+    /// Returns the reasons for which `/ready` answers 503.
+    pub async fn obstacles(&self) -> Vec<String> {
+        let Some(client) = self.client.borrow().clone() else {
+            return vec!["its client has not connected".to_owned()];
+        };
+        let mut obstacles = match Probe::ask(&self.network, &self.addr, &Hosted::ByRegistry).await {
+            Ok(probe) => probe.obstacles().await,
+            Err(cause) => vec![cause],
+        };
+        obstacles.extend(client_obstacle(&client).await);
+        obstacles
+    }
+}
+
+impl fmt::Display for Machine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let node = self.node().map_or("empty".to_owned(), |node| format!("node {}", node.0));
+        write!(f, "{} ({node})", self.addr.as_str().trim_end_matches(":7001"))
+    }
+}

@@ -1,0 +1,159 @@
+//! An operator who reads `synod status`, and does only what its sentences say.
+
+use std::{rc::Rc, time::Duration};
+
+use cluster::{
+    health::{HealthLevel, Report},
+    inspect,
+    recovery::StoppedNode,
+};
+use protocol::{Gid, NodeId};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    event_log::tell,
+    machine::Machine,
+    world::{TIMEOUT, World},
+};
+
+/// The time in which the store must get healthy, with the operator's help.
+const CONVERGENCE_TIME: Duration = Duration::from_secs(90);
+/// How long `status` must keep naming a step before the operator takes it.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// The time between two runs of `status`.
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+
+enum Step {
+    Start(Rc<Machine>),
+    AddNode,
+    Remove(NodeId),
+    Recover(Gid),
+}
+
+impl World {
+    pub async fn status(&self) -> Report {
+        inspect::cluster(&self.network, &self.addrs(), TIMEOUT).await
+    }
+
+    /// Follows `status` until it says healthy, and has no change under way and no step to suggest.
+    pub async fn converge(&self) {
+        let (start, mut last, mut named_since) = (Instant::now(), String::new(), None);
+        loop {
+            let report = self.status().await;
+            if report.summary() != last {
+                last = report.summary();
+                tell(&format!("status: {last}"));
+            }
+            let step = self.named_step(&last);
+            // Three spares are about to form a set.
+            let is_final = !report.is_changing && report.idle.len() < 3 && step.is_none();
+            let members = report.groups.iter().flat_map(|(_, it)| &it.nodes).map(|(node, _)| *node);
+            let listed = Vec::from_iter(members.chain(report.idle.iter().map(|it| it.node)));
+            // A process that is not listed is about to register, or to learn of its removal.
+            let is_listed = |it: &Rc<Machine>| it.node().is_some_and(|node| listed.contains(&node));
+            if report.health.0 == HealthLevel::Healthy
+                && is_final
+                && self.machines().iter().all(is_listed)
+            {
+                return;
+            }
+            assert!(start.elapsed() < CONVERGENCE_TIME, "convergence: the store stays {last}");
+            named_since = step.as_ref().map(|_| named_since.unwrap_or_else(Instant::now));
+            if let Some(step) = step
+                && named_since.take_if(|since| since.elapsed() >= PATIENCE).is_some()
+            {
+                self.take_step(step).await;
+            }
+            sleep(STATUS_INTERVAL).await;
+        }
+    }
+
+    /// Returns the first step in `summary` that is possible.
+    fn named_step(&self, summary: &str) -> Option<Step> {
+        let stopped = |node| self.machine_of(node).filter(|machine| !machine.is_running());
+        // A store that cannot be reached at all needs no advice.
+        if summary.contains("cannot reach a node") {
+            return self.machines().into_iter().find(|it| !it.is_running()).map(Step::Start);
+        }
+        summary.split("; ").find_map(|sentence| {
+            let to_start = match sentence.split_once(": start ") {
+                Some((subject, rest)) if rest.starts_with("it again") => {
+                    numbers(subject).last().copied().into_iter().collect()
+                }
+                Some((_, rest)) => numbers(rest),
+                None => Vec::new(),
+            };
+            if let Some(machine) = to_start.into_iter().map(NodeId).find_map(stopped) {
+                Some(Step::Start(machine))
+            } else if sentence.contains("if the disks are lost") {
+                let set = Gid(numbers(sentence)[0].into());
+                (self.lost_set.get() == Some(set)).then_some(Step::Recover(set))
+            } else if sentence.contains("add a node") || sentence.contains("add nodes") {
+                Some(Step::AddNode)
+            } else {
+                let (_, rest) = sentence.split_once("`synod node remove ")?;
+                Some(Step::Remove(NodeId(numbers(rest)[0])))
+            }
+        })
+    }
+
+    async fn take_step(&self, step: Step) {
+        match step {
+            Step::Start(machine) => {
+                tell(&format!("the operator starts {machine}"));
+                self.start(&machine);
+            }
+            Step::AddNode => self.add_node(),
+            Step::Remove(node) => {
+                let result = self.admin().await.expect("a node").remove(node).await;
+                tell(&format!("the operator removes node {}: {result:?}", node.0));
+            }
+            Step::Recover(set) => {
+                self.lost_set.set(None);
+                let has_data = |it: &Machine| StoppedNode::open(it.volume.borrow().clone()).is_ok();
+                let machines = self.machines_of(Some(set));
+                for machine in &machines {
+                    machine.stop().await;
+                    machine.crash().await;
+                }
+                match machines.iter().find(|machine| has_data(machine)) {
+                    Some(survivor) => self.recover(survivor).await,
+                    None => self.give_up(set).await,
+                }
+                machines.iter().for_each(|machine| self.start(machine));
+            }
+        }
+    }
+
+    /// Runs `synod node recover`.
+    async fn recover(&self, survivor: &Machine) {
+        tell(&format!("the operator recovers {survivor}"));
+        survivor.crash().await;
+        let node =
+            StoppedNode::open(survivor.volume.borrow().without_latency()).expect("it has data");
+        let recovery = node.prepare(&self.network, &self.addrs(), TIMEOUT).await;
+        let recovery =
+            recovery.unwrap_or_else(|error| panic!("convergence: `recover` refuses: {error}"));
+        recovery.save().expect("the disk is sound");
+        survivor.crash().await;
+    }
+
+    /// Runs `synod shard leave --lost`.
+    async fn give_up(&self, set: Gid) {
+        tell(&format!("the operator gives {set} up"));
+        self.has_lost_keys.set(true);
+        let result = self.shardmaster().await.change(shardmaster::Change::DeclareLost(set)).await;
+        result.expect("the first set works");
+    }
+
+    pub async fn shardmaster(&self) -> shardmaster::Client {
+        let first_set =
+            cluster::discover(&self.network, &self.addrs(), TIMEOUT).await.expect("a node");
+        let connections = shardmaster::Connections::new(self.network.clone(), first_set, 1);
+        shardmaster::Client::new(connections, self.rng().next_u64())
+    }
+}
+
+fn numbers(text: &str) -> Vec<u16> {
+    text.split(|letter: char| !letter.is_ascii_digit()).filter_map(|it| it.parse().ok()).collect()
+}

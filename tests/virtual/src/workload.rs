@@ -1,0 +1,257 @@
+//! What each client does: operations on single keys, bank transfers, and keys that expire.
+
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    time::Duration,
+};
+
+use cluster::{Bytes, Client, Error, Expect, Expiry, Txn, Version};
+use histcheck::{Completion, Invocation, ReturnValue};
+use protocol::Rng;
+use testkit::simulation::history::{
+    History, OperationMix, OperationResult, assert_appended_once, assert_linearizable,
+    count_acknowledged,
+};
+use tokio::time::sleep;
+
+use crate::event_log::{now, trace};
+
+const MIX: OperationMix = OperationMix { keys: 12, read_rate: 350, ..OperationMix::DEFAULT };
+const ACCOUNTS: u64 = 8;
+const ANY_BALANCE: (i64, i64) = (i64::MIN, i64::MAX);
+/// How long an operation is retried.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest pause between two operations of a client.
+const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// The lifetime of a key that expires.
+const TTL: Duration = Duration::from_secs(20);
+/// How much earlier than its deadline a key may go. A group's time lags by the delay of its readings.
+const CLOCK_SLACK: Duration = Duration::from_secs(5);
+
+pub struct Workload {
+    epoch: RefCell<Rc<Epoch>>,
+    rng: RefCell<Rng>,
+    /// The operations of all checked histories: those that were acknowledged, and those of unknown outcome.
+    pub counts: Cell<(u64, u64)>,
+}
+
+/// The time between two losses of data. Each has its own keys, and is checked alone.
+#[derive(Default)]
+struct Epoch {
+    number: u64,
+    is_checked: Cell<bool>,
+    history: RefCell<History>,
+    /// The transfers that were acknowledged, and those that were begun and have not failed.
+    transfers: Cell<(i64, i64)>,
+    /// The keys that expire, each with the time before it was written.
+    expiring: RefCell<Vec<(Bytes, Duration)>>,
+}
+
+impl Workload {
+    pub fn new(rng: Rng) -> Self {
+        let epoch = Epoch { is_checked: true.into(), ..Epoch::default() };
+        Self { epoch: Rc::new(epoch).into(), rng: rng.into(), counts: Cell::default() }
+    }
+
+    fn epoch(&self) -> Rc<Epoch> {
+        self.epoch.borrow().clone()
+    }
+
+    /// Works with `client` until it is dropped.
+    pub async fn run(&self, client: Client) {
+        let (client, mut rng) =
+            (client.with_timeout(TIMEOUT), Rng::new(self.rng.borrow_mut().next_u64()));
+        loop {
+            let epoch = self.epoch();
+            let id = epoch.history.borrow_mut().add_client();
+            while Rc::ptr_eq(&epoch, &self.epoch()) {
+                match rng.below(10) {
+                    0..5 => {
+                        let action = epoch.history.borrow().random_action(id, &MIX, &mut rng);
+                        drop(epoch.execute(id, &client, action).await);
+                    }
+                    5..8 => drop(epoch.transfer(&client, &mut rng).await),
+                    8 => drop(epoch.audit(&client).await),
+                    _ => epoch.try_expiry(&client, &mut rng).await,
+                }
+                sleep(rng.between(Duration::ZERO, MAX_PAUSE)).await;
+            }
+        }
+    }
+
+    /// Returns the keys that transactions write.
+    pub fn accounts(&self) -> Vec<Bytes> {
+        self.epoch().accounts().collect()
+    }
+
+    /// Makes a transfer, a write and a read with `client`.
+    pub async fn try_client(&self, client: &Client) -> Result<(), Error> {
+        let (epoch, mut rng) = (self.epoch(), Rng::new(self.rng.borrow_mut().next_u64()));
+        epoch.transfer(client, &mut rng).await?;
+        client.put(format!("scratch {}", rng.below(16)), "value").await?;
+        epoch.audit(client).await
+    }
+
+    /// Reads each key with `client`, and checks that the history has lost and repeated nothing.
+    pub async fn check(&self, client: &Client) -> Result<(), Error> {
+        let epoch = self.epoch();
+        let (id, before) = (epoch.history.borrow_mut().add_client(), now().as_nanos() as u64);
+        for key in 0..MIX.keys {
+            epoch.execute(id, client, Invocation::Get { key: OperationMix::key(key) }).await?;
+        }
+        epoch.audit(client).await?;
+        let history = epoch.history.borrow();
+        let mut operations = history.operations();
+        assert_linearizable(&operations);
+        // The reads may lack what was acknowledged meanwhile.
+        for operation in operations.iter_mut().filter(|it| it.return_time >= Some(before)) {
+            if matches!(operation.outcome, Completion::Ok(_)) {
+                (operation.outcome, operation.return_time) = (Completion::Unknown, None);
+            }
+        }
+        let values = &history.clients[id].last_values;
+        assert_appended_once(&operations, &|key| values[key].clone().map(Into::into));
+        Ok(())
+    }
+
+    /// Ends the checked history, because acknowledged writes are about to be lost or the run is over.
+    pub fn end_history(&self) {
+        let epoch = self.epoch();
+        if epoch.is_checked.replace(false) {
+            let operations = epoch.history.borrow().operations();
+            assert_linearizable(&operations);
+            let unknown = operations.iter().filter(|it| it.return_time.is_none()).count() as u64;
+            self.counts.update(|sum| (sum.0 + count_acknowledged(&operations), sum.1 + unknown));
+        }
+    }
+
+    /// Begins a new history, if the last one has ended.
+    pub fn resume_history(&self) {
+        if !self.epoch().is_checked.get() {
+            let number = self.epoch().number + 1;
+            self.epoch.replace(Rc::new(Epoch {
+                number,
+                is_checked: true.into(),
+                ..Epoch::default()
+            }));
+        }
+    }
+}
+
+impl Epoch {
+    fn key(&self, name: impl AsRef<[u8]>) -> Bytes {
+        [format!("{}/", self.number).as_bytes(), name.as_ref()].concat().into()
+    }
+
+    fn accounts(&self) -> impl Iterator<Item = Bytes> {
+        (0..ACCOUNTS).map(|account| self.key(format!("account {account}")))
+    }
+
+    /// Performs and records an operation on one key.
+    async fn execute(&self, id: usize, client: &Client, action: Invocation) -> Result<(), Error> {
+        trace(&format!("client {id} begins {action:?}"));
+        self.history.borrow_mut().begin(id, now().as_nanos() as u64, action.clone());
+        let result = self.perform(client, action).await;
+        let outcome: OperationResult = match &result {
+            Ok((value, version)) => (Completion::Ok(value.clone()), version.map(|it| it.0)),
+            Err(error) if error.is_outcome_unknown() => (Completion::Unknown, None),
+            Err(_) => (Completion::Fail, None),
+        };
+        trace(&format!("client {id} ends with {:?}", result.as_ref().map(|(_, version)| version)));
+        self.history.borrow_mut().end(id, now().as_nanos() as u64, outcome);
+        result.map(drop)
+    }
+
+    async fn perform(
+        &self,
+        client: &Client,
+        action: Invocation,
+    ) -> Result<(ReturnValue, Option<Version>), Error> {
+        let written = |version| (ReturnValue::Done, Some(version));
+        Ok(match action {
+            Invocation::Get { key } => {
+                let (value, version) = client.get_versioned(self.key(key)).await?.unzip();
+                (ReturnValue::Value(value.map(Vec::from)), version)
+            }
+            Invocation::Put { key, value } => written(client.put(self.key(key), value).await?),
+            Invocation::Append { key, value } => {
+                written(client.append(self.key(key), value).await?)
+            }
+            Invocation::Delete { key } => {
+                client.delete(self.key(key)).await?;
+                (ReturnValue::Done, None)
+            }
+            Invocation::Cas { key, expect, value } => {
+                let expect = expect.map_or(Expect::Absent, |value| Expect::Value(value.into()));
+                let version = client.cas(self.key(key), expect, value).await?;
+                (ReturnValue::Swapped(version.is_some()), version)
+            }
+            Invocation::Txn { .. } => unreachable!("the mix has no transactions"),
+        })
+    }
+
+    /// Moves money between two accounts, and counts that in the same transaction. All balances start at 0.
+    async fn transfer(&self, client: &Client, rng: &mut Rng) -> Result<(), Error> {
+        let accounts = Vec::from_iter(self.accounts());
+        let [from, to] = [(); 2].map(|()| &accounts[rng.below(ACCOUNTS) as usize]);
+        let body = |txn: Txn| async move {
+            let balance = number(txn.get(from.clone()).await?);
+            txn.put(from.clone(), (balance - 7).to_string());
+            txn.add(to.clone(), 7, ANY_BALANCE);
+            txn.add(self.key("transfers"), 1, ANY_BALANCE);
+            Ok(())
+        };
+        self.transfers.update(|(acknowledged, begun)| (acknowledged, begun + 1));
+        let result = client.transaction(body).await;
+        self.transfers.update(|(acknowledged, begun)| match &result {
+            Ok(()) => (acknowledged + 1, begun),
+            Err(error) => (acknowledged, begun - i64::from(!error.is_outcome_unknown())),
+        });
+        result
+    }
+
+    /// Checks that the balances add up to 0, and that each transfer has counted once.
+    async fn audit(&self, client: &Client) -> Result<(), Error> {
+        let (least, _) = self.transfers.get();
+        let values =
+            client.get_many([self.key("transfers")].into_iter().chain(self.accounts())).await?;
+        let (numbers, (_, most)) =
+            (Vec::from_iter(values.into_iter().map(number)), self.transfers.get());
+        if self.is_checked.get() {
+            assert_eq!(
+                numbers[1..].iter().sum::<i64>(),
+                0,
+                "the total of the accounts has changed"
+            );
+            let count = numbers[0];
+            assert!(
+                (least..=most).contains(&count),
+                "{count} transfers have counted, not {least} to {most}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks that the last key with a deadline has not gone early, and writes another.
+    async fn try_expiry(&self, client: &Client, rng: &mut Rng) {
+        let last = self.expiring.borrow_mut().pop();
+        if let Some((key, written_at)) = last
+            && let Ok(None) = client.get(key).await
+        {
+            let age = now() - written_at;
+            assert!(
+                age + CLOCK_SLACK >= TTL || !self.is_checked.get(),
+                "a key has expired after {age:?} of {TTL:?}"
+            );
+        }
+        let (key, before) = (self.key(format!("expiring {}", rng.next_u64())), now());
+        if client.put_expiring(key.clone(), "value", Expiry::In(TTL)).await.is_ok() {
+            self.expiring.borrow_mut().push((key, before));
+        }
+    }
+}
+
+fn number(value: Option<Bytes>) -> i64 {
+    value.map_or(0, |bytes| str::from_utf8(&bytes).unwrap().parse().unwrap())
+}

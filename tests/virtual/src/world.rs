@@ -1,0 +1,161 @@
+//! The machines of a run, and the network between them.
+
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+use cluster::{Admin, Config};
+use net::{Addr, FaultInjector, MemoryNetwork, Network};
+use protocol::{Gid, NodeId, Rng};
+use tokio::time::sleep;
+
+use crate::{disk::Volume, machine::Machine, network::HashedNetwork, workload::Workload};
+
+/// The `--down-after` of all nodes.
+pub const DOWN_AFTER: Duration = Duration::from_secs(10);
+/// The `--timeout` of the operator's commands.
+pub const TIMEOUT: Duration = Duration::from_secs(5);
+/// The range of the latency of a link.
+const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(4));
+
+pub type Machines = Vec<Rc<Machine>>;
+
+pub struct World {
+    pub links: FaultInjector,
+    pub workload: Rc<Workload>,
+    /// The options with which the operator starts each node.
+    pub options: RefCell<Config>,
+    /// The network of the operator, which no fault affects.
+    pub network: Arc<dyn Network>,
+    /// The set that has lost its majority for good, until the operator has dealt with it.
+    pub lost_set: Cell<Option<Gid>>,
+    /// Whether the operator has given a group up.
+    pub has_lost_keys: Cell<bool>,
+    machines: RefCell<Machines>,
+    rng: RefCell<Rng>,
+    hosts: RefCell<Vec<String>>,
+    last_machine: Cell<u16>,
+}
+
+impl World {
+    pub fn new(options: Config, rng: Rng) -> Self {
+        Self {
+            links: FaultInjector::new(),
+            workload: Rc::new(Workload::new(rng.fork(1))),
+            options: options.into(),
+            network: Arc::new(MemoryNetwork::new()),
+            lost_set: Cell::new(None),
+            has_lost_keys: Cell::new(false),
+            machines: <_>::default(),
+            rng: rng.into(),
+            hosts: <_>::default(),
+            last_machine: Cell::new(0),
+        }
+    }
+
+    /// Returns a new generator.
+    pub fn rng(&self) -> Rng {
+        Rng::new(self.rng.borrow_mut().next_u64())
+    }
+
+    pub fn chance(&self, per_mille: u64) -> bool {
+        self.rng().chance(per_mille)
+    }
+
+    pub fn pick<T: Clone>(&self, items: &[T]) -> T {
+        items[self.rng().below(items.len() as u64) as usize].clone()
+    }
+
+    /// Returns between `least` and `most` of the `machines`, in a random order.
+    pub fn some_of(&self, mut machines: Machines, least: usize, most: usize) -> Machines {
+        machines.sort_by_cached_key(|_| self.rng().next_u64());
+        machines.truncate(least + self.rng().below((most - least + 1) as u64) as usize);
+        machines
+    }
+
+    /// Waits for a random time of up to `millis` milliseconds.
+    pub async fn wait_up_to(&self, millis: u64) {
+        sleep(Duration::from_millis(self.rng().below(millis + 1))).await;
+    }
+
+    /// Connects a new host to all others, and returns its network.
+    pub fn add_host(&self, name: &str) -> Arc<dyn Network> {
+        for other in self.hosts() {
+            let latency = self.rng().between(LATENCY.0, LATENCY.1);
+            self.links.delay(name, &other, latency);
+            self.links.delay(&other, name, latency);
+        }
+        self.hosts.borrow_mut().push(name.to_owned());
+        Arc::new(HashedNetwork(Arc::new(self.links.wrap(Arc::clone(&self.network), name))))
+    }
+
+    /// Returns the names of all machines and clients that there have ever been.
+    pub fn hosts(&self) -> Vec<String> {
+        self.hosts.borrow().clone()
+    }
+
+    pub fn empty_volume(&self) -> Arc<Volume> {
+        Volume::empty(self.rng())
+    }
+
+    /// Adds a machine with a new address. It does not run yet.
+    pub fn add_machine(&self, volume: Arc<Volume>) -> Rc<Machine> {
+        self.last_machine.update(|number| number + 1);
+        let addr = format!("db{}:7001", self.last_machine.get());
+        let machine = Machine::new(addr.as_str().into(), self.add_host(&addr), volume);
+        self.machines.borrow_mut().push(Rc::clone(&machine));
+        machine
+    }
+
+    /// Takes a machine away for good.
+    pub async fn discard(&self, machine: &Rc<Machine>) {
+        self.machines.borrow_mut().retain(|other| !Rc::ptr_eq(other, machine));
+        machine.crash().await;
+    }
+
+    /// Starts the process of a machine, unless it runs or the machine is gone.
+    pub fn start(&self, machine: &Rc<Machine>) {
+        if self.machines().iter().any(|other| Rc::ptr_eq(other, machine)) {
+            machine.start(self.options.borrow().clone(), Rc::clone(&self.workload));
+        }
+    }
+
+    /// Returns the machines whose nodes have not been removed.
+    pub fn machines(&self) -> Machines {
+        self.machines.borrow().iter().filter(|it| !it.is_removed.get()).cloned().collect()
+    }
+
+    pub fn machines_of(&self, set: Option<Gid>) -> Machines {
+        self.machines().into_iter().filter(|machine| machine.set() == set).collect()
+    }
+
+    pub fn machine_of(&self, node: NodeId) -> Option<Rc<Machine>> {
+        self.machines().into_iter().find(|machine| machine.node() == Some(node))
+    }
+
+    /// Returns the set of a random machine that has one.
+    pub fn random_set(&self) -> Gid {
+        self.pick(&Vec::from_iter(self.machines().iter().filter_map(|machine| machine.set())))
+    }
+
+    pub fn addrs(&self) -> Vec<Addr> {
+        self.machines().iter().map(|machine| machine.addr.clone()).collect()
+    }
+
+    /// Puts the first three machines into `--join`, for all later starts.
+    pub fn update_join(&self) {
+        self.options.borrow_mut().join = self.addrs().into_iter().take(3).collect();
+    }
+
+    pub async fn admin(&self) -> Option<Admin> {
+        Admin::connect(&self.network, &self.addrs(), TIMEOUT).await.ok()
+    }
+}
+
+/// Returns the names of `machines`, for the story.
+pub fn names(machines: &[Rc<Machine>]) -> String {
+    Vec::from_iter(machines.iter().map(ToString::to_string)).join(", ")
+}
