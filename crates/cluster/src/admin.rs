@@ -1,38 +1,28 @@
-//! The operator's client: finds a cluster, shows it, and removes nodes.
+//! The operator's client: shows a cluster, and removes nodes.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt,
+    future::{join, join_all},
+    stream::FuturesUnordered,
+};
 use net::{Addr, CallError, Identity, Network, deadline_after};
 use protocol::NodeId;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     AdminError,
     connections::{Connections, addrs_of},
+    discovery::{Location, RETRY_INTERVAL, find_registry},
     founding::Description,
-    message::{Failure, Reply, Request, SLOW_CONNECT_TIMEOUT, describe, describe_all},
+    message::{Reply, Request, describe_all},
     overview::{Contacts, Overview},
     registry::{FIRST_SET, Registry},
 };
 
-/// The delay before asking again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long [`Admin::overview`] looks for the registry's leader. It is long enough for an election.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1500);
-
-/// Returns the nodes of the first set, which serve the shardmaster and the lock service.
-///
-/// # Errors
-///
-/// If no address of `addrs` leads to a node of a cluster within `timeout`.
-pub async fn discover(
-    network: &Arc<dyn Network>,
-    addrs: &[Addr],
-    timeout: Duration,
-) -> Result<BTreeMap<NodeId, Addr>, AdminError> {
-    Ok(addrs_of(&find_registry(network, addrs, timeout).await?, FIRST_SET))
-}
 
 /// Asks every node for its copy of the registry, and returns the newest with what its nodes report.
 ///
@@ -57,63 +47,10 @@ pub(crate) async fn survey(
     connections.observe(&known, &known, &mut Contacts::default()).await
 }
 
-/// Returns the registry of the first node that answers with one.
-async fn find_registry(
-    network: &Arc<dyn Network>,
-    addrs: &[Addr],
-    timeout: Duration,
-) -> Result<Registry, AdminError> {
-    let deadline = deadline_after(timeout);
-    let mut attempts =
-        FuturesUnordered::from_iter(addrs.iter().map(|addr| ask_until(network, addr, deadline)));
-    let mut causes = Vec::new();
-    while let Some(result) = attempts.next().await {
-        match result {
-            Ok(registry) => return Ok(registry),
-            Err(cause) => causes.push(cause),
-        }
-    }
-    Err(AdminError::Unreachable(causes.join(", ")))
-}
-
-async fn ask_until(
-    network: &Arc<dyn Network>,
-    addr: &Addr,
-    deadline: Instant,
-) -> Result<Registry, String> {
-    loop {
-        let time_left = deadline.saturating_duration_since(Instant::now());
-        let cause = match describe(
-            network,
-            addr.as_str(),
-            None,
-            time_left.clamp(RETRY_INTERVAL, SLOW_CONNECT_TIMEOUT),
-        )
-        .await
-        {
-            Ok(Description { member: Some((_, registry)), addresses, .. })
-                if !addrs_of(&registry, FIRST_SET).is_empty() =>
-            {
-                return Ok(registry.with_addresses(&addresses));
-            }
-            Ok(Description { join, .. }) => {
-                format!(
-                    "it is new, and waits for the nodes of --join {}",
-                    Vec::from_iter(join).join(",")
-                )
-            }
-            Err(Failure::Denied(cause)) => return Err(format!("{addr} ({cause})")),
-            Err(cause) => cause.to_string(),
-        };
-        if Instant::now() + RETRY_INTERVAL >= deadline {
-            return Err(format!("{addr} ({cause})"));
-        }
-        sleep(RETRY_INTERVAL).await;
-    }
-}
-
 /// A client for the operator of a cluster.
 pub struct Admin {
+    network: Arc<dyn Network>,
+    location: Location,
     connections: Connections,
     /// The newest registry that this client has seen.
     registry: Registry,
@@ -131,9 +68,10 @@ impl Admin {
         addrs: &[Addr],
         timeout: Duration,
     ) -> Result<Self, AdminError> {
-        let (registry, identity) =
-            (find_registry(network, addrs, timeout).await?, Identity::client());
-        Ok(Self { connections: Connections::new(network, &identity), registry, timeout })
+        let registry = find_registry(network, addrs, timeout).await?;
+        let connections = Connections::new(network, &Identity::client_of(registry.cluster));
+        let location = Location::new(addrs, &registry);
+        Ok(Self { network: Arc::clone(network), location, connections, registry, timeout })
     }
 
     /// Returns the newest registry that this client has seen.
@@ -212,14 +150,21 @@ impl Admin {
             if Instant::now() >= deadline {
                 return Err(AdminError::NoLeader);
             }
-            // The leader may be a node that has entered the first set since.
+            // The first set may have other nodes or addresses by now. Without a leader, the newest
+            // copy of the registry is the best that can be had.
             let call = |node| self.connections.call(&known, node, Request::Describe(None));
-            for reply in futures_util::future::join_all(known.nodes_of(FIRST_SET).map(call)).await {
+            let current = timeout_at(deadline, self.location.read_registry(&self.network));
+            let (copies, current) =
+                join(join_all(known.nodes_of(FIRST_SET).map(call)), current).await;
+            for reply in copies {
                 if let Ok(Reply::Description(Description { member: Some((_, newer)), .. })) = reply
                     && newer.version > self.registry.version
                 {
                     self.registry = newer;
                 }
+            }
+            if let Ok(Some(current)) = current {
+                self.registry = current;
             }
             sleep(RETRY_INTERVAL).await;
         }

@@ -1,17 +1,24 @@
 //! The client for programs: keys, transactions and locks behind one address.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
+use futures_util::future::select_ok;
 use kvpaxos::{
     Entry, Expect, Expiry, KeyRange, Scan, Version,
     watch::{Position, Watch, WatchError},
 };
 use lockmgr::{OwnerOptions, Session};
 use net::{Addr, Network, TcpNetwork, random_nonce};
+use shardkv::{Query, ShardRequest};
+use tokio::time::Instant;
 use txn2pc::Txn;
 
-use crate::{AdminError, discover};
+use crate::{AdminError, discover, registry::FIRST_SET};
 
 /// How long an operation is retried, unless [`Client::with_timeout`] says otherwise.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,8 +60,11 @@ impl Error {
 
 /// A client of a cluster. Calls may run concurrently, and clones share the connections.
 ///
-/// It follows failovers, shard moves and replaced nodes by itself. Each operation is linearizable,
-/// takes effect at most once, and is retried until the timeout, by default 5 s.
+/// It follows failovers, shard moves and replaced nodes by itself. If the nodes that it knows fail, it
+/// finds its cluster again through the addresses that it was given. It never uses another cluster.
+///
+/// Each operation is linearizable, takes effect at most once, and is retried until the timeout, by
+/// default 5 s.
 #[derive(Clone)]
 pub struct Client {
     store: shardkv::Client,
@@ -75,12 +85,10 @@ impl Client {
     /// Like [`connect`](Self::connect), over another network than TCP.
     pub async fn connect_over(network: Arc<dyn Network>, addrs: &str) -> Result<Self, Error> {
         let addrs = Vec::from_iter(addrs.split(',').map(|addr| Addr::from(addr.trim())));
-        let (first_set, seed) =
-            (discover(&network, &addrs, DEFAULT_TIMEOUT).await?, random_nonce());
-        let connections = shardkv::Connections::new(Arc::clone(&network), first_set.clone(), seed);
-        let store = shardkv::Client::new(connections, seed);
+        let (location, seed) = (discover(&network, &addrs, DEFAULT_TIMEOUT).await?, random_nonce());
+        let store = shardkv::Client::new(location.store(&network, seed), seed);
         let transactions = txn2pc::Client::from_store(store.clone(), seed);
-        let locks = lockmgr::Connections::new(network, first_set, seed);
+        let locks = location.locks(&network, seed);
         Ok(Self { store, transactions, locks }.with_timeout(DEFAULT_TIMEOUT))
     }
 
@@ -89,6 +97,26 @@ impl Client {
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         (self.store.timeout, self.transactions.timeout) = (timeout, timeout);
         self
+    }
+
+    /// Waits until the leader of any group has answered this client. Reads no key.
+    ///
+    /// # Errors
+    ///
+    /// If none has within `time_limit`.
+    pub async fn reaches_a_group(&self, time_limit: Duration) -> Result<(), Error> {
+        let (started, mut store) = (Instant::now(), self.store.clone());
+        store.timeout = time_limit;
+        let map = match store.map() {
+            Some(map) => map,
+            None => store.latest_map().await?.into(),
+        };
+        store.timeout = time_limit.saturating_sub(started.elapsed());
+        // The map may be from before the first join. Asking for a group that it lacks renews it.
+        let gids = BTreeSet::from_iter(map.groups.keys().copied().chain([FIRST_SET]));
+        let ask =
+            |gid| Box::pin(store.request(ShardRequest::GroupQuery(gid, Query::Read(Vec::new()))));
+        Ok(select_ok(gids.into_iter().map(ask)).await.map(drop)?)
     }
 
     /// Returns the value of `key`.

@@ -6,7 +6,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::future::{join, join_all};
+use futures_util::{
+    FutureExt,
+    future::{join, join_all, select_ok},
+};
 use net::{Addr, CallError, Identity, Network, PeerTransport, Peers, limits::CONNECT_TIMEOUT};
 use paxosrsm::{
     Codec, RetryingClient,
@@ -118,6 +121,13 @@ impl Connections {
     pub(crate) async fn read(&self, known: &Registry, node: Option<NodeId>) -> Option<Registry> {
         let mut client = self.registry_client(known, node)?;
         Registry::decode(&client.query(Bytes::new(), CALL_TIMEOUT).await.ok()?)
+    }
+
+    /// Like [`read`](Self::read), but asks all nodes at once, so that a silent one costs no time.
+    pub(crate) async fn read_from_any(&self, known: &Registry) -> Option<Registry> {
+        let read = |node| Box::pin(self.read(known, Some(node)).map(|it| it.ok_or(())));
+        let reads = Vec::from_iter(known.nodes_of(FIRST_SET).map(read));
+        Some((!reads.is_empty()).then(|| select_ok(reads))?.await.ok()?.0)
     }
 
     /// Submits a command. It may have been applied after `None`, and after [`Refusal::Outdated`].

@@ -59,6 +59,7 @@ pub mod backup;
 mod client;
 mod config;
 mod connections;
+mod discovery;
 mod error;
 pub mod founding;
 pub mod health;
@@ -73,10 +74,11 @@ pub mod registry;
 mod router;
 pub mod storage;
 
-pub use admin::{Admin, discover};
+pub use admin::Admin;
 pub use bytes::Bytes;
 pub use client::{Client, Error};
 pub use config::{Config, DEFAULT_ADDR};
+pub use discovery::{Location, discover};
 pub use error::{AdminError, NodeError, RecoveryError};
 pub use kvpaxos::{
     Change, Entry, Expect, Expiry, KeyRange, Projection, Scan, Timestamp, Version, Write, watch,

@@ -34,8 +34,9 @@ use shardmaster::ShardMaster;
 
 use crate::{
     NodeError, RecoveryError,
-    admin::{discover, survey},
+    admin::survey,
     connections::addrs_of,
+    discover,
     message::CALL_TIMEOUT,
     overview::Overview,
     registry::{FIRST_SET, GroupId, Registry},
@@ -193,8 +194,8 @@ async fn prepare_later_set(
     addrs: &[Addr],
     timeout: Duration,
 ) -> Result<String, RecoveryError> {
-    let first_set = discover(network, addrs, timeout).await.map_err(shards::no_master)?;
-    let store = shardkv::Connections::new(Arc::clone(network), first_set, net::random_nonce());
+    let location = discover(network, addrs, timeout).await.map_err(shards::no_master)?;
+    let store = location.store(network, net::random_nonce());
     let mut master = shardmaster::Client::new(store.master().clone(), net::random_nonce());
     master.timeout = timeout;
     shards::catch_up(group, Master::Running(&mut master), &store, timeout).await

@@ -39,6 +39,12 @@ impl Connections {
         Self { calls, polls: paxosrsm::Connections::with_identity(network, identity, addrs, !seed) }
     }
 
+    /// Wraps connections that the caller has set up.
+    #[must_use]
+    pub fn from_calls(calls: paxosrsm::Connections<LockStateMachine>) -> Self {
+        Self { polls: calls.reopen(), calls }
+    }
+
     /// Returns the holders and waiters of a lock, or `None` if it has neither.
     ///
     /// # Errors

@@ -61,6 +61,12 @@ impl Identity {
         Self::caller(None)
     }
 
+    /// Creates the identity of a client that connects only to nodes of `cluster`.
+    #[must_use]
+    pub fn client_of(cluster: ClusterId) -> Self {
+        Self(Arc::new(Shared { cluster: cluster.into(), ..Shared::default() }))
+    }
+
     /// Like [`client`](Self::client), but may name a node id in the handshake.
     #[must_use]
     pub fn caller(node: Option<NodeId>) -> Self {

@@ -325,7 +325,12 @@ impl Clerk {
     /// Adopts `members` if they are newer, and then returns an attempt that replaces the one that
     /// was to be sent next. Do not call it while an attempt is in flight.
     pub fn on_members(&mut self, members: &Members) -> Option<Attempt> {
-        if !members.is_newer_than(self.membership) {
+        members.is_newer_than(self.membership).then(|| self.set_members(members))?
+    }
+
+    /// Like [`on_members`](Self::on_members), but also adopts members with a lower or equal number.
+    pub(crate) fn set_members(&mut self, members: &Members) -> Option<Attempt> {
+        if members.number == self.membership && members.addrs.keys().eq(&self.servers) {
             return None;
         }
         let current = self.leader_hint();

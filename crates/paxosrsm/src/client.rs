@@ -23,6 +23,7 @@ use crate::{
     state_machine::Codec,
 };
 use directory::Directory;
+pub use directory::Lookup;
 
 /// The time after which a client tries another server. [`net::attempt_timeout`] extends it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -99,7 +100,7 @@ impl RetryingClient {
             is_retry = true;
             match &self.connections.directory {
                 Some(directory) => {
-                    attempt = self.clerk.on_members(&directory.newest.borrow()).unwrap_or(attempt)
+                    attempt = self.clerk.set_members(&directory.newest.borrow()).unwrap_or(attempt)
                 }
                 None => attempt.request.membership = None,
             }
@@ -180,7 +181,7 @@ impl<V: RequestValidator> Connections<V> {
         let config =
             PeersConfig { identity, service, addrs, limits: V::LIMITS, call_timeout, seed };
         let peers = Peers::new(network, config);
-        let directory = (!given.is_empty()).then(|| Directory::new(peers.clone(), given));
+        let directory = (!given.is_empty()).then(|| Directory::new(peers.clone(), given, None));
         Self { peers, group: Gid::NONE, servers, directory, service: PhantomData }
     }
 
@@ -217,8 +218,17 @@ impl<V> Connections<V> {
     #[must_use]
     pub fn reopen(&self) -> Self {
         let peers = self.peers.reopen();
-        let directory = self.directory.as_ref().map(|directory| directory.reopen(peers.clone()));
+        let directory =
+            self.directory.as_ref().map(|directory| directory.reopen(peers.clone(), None));
         Self { peers, directory, ..self.clone() }
+    }
+
+    /// Returns connections that call `lookup` whenever a request finds no server or no leader, and
+    /// go on with its result. Has no effect on those from [`to_group`](Self::to_group).
+    #[must_use]
+    pub fn with_lookup(self, lookup: Lookup) -> Self {
+        let directory = self.directory.map(|it| it.reopen(self.peers.clone(), Some(lookup)));
+        Self { directory, ..self }
     }
 
     /// Returns the cluster id, once a server has accepted a connection.
@@ -299,7 +309,13 @@ impl<V> Connections<V> {
         let result = self.peers.attempt(to, request, bytes, retries).await;
         match (&self.directory, &result) {
             (Some(directory), Ok(Reply::Members(members))) => directory.learn(members),
-            (Some(directory), Err(error)) => directory.on_error(to, error),
+            (Some(directory), Ok(Reply::Error(RequestError::NotLeader(_)))) => {
+                directory.failures.notify_one();
+            }
+            (Some(directory), Err(error)) => {
+                directory.on_error(to, error);
+                directory.failures.notify_one();
+            }
             _ => {}
         }
         match result {

@@ -86,7 +86,7 @@ pub mod state_machine;
 mod survivor;
 
 pub use clerk::Clerk;
-pub use client::{Connections, RetryingClient, ServiceReply, ServiceRequest};
+pub use client::{Connections, Lookup, RetryingClient, ServiceReply, ServiceRequest};
 pub use consensus::{Consensus, RequestError, Slot};
 pub use core::{Config, GroupClock, MAX_CLOCK_OFFSET, Replica, ReplicaCore};
 pub use members::Members;

@@ -23,6 +23,10 @@ use crate::{
 /// request waits at the new owner, and tries the old one only once in this many attempts.
 const MAX_REDIRECTS: u32 = 8;
 
+/// How many times in a row a request waits for a group that is behind the cached map, before it checks
+/// that the shardmaster still has that map.
+const MAX_WAITS: u32 = 16;
+
 /// How long a request waits for a newer map before it tries the cached one again. The cached map
 /// may be right, so a slow shardmaster must not hold the request up. The fetch goes on meanwhile.
 pub const MAX_MAP_WAIT: Duration = Duration::from_millis(100);
@@ -117,6 +121,8 @@ pub struct PendingRequest {
     failed_attempts: usize,
     /// How many times the new owner did not have the shard yet.
     redirects: u32,
+    /// How many times the group was behind the cached map.
+    waits: u32,
     /// The group that last answered `WrongGroup`.
     last_wrong_group: Option<Gid>,
     /// The group of the last attempt.
@@ -185,6 +191,8 @@ impl PendingRequest {
 #[derive(Clone, Debug)]
 pub struct Clerk {
     map: Option<Arc<ShardMap>>,
+    /// The last answer of the shardmaster's leader, without the corrections in `map`.
+    latest_map: Option<Arc<ShardMap>>,
     client: Option<ClientId>,
     last_seq: SeqNum,
     /// Unfinished requests, including those under earlier client ids.
@@ -207,6 +215,7 @@ impl Clerk {
     pub fn new(seed: u64) -> Self {
         Self {
             map: None,
+            latest_map: None,
             client: None,
             last_seq: SeqNum(0),
             open_txns: BTreeSet::new(),
@@ -234,6 +243,17 @@ impl Clerk {
     pub fn update_map(&mut self, map: ShardMap) {
         if self.map.as_ref().is_none_or(|cached| cached.num < map.num) {
             self.map = Some(Arc::new(map));
+            self.redirects.clear();
+        }
+    }
+
+    /// Caches the answer of the shardmaster's leader whatever its number, because a recovered
+    /// shardmaster issues numbers again. Pass the answers in their order.
+    pub fn set_latest_map(&mut self, map: ShardMap) {
+        let has_same_number = self.map.as_ref().is_some_and(|cached| cached.num == map.num);
+        if !has_same_number || self.latest_map.as_deref() != Some(&map) {
+            self.latest_map = Some(Arc::new(map));
+            self.map.clone_from(&self.latest_map);
             self.redirects.clear();
         }
     }
@@ -338,6 +358,7 @@ impl Clerk {
             backoff: Backoff::default(),
             failed_attempts: 0,
             redirects: 0,
+            waits: 0,
             last_wrong_group: None,
             gid: Gid::NONE,
             to: NodeId(0),
@@ -640,7 +661,9 @@ impl Clerk {
                 return self.attempt(pending, Duration::ZERO);
             }
         }
+        pending.waits += u32::from(wrong_group.config < cached_config);
         if wrong_group.config > cached_config
+            || (wrong_group.config < cached_config && pending.waits.is_multiple_of(MAX_WAITS))
             || (wrong_group.config == cached_config && wrong_group.previous_owner == Gid::NONE)
         {
             return Step::FetchMap(cached_config, pending.backoff.after_refusal(&mut self.rng));

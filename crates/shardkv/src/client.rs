@@ -78,11 +78,13 @@ impl Connections {
             seed,
         );
         let master = shardmaster::Connections::with_identity(network, identity, master, seed ^ 1);
-        Self::for_node(groups, master)
+        Self::from_parts(groups, master)
     }
 
-    /// Wraps the connections of a server node, which has more permissions than a client.
-    pub(crate) fn for_node(
+    /// Wraps connections that the caller has set up, as with the identity of a node. `groups` needs
+    /// no addresses.
+    #[must_use]
+    pub fn from_parts(
         groups: paxosrsm::Connections<Group>,
         master: shardmaster::Connections,
     ) -> Self {

@@ -111,7 +111,7 @@ pub async fn open<E: ConsensusEngine>(
             is_leader: Arc::clone(&is_leader),
         };
         node.tasks.spawn(run_migrator::<E>(transport));
-        let connections = Connections::for_node(other_groups.clone(), master.clone());
+        let connections = Connections::from_parts(other_groups.clone(), master.clone());
         let context =
             ResolverContext { me, gid, connections, seed: seed ^ 0x9E7, notifications, is_leader };
         node.tasks.spawn(resolver.run(context));

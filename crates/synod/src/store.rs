@@ -69,8 +69,8 @@ pub(crate) enum StoreAddr {
     },
     /// A cluster of `synod start`: a sharded store and a lock service.
     Cluster {
-        /// The nodes of the shardmaster and of the lock service.
-        first_set: NodeAddrs,
+        /// Where it was found.
+        location: cluster::Location,
     },
     /// A lock service.
     Locks {
@@ -97,11 +97,8 @@ impl StoreAddr {
         let hint = match (kind, need) {
             (NodeKind::Node, _) => {
                 let network = security::network();
-                let first_set = NodeAddrs(cluster::discover(&network, &given, timeout).await?);
-                return Ok(match need {
-                    Need::Locks => Self::Locks { peers: first_set },
-                    _ => Self::Cluster { first_set },
-                });
+                let location = cluster::discover(&network, &given, timeout).await?;
+                return Ok(Self::Cluster { location });
             }
             (NodeKind::Kv, Need::Any | Need::Keys) => return Ok(Self::Kv { peers: nodes }),
             (NodeKind::ViewService, Need::Any | Need::Keys) => return Ok(Self::Pb { view: addr }),
@@ -130,13 +127,22 @@ impl StoreAddr {
         Ok(match self.clone() {
             Self::Kv { peers } => Connections::Kv(kvpaxos::Connections::new(tcp, peers.0, seed)),
             Self::Pb { view } => Connections::Pb(pbservice::Connections::new(tcp, view, seed)),
-            Self::Shard { master } | Self::Cluster { first_set: master } => {
+            Self::Cluster { location } => Connections::Shard(location.store(&tcp, seed)),
+            Self::Shard { master } => {
                 Connections::Shard(shardkv::Connections::new(tcp, master.0, seed))
             }
             Self::Locks { .. } => {
                 return Err(CliError::usage(format!("this is a lock service: {HAS_NO_KEYS}")));
             }
         })
+    }
+
+    /// Creates connections to a service that was found for [`Need::Locks`].
+    pub(crate) fn connect_locks(&self, seed: u64) -> lockmgr::Connections {
+        match self {
+            Self::Cluster { location } => location.locks(&security::network(), seed),
+            _ => lockmgr::Connections::new(security::network(), self.nodes().0, seed),
+        }
     }
 
     /// Creates a client that retries each request for up to `timeout`. Fails for a lock service.
@@ -151,7 +157,7 @@ impl StoreAddr {
     pub(crate) fn nodes(&self) -> NodeAddrs {
         match self.clone() {
             Self::Kv { peers } | Self::Locks { peers } | Self::Shard { master: peers } => peers,
-            Self::Cluster { first_set } => first_set,
+            Self::Cluster { location } => NodeAddrs(location.first_set().clone()),
             Self::Pb { view } => NodeAddrs([(viewservice::SERVICE_NODE, view)].into()),
         }
     }
@@ -188,7 +194,7 @@ impl fmt::Display for StoreAddr {
             Self::Kv { peers, .. } => write!(f, "{peers}"),
             Self::Pb { view, .. } => write!(f, "the view service at {view}"),
             Self::Shard { master, .. } => write!(f, "the shardmaster at {master}"),
-            Self::Cluster { first_set } => write!(f, "the cluster at {first_set}"),
+            Self::Cluster { .. } => write!(f, "the cluster at {}", self.nodes()),
             Self::Locks { peers } => write!(f, "the lock service at {peers}"),
         }
     }

@@ -13,6 +13,7 @@ mod random_plans;
 mod registry;
 
 // Real nodes in virtual time
+mod clients;
 mod clocks;
 mod nodes;
 mod quota;

@@ -5,16 +5,24 @@
 //!
 //! An address that the caller has given stays in use while it works: behind a forwarded port, the
 //! member's own address may be out of reach.
+//!
+//! The members cannot name their successors if all of them change or move at once. A [`Lookup`] can.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Weak},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
 
+use futures_util::future::{BoxFuture, join};
 use net::{Addr, CallError, Peers};
 use protocol::{Gid, NodeId};
-use tokio::{runtime::Handle, sync::watch, task::AbortHandle, time::sleep};
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, watch},
+    task::AbortHandle,
+    time::sleep,
+};
 
 use super::{ServiceReply, ServiceRequest, call};
 use crate::{
@@ -26,10 +34,21 @@ use crate::{
 const CLIENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node asks for the members of another group. Nodes are few, and must not miss a change.
 const NODE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The shortest time between two calls of a [`Lookup`].
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Finds the present servers of a group without asking its known members.
+///
+/// The result replaces all that the client knows, so a lookup returns `None` unless it is current.
+pub type Lookup = Arc<dyn Fn() -> BoxFuture<'static, Option<BTreeMap<NodeId, Addr>>> + Send + Sync>;
 
 pub(super) struct Directory {
     peers: Peers<ServiceRequest, ServiceReply>,
-    given: BTreeMap<NodeId, Addr>,
+    /// The addresses from the caller, or from the latest lookup. Locked after `newest`.
+    given: Mutex<BTreeMap<NodeId, Addr>>,
+    lookup: Option<Lookup>,
+    /// Notified when a request has found no server or no leader.
+    pub(super) failures: Arc<Notify>,
     /// Starts with the given addresses, as membership 0.
     pub(super) newest: watch::Sender<Members>,
     poller: Option<AbortHandle>,
@@ -40,21 +59,32 @@ impl Directory {
     pub(super) fn new(
         peers: Peers<ServiceRequest, ServiceReply>,
         given: BTreeMap<NodeId, Addr>,
+        lookup: Option<Lookup>,
     ) -> Arc<Self> {
-        let addrs = given.iter().map(|(node, addr)| (*node, addr.to_string())).collect();
-        let newest = watch::Sender::new(Members { addrs, ..Members::default() });
+        let (newest, failures) = (watch::Sender::new(unnumbered(&given)), Arc::new(Notify::new()));
         let is_node = peers.identity().node().is_some();
         let interval = if is_node { NODE_POLL_INTERVAL } else { CLIENT_POLL_INTERVAL };
         Arc::new_cyclic(|directory| {
-            let spawn = |runtime: Handle| runtime.spawn(poll(directory.clone(), interval));
+            let lookups = look_up(directory.clone(), Arc::clone(&failures));
+            let spawn =
+                |runtime: Handle| runtime.spawn(join(poll(directory.clone(), interval), lookups));
             let poller = Handle::try_current().ok().map(|runtime| spawn(runtime).abort_handle());
-            Self { peers, given, newest, poller }
+            Self { peers, given: given.into(), lookup, failures, newest, poller }
         })
     }
 
-    /// Returns a directory for `peers` that knows what this one knows.
-    pub(super) fn reopen(&self, peers: Peers<ServiceRequest, ServiceReply>) -> Arc<Self> {
-        let directory = Self::new(peers, self.given.clone());
+    fn given(&self) -> MutexGuard<'_, BTreeMap<NodeId, Addr>> {
+        self.given.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a directory for `peers` that knows what this one knows. `lookup` replaces this one's.
+    pub(super) fn reopen(
+        &self,
+        peers: Peers<ServiceRequest, ServiceReply>,
+        lookup: Option<Lookup>,
+    ) -> Arc<Self> {
+        let given = self.given().clone();
+        let directory = Self::new(peers, given, lookup.or_else(|| self.lookup.clone()));
         directory.learn(&self.newest.borrow());
         directory
     }
@@ -63,7 +93,7 @@ impl Directory {
     /// they came from a node that does not know of its removal.
     fn nodes(&self) -> Vec<NodeId> {
         let newest = self.newest.borrow();
-        Vec::from_iter(BTreeSet::from_iter(newest.addrs.keys().chain(self.given.keys()).copied()))
+        Vec::from_iter(BTreeSet::from_iter(newest.addrs.keys().chain(self.given().keys()).copied()))
     }
 
     /// Adopts `members` if they are newer.
@@ -72,13 +102,14 @@ impl Directory {
             if !members.is_newer_than(known.number) {
                 return false;
             }
+            let given = self.given();
             for (node, addr) in &members.addrs {
-                let is_given = |old: &String| self.given.get(node) == Some(&old.as_str().into());
+                let is_given = |old: &String| given.get(node) == Some(&old.as_str().into());
                 if known.addrs.get(node).is_none_or(|old| old != addr && !is_given(old)) {
                     self.peers.set_addr(*node, addr.as_str().into());
                 }
             }
-            for node in known.addrs.keys().filter(|node| !self.given.contains_key(node)) {
+            for node in known.addrs.keys().filter(|node| !given.contains_key(node)) {
                 if !members.addrs.contains_key(node) {
                     self.peers.remove(*node);
                 }
@@ -88,10 +119,22 @@ impl Directory {
         });
     }
 
+    /// Starts over with the servers of a lookup. A recovered group may have a lower membership
+    /// number than the known one, so that is forgotten too.
+    fn reset(&self, found: BTreeMap<NodeId, Addr>) {
+        self.newest.send_modify(|known| {
+            let mut given = self.given();
+            let old = known.addrs.keys().chain(given.keys());
+            old.filter(|node| !found.contains_key(node)).for_each(|node| self.peers.remove(*node));
+            found.iter().for_each(|(node, addr)| self.peers.set_addr(*node, addr.clone()));
+            (*known, *given) = (unnumbered(&found), found);
+        });
+    }
+
     /// Switches between the given and the learned address of `node` if one of them has failed.
     pub(super) fn on_error(&self, node: NodeId, error: &CallError) {
-        let known = self.newest.borrow();
-        let (Some(given), Some(learned)) = (self.given.get(&node), known.addrs.get(&node)) else {
+        let (known, given) = (self.newest.borrow(), self.given());
+        let (Some(given), Some(learned)) = (given.get(&node), known.addrs.get(&node)) else {
             return;
         };
         let CallError::NotConnected(Some(failed)) = error else { return };
@@ -106,6 +149,24 @@ impl Directory {
 impl Drop for Directory {
     fn drop(&mut self) {
         self.poller.iter().for_each(AbortHandle::abort);
+    }
+}
+
+/// Returns `addrs` as membership 0, which any member's own replaces.
+fn unnumbered(addrs: &BTreeMap<NodeId, Addr>) -> Members {
+    let addrs = addrs.iter().map(|(node, addr)| (*node, addr.to_string())).collect();
+    Members { addrs, ..Members::default() }
+}
+
+/// Calls the directory's lookup, if it has one, after each failure.
+async fn look_up(directory: Weak<Directory>, failures: Arc<Notify>) -> Option<()> {
+    loop {
+        failures.notified().await;
+        let lookup = directory.upgrade()?.lookup.clone()?;
+        if let Some(found) = lookup().await.filter(|found| !found.is_empty()) {
+            directory.upgrade()?.reset(found);
+        }
+        sleep(LOOKUP_INTERVAL).await;
     }
 }
 

@@ -180,11 +180,13 @@ impl Client {
             let started = Instant::now();
             let result = if is_fetch {
                 // An outdated map is safe, because groups refuse shards that they do not serve.
-                let map = match caller.master.map(None).await {
-                    Err(error) => caller.master.newest_known_map().await.ok_or(error),
-                    latest => latest,
-                };
-                map.map(|map| shared.clerk().update_map(map))
+                match caller.master.map(None).await {
+                    Err(error) => {
+                        let known = caller.master.newest_known_map().await;
+                        known.map(|map| shared.clerk().update_map(map)).ok_or(error)
+                    }
+                    latest => latest.map(|map| shared.clerk().set_latest_map(map)),
+                }
             } else {
                 caller.master.register().await.map(|id| {
                     shared.clerk().set_client_id(id);

@@ -41,7 +41,7 @@ impl Client {
         let current = Position::new(cluster, &range, first_shard, versions);
         let progress = WatchProgress::new(range, current, saved)?;
         let shared = self.shared.watch_client.get(WATCHES_PER_CONNECTION, || {
-            let connections = Connections::for_node(own.groups.reopen(), own.master.clone());
+            let connections = Connections::from_parts(own.groups.reopen(), own.master.clone());
             let client = Self::new(connections, net::random_nonce());
             // The shardmaster may be down, and the groups serve without it.
             self.map().into_iter().for_each(|map| client.shared.clerk().update_map((*map).clone()));

@@ -39,6 +39,7 @@ pub(crate) async fn run(flags: &BenchFlags, format: Format) -> Result<(), CliErr
     let running = find_running(flags).await?;
     let store = match &running {
         Some(StoreAddr::Pb { .. }) => return Err(unsupported_by_pb("bench --addr")),
+        _ if flags.workload == WorkloadKind::Lock => flags.store,
         Some(StoreAddr::Shard { .. } | StoreAddr::Cluster { .. }) => Some(StoreKind::Shard),
         _ => flags.store,
     };
@@ -178,8 +179,8 @@ async fn run_workload(
     let client_numbers = 0..u64::from(flags.clients());
     if flags.workload == WorkloadKind::Lock {
         let mut clients = Vec::new();
-        let connect =
-            |seed| lockmgr::Connections::new(security::network(), endpoints.0.clone(), seed);
+        let service = running.unwrap_or(StoreAddr::Locks { peers: endpoints });
+        let connect = |seed| service.connect_locks(seed);
         let connections: Vec<_> = seeds.map(connect).collect();
         for (number, connections) in client_numbers.zip(connections.into_iter().cycle()) {
             let mut rng = Rng::new(flags.seed).fork(number);

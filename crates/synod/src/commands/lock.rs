@@ -16,7 +16,6 @@ use crate::{
     error::{CliError, Exit},
     flags::{ClientFlags, Format, parse_duration},
     output::{self, row},
-    security,
     store::{Need, StoreAddr},
     supervisor::{Signals, SupervisedCommand, exit_code_for},
 };
@@ -89,8 +88,7 @@ pub(crate) async fn run(flags: &LockFlags, format: Format) -> Result<(), CliErro
 }
 
 async fn connect(flags: &ClientFlags) -> Result<Connections, CliError> {
-    let nodes = StoreAddr::find(flags, Need::Locks).await?.nodes();
-    Ok(Connections::new(security::network(), nodes.0, std::process::id().into()))
+    Ok(StoreAddr::find(flags, Need::Locks).await?.connect_locks(std::process::id().into()))
 }
 
 fn print_locks(

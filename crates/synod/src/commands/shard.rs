@@ -170,8 +170,10 @@ pub(crate) async fn run(flags: ShardArgs, format: Format) -> Result<(), CliError
     if let StoreAddr::Cluster { .. } = store_addr {
         flags.command.check_under_start()?;
     }
-    let master = store_addr.nodes();
-    let store = shardkv::Connections::new(security::network(), master.0, seed);
+    let store = match &store_addr {
+        StoreAddr::Cluster { location } => location.store(&security::network(), seed),
+        _ => shardkv::Connections::new(security::network(), store_addr.nodes().0, seed),
+    };
     let mut master = Client::new(store.master().clone(), seed);
     master.timeout = flags.client.timeout;
     let mut admin = Admin { store, master, format };

@@ -1,0 +1,167 @@
+//! How a client finds its cluster from a few addresses: at its start, and after each failure.
+//!
+//! A client follows the members of each group by asking those that it knows. That fails if all of them
+//! have moved or were replaced. It then goes back to the addresses that it was given.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use net::{Addr, Identity, Network, deadline_after, limits::CONNECT_TIMEOUT};
+use paxosrsm::{Lookup, client_service::RequestValidator};
+use protocol::{ClusterId, NodeId};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    AdminError,
+    connections::{Connections, addrs_of},
+    founding::Description,
+    message::{Failure, SLOW_CONNECT_TIMEOUT, describe},
+    registry::{FIRST_SET, Registry},
+};
+
+/// The delay before asking again.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Finds the cluster of the first node of `addrs` that answers.
+///
+/// # Errors
+///
+/// If no address of `addrs` leads to a node of a cluster within `timeout`.
+pub async fn discover(
+    network: &Arc<dyn Network>,
+    addrs: &[Addr],
+    timeout: Duration,
+) -> Result<Location, AdminError> {
+    Ok(Location::new(addrs, &find_registry(network, addrs, timeout).await?))
+}
+
+/// Where a cluster was found. Connections made from it find that cluster again while any of the given
+/// addresses leads to one of its nodes, and never use another cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Location {
+    cluster: ClusterId,
+    given: Vec<Addr>,
+    first_set: BTreeMap<NodeId, Addr>,
+}
+
+impl Location {
+    pub(crate) fn new(given: &[Addr], registry: &Registry) -> Self {
+        let first_set = addrs_of(registry, FIRST_SET);
+        Self { cluster: registry.cluster, given: given.to_vec(), first_set }
+    }
+
+    /// Returns the nodes that served the shardmaster and the lock service when the cluster was found.
+    #[must_use]
+    pub fn first_set(&self) -> &BTreeMap<NodeId, Addr> {
+        &self.first_set
+    }
+
+    /// Returns connections to the sharded store. `seed` randomizes their backoff.
+    #[must_use]
+    pub fn store(&self, network: &Arc<dyn Network>, seed: u64) -> shardkv::Connections {
+        let (shared, identity) = (Arc::clone(network), Identity::client_of(self.cluster));
+        let groups = paxosrsm::Connections::with_identity(shared, identity, [].into(), seed);
+        shardkv::Connections::from_parts(groups, self.connect(network, seed ^ 1))
+    }
+
+    /// Returns connections to the lock service. `seed` randomizes their backoff.
+    #[must_use]
+    pub fn locks(&self, network: &Arc<dyn Network>, seed: u64) -> lockmgr::Connections {
+        lockmgr::Connections::from_calls(self.connect(network, seed))
+    }
+
+    /// Returns connections to a service of the first set.
+    fn connect<V: RequestValidator>(
+        &self,
+        network: &Arc<dyn Network>,
+        seed: u64,
+    ) -> paxosrsm::Connections<V> {
+        let shared = Arc::new((self.clone(), Arc::clone(network)));
+        let lookup: Lookup = Arc::new(move || {
+            let shared = Arc::clone(&shared);
+            Box::pin(async move {
+                let (location, network) = &*shared;
+                Some(addrs_of(&location.read_registry(network).await?, FIRST_SET))
+            })
+        });
+        let (identity, addrs) = (Identity::client_of(self.cluster), self.first_set.clone());
+        paxosrsm::Connections::with_identity(Arc::clone(network), identity, addrs, seed)
+            .with_lookup(lookup)
+    }
+
+    /// Reads the registry from its leader, through any of the given addresses. A node's own copy
+    /// would not do: that of a node which is cut off would replace newer knowledge.
+    pub(crate) async fn read_registry(&self, network: &Arc<dyn Network>) -> Option<Registry> {
+        let mut reads = FuturesUnordered::from_iter(
+            self.given.iter().map(|addr| self.read_through(network, addr)),
+        );
+        loop {
+            if let Some(registry) = reads.next().await? {
+                return Some(registry);
+            }
+        }
+    }
+
+    async fn read_through(&self, network: &Arc<dyn Network>, addr: &Addr) -> Option<Registry> {
+        let node = describe(network, addr.as_str(), None, CONNECT_TIMEOUT).await.ok()?;
+        let (_, copy) = node.member.filter(|(_, copy)| copy.cluster == self.cluster)?;
+        let connections = Connections::new(network, &Identity::client_of(self.cluster));
+        let registry = connections.read_from_any(&copy.with_addresses(&node.addresses)).await?;
+        Some(registry.with_addresses(&node.addresses))
+    }
+}
+
+/// Returns the registry of the first node that answers with one.
+pub(crate) async fn find_registry(
+    network: &Arc<dyn Network>,
+    addrs: &[Addr],
+    timeout: Duration,
+) -> Result<Registry, AdminError> {
+    let deadline = deadline_after(timeout);
+    let mut attempts =
+        FuturesUnordered::from_iter(addrs.iter().map(|addr| ask_until(network, addr, deadline)));
+    let mut causes = Vec::new();
+    while let Some(result) = attempts.next().await {
+        match result {
+            Ok(registry) => return Ok(registry),
+            Err(cause) => causes.push(cause),
+        }
+    }
+    Err(AdminError::Unreachable(causes.join(", ")))
+}
+
+async fn ask_until(
+    network: &Arc<dyn Network>,
+    addr: &Addr,
+    deadline: Instant,
+) -> Result<Registry, String> {
+    loop {
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let cause = match describe(
+            network,
+            addr.as_str(),
+            None,
+            time_left.clamp(RETRY_INTERVAL, SLOW_CONNECT_TIMEOUT),
+        )
+        .await
+        {
+            Ok(Description { member: Some((_, registry)), addresses, .. })
+                if !addrs_of(&registry, FIRST_SET).is_empty() =>
+            {
+                return Ok(registry.with_addresses(&addresses));
+            }
+            Ok(Description { join, .. }) => {
+                format!(
+                    "it is new, and waits for the nodes of --join {}",
+                    Vec::from_iter(join).join(",")
+                )
+            }
+            Err(Failure::Denied(cause)) => return Err(format!("{addr} ({cause})")),
+            Err(cause) => cause.to_string(),
+        };
+        if Instant::now() + RETRY_INTERVAL >= deadline {
+            return Err(format!("{addr} ({cause})"));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}

@@ -1,0 +1,141 @@
+//! Long-lived clients find their cluster again, with real nodes in virtual time.
+
+use std::time::Duration;
+
+use cluster::{Admin, Client, KeyRange, recovery::StoppedNode};
+use lockmgr::{LockMode, LockSpec, Name};
+use tokio::time::timeout;
+
+use crate::simulation::{Simulation, TIMEOUT, addr};
+
+/// A lease that outlasts each test.
+const LEASE: Duration = Duration::from_secs(600);
+
+async fn client_of(simulation: &Simulation, machine: u16) -> Client {
+    Client::connect_over(simulation.network("client"), addr(machine).as_str()).await.unwrap()
+}
+
+/// Restarts the nodes of machines 1 to 3 with their directories on machines 11 to 13.
+async fn move_first_set(simulation: &mut Simulation) {
+    simulation.join = [11, 12, 13].map(addr).into();
+    for machine in 1..=3 {
+        simulation.kill(machine).await;
+        let storage = simulation.storages.remove(&machine).unwrap();
+        simulation.storages.insert(machine + 10, storage);
+    }
+    for machine in 11..=13 {
+        simulation.start(machine).await;
+    }
+}
+
+/// Requires that the first request of each kind succeeds, within the default timeout.
+async fn assert_works(client: &Client) {
+    client.put("key", "new").await.unwrap();
+    assert_eq!(client.get_many(["key", "other"]).await.unwrap(), [Some("new".into()), None]);
+    client.lock_session(LEASE).await.unwrap().close().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_sessions_and_watches_follow_a_first_set_to_new_addresses() {
+    let mut simulation = Simulation::with(4, 1).await;
+    let (client, unused) = (client_of(&simulation, 4).await, client_of(&simulation, 4).await);
+    let mut admin =
+        Admin::connect(&simulation.network("admin"), &[addr(4)], TIMEOUT).await.unwrap();
+    let session = client.lock_session(LEASE).await.unwrap();
+    let mut watch = client.watch(KeyRange::prefix("key"), None).await.unwrap();
+
+    simulation.kill(4).await;
+    move_first_set(&mut simulation).await;
+    simulation.start(4).await;
+    simulation.wait_for_layout(4, 1).await;
+
+    assert_works(&client).await;
+    assert_works(&unused).await;
+    let lock = LockSpec::new(Name("lock".into()), LockMode::X);
+    session.try_acquire(vec![lock]).await.unwrap();
+    assert_eq!(timeout(TIMEOUT, watch.next()).await.unwrap().unwrap().key, "key");
+    assert!(admin.overview().await.shards.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_was_cut_off_finds_a_first_set_of_other_nodes() {
+    let mut simulation = Simulation::with(3, 1).await;
+    let client = client_of(&simulation, 1).await;
+    assert_works(&client).await;
+    simulation.faults.isolate("client");
+    for machine in 1..=3 {
+        simulation.wipe(machine).await;
+        simulation.wait_for_layout(3, 1).await;
+    }
+    simulation.faults.clear();
+    assert_works(&client).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_takes_the_older_map_of_a_recovered_shardmaster() {
+    let mut simulation = Simulation::with(3, 1).await;
+    simulation.kill(3).await;
+    // Each new address makes a configuration that node 3 lacks.
+    for (from, to) in [(2, 12), (12, 22), (22, 2)] {
+        simulation.kill(from).await;
+        let storage = simulation.storages.remove(&from).unwrap();
+        simulation.storages.insert(to, storage);
+        simulation.start(to).await;
+        let store = client_of(&simulation, 1).await.store().clone();
+        let is_listed = |map: shardkv::ShardMap| {
+            map.groups.values().any(|it| it.members.values().any(|it| it == addr(to).as_str()))
+        };
+        timeout(TIMEOUT, async { while !store.latest_map().await.is_ok_and(is_listed) {} })
+            .await
+            .unwrap();
+    }
+    let client = client_of(&simulation, 1).await;
+    assert_works(&client).await;
+    simulation.kill(1).await;
+    simulation.kill(2).await;
+
+    let node = StoppedNode::open(simulation.storages[&3].clone()).unwrap();
+    node.prepare(&simulation.network("operator"), &[], TIMEOUT).await.unwrap().save().unwrap();
+    let storage = simulation.storages.remove(&3).unwrap();
+    simulation.storages.insert(1, storage);
+    simulation.start(1).await;
+    let view = simulation.wait_for_layout(1, 1).await;
+    assert!(view.shards.unwrap().latest < client.store().map().unwrap().num);
+    assert_works(&client).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_does_not_switch_to_another_cluster_at_its_addresses() {
+    let mut simulation = Simulation::with(3, 1).await;
+    let (used, unused) = (client_of(&simulation, 1).await, client_of(&simulation, 1).await);
+    assert_works(&used).await;
+    simulation.faults.isolate("client");
+    for machine in 1..=3 {
+        simulation.kill(machine).await;
+    }
+    simulation.storages.clear();
+    for machine in 1..=3 {
+        simulation.start(machine).await;
+    }
+    simulation.wait_for_layout(3, 1).await;
+    simulation.faults.clear();
+    for client in [&used, &unused, &used, &unused] {
+        client.get("key").await.unwrap_err();
+        assert!(client.lock_session(LEASE).await.is_err());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_reaches_a_group_while_any_has_a_leader() {
+    let mut simulation = Simulation::with(6, 2).await;
+    let (client, limit) = (client_of(&simulation, 1).await, Duration::from_secs(3));
+    client.reaches_a_group(limit).await.unwrap();
+    let registry = simulation.admin().await.overview().await.registry;
+    for (set, is_reached) in registry.sets.values().zip([true, false]) {
+        for node in set.nodes.iter().take(2) {
+            let is_at = |machine: &u16| addr(*machine).as_str() == registry.nodes[node].address;
+            simulation.kill((1..=6).find(is_at).unwrap()).await;
+        }
+        assert_eq!(client.reaches_a_group(limit).await.is_ok(), is_reached);
+    }
+}
