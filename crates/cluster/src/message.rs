@@ -19,7 +19,7 @@ use crate::{
     founding::{Answers, Description},
     overview::Overview,
     planner::RemovalRefusal,
-    registry::{NodeEntry, Registry},
+    registry::{GroupId, NodeEntry, Registry},
 };
 
 /// The name of the service in the handshake. It tells a node of a cluster from a server of one layer.
@@ -50,6 +50,8 @@ pub(crate) enum Request {
     Remarks,
     /// Asks the registry's leader to let a leaving node stay.
     CancelRemoval(NodeId),
+    /// Asks which groups the node cannot reach now.
+    Unreached,
 }
 
 impl Request {
@@ -60,7 +62,9 @@ impl Request {
                 Role::Client
             }
             Self::Remove(_) | Self::CancelRemoval(_) => Role::Admin,
-            Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) => Role::Node,
+            Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) | Self::Unreached => {
+                Role::Node
+            }
         }
     }
 }
@@ -79,6 +83,7 @@ pub(crate) enum Reply {
     /// The request cannot be served now or here, for this reason.
     Unavailable(String),
     Remarks(Vec<String>),
+    Unreached(BTreeSet<GroupId>),
 }
 
 /// Returns connections to this service.
@@ -89,6 +94,8 @@ pub(crate) fn connect(
 ) -> Peers<Request, Reply> {
     let call_timeout = |request: &Request| match request {
         Request::Register(_) | Request::Remove(_) | Request::CancelRemoval(_) => CHANGE_TIMEOUT,
+        // The node makes calls of its own.
+        Request::Unreached => 2 * CALL_TIMEOUT,
         _ => CALL_TIMEOUT,
     };
     let (service, limits, seed) =

@@ -1,12 +1,14 @@
-//! A node: it gets an id, and then runs three tasks side by side.
+//! A node: it gets an id, and then runs four tasks side by side.
 //!
 //! | task | file | what it does |
 //! |---|---|---|
 //! | replicas | `node/replicas.rs` | creates, runs and deletes replicas as the registry says |
 //! | leader | `node/leader.rs` | while this node leads the registry, polls all nodes and runs the planner |
 //! | search | `node/host.rs` | while no leader polls this node, looks for the others |
+//! | handover | `node/handover.rs` | hands a leadership to a node that reaches more of the other groups |
 
 mod entry;
+mod handover;
 mod host;
 mod leader;
 mod replicas;
@@ -101,6 +103,7 @@ async fn run(
             result = replicas.run(&shutdown) => result,
             error = host.search() => Err(error),
             never = leader::run(&host) => match never {},
+            never = handover::run(&host) => match never {},
         };
         let stopped = replicas.shutdown().await;
         drop(server.stop().await);

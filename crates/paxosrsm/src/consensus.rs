@@ -93,6 +93,9 @@ pub trait Consensus: Core<Output: TryInto<Output>> {
     /// Prepares a shutdown: the core should hand over its leadership, and not lead again.
     fn resign(&mut self, _now: Time) {}
 
+    /// Asks a leader to hand its leadership to the voter `to`. The core may ignore this.
+    fn transfer_leadership(&mut self, _now: Time, _to: NodeId) {}
+
     /// Reports that the snapshot named by [`Output::NeedSnapshot`] is unusable. The next such output
     /// should name another peer.
     fn on_snapshot_rejected(&mut self) {}

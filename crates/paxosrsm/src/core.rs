@@ -439,6 +439,10 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
             Request::ChangeMembership { expected, change } => {
                 self.change_membership(now, responder, (expected, change), fx)
             }
+            Request::TransferLeadership(to) => {
+                self.consensus.transfer_leadership(now, to);
+                fx.reply_immediately(responder, ClientReply::local(Bytes::new()));
+            }
             Request::Resign => {
                 self.consensus.resign(now);
                 fx.reply_immediately(responder, ClientReply::local(Bytes::new()));

@@ -52,6 +52,8 @@ pub enum Request<Q> {
     },
     /// Tells a member the sender's time.
     PeerClock(PeerClock),
+    /// Asks the leader to hand its leadership to this voter. The reply does not say whether it will.
+    TransferLeadership(NodeId),
     /// Local: the node is about to stop, so the replica should hand over its leadership.
     #[serde(skip)]
     Resign,

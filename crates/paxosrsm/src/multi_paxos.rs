@@ -82,6 +82,10 @@ impl Consensus for Paxos {
         self.on_resign(now);
     }
 
+    fn transfer_leadership(&mut self, now: Time, to: NodeId) {
+        _ = self.on_transfer(now, to);
+    }
+
     fn on_snapshot_rejected(&mut self) {
         self.fetch_from_next_peer();
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use net::{ConnectionLimits, RpcService, RunningNode, Server, limits::CONNECT_TIMEOUT};
 use protocol::NodeId;
 
-use super::host::Host;
+use super::{handover, host::Host};
 use crate::{
     SERVICE,
     message::{Reply, Request, describe},
@@ -45,6 +45,7 @@ async fn serve(host: &Host, caller: Option<NodeId>, request: Request) -> Result<
         }
         Request::Overview => Reply::Overview(Box::new(overview()?)),
         Request::Remarks => Reply::Remarks(host.config.remarks.clone()),
+        Request::Unreached => Reply::Unreached(handover::unreached(host).await),
         Request::Remove(node) => {
             let view = overview()?;
             change_removal(host, &view, plan_removal(&view, node)).await?

@@ -16,6 +16,7 @@ mod registry;
 mod clients;
 mod clocks;
 mod nodes;
+mod partitions;
 mod quota;
 mod recovery;
 

@@ -29,7 +29,11 @@ pub(super) struct Transfer {
 
 impl Paxos {
     /// Starts a transfer in place of any other one. A transfer to the leader itself only cancels.
-    pub(super) fn on_transfer(&mut self, now: Time, to: NodeId) -> Result<(), RequestError> {
+    ///
+    /// # Errors
+    ///
+    /// If this node does not lead, or `to` is no voter.
+    pub fn on_transfer(&mut self, now: Time, to: NodeId) -> Result<(), RequestError> {
         if !self.membership.is_voter(to) {
             return Err(RequestError::Malformed);
         }

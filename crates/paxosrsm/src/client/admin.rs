@@ -24,6 +24,13 @@ impl<V> Connections<V> {
         self.peers.set_addr(node, addr);
     }
 
+    /// Asks `leader` to hand its leadership to the voter `to`, and does not wait for that. Only a
+    /// node may ask.
+    pub async fn transfer_leadership(&self, leader: NodeId, to: NodeId) -> Result<(), CallError> {
+        let extract = |reply| matches!(reply, Reply::Done(_)).then_some(());
+        self.request(leader, Request::TransferLeadership(to), extract).await
+    }
+
     /// Asks `server` to change the membership with the number `expected`, without retries. Returns
     /// the new membership once a majority of its voters has it.
     pub async fn change_membership(

@@ -162,6 +162,7 @@ fn replica_messages_match_golden_bytes() {
         Request::Members,
         Request::ChangeMembership { expected: 2, change: MembershipChange::Promote(NodeId(4)) },
         Request::PeerClock(paxosrsm::message::PeerClock(Duration::new(300, 5))),
+        Request::TransferLeadership(NodeId(2)),
     ];
     let (name_of, names) = sim::variants!(Request<u8>:
         "consensus" => Request::Consensus(_),
@@ -175,6 +176,7 @@ fn replica_messages_match_golden_bytes() {
         "members" => Request::Members,
         "change membership" => Request::ChangeMembership { .. },
         "peer clock" => Request::PeerClock(_),
+        "transfer leadership" => Request::TransferLeadership(_),
         "local" => Request::Resign
             | Request::JobDone(_)
             | Request::Headroom(_)
