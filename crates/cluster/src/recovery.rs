@@ -16,6 +16,7 @@
 //!
 //! Once the node runs again, the planner retires the set's other nodes, and fills it with new ones.
 
+mod history;
 mod shards;
 
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
@@ -230,8 +231,8 @@ impl Services {
         }
         maps.sort_by_key(|map| map.num);
         let shardmaster = self.shardmaster.machine_mut().machine_mut();
-        maps.into_iter().for_each(|map| shardmaster.restore_config(map));
-        remarks.push(shards::prepare_master(shardmaster, &store).await?);
+        maps.into_iter().for_each(|map| history::restore(shardmaster, map));
+        remarks.push(shards::prepare_master(shardmaster, &store).await);
 
         let identity = Identity::fixed(registry.cluster, file.id);
         let as_node =

@@ -15,6 +15,7 @@ use shardkv::{
 };
 use shardmaster::{Overview, ShardMaster};
 
+use super::history;
 use crate::{RecoveryError, inspect::group_overview, overview::format_ranges, registry::FIRST_SET};
 
 /// The time for which the other groups must serve the same shards. A shard that moves between two of
@@ -23,40 +24,29 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Takes back the configurations that the groups have adopted and the shardmaster lacks. It would
 /// otherwise issue their numbers again, with other contents.
-pub(super) async fn prepare_master(
-    master: &mut ShardMaster,
-    store: &Connections,
-) -> Result<String, RecoveryError> {
+pub(super) async fn prepare_master(master: &mut ShardMaster, store: &Connections) -> String {
     loop {
         let latest = master.latest().clone();
         let gids = latest.groups.keys().chain(latest.removed.keys());
-        let (mut newer, mut current, mut silent) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let (mut newer, mut silent) = (BTreeMap::new(), Vec::new());
         for &gid in gids.filter(|gid| **gid != FIRST_SET && !latest.is_lost(**gid)) {
             let maps = adopted_maps(store.group(gid, &latest)).await;
-            match maps.iter().map(|map| map.num).max() {
-                _ if !latest.groups.contains_key(&gid) => {}
-                Some(num) => current.push((gid, num.next().max(latest.groups[&gid].since))),
-                None => silent.push(gid.0.to_string()),
+            if maps.is_empty() && latest.groups.contains_key(&gid) {
+                silent.push(gid.0.to_string());
             }
             newer.extend(maps.into_iter().filter(|it| it.num > latest.num).map(|it| (it.num, it)));
         }
         if !newer.is_empty() {
             // These may list further groups and other addresses, so ask again.
-            newer.into_values().for_each(|map| master.restore_config(map));
+            newer.into_values().for_each(|map| history::restore(master, map));
             continue;
-        }
-        if let Some((gid, num)) = current.iter().find(|(_, needed)| *needed < master.oldest()) {
-            return Err(RecoveryError::refused(format!(
-                "{gid} needs {num}, which neither this directory nor a group has: use another \
-                 directory, or stop that group and later declare it lost"
-            )));
         }
         let mut remark = format!("the shardmaster goes on from {}", latest.num);
         if !silent.is_empty() {
             let silent = silent.join(", ");
             remark += &format!("; these groups do not answer and may have a later one: {silent}");
         }
-        return Ok(remark);
+        return remark;
     }
 }
 
@@ -126,7 +116,8 @@ pub(super) async fn catch_up(
     }
     if !is_listed || overview.map.is_lost(gid) {
         return Err(RecoveryError::refused(format!(
-            "{gid} is not part of the store: create a new group instead"
+            "{gid} is not part of the store, and so has no keys to recover: start its nodes with \
+             empty directories"
         )));
     }
     // The group may have gone on with members of which this directory has never heard.
@@ -149,14 +140,15 @@ pub(super) async fn catch_up(
         }
         emptied.extend(finish_moves(group, &elsewhere, installed));
         if let Master::Recovered(_, as_node) = &master {
-            emptied.extend(&empty_dropped_shards(group, as_node, timeout).await - &elsewhere);
+            let dropped = end_dropped_shards(group, &overview.map, as_node, timeout).await;
+            emptied.extend(&dropped - &elsewhere);
         }
     }
     let is_duplicate = |(shard, owned): (ShardId, &shardkv::OwnedShard)| {
         owned.phase.is_serving() && elsewhere.contains(&shard)
     };
     if group.map().num < installed || group.owned().any(is_duplicate) {
-        return Err(too_far_behind(gid, "this directory is too far behind"));
+        return Err(too_far_behind(gid));
     }
     group.skip_versions();
     let mut remark = format!("{gid} goes on from {}", group.map().num);
@@ -168,12 +160,15 @@ pub(super) async fn catch_up(
 }
 
 /// Refuses a survivor of `gid` that cannot catch up.
-fn too_far_behind(gid: Gid, cause: &str) -> RecoveryError {
+fn too_far_behind(gid: Gid) -> RecoveryError {
     let last_resort = match gid {
         FIRST_SET => "restore a backup into a new cluster",
         _ => "give the group up with `synod shard leave --lost`",
     };
-    RecoveryError::Refused(format!("{cause}: use another directory, or {last_resort}"))
+    RecoveryError::Refused(format!(
+        "this directory has shards that {gid} has handed over, and cannot catch up: use another \
+         directory, or {last_resort}"
+    ))
 }
 
 /// Returns the configurations that the group may have adopted in its lost entries. It reports each
@@ -189,13 +184,14 @@ async fn missed_maps(
         Master::Running(_) => installed.next().max(first).min(overview.map.num),
         Master::Recovered(..) => overview.map.num,
     };
-    if first < overview.oldest {
-        return Err(too_far_behind(group.gid(), &format!("the shardmaster has discarded {first}")));
+    let (mut maps, oldest) = (Vec::new(), master.map(overview.oldest.max(first).min(last)).await?);
+    for num in (first.0..=last.0).map(ConfigNum) {
+        maps.push(match num < oldest.num {
+            true => history::interpolate(group.map(), &oldest, num),
+            false => master.map(num).await?,
+        });
     }
-    let mut maps = Vec::new();
-    for num in first.0..=last.0 {
-        maps.push(master.map(ConfigNum(num)).await?);
-    }
+    history::add_implied_moves(group.gid(), &mut maps);
     Ok(maps)
 }
 
@@ -222,9 +218,16 @@ async fn served_elsewhere(
         let mut served = BTreeSet::new();
         for &other in &others {
             let Some(overview) = group_overview(store.group(other, latest), timeout).await else {
+                // Recovering a later set and giving it up both need the shardmaster.
+                let step = match (gid, other) {
+                    (FIRST_SET, _) => {
+                        "start a majority of its nodes or, if they are lost too, restore a backup into a new cluster"
+                    }
+                    (_, FIRST_SET) => "start or recover it first",
+                    _ => "start it, or give it up with `synod shard leave --lost`",
+                };
                 return Err(RecoveryError::refused(format!(
-                    "{other} does not answer, and may have exchanged shards with {gid}: start or \
-                     recover it first, or declare it lost"
+                    "{other} does not answer, and may have exchanged shards with {gid}: {step}"
                 )));
             };
             served.extend(overview.serving.into_iter().map(|(shard, _)| shard));
@@ -272,10 +275,11 @@ fn finish_moves(
     emptied
 }
 
-/// Starts the incoming shards empty that their only old owner has dropped, which shows that the group
-/// had received them. Returns these shards. Only a node may ask for a shard's data.
-async fn empty_dropped_shards(
+/// Ends the wait for the incoming shards that no old owner has any more. Returns those that start
+/// empty, because the group had received them. Only a node may ask for a shard's data.
+async fn end_dropped_shards(
     group: &mut Group,
+    latest: &ShardMap,
     as_node: &paxosrsm::Connections<Group>,
     timeout: Duration,
 ) -> BTreeSet<ShardId> {
@@ -284,14 +288,21 @@ async fn empty_dropped_shards(
         Vec::from_iter(group.owned().map(|(shard, owned)| (shard, owned.phase.clone())))
     {
         let Phase::Incoming { config, cursor, .. } = phase else { continue };
-        // Between several old owners, the shard may be moving while they are asked.
-        let [from] = Vec::from_iter(group.map().sources(shard))[..] else { continue };
-        let members = group.map().members(from).into_iter().flatten();
-        let addrs = members.map(|(node, addr)| (*node, Addr::from(addr.as_str()))).collect();
-        let mut client = RetryingClient::new(as_node.to_group(from, &addrs), net::random_nonce());
-        let query = Query::Chunk { shard, config, from: cursor };
-        let Ok(result) = client.query(query.to_bytes(), timeout).await else { break };
-        if matches!(QueryResult::decode(&result), Some(QueryResult::NoSuchShard)) {
+        let query = Query::Chunk { shard, config, from: cursor }.to_bytes();
+        let mut answers = Vec::new();
+        // An old owner that is no longer listed has handed over all its shards, or is lost.
+        for from in group.map().sources(shard).filter(|it| !latest.is_lost(*it)).collect::<Vec<_>>()
+        {
+            let Some(members) = latest.members(from) else { continue };
+            let addrs = members.iter().map(|(node, addr)| (*node, Addr::from(addr.as_str())));
+            let mut client =
+                RetryingClient::new(as_node.to_group(from, &addrs.collect()), net::random_nonce());
+            let Ok(result) = client.query(query.clone(), timeout).await else { return emptied };
+            answers.push(QueryResult::decode(&result));
+        }
+        if answers.contains(&Some(QueryResult::Superseded)) {
+            group.apply(Command::Migrator(MigratorCommand::Abandon { shard, config }));
+        } else if answers.iter().all(|answer| *answer == Some(QueryResult::NoSuchShard)) {
             group.apply(Command::Migrator(MigratorCommand::StartEmpty { shard, config }));
             emptied.insert(shard);
         }

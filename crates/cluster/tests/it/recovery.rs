@@ -1,12 +1,17 @@
 //! Health and recovery from a lost majority, with real nodes in virtual time.
 
+use std::time::Duration;
+
 use cluster::{
-    RecoveryError,
+    Client, RecoveryError,
     health::HealthLevel,
     inspect,
     recovery::{Recovery, StoppedNode},
     storage::Storage,
 };
+use protocol::Gid;
+use shardmaster::ConfigNum;
+use tokio::time::sleep;
 
 use crate::simulation::{Simulation, TIMEOUT, addr};
 
@@ -77,4 +82,108 @@ async fn survivor_without_the_snapshot_of_its_log_is_refused() {
     }
     let error = prepare(&simulation, 1).await.err().expect("an empty state is refused");
     assert!(error.to_string().contains("snapshot"), "{error}");
+}
+
+/// Six nodes with one key in each of the first shards of two groups, of which `survivor` is down.
+struct Behind {
+    simulation: Simulation,
+    master: shardmaster::Client,
+    /// The machines of the set to be recovered. The first is the survivor.
+    machines: Vec<u16>,
+}
+
+impl Behind {
+    /// Writes `KEYS`, and then stops one node of the set `gid`.
+    async fn new(gid: Gid) -> Self {
+        let mut simulation = Simulation::with(6, 2).await;
+        let (client, admin) = (simulation.client().await, simulation.admin().await);
+        for key in KEYS {
+            client.put(key, "old").await.unwrap();
+        }
+        sleep(Duration::from_secs(1)).await;
+        let registry = admin.registry();
+        let machine = |node| (1..=6).find(|it| addr(*it).as_str() == registry.nodes[&node].address);
+        let machines = Vec::from_iter(registry.nodes_of(gid).filter_map(machine));
+        simulation.kill(machines[0]).await;
+        let master =
+            shardmaster::Connections::new(simulation.network("operator"), admin.first_set(), 0);
+        Self { simulation, master: shardmaster::Client::new(master, 0), machines }
+    }
+
+    async fn keys_of(&mut self, gid: Gid) -> Vec<&'static str> {
+        let map = self.master.map(None).await.unwrap();
+        KEYS.into_iter().filter(|key| map.owner(map.shard_of(key.as_bytes())) == gid).collect()
+    }
+
+    async fn assign(&mut self, key: &str, gid: Gid) -> ConfigNum {
+        let shard = self.master.map(None).await.unwrap().shard_of(key.as_bytes());
+        self.master.move_shard(shard, gid).await.unwrap()
+    }
+
+    /// Moves the shard of `key`, and waits until the old owner has dropped it.
+    async fn move_for_good(&mut self, key: &str, gid: Gid) {
+        let config = self.assign(key, gid).await;
+        assert!(self.master.wait_until_installed(config, TIMEOUT).await.unwrap());
+        sleep(Duration::from_millis(200)).await;
+    }
+
+    async fn lose_majority(&mut self) {
+        for machine in &self.machines[1..] {
+            self.simulation.kill(*machine).await;
+        }
+    }
+
+    /// Recovers the survivor, and waits until every shard has arrived.
+    async fn recover(&mut self) -> Client {
+        prepare(&self.simulation, self.machines[0]).await.unwrap().save().unwrap();
+        self.simulation.start(self.machines[0]).await;
+        let latest = self.master.map(None).await.unwrap().num;
+        assert!(self.master.wait_until_installed(latest, TIMEOUT).await.unwrap());
+        self.simulation.client().await
+    }
+}
+
+const KEYS: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
+
+#[tokio::test(start_paused = true)]
+async fn survivor_keeps_its_keys_however_many_configurations_it_has_missed() {
+    for (own, other) in [(Gid(1), Gid(2)), (Gid(2), Gid(1))] {
+        let mut cluster = Behind::new(own).await;
+        let (ours, theirs) = (cluster.keys_of(own).await, cluster.keys_of(other).await);
+        cluster.move_for_good(ours[0], other).await;
+        cluster.simulation.client().await.put(ours[0], "new").await.unwrap();
+        for _ in 0..=shardmaster::MIN_RETAINED_CONFIGS / 2 {
+            cluster.move_for_good(theirs[0], own).await;
+            cluster.move_for_good(theirs[0], other).await;
+        }
+        cluster.lose_majority().await;
+        let client = cluster.recover().await;
+        for key in KEYS {
+            let expected = if key == ours[0] { "new" } else { "old" };
+            assert_eq!(client.get(key).await.unwrap(), Some(expected.into()), "{key} of {own}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn survivor_fetches_a_shard_that_had_left_and_was_about_to_return() {
+    let mut cluster = Behind::new(Gid(1)).await;
+    let key = cluster.keys_of(Gid(1)).await[0];
+    cluster.move_for_good(key, Gid(2)).await;
+    cluster.simulation.client().await.put(key, "new").await.unwrap();
+    // Group 2 learns of the return, and no chunk of the shard reaches group 1.
+    let slow = |simulation: &Simulation, delay| {
+        for (from, to) in (1..=6).flat_map(|from| cluster.machines.iter().map(move |to| (from, to)))
+        {
+            if !cluster.machines.contains(&from) {
+                simulation.faults.delay(&format!("db{from}"), &format!("db{to}"), delay);
+            }
+        }
+    };
+    slow(&cluster.simulation, Duration::from_millis(300));
+    cluster.assign(key, Gid(1)).await;
+    sleep(Duration::from_millis(600)).await;
+    cluster.lose_majority().await;
+    cluster.simulation.faults.clear();
+    assert_eq!(cluster.recover().await.get(key).await.unwrap(), Some("new".into()));
 }

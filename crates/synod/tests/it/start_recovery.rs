@@ -149,17 +149,13 @@ fn survivor_learns_of_nodes_and_a_group_that_it_has_missed() {
     assert_eq!(cluster.run_ok("scan"), keys);
 }
 
-/// Recovers a group from `survivor`, which has missed the arrival of one shard and, unless it is of
-/// the first set, the departure of another.
+/// Recovers a group from `survivor`, which has missed the arrival of one shard and the
+/// departure of another.
 fn recover_behind_moves(gid: u32, lost: [u16; 2], survivor: u16) {
     let (mut cluster, other) = (Machines::launch(6), 3 - gid);
     wait_until_healthy(&cluster, 6);
     let ([kept, left], [arrived, _]) = (keys_of(&cluster, gid), keys_of(&cluster, other));
     cluster.run_ok(&format!("mset {kept} old {left} old {arrived} old"));
-    if gid == 1 {
-        // Its shardmaster is behind too, and gets only the latest configuration back from group 2.
-        move_for_good(&cluster, &left, other);
-    }
     wait_until_caught_up(&cluster);
     cluster.kill(&[survivor]);
     move_for_good(&cluster, &left, other);
