@@ -43,6 +43,14 @@ pub enum NodeError {
          start again, with a present node in --join", .0.0
     )]
     Retired(NodeId),
+    /// The node's set was recovered from another node. [`read_keys`](crate::recovery::read_keys)
+    /// returns what this one has.
+    #[error(
+        "node {} was removed, because its set was recovered from another node. Its data directory may \
+         hold acknowledged writes that the cluster lacks: save them with `synod node export` before \
+         you delete it", .0.0
+    )]
+    Displaced(NodeId),
     /// The data directory is not that of a node, or some of its files are missing or outdated.
     #[error(
         "{0}: correct --data or, if the other nodes have the data, delete the directory and start again"
@@ -85,7 +93,8 @@ pub enum RecoveryError {
     #[error("node {} is a spare: use another directory", .0.0)]
     Spare(NodeId),
     /// The set has gone on without the node, or has never added it.
-    #[error("node {} was removed, refused or never added: use another directory", .0.0)]
+    #[error("node {} was removed, refused or never added: use another directory, or read its keys with \
+         `synod node export`", .0.0)]
     Removed(NodeId),
     /// This other node of the set is running.
     #[error(

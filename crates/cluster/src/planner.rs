@@ -112,7 +112,7 @@ fn replace(view: &Overview, gid: Gid) -> Option<Change> {
     // A group that was recovered from one survivor has removed its other nodes by itself.
     if let Some(node) = nodes.clone().find(|node| memberships.iter().any(|it| it.is_retired(*node)))
     {
-        return Some(Change::Leave { node, successor: None, drain: None });
+        return Some(Change::Displace(node));
     }
     nodes.find_map(|node| {
         let Contact::Down(time) = view.contact(node) else { return None };
@@ -297,8 +297,10 @@ impl fmt::Display for Step {
                 Change::Leave { node: NodeId(id), successor: Some(NodeId(new)), .. } => {
                     write!(f, "chose node {new} to replace node {id}")
                 }
-                Change::Leave { node: NodeId(id), .. } => write!(f, "began to remove node {id}"),
                 Change::Stay { node: NodeId(id), .. } => write!(f, "took node {id} back"),
+                Change::Leave { node: NodeId(id), .. } | Change::Displace(NodeId(id)) => {
+                    write!(f, "began to remove node {id}")
+                }
                 Change::Retire(NodeId(id)) => write!(f, "retired node {id}"),
                 Change::Form(nodes) => {
                     write!(f, "formed a group of {}", name_nodes(nodes.iter().copied()))

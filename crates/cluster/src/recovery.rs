@@ -15,13 +15,21 @@
 //! ```
 //!
 //! Once the node runs again, the planner retires the set's other nodes, and fills it with new ones.
+//! If those return, they stop with [`NodeError::Displaced`], and [`read_keys`] returns what they have.
 
 mod history;
 mod shards;
 
-use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+    time::Duration,
+};
 
+use bytes::Bytes;
 use futures_util::future::try_join_all;
+use kvpaxos::Entry;
 use lockmgr::LockStateMachine;
 use net::{
     Addr, Identity, Network,
@@ -87,9 +95,7 @@ impl StoppedNode {
     ///
     /// If the directory is in use or damaged, or the node is a spare or was removed.
     pub fn open(storage: Arc<dyn Storage>) -> Result<Self, RecoveryError> {
-        let (dir, file) = DataDir::open(storage)?;
-        let file = file.ok_or_else(|| RecoveryError::refused("the directory holds no node"))?;
-        let set = file.replicas.first().ok_or(RecoveryError::Spare(file.id))?.set();
+        let (dir, file, set) = open_directory(storage)?;
         let mut files = Files { dir, file, replicas: Vec::new(), others: BTreeSet::new() };
         let group = files.read(GroupId::Shards(set), Group::new(set))?;
         let services = (set == FIRST_SET).then(|| files.read_services()).transpose()?;
@@ -169,7 +175,7 @@ impl Recovery {
 
     /// Accepts the loss, and makes the node the only one of its set. Blocks.
     ///
-    /// Delete the directories of the set's other nodes: a majority of them could serve again.
+    /// Do not start the set's other nodes from their directories: a majority of them could serve again.
     ///
     /// # Errors
     ///
@@ -186,6 +192,32 @@ impl Recovery {
             error => io::Error::other(error).into(),
         })
     }
+}
+
+/// Returns the keys that the group of a stopped node has served, as far as that node knows. The node
+/// may have been removed. Blocks, and asks no other node.
+///
+/// # Errors
+///
+/// If the directory is in use or damaged, or the node is a spare.
+pub fn read_keys(storage: Arc<dyn Storage>) -> Result<BTreeMap<Bytes, Entry>, RecoveryError> {
+    let (dir, file, set) = open_directory(storage)?;
+    let storage = dir.open_replica(&file, GroupId::Shards(set))?;
+    let group = Survivor::read_state(file.id, storage, Group::new(set))?;
+    // A group that finds itself outdated stops serving, and keeps its shards without an owner.
+    let stopped = group.retired().filter(|(.., it)| !it.to.is_some() && !it.is_dropped);
+    let served = group.owned().filter(|(_, it)| it.phase.is_serving());
+    let shards = stopped.map(|(.., it)| &it.shard).chain(served.map(|(_, it)| &it.shard));
+    let entries = shards.flat_map(|shard| shard.table().iter_from(&[]));
+    Ok(entries.map(|(key, entry)| (key.clone(), entry.clone())).collect())
+}
+
+/// Locks the directory of a node, and returns it with the node's file and set.
+fn open_directory(storage: Arc<dyn Storage>) -> Result<(DataDir, NodeFile, Gid), RecoveryError> {
+    let (dir, file) = DataDir::open(storage)?;
+    let file = file.ok_or_else(|| RecoveryError::refused("the directory holds no node"))?;
+    let set = file.replicas.first().ok_or(RecoveryError::Spare(file.id))?.set();
+    Ok((dir, file, set))
 }
 
 /// Lets a group catch up with the running shardmaster of the cluster at `addrs`.
@@ -245,6 +277,9 @@ impl Services {
             "all lock sessions end: start the node only once the longest lease has run out";
         remarks.push(remark.to_owned());
 
+        // The planner would miss those that were leaving already.
+        let others = Vec::from_iter(registry.nodes_of(FIRST_SET).filter(|node| *node != file.id));
+        registry.displaced.extend(others);
         registry.skip_ids();
         self.registry.machine_mut().clone_from(&registry);
         file.registry = registry;

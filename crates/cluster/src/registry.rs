@@ -55,6 +55,8 @@ pub struct Registry {
     pub sets: BTreeMap<Gid, ReplicaSet>,
     /// The nodes that have left for good.
     pub retired: BTreeSet<NodeId>,
+    /// The nodes whose set was recovered without them. They may have writes that it lacks.
+    pub displaced: BTreeSet<NodeId>,
     /// The groups whose replicas are to be deleted. A mere absence would not do, because a recovered
     /// registry may lack a group that has data.
     pub dropped: BTreeSet<Gid>,
@@ -149,6 +151,8 @@ pub enum Change {
     Drain(Gid),
     /// Dissolves a set that has drained. Its nodes become spares.
     Drop(Gid),
+    /// Lets a node leave whose set was recovered without it.
+    Displace(NodeId),
 }
 
 /// A [`Change`], and the version to which it applies.
@@ -226,6 +230,10 @@ impl Registry {
                 drain.map_or(Ok(()), |gid| self.change(Change::Drain(gid)))?;
             }
             Change::Stay { node, successor, resume } => self.stay(node, successor, resume)?,
+            Change::Displace(node) => {
+                self.change(Change::Leave { node, successor: None, drain: None })?;
+                self.displaced.insert(node);
+            }
             Change::Retire(node) => {
                 require(self.nodes.remove(&node).is_some_and(|entry| entry.is_leaving))?;
                 self.sets.values_mut().for_each(|set| _ = set.nodes.remove(&node));

@@ -55,7 +55,22 @@ impl<M: StateMachine> Survivor<M> {
     ///
     /// A mere vote counts, because it may have been acknowledged. Values beyond a gap do not: they
     /// may build on the missing one.
-    pub fn read(node: NodeId, mut storage: NodeStorage, initial: M) -> Result<Self, SurvivorError> {
+    pub fn read(node: NodeId, storage: NodeStorage, initial: M) -> Result<Self, SurvivorError> {
+        let (survivor, is_member) = Self::read_any(node, storage, initial)?;
+        is_member.then_some(survivor).ok_or(SurvivorError::NoMember)
+    }
+
+    /// Like [`read`](Self::read), but returns only the state, also of a replica that was removed.
+    pub fn read_state(node: NodeId, storage: NodeStorage, initial: M) -> Result<M, SurvivorError> {
+        Ok(Self::read_any(node, storage, initial)?.0.state.machine)
+    }
+
+    /// Also returns whether the replica is still a member.
+    fn read_any(
+        node: NodeId,
+        mut storage: NodeStorage,
+        initial: M,
+    ) -> Result<(Self, bool), SurvivorError> {
         let newest = storage.snapshots.newest(StreamId(storage.group.0), Restored::read);
         let newest = newest.map_err(OpenError::Snapshots)?;
         newest.skipped.iter().for_each(|error| tracing::warn!("skipped a snapshot: {error}"));
@@ -78,8 +93,8 @@ impl<M: StateMachine> Survivor<M> {
             }))
         });
         let ((acceptor, learner), last_record) = replayed.map_err(OpenError::from)?;
-        let membership = membership.filter(|it| it.member(node).is_some() && !is_older_copy);
         let membership = membership.ok_or(SurvivorError::NoMember)?;
+        let is_member = membership.member(node).is_some() && !is_older_copy;
         if state.applied < learner.floor() {
             return Err(SurvivorError::SnapshotLost);
         }
@@ -94,7 +109,10 @@ impl<M: StateMachine> Survivor<M> {
         let slots = votes.chain(learner.values_from(state.applied).map(|(slot, _)| slot));
         let log_end = slots.map(Slot::next).fold(state.applied.max(learner.committed()), Slot::max);
         let promised = acceptor.promised();
-        Ok(Self { node, storage, state, membership, addresses, promised, log_end, last_record })
+        Ok((
+            Self { node, storage, state, membership, addresses, promised, log_end, last_record },
+            is_member,
+        ))
     }
 
     /// Returns the first slot that the state lacks. Of several survivors, the highest loses least.

@@ -62,6 +62,9 @@ impl Replicas {
             let registry = changes.borrow_and_update().clone();
             self.adopt(registry).await?;
             if self.file.registry.retired.contains(&self.file.id) {
+                if self.file.registry.displaced.contains(&self.file.id) {
+                    return Err(NodeError::Displaced(self.file.id));
+                }
                 let was_in_contact = self.host.state().polled_at.is_some();
                 return if was_in_contact { Ok(()) } else { Err(NodeError::Retired(self.file.id)) };
             }

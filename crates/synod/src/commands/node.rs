@@ -70,6 +70,9 @@ pub(crate) enum NodeCommand {
     /// Continue with one stopped node after a majority is lost for good. This can lose writes.
     #[command(after_help = recover::HELP)]
     Recover(recover::RecoverFlags),
+    /// Print the keys in the directory of a stopped node, also of one that was removed.
+    #[command(after_help = recover::EXPORT_HELP)]
+    Export(recover::Directory),
 }
 
 /// A node as the operator names it.
@@ -101,6 +104,7 @@ pub(crate) async fn run(flags: &NodeArgs, format: Format) -> Result<(), CliError
             remove(&mut connect(client).await?, node, *wait, format).await
         }
         NodeCommand::Recover(flags) => recover::run(flags, client, format).await,
+        NodeCommand::Export(directory) => recover::export(directory, format),
     }
 }
 

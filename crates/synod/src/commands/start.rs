@@ -146,6 +146,16 @@ pub(crate) fn node_error(error: NodeError, data: &Path) -> CliError {
         NodeError::Config(_) => CliError::usage(error),
         NodeError::Disk(..) => CliError::new(Exit::Storage, error),
         NodeError::Retired(_) => removed(data),
+        NodeError::Displaced(_) => {
+            let data = data.display();
+            let message = format!(
+                "this node was removed, because its set was recovered from another node. {data} MAY \
+                 HOLD ACKNOWLEDGED WRITES THAT THE CLUSTER LACKS: save its keys with `synod node \
+                 export --data {data} -o json > keys.jsonl`, and put back those that you need with \
+                 `synod load keys.jsonl --format json`; then delete it to join as a new node"
+            );
+            CliError::new(Exit::Ok, message)
+        }
         NodeError::Damaged(cause) => {
             CliError::new(Exit::Environment, format!("{cause}: correct --data or, {rebuild}"))
         }

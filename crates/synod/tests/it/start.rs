@@ -78,7 +78,7 @@ impl Machines {
     pub(crate) fn assert_retired(&self, machines: [u16; 2]) {
         for node in machines.map(|machine| self.spawn(&self.line(machine))) {
             let (code, log) = node.wait_for_exit();
-            assert!(code == 0 && log.contains("was removed"), "{code}: {log}");
+            assert!(code == 0 && log.contains("synod node export"), "{code}: {log}");
         }
     }
 

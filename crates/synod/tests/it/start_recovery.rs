@@ -237,6 +237,11 @@ fn sessions_end_versions_are_skipped_and_old_majority_is_retired() {
     assert_fails(&cluster.run("node recover --data data-1 --yes"), EXIT_NOT_FOUND, "was removed");
     cluster.start([3]);
     assert_eq!(cluster.run_ok("scan"), "kept\tv\nnew\tv");
+
+    let keys = cluster.run_ok("node export --data data-1 -o json");
+    std::fs::write(cluster.path("keys.jsonl"), keys).unwrap();
+    cluster.run_ok("load keys.jsonl --format json");
+    assert_eq!(cluster.run_ok("scan"), "kept\tv\nlost\tv\nnew\tv");
 }
 
 #[test]

@@ -1,12 +1,13 @@
-//! `synod node recover`: lets one stopped node go on alone. [`cluster::recovery`] does the work.
+//! `synod node recover`: lets one stopped node go on alone. `synod node export` prints its keys.
+//! [`cluster::recovery`] does the work.
 
 use std::{path::PathBuf, sync::Arc};
 
 use clap::Args;
 use cluster::{
-    RecoveryError,
-    recovery::{ReplicaSummary, StoppedNode},
-    storage::Directory,
+    Projection, RecoveryError,
+    recovery::{ReplicaSummary, StoppedNode, read_keys},
+    storage::{self, Storage},
 };
 use serde_json::json;
 
@@ -14,17 +15,25 @@ use crate::{
     commands::start::node_error,
     data_dir,
     endpoints::Endpoints,
+    entries::format_entry,
     error::{CliError, Exit},
     flags::{ClientFlags, Format},
     output, security,
 };
 
-/// The flags of `synod node recover`.
+/// The directory of a stopped node.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct RecoverFlags {
+pub(crate) struct Directory {
     /// Use this directory of a stopped node.
     #[arg(long, env = "SYNOD_DATA", value_name = "DIR")]
     data: PathBuf,
+}
+
+/// The flags of `synod node recover`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RecoverFlags {
+    #[command(flatten)]
+    directory: Directory,
     /// Change the directory, and accept the loss. Otherwise show what it has, and exit with 4.
     #[arg(long)]
     yes: bool,
@@ -35,9 +44,8 @@ pub(super) async fn run(
     client: &ClientFlags,
     format: Format,
 ) -> Result<(), CliError> {
-    flags.check_directory()?;
-    let explain = |error| flags.explain(error);
-    let node = StoppedNode::open(Arc::new(Directory(flags.data.clone()))).map_err(explain)?;
+    let explain = |error| flags.directory.explain(error);
+    let node = StoppedNode::open(flags.directory.storage()?).map_err(explain)?;
     let id = node.id().0;
     for ReplicaSummary { group, applied, membership } in node.replicas() {
         let object = json!({
@@ -58,18 +66,26 @@ pub(super) async fn run(
     }
     recovery.save().map_err(explain)?;
     eprintln!(
-        "node {id} is now the only node of its set: start it with its usual line; delete the \
-         directories of the set's other nodes, and start them with their usual lines or add new ones"
+        "node {id} is now the only node of its set: start it with its usual line; start the \
+         set's other nodes with empty directories, or add new ones; if an old directory turns up, see \
+         `synod node export --help`"
     );
     Ok(())
 }
 
-impl RecoverFlags {
+pub(super) fn export(directory: &Directory, format: Format) -> Result<(), CliError> {
+    let keys = read_keys(directory.storage()?).map_err(|error| directory.explain(error))?;
+    keys.iter().try_for_each(|(key, entry)| {
+        output::print_data(&format_entry(key, entry, Projection::Values, format))
+    })
+}
+
+impl Directory {
     /// Fails unless `--data` is the directory of a node of `synod start`.
-    fn check_directory(&self) -> Result<(), CliError> {
+    fn storage(&self) -> Result<Arc<dyn Storage>, CliError> {
         let data = self.data.display();
         if data_dir::is_of_start(&self.data) {
-            Ok(())
+            Ok(Arc::new(storage::Directory(self.data.clone())))
         } else if let Some((parent, _)) = data_dir::replica_of_start(&self.data) {
             let hint = format!("pass --data {}", parent.display());
             Err(CliError::usage(format!("a node's replicas are recovered together: {hint}")))
@@ -97,6 +113,16 @@ impl RecoverFlags {
     }
 }
 
+pub(super) const EXPORT_HELP: &str = "\
+Examples:
+  synod node export --data synod-data -o json > keys.jsonl
+  synod load keys.jsonl --format json
+
+Use this if a set was recovered from one node, and the directory of another turns up: it may hold
+writes that the recovery has lost. The output is that of `synod scan`, for the keys of the node's
+group. Loading it overwrites what was written since the recovery, so first drop the lines that you
+do not need. Transactions that were still prepared are left out.";
+
 pub(super) const HELP: &str = "\
 Examples:
   synod node recover --data synod-data         show what the directory has
@@ -104,8 +130,8 @@ Examples:
 
 Use this only if a majority of a group is gone for good. Stop its other nodes, run the command
 without --yes on each directory that is left, and choose the one with the most slots. WRITES THAT THE
-GROUP ACKNOWLEDGED AFTER THOSE SLOTS ARE LOST. Recover only one directory, and delete the others: a
-majority of old nodes that cannot reach the new group would serve again.
+GROUP ACKNOWLEDGED AFTER THOSE SLOTS ARE LOST. Recover only one directory, and move the others away:
+a majority of old nodes that cannot reach the new group would serve again.
 
 The command recovers all replicas of the node, and its usual line then starts it. Recover group 1
 first, keep the nodes of the other groups running, and pass one of them as --addr.
