@@ -48,11 +48,10 @@ impl Batch {
 
     /// Returns a key for whose `TTL` the replies need the time, given the results of the body.
     pub(super) fn time_needed(&self, results: &[OpResult]) -> Option<&Bytes> {
-        let has_deadline = |index: usize| matches!(results.get(index), Some(OpResult::Read(it)) if it.deadline.is_some());
-        self.deadline_reads
-            .iter()
-            .find(|index| has_deadline(**index))
-            .map(|it| &self.body.ops[*it].0)
+        self.deadline_reads.iter().find_map(|index| match results.get(*index)? {
+            OpResult::Read(read) => read.deadline.map(|_| &self.body.ops[*index].0),
+            _ => None,
+        })
     }
 
     /// Returns the replies of the added `commands`, given the results of the committed body. If `now`
