@@ -23,8 +23,8 @@ use crate::{
 /// request waits at the new owner, and tries the old one only once in this many attempts.
 const MAX_REDIRECTS: u32 = 8;
 
-/// How many times in a row a request waits for a group that is behind the cached map, before it checks
-/// that the shardmaster still has that map.
+/// How many times a request waits for a group that is behind the cached map. It then checks that the
+/// shardmaster still has that map.
 const MAX_WAITS: u32 = 16;
 
 /// How long a request waits for a newer map before it tries the cached one again. The cached map

@@ -114,7 +114,7 @@ impl Machine {
             };
             self.client.take();
             match result {
-                Ok(()) | Err(NodeError::Retired(_)) => {
+                Ok(()) | Err(NodeError::Retired(_) | NodeError::Displaced(_)) => {
                     self.is_removed.set(true);
                     return tell(&format!("{self} exits, because it was removed"));
                 }

@@ -147,9 +147,9 @@ impl World {
     }
 
     pub async fn shardmaster(&self) -> shardmaster::Client {
-        let first_set =
+        let location =
             cluster::discover(&self.network, &self.addrs(), TIMEOUT).await.expect("a node");
-        let connections = shardmaster::Connections::new(self.network.clone(), first_set, 1);
+        let connections = location.store(&self.network, 1).master().clone();
         shardmaster::Client::new(connections, self.rng().next_u64())
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cluster::{Admin, Client, KeyRange, recovery::StoppedNode};
 use lockmgr::{LockMode, LockSpec, Name};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::simulation::{Simulation, TIMEOUT, addr};
 
@@ -85,9 +85,12 @@ async fn client_takes_the_older_map_of_a_recovered_shardmaster() {
         let is_listed = |map: shardkv::ShardMap| {
             map.groups.values().any(|it| it.members.values().any(|it| it == addr(to).as_str()))
         };
-        timeout(TIMEOUT, async { while !store.latest_map().await.is_ok_and(is_listed) {} })
-            .await
-            .unwrap();
+        let listed = async {
+            while !store.latest_map().await.is_ok_and(is_listed) {
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        timeout(TIMEOUT, listed).await.unwrap();
     }
     let client = client_of(&simulation, 1).await;
     assert_works(&client).await;

@@ -271,3 +271,20 @@ async fn node_on_a_wildcard_address_finds_out_where_it_runs() {
     assert!(matches!(failure(simulation.config(4)).await, NodeError::Copy(at) if at == "db2:7001"));
     swap_disks_and_back(simulation).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn failed_starts_of_a_new_node_use_one_id() {
+    let mut simulation = Simulation::with(3, 1).await;
+    let config = simulation.config(4);
+    config.storage.disk("").unwrap();
+    // There is room for the id of the directory, but not for the node's file.
+    simulation.storages[&4].disks.lock().unwrap()[""].set_quota(Some(16));
+    for _ in 0..3 {
+        assert!(matches!(failure(config.clone()).await, NodeError::Disk(..)));
+        sleep(Duration::from_secs(1)).await;
+    }
+    simulation.storages[&4].disks.lock().unwrap()[""].set_quota(None);
+    simulation.start(4).await;
+    simulation.wait_for_layout(4, 1).await;
+    assert_eq!(simulation.id(4).await.0, 4);
+}

@@ -15,7 +15,7 @@ use crate::{
     error::{CliError, Exit},
     flags::{ClientFlags, Format, StoreKind, value_name},
     local_cluster::{pass_or_fail, supervise},
-    output, security,
+    output,
     store::{self, Client, Need, StoreAddr, unsupported_by_pb},
 };
 pub(crate) use flags::BenchFlags;

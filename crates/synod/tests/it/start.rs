@@ -42,7 +42,7 @@ impl Machines {
         self.addrs.0[&NodeId(machine)].as_str()
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 

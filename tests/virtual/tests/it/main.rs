@@ -1,29 +1,60 @@
 //! Starts `synod-virtual` once for each run, since it overrides the clock of its whole process.
 
-use std::{env, process::Command};
+use std::{
+    collections::BTreeSet,
+    env,
+    io::{Read, Seek},
+    process::{Child, Command},
+};
 
-/// Runs a seed and returns its last line: `seed N hash H`, then counts with their names.
-fn run(seed: u64, configure: fn(&mut Command)) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_synod-virtual"));
+/// The number of seeds. Each begins with another act of the operator.
+const SEEDS: u64 = 10;
+
+/// A running seed, and the file with its output. Dropping it ends the process.
+struct Run(Child, std::fs::File);
+
+fn start(seed: u64, configure: fn(&mut Command)) -> Run {
+    let (mut command, file) =
+        (Command::new(env!("CARGO_BIN_EXE_synod-virtual")), tempfile::tempfile().unwrap());
     configure(command.args(["--seed", &seed.to_string()]));
-    let output = command.output().expect("the program starts");
-    let (printed, errors) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    if sim::is_tracing() {
-        print!("{printed}");
+    command.stdout(file.try_clone().unwrap()).stderr(file.try_clone().unwrap());
+    Run(command.spawn().expect("the program starts"), file)
+}
+
+impl Run {
+    /// Waits for the run to pass, and returns its last line: `seed N hash H`, then counts with their names.
+    fn summary(mut self) -> String {
+        let (status, mut printed) = (self.0.wait().unwrap(), String::new());
+        self.1.rewind().and_then(|()| self.1.read_to_string(&mut printed)).unwrap();
+        if sim::is_tracing() || !status.success() {
+            print!("{printed}");
+        }
+        let last = printed.lines().next_back().expect("a summary or a cause").to_owned();
+        assert!(status.success(), "{last}");
+        last
     }
-    assert!(output.status.success(), "{}", errors.replacen('\n', " ", 1));
-    printed.lines().next_back().expect("a summary").to_owned()
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        drop(self.0.kill().and_then(|()| self.0.wait()));
+    }
 }
 
 #[test]
-fn servers_and_clients_survive_faults() {
-    let summaries = sim::seeds(4, |seed| {
-        run(seed, |command| {
-            command.args(sim::is_tracing().then_some("--trace"));
-        })
+fn store_tells_the_truth_and_gets_healthy_again() {
+    let (mut ahead, end) = (None, sim::seed_range(SEEDS).end);
+    let summaries = sim::seeds(SEEDS, |seed| {
+        let begin =
+            |seed| start(seed, |command| _ = command.args(sim::is_tracing().then_some("--trace")));
+        // The next seed runs at the same time.
+        let this = ahead.take().unwrap_or_else(|| begin(seed));
+        ahead = (seed + 1 < end).then(|| begin(seed + 1));
+        this.summary()
     });
-    for name in ["interrupted_syncs", "unknown", "snapshots"] {
+    let hashes = BTreeSet::from_iter(summaries.iter().map(|line| line.split(' ').nth(3)));
+    assert_eq!(hashes.len(), summaries.len(), "the hash must depend on the run");
+    for name in ["acknowledged", "unknown", "interrupted_syncs"] {
         let is_reached = summaries.iter().any(|line| !line.contains(&format!("{name} 0")));
         assert!(is_reached || sim::is_replay(), "no run had any {name}: {summaries:?}");
     }
@@ -31,13 +62,11 @@ fn servers_and_clients_survive_faults() {
 
 #[test]
 fn same_seed_gives_same_hash_when_traced_in_another_environment() {
-    let hashes = sim::seeds(2, |seed| {
-        let summary = run(seed, |command| {
+    sim::seeds(1, |seed| {
+        let traced = start(seed, |command| {
             command.arg("--trace").current_dir(env::temp_dir());
             command.env("TZ", "Pacific/Chatham").env("PADDING", "x".repeat(20_000));
         });
-        assert_eq!(summary, run(seed, |_| {}));
-        summary.split(' ').nth(3).map(str::to_owned)
+        assert_eq!(start(seed, |_| {}).summary(), traced.summary());
     });
-    assert_ne!(hashes.first(), hashes.get(1), "the hash must depend on the run");
 }
