@@ -236,7 +236,7 @@ impl World {
             self.update_join();
         } else {
             join_all(lost.iter().map(|machine| machine.crash())).await;
-            // If these are all nodes of `--join`, the list must name another that has data.
+            // If these are all nodes of `--join`, they need the address of another to register.
             self.options.borrow_mut().join = self.addrs();
             join_all(lost.iter().map(|machine| self.wipe(machine))).await;
         }

@@ -145,9 +145,11 @@ impl World {
         self.machines().iter().map(|machine| machine.addr.clone()).collect()
     }
 
-    /// Puts the first three machines into `--join`, for all later starts.
+    /// Puts the first three machines into `--join`, for all later starts. Old addresses fill the list up.
     pub fn update_join(&self) {
-        self.options.borrow_mut().join = self.addrs().into_iter().take(3).collect();
+        let (join, addrs) = (&mut self.options.borrow_mut().join, self.addrs());
+        join.retain(|old| !addrs.contains(old));
+        *join = addrs.into_iter().chain(join.clone()).take(3).collect();
     }
 
     pub async fn admin(&self) -> Option<Admin> {
