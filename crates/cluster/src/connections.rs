@@ -164,6 +164,14 @@ impl Connections {
             _ => polls[&node] == Poll::Answered,
         };
         let round = polls.keys().map(|node| (*node, has_worked(*node))).collect();
+        for (gid, set) in &registry.sets {
+            let working = set.nodes.iter().filter(|node| has_worked(**node)).count();
+            if 2 * working <= set.nodes.len()
+                && groups[&GroupId::Shards(*gid)].leader_status().is_none()
+            {
+                set.nodes.iter().for_each(|node| contacts.excuse(*node));
+            }
+        }
         let mut view = Overview {
             registry: registry.clone(),
             contacts: contacts.update(Time::ZERO.plus(self.created_at.elapsed()), &round),

@@ -195,6 +195,12 @@ impl Contacts {
         Self { limit: down_after, ..Self::default() }
     }
 
+    /// Counts the downtime of `node` anew, because its set has no majority. After a long outage of a whole
+    /// set, its last node to start would otherwise be replaced at once.
+    pub fn excuse(&mut self, node: NodeId) {
+        self.nodes.entry(node).and_modify(|it| it.downtime = it.downtime.min(MAX_SILENCE));
+    }
+
     /// Notes for each node whether it has worked in the round that ends `now`.
     pub fn update(
         &mut self,

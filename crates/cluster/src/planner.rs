@@ -137,7 +137,10 @@ fn take_back(view: &Overview) -> Option<Change> {
         };
         let can_stay = !registry.is_staying(node)
             && registry.set_of(node) == Some(gid)
-            && view.memberships(gid)?.iter().all(|it| it.member(node).is_some());
+            && view
+                .memberships(gid)?
+                .iter()
+                .all(|it| it.member(node).is_some() && !it.is_voter(gone));
         can_stay.then_some(Change::Stay { node, successor: Some(gone), resume: None })
     })
 }
@@ -236,7 +239,16 @@ fn should_abandon(view: &Overview, gid: Gid) -> bool {
     };
     let has_other_use = view.spares().next().is_some()
         || registry.sets.keys().any(|other| *other != gid && is_short(other));
-    registry.staying(gid).count() < registry.replicas || is_short(&gid) && has_other_use
+    registry.staying(gid).count() < registry.replicas
+        || missing_founder(view, gid).is_some() && has_other_use
+}
+
+/// Returns a node for which a new set has waited so long that it is not merely creating its replica.
+fn missing_founder(view: &Overview, gid: Gid) -> Option<NodeId> {
+    let limit = FORM_AFTER.min(view.down_after);
+    let is_missing =
+        |node: &NodeId| matches!(view.contact(*node), Contact::Down(time) if time >= limit);
+    view.registry.staying(gid).find(is_missing)
 }
 
 /// Retires the nodes that may have data of a lost group. They keep their files, which a drop of the

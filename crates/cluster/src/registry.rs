@@ -132,7 +132,7 @@ pub enum Change {
         /// A set that drains, so that the node is no longer needed or gets a successor.
         drain: Option<Gid>,
     },
-    /// Lets a leaving node stay.
+    /// Lets a node stay.
     Stay {
         /// The node.
         node: NodeId,
@@ -280,8 +280,7 @@ impl Registry {
         successor: Option<NodeId>,
         resume: Option<Gid>,
     ) -> Result<(), Refusal> {
-        let entry = self.nodes.get_mut(&node).filter(|entry| entry.is_leaving);
-        entry.ok_or(Refusal::Invalid)?.is_leaving = false;
+        self.nodes.get_mut(&node).ok_or(Refusal::Invalid)?.is_leaving = false;
         if let Some(node) = successor {
             self.change(Change::Leave { node, successor: None, drain: None })?;
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use protocol::{Gid, NodeId};
 
-use super::{members, name_nodes, needs_repair};
+use super::{members, missing_founder, name_nodes, needs_repair};
 use crate::{
     health::MemberState,
     overview::{Contact, Overview},
@@ -53,7 +53,7 @@ pub fn findings(view: &Overview) -> Vec<Finding> {
 /// Explains a new set that waits for a node. It holds no keys, so the store does not depend on it.
 fn stalled_founding(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
     let is_new = gid != FIRST_SET && view.registry.sets[&gid].phase == Phase::Founding;
-    let NodeId(id) = view.registry.staying(gid).find(|node| is_new && !view.is_up(*node))?;
+    let NodeId(id) = missing_founder(view, gid).filter(|_| is_new)?;
     let hint = format!("start it again, or run `synod node remove {id}`");
     Some((Severity::Remark, format!("the new {gid} waits for node {id}, which is down: {hint}")))
 }

@@ -6,7 +6,7 @@
 use protocol::{Gid, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::choose_spare;
+use super::{choose_spare, members};
 use crate::{
     overview::{Overview, ReplicaReport},
     registry::{Change, FIRST_SET, GroupId, Phase, Registry},
@@ -120,50 +120,58 @@ fn check_room(view: &Overview, drain: Gid) -> Result<(), RemovalRefusal> {
     Ok(())
 }
 
-/// Returns the change that lets a leaving `node` stay, or `None` if it is not leaving. A set that drains
-/// for its sake serves again.
+/// Returns the change that lets `node` stay, or `None` if there is nothing to cancel. Its set serves again
+/// if it drains, and so does a set that drains only to give it a successor.
 ///
 /// # Errors
 ///
 /// If the node is unknown, or its replacement has gone too far.
 pub fn plan_cancellation(view: &Overview, node: NodeId) -> Result<Option<Change>, RemovalRefusal> {
-    let (registry, too_late) = (&view.registry, RemovalRefusal::TooLate(node));
-    match registry.nodes.get(&node) {
-        Some(entry) if entry.is_leaving => {}
-        Some(_) => return Ok(None),
-        None if registry.retired.contains(&node) => return Err(too_late),
+    let registry = &view.registry;
+    let is_leaving = match registry.nodes.get(&node) {
+        Some(entry) => entry.is_leaving,
+        None if registry.retired.contains(&node) => return Err(RemovalRefusal::TooLate(node)),
         None => return Err(RemovalRefusal::NoSuchNode(node)),
-    }
-    let Some(gid) = registry.set_of(node) else {
-        return Ok(Some(Change::Stay { node, successor: None, resume: None }));
     };
-    let memberships = view.memberships(gid).ok_or(RemovalRefusal::NoMajority(gid))?;
-    if memberships.iter().any(|it| it.member(node).is_none()) {
-        return Err(too_late);
-    }
-    if registry.staying(gid).count() == registry.replicas {
-        // A successor cannot become a spare again, so only one that is down gives way.
-        let is_voter = |other| memberships.iter().any(|it| it.is_voter(other));
-        let successor = registry.staying(gid).find(|it| !view.is_up(*it) && !is_voter(*it));
-        return Ok(Some(Change::Stay {
-            node,
-            successor: Some(successor.ok_or(too_late)?),
-            resume: None,
-        }));
-    }
-    // A set drains on as long as another removal needs that.
-    let is_only = registry.nodes.iter().all(|(other, entry)| *other == node || !entry.is_leaving);
-    let mut draining =
-        registry.sets.iter().filter(|(_, set)| is_only && set.phase == Phase::Draining);
-    let mut resume = None;
-    if let Some((&gid, _)) = draining.next_back() {
+    let set = registry.set_of(node);
+    let successor = match set.filter(|_| is_leaving) {
+        Some(gid) => successor_to_dismiss(view, gid, node)?,
+        None => None,
+    };
+    let is_draining = |gid: &Gid| registry.sets[gid].phase == Phase::Draining;
+    let other = registry.sets.keys().copied().rfind(is_draining);
+    let other = other.filter(|_| is_leaving && set.is_some() && owed_spares(registry) == 1);
+    let mut resume = set.filter(is_draining).or(other);
+    if let Some(gid) = resume {
         // A request to leave that is still under way could take effect after the group has resumed.
         let shards = view.shards.as_ref().filter(|it| !it.joined.contains_key(&gid));
         let shards = shards.ok_or(RemovalRefusal::Leaving(gid))?;
-        resume =
-            Some(gid).filter(|gid| shards.draining.contains(gid) && !shards.lost.contains(gid));
+        resume = resume.filter(|gid| shards.draining.contains(gid) && !shards.lost.contains(gid));
     }
-    Ok(Some(Change::Stay { node, successor: None, resume }))
+    Ok((is_leaving || resume.is_some()).then_some(Change::Stay { node, successor, resume }))
+}
+
+/// Returns the node that must leave a set if `node` stays in it. Fails if the replacement is under way.
+fn successor_to_dismiss(
+    view: &Overview,
+    gid: Gid,
+    node: NodeId,
+) -> Result<Option<NodeId>, RemovalRefusal> {
+    let (registry, too_late) = (&view.registry, RemovalRefusal::TooLate(node));
+    let memberships = view.memberships(gid).ok_or(RemovalRefusal::NoMajority(gid))?;
+    // The step that was planned from this view may have been taken already.
+    let is_changing = GroupId::of_set(gid).any(|group| {
+        view.leader(group).is_some_and(|leader| members::next_change(view, group, leader).is_some())
+    });
+    if is_changing || memberships.iter().any(|it| it.member(node).is_none()) {
+        return Err(too_late);
+    }
+    if registry.staying(gid).count() < registry.replicas {
+        return Ok(None);
+    }
+    // A successor cannot become a spare again, so only one that is down gives way.
+    let is_voter = |other| memberships.iter().any(|it| it.is_voter(other));
+    registry.staying(gid).find(|it| !view.is_up(*it) && !is_voter(*it)).map(Some).ok_or(too_late)
 }
 
 /// Counts the spares that the sets lack, which the planner gives out before any other.

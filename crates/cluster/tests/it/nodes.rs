@@ -6,7 +6,7 @@ use cluster::{Config, Node, NodeError, storage::Storage};
 use net::limits::MAX_HANDSHAKES;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::simulation::{Simulation, TIMEOUT, addr};
+use crate::simulation::{DOWN_AFTER, Simulation, TIMEOUT, addr};
 
 /// Returns the error with which a node refuses to start, or stops.
 async fn failure(config: Config) -> NodeError {
@@ -287,4 +287,24 @@ async fn failed_starts_of_a_new_node_use_one_id() {
     simulation.start(4).await;
     simulation.wait_for_layout(4, 1).await;
     assert_eq!(simulation.id(4).await.0, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_node_to_return_after_a_long_outage_of_its_set_is_not_replaced() {
+    let mut simulation = Simulation::with(3, 1).await;
+    for machines in [4..=6, 7..=7] {
+        for machine in machines.clone() {
+            simulation.start(machine).await;
+        }
+        simulation.wait_for_layout((*machines.end()).into(), 2).await;
+    }
+    for machine in 4..=6 {
+        simulation.kill(machine).await;
+    }
+    sleep(2 * DOWN_AFTER).await;
+    simulation.start(4).await;
+    simulation.start(5).await;
+    sleep(DOWN_AFTER / 2).await;
+    simulation.start(6).await;
+    assert!(simulation.wait_for_layout(7, 2).await.registry.retired.is_empty());
 }

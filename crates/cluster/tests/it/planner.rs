@@ -387,3 +387,22 @@ fn removal_is_cancelled_only_if_its_successor_is_down() {
     model.settle();
     assert_eq!((model.voters(GROUP_1), model.registry.nodes.len()), (vec![1, 2, 3], 3));
 }
+
+#[test]
+fn removal_is_not_cancelled_between_a_promotion_and_the_removal() {
+    let mut model = Model::settled(3, "--");
+    model.remove(NodeId(1)).unwrap();
+    model.run(ROUND);
+    assert_eq!(model.voters(GROUP_1), [1, 2]);
+    assert_eq!(model.cancel_removal(NodeId(1)), Err(RemovalRefusal::TooLate(NodeId(1))));
+}
+
+#[test]
+fn drain_that_has_outlived_its_removal_is_cancelled_through_any_of_its_nodes() {
+    let mut model = stuck_drain();
+    model.join("");
+    model.settle();
+    assert!(model.registry.retired.contains(&NodeId(6)));
+    model.cancel_removal(NodeId(4)).unwrap();
+    assert_eq!(story(&mut model, GROUP_2), ["group 2 joined the sharded store"]);
+}
