@@ -130,6 +130,7 @@ fn status() -> NodeStatus {
         records: 2,
         segments: 3,
         live_bytes: 4,
+        available_bytes: 9,
         last_sync_us: 5,
         max_sync_us: 6,
         sync_times: times,
