@@ -75,7 +75,8 @@ impl GroupClock {
         if self.differs_since.map_or(epoch < median, |since| now.since(since) >= STEP_AFTER) {
             (self.epoch, self.differs_since) = (Some(median), None);
         }
-        self.epoch
+        // A deadline that counted from the old time could pass with the coming step ahead.
+        self.epoch.filter(|epoch| median.saturating_sub(*epoch) <= MAX_CLOCK_OFFSET)
     }
 
     /// Returns the lower median, unless there are too few readings or two halves of them disagree.

@@ -74,7 +74,16 @@ fn last_reading_of_a_silent_node_does_not_second_the_next_wrong_clock() {
         read(clock, 0, reading, THREE);
     }
     for second in 0..10 {
-        assert_eq!(read(clock, second, (1, 0), THREE), Some(0));
-        assert_eq!(read(clock, second, (2, HOUR), THREE), Some(0));
+        read(clock, second, (1, 0), THREE);
+        assert_eq!(read(clock, second, (2, HOUR), THREE), (second > 1).then_some(0));
+    }
+}
+
+/// A deadline that counted from the old time would pass with the step.
+#[test]
+fn group_has_no_time_while_it_is_about_to_step_ahead() {
+    let clock = &mut GroupClock::default();
+    for (second, error, expected) in [(0, 0, Some(0)), (1, HOUR, None), (3, HOUR, Some(HOUR))] {
+        assert_eq!(read(clock, second, (1, error), (1, 0)), expected, "in second {second}");
     }
 }
