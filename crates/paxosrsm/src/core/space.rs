@@ -44,6 +44,8 @@ pub(super) struct SpaceState {
     full_intervals: u8,
     /// The headroom that each follower has reported, and the intervals until the report expires.
     peers: BTreeMap<NodeId, (u64, u8)>,
+    /// The number of consecutive intervals in which this leader lacked the report of a voter.
+    unreported_intervals: u8,
     /// Bytes of commands since the latest snapshot started.
     applied_bytes: u64,
     /// Bytes that these commands have freed.
@@ -111,12 +113,7 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         // A follower's budget never counts as full. If elected, the replica then delays writes
         // until the reports of the others arrive, instead of refusing them.
         self.space.budget.refill(if self.is_leader() { bytes } else { bytes.max(1) });
-        let max_bytes = bytes.max(self.state_bytes() / SHRINKABLE_DIVISOR);
-        if self.is_leader()
-            && let Some(command) = self.application.shrink_command(max_bytes)
-        {
-            self.propose(now, command, Responder::detached(), fx);
-        }
+        self.shrink(now, bytes, fx);
         // A replica with a hung disk must not count toward the majority.
         if let Some(leader) = self.consensus.leader().filter(|leader| *leader != self.config.me)
             && !self.is_disk_stalled
@@ -132,6 +129,24 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         let max_intervals = FULL_SNAPSHOT_INTERVALS + (self.state_bytes() >> 20);
         if is_due || self.space.stuck_intervals >= max_intervals {
             self.start_snapshot(fx);
+        }
+    }
+
+    /// Lets a leader discard the data that clients cannot delete, as far as the group's `headroom`
+    /// requires. It waits briefly for missing reports, which may show that a majority has space.
+    fn shrink(&mut self, now: Time, headroom: u64, fx: &mut Effects<Self>) {
+        let mut voters = self.consensus.membership().into_iter().flat_map(|it| it.voters.keys());
+        let lacks_report = self.is_leader()
+            && voters.any(|node| *node != self.config.me && !self.space.peers.contains_key(node));
+        let waited =
+            if lacks_report { self.space.unreported_intervals.saturating_add(1) } else { 0 };
+        self.space.unreported_intervals = waited;
+        let max_bytes = headroom.max(self.state_bytes() / SHRINKABLE_DIVISOR);
+        if self.is_leader()
+            && (!lacks_report || waited >= GRACE_INTERVALS)
+            && let Some(command) = self.application.shrink_command(max_bytes)
+        {
+            self.propose(now, command, Responder::detached(), fx);
         }
     }
 
