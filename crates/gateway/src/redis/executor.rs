@@ -58,7 +58,12 @@ impl Executor {
         if direct.len() == steps.len()
             && let Some(results) = self.run_direct(&batch.body).await?
         {
-            let now = self.time_for(&batch, &results).await;
+            let mut now = self.time_for(&batch, &results).await;
+            // Libraries raise the first error of a transaction, and the caller must not repeat this one.
+            if now.is_err() && batch.body.ops.iter().any(|(_, op)| !op.is_read_only()) {
+                now =
+                    Err(Reply::Error("UNKNOWN applied, but the group's time is not known".into()));
+            }
             return Ok(Some(batch.replies(direct.into_iter(), results, &now)));
         }
         let client = self.client().await?;
