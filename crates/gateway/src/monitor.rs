@@ -113,7 +113,7 @@ async fn ready(State(routes): State<Arc<Routes>>) -> Response {
 async fn own_client_obstacle(shared: &Shared) -> Option<String> {
     match timeout(CALL_TIMEOUT, shared.store.as_ref()?.client()).await {
         Ok(Ok(client)) => client_obstacle(client).await,
-        _ => Some("its client has not found the cluster yet".to_owned()),
+        _ => Some("its client cannot reach a node of the cluster".to_owned()),
     }
 }
 

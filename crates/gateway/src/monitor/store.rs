@@ -12,7 +12,7 @@ use std::{
 
 use cluster::{
     inspect,
-    probe::{CALL_TIMEOUT, Hosted, Probe},
+    probe::{Hosted, Probe},
 };
 use futures_util::future::BoxFuture;
 use net::{Addr, Network, tls::Certificates};
@@ -81,10 +81,8 @@ impl Monitor for StoreMonitor {
 
     fn readiness(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
-            let Some(node) = &self.node else {
-                let error = cluster::discover(&self.network, &self.addrs, CALL_TIMEOUT).await.err();
-                return Vec::from_iter(error.map(|it| it.to_string().replace("not applied: ", "")));
-            };
+            // Without a node, only the gateway's own client decides.
+            let Some(node) = &self.node else { return Vec::new() };
             match self.probe(node).await {
                 Ok(probe) => probe.obstacles().await,
                 Err(cause) => vec![cause],

@@ -327,3 +327,14 @@ fn each_layer_of_serve_and_a_gateway_become_ready() {
     nodes.wait_for(2, "/ready", 200, "ok");
     nodes.wait_for(2, "/v1/status", 200, "healthy: 1 of 1");
 }
+
+#[test]
+fn gateway_stays_ready_without_the_node_that_it_was_given() {
+    let mut nodes = Nodes::launch();
+    nodes.spawn(4, &format!("serve gateway --addr {} --redis off", nodes.addr(1)));
+    nodes.wait_for(4, "/ready", 200, "ok");
+    nodes.running.remove(&1);
+    // An earlier answer may come from the cache.
+    let fresh_at = Instant::now() + Duration::from_secs(1);
+    wait_until("it is ready", || Instant::now() > fresh_at && nodes.get(4, "/ready").0 == 200);
+}
