@@ -25,7 +25,7 @@ const RETRY_INTERVAL: (Duration, Duration) =
 /// The time until a waiting node first says for whom, and between two such lines.
 const REPORT_INTERVAL: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(10));
 
-/// How long the first of several nodes listens for a call from an existing cluster before it founds one.
+/// How long an empty node listens for a call from an existing cluster before it founds one.
 /// A node that has lost its leader calls within a second, and a connection may take another.
 const FOUNDING_DELAY: Duration = Duration::from_secs(2);
 /// How long such a call keeps the nodes from founding.
@@ -195,6 +195,7 @@ async fn get_id(
     last_call: &LastCall,
 ) -> Result<NodeFile, NodeError> {
     let started = Instant::now();
+    let may_be_called = !config.is_single_node && !config.listen.as_str().ends_with(":0");
     let mut report_at = started + REPORT_INTERVAL.0;
     loop {
         let answers = describe_all(&config.network, &me.join, None).await;
@@ -220,7 +221,7 @@ async fn get_id(
             (Decision::Found(1), _) if !config.is_single_node && !is_loopback(bound) => {
                 return Err(alone_error(bound));
             }
-            (Decision::Found(2..), _) if started.elapsed() < FOUNDING_DELAY => {
+            (Decision::Found(_), _) if may_be_called && started.elapsed() < FOUNDING_DELAY => {
                 sleep(FOUNDING_DELAY.saturating_sub(started.elapsed())).await;
                 continue;
             }

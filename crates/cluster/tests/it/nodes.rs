@@ -308,3 +308,20 @@ async fn last_node_to_return_after_a_long_outage_of_its_set_is_not_replaced() {
     simulation.start(6).await;
     assert!(simulation.wait_for_layout(7, 2).await.registry.retired.is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn wiped_first_node_without_join_founds_no_second_cluster() {
+    let mut simulation = Simulation::new(0).await;
+    let (listen, network) = (net::Addr::from(cluster::DEFAULT_ADDR), simulation.network("db1"));
+    simulation.join = vec![listen.clone()];
+    let first = Config { listen, network, join: Vec::new(), ..simulation.config(1) };
+    simulation.nodes.insert(1, Node::start(first.clone()).await.unwrap());
+    simulation.start(2).await;
+    simulation.start(3).await;
+    simulation.wait_for_layout(3, 1).await;
+    simulation.kill(1).await;
+    let empty = simulation.config(4).storage;
+    let _node = Node::start(Config { storage: empty.clone(), ..first }).await.unwrap();
+    sleep(TIMEOUT).await;
+    assert_eq!(empty.list().unwrap(), [""; 0]);
+}
