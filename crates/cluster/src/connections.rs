@@ -23,7 +23,9 @@ use tokio::time::Instant;
 use crate::{
     health::GroupStatus,
     message::{self, CALL_TIMEOUT, Failure, Reply, Request},
-    overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
+    overview::{
+        Activity, Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport,
+    },
     registry::{Command, FIRST_SET, GroupId, Refusal, Registry, Response},
 };
 
@@ -99,6 +101,18 @@ impl Connections {
         remarks.iter().map(|remark| format!("node {} {remark}", node.0)).collect()
     }
 
+    /// Returns pairs of a set and a group that the leader of the set's shards cannot reach.
+    pub(crate) async fn unreached(&self, view: &Overview) -> Vec<(Gid, GroupId)> {
+        let ask = async |&gid: &Gid| {
+            let leader = view.leader(GroupId::Shards(gid))?.node;
+            match self.call(&view.registry, leader, Request::Unreached).await {
+                Ok(Reply::Unreached(groups)) => Some(groups.into_iter().map(move |it| (gid, it))),
+                _ => None,
+            }
+        };
+        join_all(view.registry.sets.keys().map(ask)).await.into_iter().flatten().flatten().collect()
+    }
+
     /// Returns the status of one replica, if it answers.
     pub(crate) async fn status(
         &self,
@@ -157,15 +171,17 @@ impl Connections {
         let polls = BTreeMap::from_iter(registry.nodes.keys().copied().zip(polls));
         let groups = BTreeMap::from_iter(groups.into_iter().zip(surveys));
         // A node in a crash loop answers while it reads its logs, and one with a hung disk always does.
-        let has_worked = |node: NodeId| match registry.set_of(node) {
-            Some(gid) if registry.is_staying(node) => {
-                GroupId::of_set(gid).all(|group| groups[&group].is_working(node))
-            }
-            _ => polls[&node] == Poll::Answered,
+        let activity = |node: NodeId| match registry.set_of(node) {
+            Some(gid) if registry.is_staying(node) => GroupId::of_set(gid)
+                .map(|group| groups[&group].activity(node))
+                .fold(Activity::Current, Ord::min),
+            _ if polls[&node] == Poll::Answered => Activity::Current,
+            _ => Activity::Failing,
         };
-        let round = polls.keys().map(|node| (*node, has_worked(*node))).collect();
+        let round = polls.keys().map(|node| (*node, activity(*node))).collect();
         for (gid, set) in &registry.sets {
-            let working = set.nodes.iter().filter(|node| has_worked(**node)).count();
+            let working =
+                set.nodes.iter().filter(|node| activity(**node) != Activity::Failing).count();
             if 2 * working <= set.nodes.len()
                 && groups[&GroupId::Shards(*gid)].leader_status().is_none()
             {

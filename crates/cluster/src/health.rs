@@ -21,7 +21,7 @@ use protocol::{Gid, NodeId};
 use serde::{Deserialize, Serialize};
 use shardkv::ShardId;
 
-use crate::registry::GroupId;
+use crate::{overview::Activity, registry::GroupId};
 pub(crate) use whole_store::of_cluster;
 
 /// The number of slots that a replica may lack and still be up. Under load it always lacks some.
@@ -305,6 +305,15 @@ impl GroupStatus {
                 peer.and_then(|it| it.last_contact).is_some_and(|time| time <= MAX_CONTACT_AGE)
             }
             MemberState::Refused | MemberState::DiskHangs | MemberState::CutOff => false,
+        }
+    }
+
+    /// Returns how the replica of `node` counts toward the node's downtime.
+    pub(crate) fn activity(&self, node: NodeId) -> Activity {
+        match self.state(node) {
+            _ if !self.is_working(node) => Activity::Failing,
+            MemberState::Behind | MemberState::NoMember => Activity::CatchingUp,
+            _ => Activity::Current,
         }
     }
 

@@ -58,13 +58,13 @@ impl Request {
     /// Returns the role that the sender needs.
     pub(crate) fn role(&self) -> Role {
         match self {
-            Self::Describe(None) | Self::Poll(None) | Self::Overview | Self::Remarks => {
-                Role::Client
-            }
+            Self::Describe(None)
+            | Self::Poll(None)
+            | Self::Overview
+            | Self::Remarks
+            | Self::Unreached => Role::Client,
             Self::Remove(_) | Self::CancelRemoval(_) => Role::Admin,
-            Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) | Self::Unreached => {
-                Role::Node
-            }
+            Self::Describe(Some(_)) | Self::Register(_) | Self::Poll(Some(_)) => Role::Node,
         }
     }
 }

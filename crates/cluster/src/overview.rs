@@ -48,7 +48,7 @@ pub enum Contact {
     /// It has worked for this long.
     Up(Duration),
     /// It does not work. This is its *downtime*: the time for which it has not worked, less half the time
-    /// for which it has worked since.
+    /// for which it has been [current](Activity::Current) since.
     Down(Duration),
 }
 
@@ -168,6 +168,17 @@ impl Overview {
     }
 }
 
+/// What a replica does in one round of the registry's leader. A node is as good as its worst replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Activity {
+    /// It does not work.
+    Failing,
+    /// It works, but has yet to be added or to catch up. It may crash each time before it has.
+    CatchingUp,
+    /// It works, and has caught up.
+    Current,
+}
+
 /// What one leader of the registry has seen of the nodes.
 ///
 /// Each leader starts with none. It cannot know how long a node was down before, and must not
@@ -201,24 +212,26 @@ impl Contacts {
         self.nodes.entry(node).and_modify(|it| it.downtime = it.downtime.min(MAX_SILENCE));
     }
 
-    /// Notes for each node whether it has worked in the round that ends `now`.
+    /// Notes what each node has done in the round that ends `now`.
     pub fn update(
         &mut self,
         now: Time,
-        round: &BTreeMap<NodeId, bool>,
+        round: &BTreeMap<NodeId, Activity>,
     ) -> BTreeMap<NodeId, Contact> {
         self.nodes.retain(|node, _| round.contains_key(node));
         let elapsed = now.since(self.updated_at.replace(now).unwrap_or(now)).min(MAX_ROUND);
-        let contact = |(&node, &has_worked): (&NodeId, &bool)| {
+        let contact = |(&node, &activity): (&NodeId, &Activity)| {
             let History { up_since, downtime } = self.nodes.entry(node).or_default();
-            if has_worked {
+            *downtime = match activity {
+                Activity::Failing => (*downtime + elapsed).min(self.limit),
+                Activity::CatchingUp => *downtime,
                 // A node in a crash loop works now and then, so that must not clear its downtime.
-                *downtime = downtime.saturating_sub(elapsed / 2);
-                up_since.get_or_insert(now);
-            } else {
-                *downtime = (*downtime + elapsed).min(self.limit);
-                up_since.take_if(|_| *downtime >= MAX_SILENCE);
-            }
+                Activity::Current => downtime.saturating_sub(elapsed / 2),
+            };
+            *up_since = match activity {
+                Activity::Failing => up_since.filter(|_| *downtime < MAX_SILENCE),
+                _ => up_since.or(Some(now)),
+            };
             (node, up_since.map_or(Contact::Down(*downtime), |at| Contact::Up(now.since(at))))
         };
         round.iter().map(contact).collect()

@@ -56,10 +56,14 @@ pub enum Step {
 #[must_use]
 pub fn plan(view: &Overview) -> Vec<Step> {
     let sets = || view.registry.sets.keys().copied();
+    // The set with the fewest working nodes is the first to get a spare.
     let repair = |phase| {
-        let sets = || sets().filter(|gid| view.registry.sets[gid].phase == phase);
-        let sets = || sets().filter(|gid| needs_repair(view, *gid));
-        sets().find_map(|gid| fill(view, gid)).or_else(|| sets().find_map(|gid| replace(view, gid)))
+        let sets = sets().filter(|gid| view.registry.sets[gid].phase == phase);
+        let mut sets = Vec::from_iter(sets.filter(|gid| needs_repair(view, *gid)));
+        sets.sort_by_key(|gid| view.registry.nodes_of(*gid).filter(|it| view.is_up(*it)).count());
+        [displace, fill, replace]
+            .iter()
+            .find_map(|rule| sets.iter().find_map(|gid| rule(view, *gid)))
     };
     let change = sets()
         .find_map(|gid| next_phase(view, gid))
@@ -93,6 +97,13 @@ fn needs_repair(view: &Overview, gid: Gid) -> bool {
     }
 }
 
+/// Lets a node leave that its group has removed by itself, in a recovery from one survivor.
+fn displace(view: &Overview, gid: Gid) -> Option<Change> {
+    let memberships = view.memberships(gid)?;
+    let is_removed = |node: &NodeId| memberships.iter().any(|it| it.is_retired(*node));
+    view.registry.staying(gid).find(is_removed).map(Change::Displace)
+}
+
 /// Gives a spare to a set that has too few nodes.
 fn fill(view: &Overview, gid: Gid) -> Option<Change> {
     let registry = &view.registry;
@@ -107,14 +118,8 @@ fn fill(view: &Overview, gid: Gid) -> Option<Change> {
 /// Lets a node leave that has lost its disk or has been down for too long, if a spare can take its place.
 /// Without a spare, or without a majority that could make the change, it stays, since it may return.
 fn replace(view: &Overview, gid: Gid) -> Option<Change> {
-    let memberships = view.memberships(gid)?;
-    let mut nodes = view.registry.staying(gid);
-    // A group that was recovered from one survivor has removed its other nodes by itself.
-    if let Some(node) = nodes.clone().find(|node| memberships.iter().any(|it| it.is_retired(*node)))
-    {
-        return Some(Change::Displace(node));
-    }
-    nodes.find_map(|node| {
+    view.memberships(gid)?;
+    view.registry.staying(gid).find_map(|node| {
         let Contact::Down(time) = view.contact(node) else { return None };
         let spare = choose_spare(view, gid, Some(node)).filter(|_| time >= view.down_after);
         let successor = view.spare_in_place_of(node).or(spare)?;
@@ -146,12 +151,18 @@ fn take_back(view: &Overview) -> Option<Change> {
 }
 
 /// Returns the spare whose zone is rarest among the nodes of a set, not counting `leaving`.
+///
+/// A spare on the machine of another node of any set is kept for that node, whose disk it has replaced.
 fn choose_spare(view: &Overview, gid: Gid, leaving: Option<NodeId>) -> Option<NodeId> {
     let others = view.registry.staying(gid).filter(|node| Some(*node) != leaving);
     let rank = |spare: &NodeId| {
         (count_in_zone(view, others.clone(), *spare), Reverse(uptime(view, *spare)))
     };
-    view.spares().min_by_key(rank)
+    let is_placed = |node| view.registry.is_staying(node) && view.registry.set_of(node).is_some();
+    let is_free = |spare: &NodeId| {
+        view.registry.sharing_address(*spare).all(|node| Some(node) == leaving || !is_placed(node))
+    };
+    view.spares().filter(is_free).min_by_key(rank)
 }
 
 /// Returns how long a node has been up. One that fails whenever it is given a replica has the least.

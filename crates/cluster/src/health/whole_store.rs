@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use protocol::NodeId;
+use protocol::{Gid, NodeId};
 
 use super::{GroupStatus, Health, HealthLevel, IdleNode, MemberState, Report, ShardCounts};
 use crate::{
@@ -16,18 +16,19 @@ use crate::{
 type Groups = BTreeMap<GroupId, GroupStatus>;
 
 /// Judges all groups together with the planner's findings. `store_level` is the verdict on the
-/// sharded store alone.
+/// sharded store alone. `unreached` pairs each set with the groups that its leader cannot reach.
 pub(crate) fn of_cluster(
     mut view: Overview,
     groups: Groups,
     counts: ShardCounts,
     store_level: HealthLevel,
+    unreached: &[(Gid, GroupId)],
 ) -> Report {
     // A node that has just registered counts as down until the leader asks it again.
     let is_new = |contact: &Contact| matches!(contact, Contact::Down(time) if *time < MAX_SILENCE);
     let has_new_node = view.contacts.values().any(is_new);
     add_recent_changes(&mut view, &groups);
-    let mut report = judge(&view, &groups, counts, store_level);
+    let mut report = judge(&view, &groups, counts, store_level, unreached);
     report.is_changing |= has_new_node;
     report.down = Some(view.registry.nodes.keys().copied().filter(|it| !view.is_up(*it)).collect());
     for (&node, entry) in &view.registry.nodes {
@@ -79,11 +80,11 @@ fn judge(
     groups: &Groups,
     shards: ShardCounts,
     store_level: HealthLevel,
+    unreached: &[(Gid, GroupId)],
 ) -> Report {
     let alarms = groups.values().filter_map(|group| Some((HealthLevel::Alarm, group.alarm()?)));
     let outages = Vec::from_iter(alarms.chain(shards.findings()));
-    let mut findings =
-        Vec::from_iter(planner::findings(view).into_iter().map(|it| (it.severity, it.text)));
+    let mut findings = set_findings(view, groups, unreached);
     // No spare replaces a node while the registry has no leader.
     let can_repair = view.leader(GroupId::Registry).is_some();
     findings.retain(|(severity, _)| can_repair || *severity != Severity::Waiting);
@@ -119,6 +120,28 @@ fn judge(
         }
     }
     report
+}
+
+/// Returns the planner's findings, and the groups that serve this program but not each other.
+fn set_findings(
+    view: &Overview,
+    groups: &Groups,
+    unreached: &[(Gid, GroupId)],
+) -> Vec<(Severity, String)> {
+    let serves = |id: GroupId| groups.get(&id).is_some_and(|it| it.availability().is_serving());
+    // Either may only have seen an election.
+    let cut = |from: GroupId, to: Gid| {
+        let text = format!("{from} cannot reach {to}: if that lasts, check the network");
+        (Severity::InProgress, text)
+    };
+    let planned = planner::findings(view).into_iter().map(|it| {
+        let is_mistaken = it.severity == Severity::Blocked
+            && view.memberships(it.set).is_none()
+            && GroupId::of_set(it.set).all(serves);
+        if is_mistaken { cut(GroupId::Registry, it.set) } else { (it.severity, it.text) }
+    });
+    let cuts = unreached.iter().filter(|(_, to)| serves(*to));
+    planned.chain(cuts.map(|(from, to)| cut(GroupId::Shards(*from), to.set()))).collect()
 }
 
 fn headline(view: &Overview, groups: &Groups, shards: ShardCounts, level: HealthLevel) -> String {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use protocol::{Gid, NodeId};
 
-use super::{members, missing_founder, name_nodes, needs_repair};
+use super::{choose_spare, members, missing_founder, name_nodes, needs_repair};
 use crate::{
     health::MemberState,
     overview::{Contact, Overview},
@@ -127,7 +127,7 @@ fn down(view: &Overview, gid: Gid, node: NodeId) -> Option<(Severity, String)> {
         false => (format!("node {id} is down"), "start it again"),
     });
     let seconds = view.down_after.saturating_sub(time).as_secs();
-    Some(match (view.spare_in_place_of(node), view.spares().next()) {
+    Some(match (view.spare_in_place_of(node), choose_spare(view, gid, Some(node))) {
         _ if view.leader(GroupId::Registry).is_none() => (Severity::Blocked, fault),
         (Some(NodeId(new)), _) => (Severity::InProgress, format!("node {new} replaces node {id}")),
         (_, Some(_)) => {
@@ -162,7 +162,7 @@ fn progress(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
         }
         _ if has_newcomer => format!("{gid} is being copied to {}", name_nodes(new)),
         (_, Some(NodeId(id))) if !is_changing && is_voter(NodeId(id)) => {
-            if view.spares().next().is_none() && view.future_spares() == 0 {
+            if choose_spare(view, gid, None).is_none() && view.future_spares() == 0 {
                 return Some((
                     Severity::Blocked,
                     format!(
@@ -176,7 +176,7 @@ fn progress(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
         (phase, None) if phase == Phase::Founding || !has_joined => {
             format!("{gid} is joining the store")
         }
-        _ if staying < registry.replicas && view.spares().next().is_some() => {
+        _ if staying < registry.replicas && choose_spare(view, gid, None).is_some() => {
             format!("{gid} is getting another node")
         }
         _ if is_changing => format!("{gid} is changing its members"),

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use cluster::{Expiry, inspect};
+use cluster::Expiry;
 use tokio::time::sleep;
 
-use crate::simulation::{Simulation, addr};
+use crate::simulation::Simulation;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -17,10 +17,6 @@ async fn start() -> Simulation {
     }
     simulation.wait_for_layout(3, 1).await;
     simulation
-}
-
-async fn status(simulation: &Simulation) -> String {
-    inspect::cluster(&simulation.network("admin"), &[addr(1)], MINUTE / 20).await.summary()
 }
 
 #[tokio::test(start_paused = true)]
@@ -40,7 +36,7 @@ async fn two_clocks_that_differ_expire_nothing_and_are_named() {
     let mut simulation = start().await;
     let client = simulation.client().await;
     client.put_expiring("k", "v", Expiry::In(MINUTE)).await.unwrap();
-    let (id, report) = (simulation.id(1).await.0, status(&simulation).await);
+    let (id, report) = (simulation.id(1).await.0, simulation.status().await);
     assert!(report.contains(&format!("the clock of node {id} is 3600.0 s ahead")), "{report}");
 
     for machine in 1..=3 {
@@ -53,7 +49,7 @@ async fn two_clocks_that_differ_expire_nothing_and_are_named() {
     assert!(client.get("k").await.unwrap().is_some());
     let error = client.put_expiring("l", "v", Expiry::In(MINUTE)).await.unwrap_err().to_string();
     assert!(error.starts_with("not applied: the group has no time"), "{error}");
-    let report = status(&simulation).await;
+    let report = simulation.status().await;
     assert!(report.contains("has no time") && report.contains("3600.0 s"), "{report}");
 
     simulation.start(3).await;

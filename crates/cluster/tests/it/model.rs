@@ -9,7 +9,9 @@ use std::{
 
 use cluster::{
     health::MemberState,
-    overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
+    overview::{
+        Activity, Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport,
+    },
     planner::{RemovalRefusal, Step, plan, plan_cancellation, plan_removal},
     registry::{Change, Command, GroupId, NodeEntry, Registry},
 };
@@ -28,7 +30,7 @@ pub struct Model {
     pub groups: BTreeMap<GroupId, Arc<Membership>>,
     pub shards: ShardsReport,
     pub down: BTreeSet<NodeId>,
-    /// The learners that have not caught up.
+    /// The nodes that have not caught up.
     pub lagging: BTreeSet<NodeId>,
     /// The size of each group's data, and the free space of each disk.
     pub group_bytes: u64,
@@ -109,7 +111,12 @@ impl Model {
     /// Lets one round pass, and returns what the registry's leader sees.
     pub fn observe(&mut self) -> Overview {
         self.now = self.now.plus(ROUND);
-        let round = self.registry.nodes.keys().map(|node| (*node, self.is_up(*node))).collect();
+        let activity = |node: NodeId| match self.is_up(node) {
+            true if self.lagging.contains(&node) => Activity::CatchingUp,
+            true => Activity::Current,
+            false => Activity::Failing,
+        };
+        let round = self.registry.nodes.keys().map(|node| (*node, activity(*node))).collect();
         let contacts = self.contacts.update(self.now, &round);
         for (gid, set) in &self.registry.sets {
             for group in GroupId::of_set(*gid).filter(|_| !self.down.contains(&set.founder)) {

@@ -91,3 +91,23 @@ async fn leaders_stay_while_another_group_is_down() {
         assert_eq!(leaders(&admin.overview().await), leaders(&view));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn status_names_groups_that_cannot_reach_each_other() {
+    let simulation = Simulation::with(9, 3).await;
+    let view = simulation.admin().await.overview().await;
+    let labels = |gid| view.registry.nodes_of(Gid(gid)).map(|node| label(&view, node));
+    for (first, second) in [(2, 3), (1, 2)] {
+        sleep(FEW_SECONDS).await;
+        for (one, other) in labels(first).flat_map(|one| labels(second).map(move |it| (one, it))) {
+            simulation.faults.cut(one, other);
+            simulation.faults.cut(other, one);
+        }
+        sleep(FEW_SECONDS).await;
+        let status = simulation.status().await;
+        let cause = format!("group {first} cannot reach group {second}");
+        assert!(status.starts_with("degraded") && status.contains(&cause), "{status}");
+        assert!(!status.contains("no majority"), "{status}");
+        simulation.faults.clear();
+    }
+}

@@ -364,7 +364,7 @@ fn draining_set_is_repaired_and_further_nodes_form_a_set() {
     model.down.insert(NodeId(5));
     (0..5).for_each(|_| _ = model.join(""));
     model.settle();
-    assert_eq!(model.voters(GROUP_2), [4, 7, 8]);
+    assert_eq!(model.voters(GROUP_2), [4, 7, 11]);
     assert!(model.shards.joined.contains_key(&Gid(3)));
 }
 
@@ -405,4 +405,49 @@ fn drain_that_has_outlived_its_removal_is_cancelled_through_any_of_its_nodes() {
     assert!(model.registry.retired.contains(&NodeId(6)));
     model.cancel_removal(NodeId(4)).unwrap();
     assert_eq!(story(&mut model, GROUP_2), ["group 2 joined the sharded store"]);
+}
+
+#[test]
+fn wiped_node_of_a_set_that_is_not_full_is_rebuilt() {
+    let mut model = Model::settled(5, "---");
+    model.wipe(NodeId(2));
+    model.settle();
+    assert_eq!((model.voters(GROUP_1), findings(&model.observe())), (vec![1, 3, 4], vec![]));
+}
+
+#[test]
+fn wiped_machine_is_not_given_to_another_set() {
+    let mut model = Model::settled(3, "------");
+    model.down.insert(NodeId(2));
+    model.settle();
+    model.wipe(NodeId(5));
+    model.settle();
+    assert_eq!(model.voters(GROUP_2), [4, 6, 7]);
+}
+
+#[test]
+fn node_that_always_crashes_before_it_has_caught_up_is_replaced() {
+    let mut model = Model::settled(3, "----");
+    model.lagging.insert(NodeId(2));
+    for _ in 1..DOWN_AFTER.as_secs() {
+        model.down.insert(NodeId(2));
+        model.observe();
+        model.down.clear();
+        (0..10).for_each(|_| _ = model.observe());
+    }
+    model.down.insert(NodeId(2));
+    model.run(ROUND);
+    assert!(!model.registry.is_staying(NodeId(2)));
+}
+
+#[test]
+fn spare_goes_to_the_set_with_the_fewest_working_nodes() {
+    let mut model = Model::settled(3, "------");
+    model.change(Change::Leave { node: NodeId(1), successor: None, drain: None });
+    model.down.extend([NodeId(4), NodeId(5)]);
+    model.settle();
+    model.groups.insert(GROUP_2, model.groups[&GROUP_2].forced(NodeId(6)).into());
+    let spare = model.join("");
+    model.settle();
+    assert_eq!(model.registry.set_of(spare), Some(Gid(2)));
 }

@@ -202,6 +202,12 @@ impl Simulation {
         Admin::connect(&self.network("admin"), &self.addrs(), TIMEOUT).await.unwrap()
     }
 
+    /// Returns the verdict and the findings of `synod status`.
+    pub async fn status(&self) -> String {
+        let time_limit = Duration::from_secs(3);
+        cluster::inspect::cluster(&self.network("admin"), &self.addrs(), time_limit).await.summary()
+    }
+
     /// Returns the id of the node that runs on a machine.
     pub async fn id(&self, machine: u16) -> NodeId {
         let nodes = self.admin().await.overview().await.registry.nodes;
