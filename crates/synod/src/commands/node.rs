@@ -181,6 +181,13 @@ fn state(view: &Overview, node: NodeId) -> &'static str {
         _ if !view.registry.is_staying(node) => "leaving",
         _ if !view.is_up(node) => "down",
         None => "spare",
+        Some(gid)
+            if view
+                .replica(GroupId::Shards(gid), node)
+                .is_some_and(|it| it.membership.is_none()) =>
+        {
+            "learner"
+        }
         Some(_) if leaders.any(|leader| !leader.membership.is_voter(node)) => "learner",
         Some(_) => "up",
     }
@@ -244,7 +251,11 @@ async fn remove(
         admin.remove(node).await?;
         wait_until_retired(admin, node, wait).await?;
     }
-    let text = format!("node {} is removed; its data directory is no longer needed", node.0);
+    let fate = match admin.registry().displaced.contains(&node) {
+        true => "may hold writes that the cluster lacks: see `synod node export --help`",
+        false => "is no longer needed",
+    };
+    let text = format!("node {} is removed; its data directory {fate}", node.0);
     output::print_result(format, &json!({"node": node.0, "removed": true}), "", &text)
 }
 

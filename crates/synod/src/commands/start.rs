@@ -8,7 +8,10 @@ use std::{
 
 use ::gateway::monitor::LocalNode;
 use clap::{Args, builder::FalseyValueParser};
-use cluster::{Client, Config, DEFAULT_ADDR, Node, NodeError, probe::Hosted};
+use cluster::{
+    Client, Config, DEFAULT_ADDR, Node, NodeError,
+    probe::{Hosted, Probe},
+};
 use net::{Addr, HostPort};
 use wal::OpenError;
 
@@ -115,11 +118,17 @@ pub(crate) async fn run(flags: &StartFlags, format: Format) -> Result<(), CliErr
     }
 }
 
-/// Says what to try next and what will not work, once a read through `addr` has succeeded.
+/// Says what to try next and what will not work, once the node at `addr` is ready and a read
+/// through it has succeeded.
 async fn report_ready(addr: Addr, remarks: &[String]) -> Infallible {
     let read =
         async || Client::connect_over(security::network(), addr.as_str()).await?.get("").await;
-    while read().await.is_err() {
+    let is_ready = async || match Probe::ask(&security::network(), &addr, &Hosted::ByRegistry).await
+    {
+        Ok(probe) => probe.obstacles().await.is_empty(),
+        Err(_) => false,
+    };
+    while read().await.is_err() || !is_ready().await {
         tokio::time::sleep(READY_INTERVAL).await;
     }
     let flag =
@@ -136,7 +145,10 @@ async fn report_ready(addr: Addr, remarks: &[String]) -> Infallible {
 /// Ends a node that its cluster no longer has. A service manager must not restart it.
 fn removed(data: &Path) -> CliError {
     let hint = format!("to join as a new node, delete {} and --join a present one", data.display());
-    CliError::new(Exit::Ok, format!("this node was removed from its cluster: {hint}"))
+    // The registry does not know every node that a recovery has displaced.
+    let caution = "if you have run `synod node recover` for its set, it may hold newer writes, so \
+        first see `synod node export --help`";
+    CliError::new(Exit::Ok, format!("this node was removed from its cluster: {hint}; {caution}"))
 }
 
 /// Converts the error of the node whose directory is `data`.
@@ -151,8 +163,8 @@ pub(crate) fn node_error(error: NodeError, data: &Path) -> CliError {
             let message = format!(
                 "this node was removed, because its set was recovered from another node. {data} MAY \
                  HOLD ACKNOWLEDGED WRITES THAT THE CLUSTER LACKS: save its keys with `synod node \
-                 export --data {data} -o json > keys.jsonl`, and put back those that you need with \
-                 `synod load keys.jsonl --format json`; then delete it to join as a new node"
+                 export --data {data} -o json > keys.jsonl`, and put back those that you need as \
+                 `synod node export --help` says; then delete it to join as a new node"
             );
             CliError::new(Exit::Ok, message)
         }

@@ -265,4 +265,4 @@ key that expires is a delete. Plain output has the change, key, value and versio
 tabs and with control characters escaped; use -o json for the exact bytes.
 
 The watch goes on through failovers and outages. It exits with 4 if it has fallen so far behind
-that the store has discarded changes.";
+that the store has discarded changes, and after `synod node recover`.";
