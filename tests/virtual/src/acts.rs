@@ -7,8 +7,9 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::{
+    disk::Condition,
     event_log::tell,
-    faults::{OUTAGES, within},
+    faults::{OUTAGES, Outage, within},
     machine::Machine,
     world::{DOWN_AFTER, World, names},
 };
@@ -125,8 +126,7 @@ impl World {
 
     async fn wipe(&self, machine: &Rc<Machine>) {
         tell(&format!("the operator wipes {machine}"));
-        machine.crash().await;
-        machine.volume.replace(self.empty_volume());
+        machine.swap_volume(self.empty_volume()).await;
         self.start(machine);
     }
 
@@ -157,16 +157,13 @@ impl World {
             false => self.some_of(self.machines_of(Some(self.random_set())), 1, 2),
         };
         tell(&format!("{} start without their volumes", names(&late)));
-        join_all(late.iter().map(|machine| machine.crash())).await;
-        let volumes = Vec::from_iter(late.iter().map(|it| it.volume.replace(self.empty_volume())));
+        let volumes = join_all(late.iter().map(|it| it.swap_volume(self.empty_volume()))).await;
         late.iter().for_each(|machine| self.start(machine));
         sleep(Duration::from_secs(3)).await;
         self.wait_up_to(3000).await;
         tell(&format!("the operator mounts the volumes of {}", names(&late)));
-        join_all(late.iter().map(|machine| machine.crash())).await;
-        for (machine, volume) in late.iter().zip(volumes) {
-            machine.volume.replace(volume);
-            machine.is_removed.set(false);
+        join_all(late.iter().zip(volumes).map(|(it, volume)| it.swap_volume(volume))).await;
+        for machine in &late {
             self.start(machine);
             self.wait_up_to(1000).await;
         }
@@ -190,7 +187,9 @@ impl World {
                 "repair: no spare replaces {machine}"
             );
         };
-        self.outage(&machine, self.pick(&OUTAGES), check).await;
+        // A node with a hung disk is the hardest to notice, because it answers every call.
+        let outage = self.pick(&[Outage::Disk(Condition::Hung), self.pick(&OUTAGES)]);
+        self.outage(&machine, outage, check).await;
     }
 
     /// Cuts a leader off from some other machines, and checks what the ready nodes serve meanwhile.
@@ -206,7 +205,12 @@ impl World {
             true => others.into_iter().filter(|other| other.set() != Some(set)).collect(),
             false => self.some_of(others, 1, 6),
         };
-        let check = self.check_ready_nodes_serve(&machine, &others);
+        let check = async {
+            // This transaction locks keys on one side of the cut, and cannot finish.
+            let client = machine.client.borrow().clone();
+            let touch = join_all(client.iter().map(|it| self.workload.touch_accounts(it)));
+            tokio::join!(touch, self.check_ready_nodes_serve(&machine, &others));
+        };
         self.partition(&machine, &others, (true, true), check).await;
     }
 

@@ -92,8 +92,8 @@ impl World {
     /// Requires a healthy store to survive the loss of a node, and to have lost no key.
     pub async fn check_survives_one_loss(&self) {
         // If any loss is fatal, it is one in the smallest set.
-        let mut machines =
-            self.some_of(self.machines(), usize::from(u8::MAX), usize::from(u8::MAX));
+        let count = self.machines().len();
+        let mut machines = self.some_of(self.machines(), count, count);
         machines.retain(|machine| machine.set().is_some());
         let victim =
             machines.iter().min_by_key(|it| self.machines_of(it.set()).len()).expect("a set");

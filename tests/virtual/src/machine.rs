@@ -152,7 +152,20 @@ impl Machine {
 
     /// Cuts the power, and returns once the node's tasks have ended.
     pub async fn crash(&self) {
-        self.volume.replace_with(|volume| volume.cut_power());
+        let image = self.volume.borrow().cut_power();
+        self.end_process(image).await;
+    }
+
+    /// Cuts the power, and exchanges the volume before anything can start the process again.
+    pub async fn swap_volume(&self, new: Arc<Volume>) -> Arc<Volume> {
+        let old = self.volume.borrow().cut_power();
+        self.is_removed.set(false);
+        self.end_process(new).await;
+        old
+    }
+
+    async fn end_process(&self, next_volume: Arc<Volume>) {
+        self.volume.replace(next_volume);
         self.client.take();
         let process = self.process.take();
         process.iter().for_each(|(task, _)| task.abort());

@@ -66,9 +66,15 @@ pub fn run(seed: u64) -> Result<(), Box<dyn Error>> {
 
 async fn run_episodes(seed: u64) {
     let mut rng = Rng::new(seed).fork(0x51_0D);
-    let nodes = [3, 4, 4, 6, 6, 7][rng.below(6) as usize];
+    // Successive seeds begin with different acts, each in a store in which most can go wrong.
+    let first = ACTS[seed as usize % ACTS.len()];
+    let nodes = match first {
+        Act::Remove | Act::CutLinks | Act::MountLate | Act::LoseMajority => 6,
+        Act::MoveAddresses => 4,
+        _ => [3, 3, 4, 4, 6, 7][rng.below(6) as usize],
+    };
     // The keys of a large store do not fit into one group.
-    let is_large = nodes >= 6 && rng.chance(300);
+    let is_large = nodes >= 6 && rng.chance(if first == Act::Remove { 800 } else { 150 });
     let options = Config {
         down_after: DOWN_AFTER,
         leader_lease: rng.chance(250),
@@ -86,8 +92,6 @@ async fn run_episodes(seed: u64) {
     let mut remote = world.remote_client().await;
 
     for episode in 0..EPISODES {
-        // Successive seeds begin with different acts, so that few seeds have them all.
-        let first = ACTS[seed as usize % ACTS.len()];
         let act = if episode == 0 { first } else { world.pick(&ACTS) };
         tell(&format!("episode {episode}: {act:?}"));
         // A lone voter, as after a recovery, uses its own clock.

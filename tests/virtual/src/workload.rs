@@ -85,6 +85,15 @@ impl Workload {
         self.epoch().accounts().collect()
     }
 
+    /// Tries a transaction that writes all accounts, and changes no balance.
+    pub async fn touch_accounts(&self, client: &Client) {
+        let body = |txn: Txn| async move {
+            self.accounts().into_iter().for_each(|key| txn.add(key, 0, ANY_BALANCE));
+            Ok(())
+        };
+        drop(client.transaction(body).await);
+    }
+
     /// Makes a transfer, a write and a read with `client`.
     pub async fn try_client(&self, client: &Client) -> Result<(), Error> {
         let (epoch, mut rng) = (self.epoch(), Rng::new(self.rng.borrow_mut().next_u64()));
