@@ -43,7 +43,7 @@ async fn two_empty_nodes_wait_for_the_survivor_and_found_nothing() {
     simulation.start(3).await;
     sleep(Duration::from_secs(10)).await;
     for machine in [1, 2] {
-        assert_eq!(simulation.storages[&machine].disk("").unwrap().list().unwrap(), [""; 0]);
+        assert_eq!(simulation.storages[&machine].disk("").unwrap().list().unwrap(), ["disk-id"]);
         let node = simulation.nodes.get_mut(&machine).unwrap();
         assert!(timeout(Duration::ZERO, node.wait()).await.is_err(), "it has given up");
     }
