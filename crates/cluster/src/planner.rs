@@ -56,11 +56,12 @@ pub enum Step {
 #[must_use]
 pub fn plan(view: &Overview) -> Vec<Step> {
     let sets = || view.registry.sets.keys().copied();
-    // The set with the fewest working nodes is the first to get a spare.
+    // Of the sets with a majority, that with the fewest working nodes is the first to get a spare.
     let repair = |phase| {
         let sets = sets().filter(|gid| view.registry.sets[gid].phase == phase);
         let mut sets = Vec::from_iter(sets.filter(|gid| needs_repair(view, *gid)));
-        sets.sort_by_key(|gid| view.registry.nodes_of(*gid).filter(|it| view.is_up(*it)).count());
+        let working = |gid| view.registry.nodes_of(gid).filter(|node| view.is_up(*node)).count();
+        sets.sort_by_key(|gid| (view.memberships(*gid).is_none(), working(*gid)));
         [displace, fill, replace]
             .iter()
             .find_map(|rule| sets.iter().find_map(|gid| rule(view, *gid)))
@@ -151,18 +152,21 @@ fn take_back(view: &Overview) -> Option<Change> {
 }
 
 /// Returns the spare whose zone is rarest among the nodes of a set, not counting `leaving`.
-///
-/// A spare on the machine of another node of any set is kept for that node, whose disk it has replaced.
 fn choose_spare(view: &Overview, gid: Gid, leaving: Option<NodeId>) -> Option<NodeId> {
     let others = view.registry.staying(gid).filter(|node| Some(*node) != leaving);
     let rank = |spare: &NodeId| {
         (count_in_zone(view, others.clone(), *spare), Reverse(uptime(view, *spare)))
     };
-    let is_placed = |node| view.registry.is_staying(node) && view.registry.set_of(node).is_some();
-    let is_free = |spare: &NodeId| {
-        view.registry.sharing_address(*spare).all(|node| Some(node) == leaving || !is_placed(node))
-    };
-    view.spares().filter(is_free).min_by_key(rank)
+    free_spares(view, leaving).min_by_key(rank)
+}
+
+/// Iterates over the spares, except those on the machine of a node of a set other than `leaving`. Such a
+/// spare either replaces that node, or vanishes when the machine gets its disk back.
+fn free_spares(view: &Overview, leaving: Option<NodeId>) -> impl Iterator<Item = NodeId> {
+    let registry = &view.registry;
+    let is_placed =
+        move |node| Some(node) != leaving && registry.is_staying(node) && !registry.is_spare(node);
+    view.spares().filter(move |spare| !registry.sharing_address(*spare).any(is_placed))
 }
 
 /// Returns how long a node has been up. One that fails whenever it is given a replica has the least.
@@ -194,7 +198,7 @@ fn retire(view: &Overview) -> Option<Change> {
 fn form(view: &Overview) -> Option<Change> {
     let registry = &view.registry;
     let mut spares =
-        BTreeSet::from_iter(view.spares().filter(|it| uptime(view, *it) >= FORM_AFTER));
+        BTreeSet::from_iter(free_spares(view, None).filter(|it| uptime(view, *it) >= FORM_AFTER));
     let in_sets = registry.sets.keys().flat_map(|gid| registry.staying(*gid));
     let down = in_sets.filter(|node| !view.is_up(*node)).count();
     let is_settled = registry.sets.values().all(|set| set.phase != Phase::Founding);

@@ -451,3 +451,25 @@ fn spare_goes_to_the_set_with_the_fewest_working_nodes() {
     model.settle();
     assert_eq!(model.registry.set_of(spare), Some(Gid(2)));
 }
+
+#[test]
+fn machines_that_lack_their_volumes_form_no_set() {
+    let mut model = Model::settled(3, "------");
+    let empty = [4, 5].map(|node| model.wipe(NodeId(node)));
+    (0..3).for_each(|_| _ = model.join(""));
+    model.settle();
+    assert!(empty.iter().all(|node| model.registry.is_spare(*node)));
+}
+
+#[test]
+fn set_without_a_majority_is_the_last_to_get_a_spare() {
+    let mut model = Model::settled(3, "------");
+    for node in [1, 4].map(NodeId) {
+        model.change(Change::Leave { node, successor: None, drain: None });
+    }
+    model.down.extend([NodeId(5), NodeId(6)]);
+    model.settle();
+    let spare = model.join("");
+    model.settle();
+    assert_eq!(model.registry.set_of(spare), Some(FIRST_SET));
+}
