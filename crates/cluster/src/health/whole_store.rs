@@ -70,7 +70,10 @@ fn add_recent_changes(view: &mut Overview, groups: &Groups) {
         }
     }
     for (id, report) in &mut view.groups {
-        report.leader.take_if(|_| groups.get(id).is_some_and(|it| !it.availability().is_serving()));
+        if let Some(group) = groups.get(id).filter(|it| !it.availability().is_serving()) {
+            report.leader = None;
+            report.replicas.retain(|node, _| group.replica(*node).is_some());
+        }
     }
 }
 
