@@ -16,7 +16,7 @@ use protocol::{Gid, NodeId};
 use crate::{
     Admin, Client,
     health::GroupStatus,
-    inspect::ask_node,
+    inspect::{RETRY_INTERVAL, ask_node},
     registry::{GroupId, Registry},
 };
 
@@ -183,9 +183,23 @@ impl Replica {
         if let Some(leader) = leader.filter(|leader| *leader != me) {
             let is_needed = true;
             let reply = ask_node(LEADER_TIMEOUT, is_needed, || self.connections.status(leader));
-            replies.push((leader, reply.await));
+            tokio::select! {
+                reply = reply => replies.push((leader, reply)),
+                () = self.wait_for_loss_of(me, leader) => {}
+            }
         }
         GroupStatus::of_replies(replies)
+    }
+
+    /// Returns once the replica no longer follows `leader`. That tells one that hangs from a distant one.
+    async fn wait_for_loss_of(&self, me: NodeId, leader: NodeId) {
+        loop {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            let status = self.connections.status(me).await;
+            if !status.is_ok_and(|it| it.replica.consensus.leader == Some(leader)) {
+                return;
+            }
+        }
     }
 
     async fn obstacle(&self, me: NodeId, may_learn: bool) -> Option<String> {

@@ -102,9 +102,13 @@ async fn health(State(routes): State<Arc<Routes>>) -> Response {
 async fn ready(State(routes): State<Arc<Routes>>) -> Response {
     let (monitor, shared) = (Arc::clone(&routes.monitor), Arc::clone(&routes.shared));
     let obstacles = async move {
-        let (of_node, of_client) = tokio::join!(monitor.readiness(), own_client_obstacle(&shared));
+        let of_node = monitor.readiness().await;
         // A client cannot work if its node does not, so the node's reasons say more.
-        if of_node.is_empty() { Vec::from_iter(of_client) } else { of_node }
+        if of_node.is_empty() {
+            Vec::from_iter(own_client_obstacle(&shared).await)
+        } else {
+            of_node
+        }
     };
     verdict(&routes.readiness.get(obstacles).await)
 }

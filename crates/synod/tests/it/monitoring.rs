@@ -155,7 +155,7 @@ fn node_is_healthy_throughout_and_ready_only_with_a_majority() {
     nodes.wait_for(1, "/ready", 200, "ok");
 
     nodes.running.remove(&2);
-    let reasons = GROUPS.map(|group| format!("group {group}: the replica knows no leader\n"));
+    let reasons = GROUPS.map(|group| format!("group {group}: the replica reaches no leader\n"));
     nodes.wait_for(1, "/ready", 503, &reasons.concat());
     assert_eq!(nodes.get(1, "/health"), (200, "ok\n".to_owned()));
     assert_eq!(nodes.metric(1, "synod_server_has_leader{group=\"1\"}"), Some(0.0));
