@@ -11,7 +11,8 @@ use testbed::{RunOptions, Testbed, Topology, cluster};
 
 use crate::harness::{MAX_OUTAGE, SYNOD, assert_ok, command, tempdir};
 
-const DOWN_AFTER: Duration = Duration::from_secs(5);
+/// A new node counts as down until it has created its replicas, which takes seconds beside other tests.
+const DOWN_AFTER: Duration = Duration::from_secs(10);
 /// The limit for a repair after its trigger in a soak run, where no other test takes the processors.
 const MAX_REPAIR_TIME: Duration = Duration::from_secs(10);
 const ACCOUNTS: u64 = 20;
