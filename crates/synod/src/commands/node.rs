@@ -253,7 +253,7 @@ async fn remove(
     }
     let fate = match admin.registry().displaced.contains(&node) {
         true => "may hold writes that the cluster lacks: see `synod node export --help`",
-        false => "is no longer needed",
+        false => "is no longer needed, unless its set was recovered without it",
     };
     let text = format!("node {} is removed; its data directory {fate}", node.0);
     output::print_result(format, &json!({"node": node.0, "removed": true}), "", &text)
