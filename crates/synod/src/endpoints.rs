@@ -129,6 +129,14 @@ impl Endpoints {
         check_one_service(&Vec::from_iter([(&addr, info)].into_iter().chain(replies)))?;
         Ok(Contact { addr, node, kind, nodes, given })
     }
+
+    /// Fails if the given addresses lead to two services. Those that do not answer do not count.
+    pub(crate) async fn check_one_service(&self) -> Result<(), CliError> {
+        let given = self.addrs();
+        let replies = join_all(given.iter().map(|addr| ask(addr, CLUSTER_CHECK_TIMEOUT))).await;
+        let replies = replies.into_iter().filter_map(|(addr, info)| Some((addr, info.ok()?)));
+        check_one_service(&Vec::from_iter(replies))
+    }
 }
 
 type Reply<'a> = (&'a Addr, Result<NodeInfo, HandshakeError>);

@@ -1,6 +1,6 @@
 //! The monitors of this process. Unless it is a node of `synod start`, it wraps the gateway's.
 
-use cluster::probe::{CALL_TIMEOUT, DISK_HANGS};
+use cluster::probe::DISK_HANGS;
 use futures_util::future::BoxFuture;
 use gateway::{
     Monitor,
@@ -78,9 +78,7 @@ impl Monitor for ServiceMonitor {
     fn readiness(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
             if !self.has_node {
-                // This also fails if the addresses lead to two clusters.
-                let should_retry = false;
-                let error = self.endpoints.contact(CALL_TIMEOUT, should_retry).await.err();
+                let error = self.endpoints.check_one_service().await.err();
                 return Vec::from_iter(error.map(|it| it.message.replace("not applied: ", "")));
             }
             let mut obstacles = self.inner.readiness().await;
