@@ -21,11 +21,9 @@ use shardmaster::{Query, QueryResult};
 use tokio::time::Instant;
 
 use crate::{
-    health::GroupStatus,
+    health::{Activity, GroupStatus},
     message::{self, CALL_TIMEOUT, Failure, Reply, Request},
-    overview::{
-        Activity, Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport,
-    },
+    overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
     registry::{Command, FIRST_SET, GroupId, Refusal, Registry, Response},
 };
 

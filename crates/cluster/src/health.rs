@@ -21,7 +21,7 @@ use protocol::{Gid, NodeId};
 use serde::{Deserialize, Serialize};
 use shardkv::ShardId;
 
-use crate::{overview::Activity, registry::GroupId};
+use crate::registry::GroupId;
 pub(crate) use whole_store::of_cluster;
 
 /// The number of slots that a replica may lack and still be up. Under load it always lacks some.
@@ -188,6 +188,17 @@ impl MemberState {
             Self::Up | Self::Behind | Self::Unreachable | Self::NoMember => return None,
         })
     }
+}
+
+/// What a replica does in one round of the registry's leader. A node is as good as its worst replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Activity {
+    /// It does not work.
+    Failing,
+    /// It works, but has yet to be added or to catch up. It may crash each time before it has.
+    CatchingUp,
+    /// It works, and has caught up.
+    Current,
 }
 
 /// What a node and its leader say of that node.

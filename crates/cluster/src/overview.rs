@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use shardmaster::ConfigNum;
 
 use crate::{
-    health::MemberState,
+    health::{Activity, MemberState},
     registry::{GroupId, Phase, Registry},
 };
 
@@ -166,17 +166,6 @@ impl Overview {
         let nodes = draining.flat_map(|(gid, _)| self.registry.staying(*gid));
         nodes.filter(|node| self.is_up(*node)).count()
     }
-}
-
-/// What a replica does in one round of the registry's leader. A node is as good as its worst replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Activity {
-    /// It does not work.
-    Failing,
-    /// It works, but has yet to be added or to catch up. It may crash each time before it has.
-    CatchingUp,
-    /// It works, and has caught up.
-    Current,
 }
 
 /// What one leader of the registry has seen of the nodes.

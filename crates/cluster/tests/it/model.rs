@@ -8,10 +8,8 @@ use std::{
 };
 
 use cluster::{
-    health::MemberState,
-    overview::{
-        Activity, Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport,
-    },
+    health::{Activity, MemberState},
+    overview::{Contacts, GroupReport, LeaderReport, Overview, ReplicaReport, ShardsReport},
     planner::{RemovalRefusal, Step, plan, plan_cancellation, plan_removal},
     registry::{Change, Command, GroupId, NodeEntry, Registry},
 };

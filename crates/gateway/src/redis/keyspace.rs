@@ -71,10 +71,7 @@ impl Keyspace {
     fn try_apply(&mut self, command: &Command) -> Result<Reply, Reply> {
         Ok(match command {
             Command::Constant(reply) => reply.clone(),
-            Command::Time => {
-                let parts = [self.now.0 / 1_000_000, self.now.0 % 1_000_000];
-                Reply::Array(parts.map(|it| Reply::bulk(it.to_string())).into())
-            }
+            Command::Time => self.time(),
             Command::Read(key, read) => self.read(key, read),
             Command::MGet(keys) => {
                 Reply::Array(keys.iter().map(|key| self.get(key).into()).collect())
@@ -238,6 +235,12 @@ impl Keyspace {
         }
         (entry.expiry, entry.change) = (expiry, entry.change.max(Change::Deadline));
         true
+    }
+
+    /// Returns the reply of `TIME`: seconds and microseconds.
+    fn time(&self) -> Reply {
+        let parts = [self.now.0 / 1_000_000, self.now.0 % 1_000_000];
+        Reply::Array(parts.map(|it| Reply::bulk(it.to_string())).into())
     }
 
     fn delete(&mut self, key: &Bytes) -> Option<Bytes> {

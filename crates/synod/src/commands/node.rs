@@ -63,7 +63,7 @@ pub(crate) enum NodeCommand {
         #[arg(long, default_value = "10m", value_parser = parse_duration)]
         #[arg(value_name = "DURATION")]
         wait: Duration,
-        /// Let a node stay whose removal has begun.
+        /// Keep the node after all, if its removal has not gone too far.
         #[arg(long, conflicts_with = "wait")]
         cancel: bool,
     },
