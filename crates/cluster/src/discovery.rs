@@ -107,7 +107,8 @@ impl Location {
         let (_, copy) = node.member.filter(|(_, copy)| copy.cluster == self.cluster)?;
         let connections = Connections::new(network, &Identity::client_of(self.cluster));
         let registry = connections.read_from_any(&copy.with_addresses(&node.addresses)).await?;
-        Some(registry.with_addresses(&node.addresses))
+        // The registry of a new cluster is empty until its founder has logged the first change.
+        (registry.version > 0).then(|| registry.with_addresses(&node.addresses))
     }
 }
 

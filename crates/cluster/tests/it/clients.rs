@@ -142,3 +142,21 @@ async fn client_reaches_a_group_while_any_has_a_leader() {
         assert_eq!(client.reaches_a_group(limit).await.is_ok(), is_reached);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn operator_never_sees_the_empty_registry_of_a_cluster_that_is_being_founded() {
+    let mut simulation = Simulation::new(0).await;
+    // The founder is slower to log the first change than the operator is to read.
+    simulation.faults.delay("db1", "db1", Duration::from_millis(20));
+    for machine in 1..=3 {
+        simulation.start(machine).await;
+    }
+    let look = async |millis| {
+        sleep(Duration::from_millis(millis)).await;
+        let (network, time_limit) = (simulation.network("admin"), Duration::from_millis(40));
+        let mut admin = Admin::connect(&network, &[addr(1)], time_limit).await.ok()?;
+        Some(admin.overview().await.registry.version)
+    };
+    let versions = futures_util::future::join_all((0..3000).step_by(5).map(look)).await;
+    assert_ne!(versions.into_iter().flatten().min().unwrap(), 0);
+}
