@@ -216,7 +216,14 @@ async fn learner_downloads_at_a_limited_rate() {
     for key in 0..70 {
         client.put(key.to_string(), value.clone()).await.unwrap();
     }
+    let (old, mut admin) = (simulation.id(2).await, simulation.admin().await);
     simulation.wipe(2).await;
+    let is_noticed = async {
+        while admin.overview().await.registry.is_staying(old) {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(TIMEOUT, is_noticed).await.unwrap();
     let start = Instant::now();
     simulation.wait_for_layout(3, 1).await;
     assert!(start.elapsed() > Duration::from_millis(1500), "{:?}", start.elapsed());
