@@ -61,7 +61,7 @@ impl Identity {
         Self::caller(None)
     }
 
-    /// Creates the identity of a client that connects only to nodes of `cluster`.
+    /// Creates the identity of a client that connects only to nodes of the given cluster.
     #[must_use]
     pub fn client_of(cluster: ClusterId) -> Self {
         Self(Arc::new(Shared { cluster: cluster.into(), ..Shared::default() }))
