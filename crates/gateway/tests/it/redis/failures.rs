@@ -1,7 +1,11 @@
 //! What a client is told when the store does not answer, and when the gateway stops.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
+use cluster::{Config, Node};
 use gateway::users::Users;
 use net::{FaultInjector, TcpNetwork};
 use tokio::{net::TcpStream, time::sleep};
@@ -46,6 +50,38 @@ async fn read_without_an_answer_is_not_unknown() {
     for reply in redis.pipeline(&["get a", "exists a"]).await {
         assert!(reply.starts_with("-TRYAGAIN not applied"), "{reply}");
     }
+}
+
+#[tokio::test]
+async fn committed_transaction_does_not_say_not_applied_when_the_group_has_no_time() {
+    let (mut cluster, _served, _, mut redis) = start().await;
+    check(&mut redis, "expire a 600 => :1").await;
+    let mut join = vec![cluster.nodes[0].addr().into()];
+    for node in cluster.nodes.drain(..) {
+        node.shutdown().await.unwrap();
+    }
+    // Two nodes are a majority, but no third clock says which of theirs is right.
+    for (name, error) in [("1", Duration::ZERO), ("2", Duration::from_secs(3600))] {
+        let clock = Arc::new(move || SystemTime::now() + error);
+        let defaults = Config::new(cluster.dir.path().join(name));
+        let config = Config { listen: "127.0.0.1:0".into(), join, clock, ..defaults };
+        cluster.nodes.push(Node::start(config).await.unwrap());
+        join = vec![cluster.nodes[0].addr().into()];
+    }
+    let served = cluster.gateway(Users::everybody());
+    let mut redis = Redis::connect(served.redis).await;
+    within_timeout(async { while redis.call("set count 0").await != "+OK" {} }).await;
+    check(
+        &mut redis,
+        "
+        ttl a => -TRYAGAIN not applied: the group has no time...
+        multi => +OK
+        incr count => +QUEUED
+        ttl a => +QUEUED
+        exec => *2 :1 -UNKNOWN applied, but the group's time is not known
+        get count => $1",
+    )
+    .await;
 }
 
 #[tokio::test]
