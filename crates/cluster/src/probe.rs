@@ -114,6 +114,10 @@ impl Probe {
                 if let (None, Some(NodeId(id))) = (set, earlier) {
                     self.waits.push(format!("it waits to replace node {id}"));
                 }
+                // It is in no set, and would pass for a spare until it has stopped.
+                if registry.retired.contains(&self.id) {
+                    self.waits.push("it was removed from its cluster".to_owned());
+                }
                 if registry.missing_founders() > 0 {
                     self.waits.push("it waits for the other nodes of --join".to_owned());
                 }

@@ -206,6 +206,18 @@ fn removed_node_hands_over_to_a_spare_and_exits_with_0() {
 }
 
 #[test]
+fn node_that_was_removed_while_down_does_not_say_that_it_is_ready() {
+    let mut cluster = Machines::launch(4);
+    cluster.wait_for_layout(3, 1);
+    cluster.kill(&[2]);
+    let reply = cluster.run_ok(&format!("node remove {} -o table", cluster.addr(2)));
+    assert!(reply.contains("no longer needed, unless its set was recovered"), "{reply}");
+    let (code, log) = cluster.spawn(&cluster.line(2)).wait_for_exit();
+    assert!(code == 0 && !log.contains("is ready"), "{code}: {log}");
+    assert!(log.contains("if you have run `synod node recover`"), "{log}");
+}
+
+#[test]
 fn list_names_what_is_missing_and_removal_does_not_hang_without_a_majority() {
     let mut cluster = Machines::launch(4);
     cluster.wait_for_layout(3, 1);

@@ -212,6 +212,7 @@ fn later_set_behind_finished_moves_neither_serves_nor_awaits_their_shards() {
 #[test]
 fn sessions_end_versions_are_skipped_and_old_majority_is_retired() {
     let mut cluster = Machines::launch(3);
+    let old_id = number(&cluster.node(1)["node"]);
     let flags = format!("--addr {} --lease 30m", cluster.addr(1));
     let mut holder =
         cluster.spawn(&format!("lock with name {flags} -- sh -c 'echo started; read line'"));
@@ -238,6 +239,8 @@ fn sessions_end_versions_are_skipped_and_old_majority_is_retired() {
     cluster.start([3]);
     assert_eq!(cluster.run_ok("scan"), "kept\tv\nnew\tv");
 
+    let reply = cluster.run_ok(&format!("node remove {old_id} -o table"));
+    assert!(reply.contains("may hold writes that the cluster lacks"), "{reply}");
     let keys = cluster.run_ok("node export --data data-1 -o json");
     std::fs::write(cluster.path("keys.jsonl"), keys).unwrap();
     cluster.run_ok("load keys.jsonl --format json");
