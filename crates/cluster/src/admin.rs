@@ -18,6 +18,7 @@ use crate::{
     founding::Description,
     message::{Reply, Request, describe_all},
     overview::{Contacts, Overview},
+    planner::RemovalRefusal,
     registry::{FIRST_SET, Registry},
 };
 
@@ -123,9 +124,17 @@ impl Admin {
     }
 
     async fn change_removal(&mut self, request: impl Fn() -> Request) -> Result<(), AdminError> {
-        match self.ask_leader(request, self.timeout).await? {
-            Reply::Removal(result) => Ok(result?),
-            _ => Err(AdminError::NoLeader),
+        let deadline = deadline_after(self.timeout);
+        loop {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            match self.ask_leader(&request, time_left).await? {
+                // The node to remove may be a leader that has just failed.
+                Reply::Removal(Err(RemovalRefusal::Electing(_))) if !time_left.is_zero() => {
+                    sleep(RETRY_INTERVAL).await;
+                }
+                Reply::Removal(result) => return Ok(result?),
+                _ => return Err(AdminError::NoLeader),
+            }
         }
     }
 

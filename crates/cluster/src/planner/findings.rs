@@ -65,8 +65,7 @@ fn no_leader(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
     if view.shards.is_some() && !needs_repair(view, gid) {
         return progress(view, gid);
     }
-    let leaderless = GroupId::of_set(gid).filter(|group| view.leader(*group).is_none());
-    let missing = BTreeSet::from_iter(leaderless.flat_map(|group| missing_voters(view, group)));
+    let missing = missing_voters_of_set(view, gid);
     if missing.is_empty() {
         let text = format!(
             "{gid} is electing a leader: if that lasts, check the network between its nodes"
@@ -85,6 +84,12 @@ fn no_leader(view: &Overview, gid: Gid) -> Option<(Severity, String)> {
     }
     let hint = "or, if the disks are lost, see `synod node recover --help`";
     Some((Severity::Blocked, format!("{gid} has no majority: {} {hint}", steps.join(", and "))))
+}
+
+/// Returns the [missing voters](missing_voters) of all groups of a set that have no leader.
+pub(super) fn missing_voters_of_set(view: &Overview, gid: Gid) -> BTreeSet<NodeId> {
+    let leaderless = GroupId::of_set(gid).filter(|group| view.leader(*group).is_none());
+    leaderless.flat_map(|group| missing_voters(view, group)).collect()
 }
 
 /// Returns the voters of a group that cannot vote, unless the others are a majority.

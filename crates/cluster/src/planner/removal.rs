@@ -3,10 +3,11 @@
 //! A removal is accepted only together with the means to carry it out: a spare, or a set whose keys fit
 //! into the others. So it never waits for a node that nobody has started, nor for another removal.
 
+use paxos::Membership;
 use protocol::{Gid, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::{choose_spare, members};
+use super::{choose_spare, findings::missing_voters_of_set, members};
 use crate::{
     overview::{Overview, ReplicaReport},
     registry::{Change, FIRST_SET, GroupId, Phase, Registry},
@@ -23,11 +24,16 @@ pub enum RemovalRefusal {
     /// The cluster has never had this node.
     #[error("there is no node {}: see `synod node list`", .0.0)]
     NoSuchNode(NodeId),
-    /// A group of this set has no leader.
+    /// A group of this set has too few voters up to elect a leader.
     #[error(
         "{0} has no majority: start the nodes that `synod node list` names, and repeat the command"
     )]
     NoMajority(Gid),
+    /// A group of this set has no leader, although enough of its voters are up.
+    #[error(
+        "{0} is electing a leader: check the network between its nodes, and repeat the command"
+    )]
+    Electing(Gid),
     /// No node could take over.
     #[error("no spare could take over from node {}: start another node with --join first", .0.0)]
     NoSpare(NodeId),
@@ -71,7 +77,7 @@ pub fn plan_removal(view: &Overview, node: NodeId) -> Result<Option<Change>, Rem
         Phase::Founding if gid != FIRST_SET => return leave(None, None),
         _ => {}
     }
-    view.memberships(gid).ok_or(RemovalRefusal::NoMajority(gid))?;
+    memberships(view, gid)?;
     if let Some(spare) = choose_spare(view, gid, Some(node)) {
         return leave(Some(spare), None);
     }
@@ -87,7 +93,7 @@ pub fn plan_removal(view: &Overview, node: NodeId) -> Result<Option<Change>, Rem
         |other: &Gid| *other != FIRST_SET && registry.sets[other].phase != Phase::Draining;
     let drain = Some(gid).filter(can_drain).or(registry.sets.keys().copied().rfind(can_drain));
     let drain = drain.ok_or(RemovalRefusal::NoSpare(node))?;
-    view.memberships(drain).ok_or(RemovalRefusal::NoMajority(drain))?;
+    memberships(view, drain)?;
     // A join may be under way, and would give shards to a group that is about to be deleted.
     let has_joined = view.shards.as_ref().is_some_and(|shards| shards.joined.contains_key(&drain));
     if registry.sets[&drain].phase == Phase::Serving && !has_joined {
@@ -111,7 +117,7 @@ fn check_room(view: &Overview, drain: Gid) -> Result<(), RemovalRefusal> {
         sets.keys().partition(|gid| **gid != drain && sets[gid].phase == Phase::Serving);
     let share = leaving.into_iter().map(bytes).sum::<u64>() / staying.len().max(1) as u64;
     for gid in staying {
-        view.memberships(gid).ok_or(RemovalRefusal::NoMajority(gid))?;
+        memberships(view, gid)?;
         let limit = replicas(gid).map(capacity).min().unwrap_or_default() / 100 * MAX_FILL_PERCENT;
         if share > 0 && bytes(gid) + share > limit {
             return Err(RemovalRefusal::NoRoom(drain, gid));
@@ -158,7 +164,7 @@ fn successor_to_dismiss(
     node: NodeId,
 ) -> Result<Option<NodeId>, RemovalRefusal> {
     let (registry, too_late) = (&view.registry, RemovalRefusal::TooLate(node));
-    let memberships = view.memberships(gid).ok_or(RemovalRefusal::NoMajority(gid))?;
+    let memberships = memberships(view, gid)?;
     // The step that was planned from this view may have been taken already.
     let is_changing = GroupId::of_set(gid).any(|group| {
         view.leader(group).is_some_and(|leader| members::next_change(view, group, leader).is_some())
@@ -172,6 +178,14 @@ fn successor_to_dismiss(
     // A successor cannot become a spare again, so only one that is down gives way.
     let is_voter = |other| memberships.iter().any(|it| it.is_voter(other));
     registry.staying(gid).find(|it| !view.is_up(*it) && !is_voter(*it)).map(Some).ok_or(too_late)
+}
+
+/// Returns the memberships of the groups of a set. Fails unless each has a leader.
+fn memberships(view: &Overview, gid: Gid) -> Result<Vec<&Membership>, RemovalRefusal> {
+    view.memberships(gid).ok_or_else(|| match missing_voters_of_set(view, gid).is_empty() {
+        true => RemovalRefusal::Electing(gid),
+        false => RemovalRefusal::NoMajority(gid),
+    })
 }
 
 /// Counts the spares that the sets lack, which the planner gives out before any other.

@@ -2,8 +2,9 @@
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
-use cluster::{Config, Node, NodeError, storage::Storage};
+use cluster::{Config, Node, NodeError, registry::GroupId, storage::Storage};
 use net::limits::MAX_HANDSHAKES;
+use protocol::Gid;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::simulation::{DOWN_AFTER, Simulation, TIMEOUT, addr};
@@ -26,7 +27,7 @@ async fn three_nodes_found_one_cluster_in_any_order() {
         }
         simulation.client().await.put("key", "value").await.unwrap();
         let view = simulation.wait_for_layout(4, 1).await;
-        assert!(view.memberships(protocol::Gid(1)).unwrap().iter().all(|it| it.voters.len() == 3));
+        assert!(view.memberships(Gid(1)).unwrap().iter().all(|it| it.voters.len() == 3));
     }
 }
 
@@ -58,7 +59,7 @@ async fn group_serves_after_a_power_failure_before_the_registry_is_back() {
     for key in &keys {
         client.put(key.clone(), "value").await.unwrap();
     }
-    let first_set = Vec::from_iter(view.registry.nodes_of(protocol::Gid(1)));
+    let first_set = Vec::from_iter(view.registry.nodes_of(Gid(1)));
     let mut others = Vec::new();
     for machine in 1..=6 {
         others.extend((!first_set.contains(&simulation.id(machine).await)).then_some(machine));
@@ -252,9 +253,7 @@ async fn swap_disks_and_back(mut simulation: Simulation) {
         sleep(Duration::from_secs(10)).await;
         let view = simulation.wait_for_layout(3, 1).await;
         assert_eq!([simulation.id(2).await, simulation.id(3).await], expected);
-        for (node, member) in
-            view.memberships(protocol::Gid(1)).unwrap().iter().flat_map(|it| it.members())
-        {
+        for (node, member) in view.memberships(Gid(1)).unwrap().iter().flat_map(|it| it.members()) {
             assert_eq!(member.address, view.registry.nodes[&node].address);
         }
         simulation.client().await.put("key", "value").await.unwrap();
@@ -331,4 +330,25 @@ async fn wiped_first_node_without_join_founds_no_second_cluster() {
     let _node = Node::start(Config { storage: empty.clone(), ..first }).await.unwrap();
     sleep(TIMEOUT).await;
     assert_eq!(empty.list().unwrap(), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn removal_of_a_leader_that_has_just_failed_waits_for_the_election() {
+    let simulation = Simulation::with(7, 2).await;
+    let (mut admin, group) = (simulation.admin().await, GroupId::Shards(Gid(2)));
+    let view = admin.overview().await;
+    let leader = view.leader(group).unwrap().node;
+    // The others can reach the registry's leader, but elect nobody until the links are back.
+    let label = |node| view.registry.nodes[&node].address.split(':').next().unwrap();
+    let others = Vec::from_iter(view.registry.nodes_of(Gid(2)).filter(|node| *node != leader));
+    simulation.faults.cut(label(others[0]), label(others[1]));
+    simulation.faults.isolate(label(leader));
+    sleep(Duration::from_secs(4)).await;
+    assert!(admin.overview().await.leader(group).is_none());
+    let reconnect = async {
+        sleep(Duration::from_secs(1)).await;
+        simulation.faults.clear();
+        simulation.faults.isolate(label(leader));
+    };
+    tokio::join!(admin.remove(leader), reconnect).0.unwrap();
 }
