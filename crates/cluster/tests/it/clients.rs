@@ -37,7 +37,10 @@ async fn assert_works(client: &Client) {
 
 #[tokio::test(start_paused = true)]
 async fn clients_sessions_and_watches_follow_a_first_set_to_new_addresses() {
-    let mut simulation = Simulation::with(4, 1).await;
+    let mut simulation = Simulation::with(3, 1).await;
+    // It starts late, so that it is a spare and no node of the first set keeps its address.
+    simulation.start(4).await;
+    simulation.wait_for_layout(4, 1).await;
     let (client, unused) = (client_of(&simulation, 4).await, client_of(&simulation, 4).await);
     let mut admin =
         Admin::connect(&simulation.network("admin"), &[addr(4)], TIMEOUT).await.unwrap();

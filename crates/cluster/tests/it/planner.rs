@@ -178,6 +178,7 @@ fn recovered_group_gets_new_nodes() {
     model.groups.insert(GROUP_2, model.groups[&GROUP_2].forced(NodeId(6)).into());
     model.run(DOWN_AFTER / 2);
     assert_eq!(model.voters(GROUP_2), [6, 7, 8]);
+    assert_eq!(model.registry.displaced, [NodeId(4), NodeId(5)].into());
 }
 
 #[test]

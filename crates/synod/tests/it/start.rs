@@ -78,7 +78,8 @@ impl Machines {
     pub(crate) fn assert_retired(&self, machines: [u16; 2]) {
         for node in machines.map(|machine| self.spawn(&self.line(machine))) {
             let (code, log) = node.wait_for_exit();
-            assert!(code == 0 && log.contains("synod node export"), "{code}: {log}");
+            assert!(code == 0 && log.contains("MAY HOLD ACKNOWLEDGED WRITES"), "{code}: {log}");
+            assert!(log.contains("synod node export --data"), "{log}");
         }
     }
 
