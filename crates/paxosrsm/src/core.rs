@@ -9,10 +9,13 @@
 mod application;
 mod clock;
 mod download;
+mod forwarding;
+mod membership;
 mod reads;
 mod scheduling;
 mod snapshots;
 mod space;
+mod status;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,25 +24,20 @@ use protocol::{CallId, Core, Effects, Input, MessageMap, NodeId, Responder, Time
 
 use crate::{
     Members,
-    consensus::{
-        self, ChangeError, Consensus, Level, MAX_COMMAND_BYTES, MembershipChange, RequestError,
-        Slot,
-    },
-    message::{ClientReply, ClientRequest, NodeStatus, Output, ReplicaStatus, Reply, Request},
+    consensus::{self, Consensus, Level, MAX_COMMAND_BYTES, RequestError, Slot},
+    message::{ClientReply, ClientRequest, NodeStatus, Output, Reply, Request},
     snapshot::Restored,
     state_machine::{StateMachine, fingerprint},
 };
 use application::Completion;
 use download::Downloader;
+use forwarding::Forwarded;
 use reads::ReadQueue;
 use snapshots::SnapshotState;
 
 pub(crate) use application::{Application, TypedApplication};
 pub use clock::{GroupClock, MAX_CLOCK_OFFSET};
 
-/// The maximum number of forwarded requests that wait for the leader's reply.
-const MAX_FORWARDED: usize = 4096;
-const MAX_FORWARDED_BYTES: usize = 64 << 20;
 /// A replica records its applied hash every this many slots. That gives `synod status` common
 /// indexes to compare, although replicas under load are rarely at the same index.
 const HASH_INTERVAL_SLOTS: u64 = 256;
@@ -254,14 +252,6 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
     }
 }
 
-/// A client request that was forwarded to the leader.
-#[derive(Debug)]
-struct Forwarded {
-    responder: Responder,
-    is_command: bool,
-    bytes: usize,
-}
-
 impl<C: Consensus, M: StateMachine> Replica<C, M> {
     /// Creates a replica. `consensus` must have been recovered with the index `restored.applied`.
     pub fn new(config: Config, consensus: C, restored: Restored<M>) -> Self {
@@ -324,87 +314,11 @@ impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
         self.applied_hash
     }
 
-    fn status(&self) -> ReplicaStatus {
-        ReplicaStatus {
-            me: self.config.me,
-            consensus: self.consensus.status(),
-            applied: self.applied,
-            applied_hash: self.applied_hash,
-            recent_hashes: self.recent_hashes.iter().copied().collect(),
-            snapshot: self.snapshots.durable(),
-            entries: self.applied_entries,
-            commands: self.applied_commands,
-            state_bytes: self.state_bytes(),
-            is_disk_stalled: self.is_disk_stalled,
-            is_full: self.space.is_full(),
-            leader_changes: self.leaders_seen.1,
-            clocks: self.clock.status(self.config.me),
-        }
-    }
-
     fn send_result((responder, result): Completion, fx: &mut Effects<Self>) {
         match result {
             Some(bytes) => fx.reply_immediately(responder, ClientReply::local(bytes)),
             None => fx.reply_immediately(responder, RequestError::Malformed),
         }
-    }
-
-    fn forward(
-        &mut self,
-        leader: NodeId,
-        responder: Responder,
-        request: ClientRequest,
-        fx: &mut Effects<Self>,
-    ) {
-        let (is_command, bytes) = (request.is_command, request.bytes.len());
-        let is_full = self.forwarded.len() >= MAX_FORWARDED
-            || self.forwarded_bytes + bytes > MAX_FORWARDED_BYTES;
-        if is_full {
-            return fx.reply_immediately(responder, RequestError::Busy);
-        }
-        self.forwarded_bytes += bytes;
-        let call = fx.send_immediately(leader, request);
-        self.forwarded.insert(call, Forwarded { responder, is_command, bytes });
-    }
-
-    /// Passes a change of the membership to the consensus core or, like a command, to the leader.
-    fn change_membership(
-        &mut self,
-        now: Time,
-        responder: Responder,
-        (expected, change): (u64, MembershipChange),
-        fx: &mut Effects<Self>,
-    ) {
-        let can_forward = responder.peer().is_none() && self.forwarded.len() < MAX_FORWARDED;
-        match self.consensus.leader().filter(|leader| *leader != self.config.me && can_forward) {
-            Some(leader) => {
-                let call = fx.send(leader, Request::ChangeMembership { expected, change });
-                self.forwarded.insert(call, Forwarded { responder, is_command: true, bytes: 0 });
-            }
-            None => {
-                let mut unsupported = None;
-                self.with_consensus(now, fx, |core, fx| {
-                    unsupported = core.change_membership(now, expected, &change, responder, fx);
-                });
-                if let Some(responder) = unsupported {
-                    fx.reply_immediately(
-                        responder,
-                        RequestError::Refused(ChangeError::Unsupported),
-                    );
-                }
-            }
-        }
-    }
-
-    /// Returns whether the group has other voters, from which this one could get a snapshot.
-    fn has_peers(&self) -> bool {
-        self.consensus.membership().is_some_and(|membership| membership.voters.len() > 1)
-    }
-
-    fn take_forwarded(&mut self, call: CallId) -> Option<Forwarded> {
-        let forwarded = self.forwarded.remove(&call)?;
-        self.forwarded_bytes -= forwarded.bytes;
-        Some(forwarded)
     }
 
     fn on_request(

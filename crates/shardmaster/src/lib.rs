@@ -49,6 +49,7 @@
 mod client;
 mod client_registry;
 mod command;
+mod load_balancer;
 mod partition;
 mod rebalance;
 pub mod server;
@@ -61,10 +62,11 @@ pub use command::{
     Change, Command, GroupReport, JoiningGroup, NoRebalance, Overview, Query, QueryResult, Refusal,
     Response,
 };
+pub use load_balancer::MAX_MOVES;
 pub use partition::{Scheme, ShardId};
 pub use paxosrsm::{GroupIdentity, Members};
 pub use protocol::Gid;
-pub use rebalance::{MAX_MOVES, balance};
+pub use rebalance::balance;
 pub use shard_map::{
     ConfigNum, DEFAULT_SHARDS, GroupInfo, GroupMembers, MAX_ADDRESS_LEN, MAX_GROUPS_PER_CHANGE,
     MAX_MEMBERS, MAX_SHARDS, RemovedGroup, ShardAssignment, ShardMap,

@@ -1,17 +1,11 @@
-//! Chooses the shards to move: by shard count after a join or leave, and by load on a rebalance.
-//!
-//! Three rules keep load-based moves from oscillating. A group must exceed 1.25 times the average
-//! load for 30 seconds. Rebalances are at least 30 seconds apart. A shard does not return to its
-//! previous owner within five minutes.
+//! Chooses the shards to move after a join or leave, by shard count.
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
 };
 
-use serde::{Deserialize, Serialize};
-
-use crate::{Gid, NoRebalance, ShardId, ShardMap};
+use crate::Gid;
 
 /// Assigns every shard to one of `groups` with the fewest moves, so that shard counts differ by at
 /// most one.
@@ -66,137 +60,4 @@ fn smallest_group(counts: &BTreeMap<Gid, usize>) -> Gid {
 fn largest_group(counts: &BTreeMap<Gid, usize>) -> Gid {
     let largest = counts.iter().max_by_key(|(gid, count)| (**count, Reverse(**gid)));
     largest.map_or(Gid::NONE, |(gid, _)| *gid)
-}
-
-/// The maximum number of shards that one rebalance moves.
-pub const MAX_MOVES: usize = 4;
-/// The time for which an imbalance must last before shards move. A tick is 10 seconds.
-const MIN_IMBALANCE_TICKS: u64 = 3;
-/// The time without a report after which a group may be down. Groups report twice per tick.
-const REPORT_TIMEOUT_TICKS: u64 = 2;
-/// The minimum time between two rebalances.
-const COOLDOWN_TICKS: u64 = 3;
-/// The time for which a moved shard does not return to its previous owner.
-const NO_RETURN_TICKS: u64 = 30;
-
-/// The load of each shard and the history of recent moves. All times are in ticks.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LoadBalancer {
-    /// Operations per second.
-    load: BTreeMap<ShardId, u32>,
-    /// The time of each group's latest report.
-    last_report: BTreeMap<Gid, u64>,
-    /// The duration of the current imbalance.
-    imbalanced_ticks: u64,
-    /// The time of the latest rebalance.
-    last_move: Option<u64>,
-    /// The previous owner of each recently moved shard, and the time of the move.
-    previous_owners: BTreeMap<ShardId, (Gid, u64)>,
-}
-
-impl LoadBalancer {
-    /// Records a group's load, ignoring shards that it does not own.
-    pub(crate) fn on_report(
-        &mut self,
-        map: &ShardMap,
-        gid: Gid,
-        now: u64,
-        load: &[(ShardId, u32)],
-    ) {
-        self.last_report.retain(|gid, _| map.groups.contains_key(gid));
-        self.last_report.insert(gid, now);
-        let owned = load.iter().filter(|(shard, _)| map.owner(*shard) == gid);
-        self.load.extend(owned.copied());
-    }
-
-    /// Returns the total load of each group.
-    pub(crate) fn group_loads(&self, map: &ShardMap) -> BTreeMap<Gid, u64> {
-        let mut groups: BTreeMap<Gid, u64> = map.groups.keys().map(|gid| (*gid, 0)).collect();
-        for (shard, load) in &self.load {
-            if let Some(sum) = groups.get_mut(&map.owner(*shard)) {
-                *sum += u64::from(*load);
-            }
-        }
-        groups
-    }
-
-    /// Updates the duration of the imbalance and expires old moves.
-    pub(crate) fn tick(&mut self, map: &ShardMap, now: u64) {
-        self.imbalanced_ticks =
-            if is_imbalanced(&self.group_loads(map)) { self.imbalanced_ticks + 1 } else { 0 };
-        self.previous_owners.retain(|_, (_, moved_at)| *moved_at + NO_RETURN_TICKS > now);
-    }
-
-    /// Returns the shards to move now, each with its new owner.
-    pub(crate) fn plan(
-        &self,
-        map: &ShardMap,
-        now: u64,
-    ) -> Result<Vec<(ShardId, Gid)>, NoRebalance> {
-        let mut groups = self.group_loads(map);
-        if !is_imbalanced(&groups) {
-            return Err(NoRebalance::Balanced);
-        }
-        if self.imbalanced_ticks < MIN_IMBALANCE_TICKS {
-            return Err(NoRebalance::ImbalanceTooRecent);
-        }
-        // A migration from or to a dead group would never finish.
-        let is_overdue = |gid: &Gid| {
-            self.last_report
-                .get(gid)
-                .is_none_or(|last_report| last_report + REPORT_TIMEOUT_TICKS <= now)
-        };
-        if let Some(gid) = map.groups.keys().find(|gid| is_overdue(gid)) {
-            return Err(NoRebalance::NoRecentReport(*gid));
-        }
-        if self.last_move.is_some_and(|last_move| last_move + COOLDOWN_TICKS > now) {
-            return Err(NoRebalance::Cooldown);
-        }
-        let mut moves: Vec<(ShardId, Gid)> = Vec::new();
-        while moves.len() < MAX_MOVES {
-            let busiest = groups.iter().max_by_key(|(gid, load)| (**load, Reverse(**gid)));
-            let idlest = groups.iter().min_by_key(|(gid, load)| (**load, **gid));
-            let (Some((&from, &max_load)), Some((&to, &min_load))) = (busiest, idlest) else {
-                break;
-            };
-            // Choose the busiest shard that keeps the receiver below the sender's current load.
-            let best = self
-                .load
-                .iter()
-                .filter(|(shard, load)| {
-                    let is_return =
-                        self.previous_owners.get(shard).is_some_and(|(gid, _)| *gid == to);
-                    let is_planned = moves.iter().any(|(moved, _)| moved == *shard);
-                    map.owner(**shard) == from
-                        && !is_return
-                        && !is_planned
-                        && min_load + u64::from(**load) < max_load
-                })
-                .max_by_key(|(shard, load)| (**load, Reverse(**shard)));
-            let Some((shard, load)) = best.filter(|(_, load)| **load > 0) else { break };
-            groups.insert(from, max_load - u64::from(*load));
-            groups.insert(to, min_load + u64::from(*load));
-            moves.push((*shard, to));
-            if !is_imbalanced(&groups) {
-                break;
-            }
-        }
-        if moves.is_empty() { Err(NoRebalance::NoUsefulMove) } else { Ok(moves) }
-    }
-
-    /// Records that `moves` were applied to the configuration `before`.
-    pub(crate) fn on_moved(&mut self, before: &ShardMap, moves: &[(ShardId, Gid)], now: u64) {
-        self.last_move = Some(now);
-        self.imbalanced_ticks = 0;
-        for (shard, _) in moves {
-            self.previous_owners.insert(*shard, (before.owner(*shard), now));
-        }
-    }
-}
-
-/// Returns whether a group has more than 1.25 times the average load.
-fn is_imbalanced(groups: &BTreeMap<Gid, u64>) -> bool {
-    let sum: u64 = groups.values().sum();
-    let max_load = groups.values().max().copied().unwrap_or_default();
-    max_load * 4 * groups.len() as u64 > sum * 5
 }

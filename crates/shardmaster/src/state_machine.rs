@@ -20,7 +20,7 @@ use crate::{
     Change, Command, ConfigNum, Gid, GroupIdentity, GroupInfo, GroupReport, JoiningGroup,
     MAX_ADDRESS_LEN, MAX_GROUPS_PER_CHANGE, MAX_MEMBERS, MAX_SHARDS, Members, Overview, Query,
     QueryResult, Refusal, Response, Scheme, ShardMap, balance, client_registry::ClientRegistry,
-    rebalance::LoadBalancer,
+    load_balancer::LoadBalancer,
 };
 
 /// The maximum number of configurations retained for a lagging group. At this limit, only

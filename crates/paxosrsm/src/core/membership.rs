@@ -1,0 +1,48 @@
+//! Requests to change the members of the group.
+
+use protocol::{Effects, Responder, Time};
+
+use super::{
+    Application, ReplicaCore,
+    forwarding::{Forwarded, MAX_FORWARDED},
+};
+use crate::{
+    consensus::{ChangeError, Consensus, MembershipChange, RequestError},
+    message::Request,
+};
+
+impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+    /// Passes a change of the membership to the consensus core or, like a command, to the leader.
+    pub(super) fn change_membership(
+        &mut self,
+        now: Time,
+        responder: Responder,
+        (expected, change): (u64, MembershipChange),
+        fx: &mut Effects<Self>,
+    ) {
+        let can_forward = responder.peer().is_none() && self.forwarded.len() < MAX_FORWARDED;
+        match self.consensus.leader().filter(|leader| *leader != self.config.me && can_forward) {
+            Some(leader) => {
+                let call = fx.send(leader, Request::ChangeMembership { expected, change });
+                self.forwarded.insert(call, Forwarded { responder, is_command: true, bytes: 0 });
+            }
+            None => {
+                let mut unsupported = None;
+                self.with_consensus(now, fx, |core, fx| {
+                    unsupported = core.change_membership(now, expected, &change, responder, fx);
+                });
+                if let Some(responder) = unsupported {
+                    fx.reply_immediately(
+                        responder,
+                        RequestError::Refused(ChangeError::Unsupported),
+                    );
+                }
+            }
+        }
+    }
+
+    /// Returns whether the group has other voters, from which this one could get a snapshot.
+    pub(super) fn has_peers(&self) -> bool {
+        self.consensus.membership().is_some_and(|membership| membership.voters.len() > 1)
+    }
+}

@@ -1,0 +1,24 @@
+//! The status that a replica reports about itself.
+
+use super::{Application, ReplicaCore};
+use crate::{consensus::Consensus, message::ReplicaStatus};
+
+impl<C: Consensus, S: Application + ?Sized> ReplicaCore<C, S> {
+    pub(super) fn status(&self) -> ReplicaStatus {
+        ReplicaStatus {
+            me: self.config.me,
+            consensus: self.consensus.status(),
+            applied: self.applied,
+            applied_hash: self.applied_hash,
+            recent_hashes: self.recent_hashes.iter().copied().collect(),
+            snapshot: self.snapshots.durable(),
+            entries: self.applied_entries,
+            commands: self.applied_commands,
+            state_bytes: self.state_bytes(),
+            is_disk_stalled: self.is_disk_stalled,
+            is_full: self.space.is_full(),
+            leader_changes: self.leaders_seen.1,
+            clocks: self.clock.status(self.config.me),
+        }
+    }
+}
